@@ -126,25 +126,30 @@ impl Bystander {
                     }
                 }
 
-                let mut metrics = vec![Vec::new(); sides.len()];
+                let mut metrics_by_side = vec![Vec::new(); sides.len()];
                 for index in self.sides.order(round) {
                     let measurement = self.run_job(job, &mut sides[index], options).await?;
 
                     let label = format!("{} on {}", job.name(), comparison.name(index));
-                    if !self.quiet {
-                        let summary = summary(&measurement.metrics);
-                        print_stderr(&format!("round {}/{}  {label}: {summary}", round + 1, self.rounds));
-                    }
-                    for problem in &measurement.problems {
-                        print_stderr(&format!("tenure-bench: {label}: {problem}"));
-                    }
+                    self.print_measurement(round, &label, &measurement);
                     problem_count += measurement.problems.len();
-                    metrics[index] = measurement.metrics;
+                    metrics_by_side[index] = measurement.metrics;
                 }
-                comparison.add_metrics(&job.name(), job.clients(), &metrics);
+                comparison.add_metrics(&job.name(), job.clients(), &metrics_by_side);
             }
         }
         Ok(problem_count)
+    }
+
+    /// Prints the problems of a measurement, after its summary unless `--quiet` is set.
+    fn print_measurement(&self, round: u32, label: &str, measurement: &Measurement) {
+        if !self.quiet {
+            let summary = summary(&measurement.metrics);
+            print_stderr(&format!("round {}/{}  {label}: {summary}", round + 1, self.rounds));
+        }
+        for problem in &measurement.problems {
+            print_stderr(&format!("tenure-bench: {label}: {problem}"));
+        }
     }
 
     /// Measures one job against one of the compared servers, starting a cluster if necessary. With

@@ -45,6 +45,16 @@ pub(crate) struct CatchUp {
     pub(crate) timeout: Duration,
 }
 
+/// The writes of the three phases.
+struct Phases {
+    /// With all members.
+    before: Measured,
+    /// While the follower is stopped.
+    degraded: Measured,
+    /// While the follower catches up.
+    during: Measured,
+}
+
 impl CatchUp {
     /// Measures the write rate in three phases: with all members, with one follower stopped, and
     /// while that follower catches up.
@@ -67,44 +77,57 @@ impl CatchUp {
         self.stop_follower(cluster, follower).await;
         let outage_limit = Limit { total: Some(self.writes), ..unthrottled(OUTAGE_TIMEOUT) };
         let degraded = write(&remaining, &connections, "degraded", outage_limit).await?;
-        let missed = degraded.counts.all().len();
 
         // Phase 3: write until the follower has caught up.
         self.resume_follower(cluster, follower)?;
         let run = remaining.begin("catching up", unthrottled(self.timeout));
         let tasks = run.spawn(putters(&remaining, &connections));
         let catching_up = async {
-            let caught_up = wait_until_caught_up(cluster, session, follower).await;
+            let catch_up_time = wait_until_caught_up(cluster, session, follower).await;
             run.end();
-            caught_up
+            catch_up_time
         };
-        let (during, caught_up) = tokio::join!(run.finish(tasks, async {}), catching_up);
-        let during = during?;
-        let caught_up = caught_up?;
+        let (during, catch_up_time) = tokio::join!(run.finish(tasks, async {}), catching_up);
+        let phases = Phases { before, degraded, during: during? };
+        let catch_up_time = catch_up_time?;
 
-        let mut errors = before.counts.errors.clone();
-        errors.merge(degraded.counts.errors.clone());
+        let peak_rss_mib = self.peak_rss_of_others(cluster, follower)?;
+        Ok(self.outcome(&remaining, phases, catch_up_time, peak_rss_mib))
+    }
+
+    /// Builds the outcome, with the throughput and latency of the last phase and the errors of all
+    /// phases. Too few writes during the outage are a violation, unless the run was stopped.
+    fn outcome(
+        &self,
+        session: &Session,
+        phases: Phases,
+        catch_up_time: Duration,
+        peak_rss_mib: f64,
+    ) -> Outcome {
+        let Phases { before, degraded, during } = phases;
+        let missed = degraded.counts.all().len();
         let rate_before = per_second(&before);
         let rate_degraded = per_second(&degraded);
         let rate_during = per_second(&during);
+        let mut earlier_errors = before.counts.errors.clone();
+        earlier_errors.merge(degraded.counts.errors.clone());
 
-        let mut outcome = Outcome::from_requests(&remaining, "catch-up", during);
-        outcome.errors.merge(errors);
+        let mut outcome = Outcome::from_requests(session, "catch-up", during);
+        outcome.errors.merge(earlier_errors);
         outcome.extra_metrics = vec![
-            Metric::lower("caught up", "ms", caught_up.as_secs_f64() * 1000.0),
+            Metric::lower("caught up", "ms", catch_up_time.as_secs_f64() * 1000.0),
             Metric::higher("rate kept", "%", 100.0 * rate_during / rate_before.max(1e-9)),
             Metric::higher("writes before", "/s", rate_before),
             Metric::higher("writes without it", "/s", rate_degraded),
             Metric::neutral("missed writes", "", missed as f64),
-            Metric::lower("peak RSS of the others", "MiB", self.peak_rss_of_others(cluster, follower)?),
+            Metric::lower("peak RSS of the others", "MiB", peak_rss_mib),
         ];
 
         if missed < self.writes && !session.stop.is_set() {
-            outcome
-                .violations
-                .push(format!("{missed} of {} writes succeeded without one member", self.writes));
+            let violation = format!("{missed} of {} writes succeeded without one member", self.writes);
+            outcome.violations.push(violation);
         }
-        Ok(outcome)
+        outcome
     }
 
     async fn stop_follower(&self, cluster: &mut Cluster, follower: usize) {

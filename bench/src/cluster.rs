@@ -70,6 +70,8 @@ impl Cluster {
         }
     }
 
+    /// Starts the members on free ports and with empty data directories, and waits until they are
+    /// ready.
     async fn start_once(template: &Template, options: &ClusterOptions) -> Result<Self, Failure> {
         let scratch = ScratchDir::new(&options.dir)?;
         let mut members = Vec::with_capacity(options.members);
@@ -206,9 +208,9 @@ fn member_configs(count: usize, scratch: &Path, client_scheme: &str) -> Result<V
     let peer_url = |port: &u16| format!("http://127.0.0.1:{port}");
     let name = |number| if count == 1 { "default".to_owned() } else { format!("m{number}") };
     let (client_ports, peer_ports) = ports.split_at(count);
-    let cluster =
+    let peers =
         peer_ports.iter().enumerate().map(|(number, port)| format!("{}={}", name(number), peer_url(port)));
-    let cluster = cluster.collect::<Vec<_>>().join(",");
+    let initial_cluster = peers.collect::<Vec<_>>().join(",");
 
     let config = |number: usize| MemberConfig {
         dir: scratch.join(name(number)).to_string_lossy().into_owned(),
@@ -216,7 +218,7 @@ fn member_configs(count: usize, scratch: &Path, client_scheme: &str) -> Result<V
         peer: peer_url(&peer_ports[number]),
         name: name(number),
         number,
-        cluster: cluster.clone(),
+        cluster: initial_cluster.clone(),
     };
     Ok((0..count).map(config).collect())
 }

@@ -76,10 +76,11 @@ impl Sides {
 
 impl Compare {
     /// Runs all measurements, ending early if `stop` is set. Returns the results so far, and an
-    /// error message if the command should exit with a non-zero code.
+    /// error message if the command should exit with a non-zero code. A case that fails is printed
+    /// and does not end the run; the message is that of the last such case.
     pub(crate) async fn run(&self, stop: Stop) -> Result<(Comparison, Option<String>), Failure> {
         let mut comparison = self.sides.comparison();
-        let mut problem = None;
+        let mut last_problem = None;
         warn_if_tmpfs(&self.plan.dir());
 
         for round in 0..self.plan.rounds {
@@ -87,6 +88,7 @@ impl Compare {
                 let started = self.start(&stop).await;
                 let measured = match started {
                     Ok(mut sides) => self.measure(case, round, &mut sides, &stop, &mut comparison).await,
+                    // The stop has interrupted the start, and is reported below.
                     Err(_) if stop.is_set() => Ok(None),
                     // A server that does not start now will not start later either, so the results
                     // so far are returned.
@@ -96,15 +98,17 @@ impl Compare {
                     return Ok((comparison, Some("stopped early".to_owned())));
                 }
 
-                let case_problem =
-                    measured.unwrap_or_else(|failure| Some(format!("{}: {failure}", case.label())));
-                if let Some(text) = case_problem {
+                let problem = match measured {
+                    Ok(failed_check) => failed_check,
+                    Err(failure) => Some(format!("{}: {failure}", case.label())),
+                };
+                if let Some(text) = problem {
                     print_stderr(&format!("tenure-bench: {text}"));
-                    problem = Some(text);
+                    last_problem = Some(text);
                 }
             }
         }
-        Ok((comparison, problem))
+        Ok((comparison, last_problem))
     }
 
     /// Starts one cluster per side, and enables authentication on those selected by `--auth`.

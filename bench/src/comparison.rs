@@ -22,6 +22,8 @@ pub(crate) enum Format {
 /// Minimum number of rounds for naming a better side. With fewer, one side is too often better in
 /// all of them by chance.
 const ROUNDS_TO_WIN: usize = 3;
+/// Number of left-aligned columns: workload, clients and metric.
+const LABEL_COLUMNS: usize = 3;
 
 #[derive(Serialize)]
 pub(crate) struct Comparison {
@@ -69,20 +71,23 @@ impl Comparison {
         );
     }
 
-    /// Adds the metrics of one round, one list per side.
+    /// Adds the metrics of one round. `sides` has A's list and, if there are two sides, B's. A
+    /// metric that only one of two sides has cannot be compared, and is left out.
     pub(crate) fn add_metrics(&mut self, workload: &str, clients: usize, sides: &[Vec<Metric>]) {
-        let Some((a, others)) = sides.split_first() else { return };
+        let Some(a_metrics) = sides.first() else { return };
+        let b_metrics = sides.get(1);
 
-        for metric in a {
-            let other = others.first().and_then(|b| b.iter().find(|other| other.name == metric.name));
-            // A metric that only one of two sides has cannot be compared.
-            if other.is_none() && !others.is_empty() {
+        for a_metric in a_metrics {
+            let b_metric = b_metrics.into_iter().flatten().find(|metric| metric.name == a_metric.name);
+            if b_metrics.is_some() && b_metric.is_none() {
                 continue;
             }
 
-            let row = self.find_or_add_row(workload, clients, metric);
-            row.a.push(metric.value);
-            row.b.extend(other.map(|other| other.value));
+            let row = self.find_or_add_row(workload, clients, a_metric);
+            row.a.push(a_metric.value);
+            if let Some(b_metric) = b_metric {
+                row.b.push(b_metric.value);
+            }
         }
     }
 
@@ -128,7 +133,7 @@ impl Comparison {
     fn table(&self) -> Table {
         let [a, b] = &self.names[..] else { return self.single_side_table() };
         let headers = ["workload", "clients", "metric", a, b, "B/A", "spread", "better", "rounds"];
-        let mut table = Table::new(3, &headers);
+        let mut table = Table::new(LABEL_COLUMNS, &headers);
 
         for row in self.rows.iter().filter(|row| row.is_informative()) {
             let ratios = row.ratios();
@@ -151,23 +156,21 @@ impl Comparison {
         table
     }
 
+    /// Builds the table of the only side: the median of each metric and its range over the rounds.
     fn single_side_table(&self) -> Table {
         let name = self.names.first().map(String::as_str).unwrap_or_default();
-        let mut table = Table::new(3, &["workload", "clients", "metric", name, "spread", "rounds"]);
+        let headers = ["workload", "clients", "metric", name, "spread", "rounds"];
+        let mut table = Table::new(LABEL_COLUMNS, &headers);
 
         for row in &self.rows {
-            let min = row.a.iter().copied().reduce(f64::min);
-            let max = row.a.iter().copied().reduce(f64::max);
+            let min = row.a.iter().copied().reduce(f64::min).unwrap_or_default();
+            let max = row.a.iter().copied().reduce(f64::max).unwrap_or_default();
             table.row(vec![
                 row.workload.clone(),
                 row.clients.to_string(),
                 row.label(),
                 median(&row.a).map(format_number).unwrap_or_default(),
-                format!(
-                    "{}-{}",
-                    format_number(min.unwrap_or_default()),
-                    format_number(max.unwrap_or_default())
-                ),
+                format!("{}-{}", format_number(min), format_number(max)),
                 row.a.len().to_string(),
             ]);
         }
@@ -210,8 +213,8 @@ impl Row {
         self.better != Better::Neither || self.a != self.b
     }
 
-    /// Returns the index of the side that was better in every round, if there were enough rounds.
-    /// `ratios` must be in ascending order.
+    /// Returns the side (0 for A, 1 for B) that was better in every round, if there were enough
+    /// rounds. `ratios` has B/A for each round, in ascending order.
     fn winner(&self, ratios: &[f64]) -> Option<usize> {
         if ratios.len() < ROUNDS_TO_WIN {
             return None;
@@ -219,13 +222,13 @@ impl Row {
 
         let b_is_higher = ratios.first().is_some_and(|min| *min > 1.0);
         let a_is_higher = ratios.last().is_some_and(|max| *max < 1.0);
-        let (a_wins, b_wins) = match self.better {
-            Better::Higher => (a_is_higher, b_is_higher),
-            Better::Lower => (b_is_higher, a_is_higher),
-            Better::Neither => return None,
-        };
-
-        if a_wins { Some(0) } else { b_wins.then_some(1) }
+        match self.better {
+            Better::Higher if a_is_higher => Some(0),
+            Better::Higher if b_is_higher => Some(1),
+            Better::Lower if b_is_higher => Some(0),
+            Better::Lower if a_is_higher => Some(1),
+            _ => None,
+        }
     }
 }
 

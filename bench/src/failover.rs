@@ -153,11 +153,13 @@ fn round_metrics(rounds: &[Round]) -> Vec<Metric> {
 
     let mut metrics = vec![Metric::neutral("leaders killed", "", rounds.len() as f64)];
     for (kind, [median_name, worst_name, slowest_name]) in names.into_iter().enumerate() {
-        let outage: Vec<_> = rounds.iter().map(|round| round.outage[kind]).collect();
-        metrics.push(Metric::lower(median_name, "ms", median_of(outage.clone())));
-        metrics.push(Metric::lower(worst_name, "ms", outage.into_iter().fold(0.0, f64::max)));
-        let slowest_outages = rounds.iter().map(|round| round.slowest[kind]).collect();
-        metrics.push(Metric::lower(slowest_name, "ms", median_of(slowest_outages)));
+        let outages: Vec<f64> = rounds.iter().map(|round| round.outage[kind]).collect();
+        let worst_outage = outages.iter().copied().fold(0.0, f64::max);
+        let slowest_member_outages = rounds.iter().map(|round| round.slowest[kind]).collect();
+
+        metrics.push(Metric::lower(median_name, "ms", median_of(outages)));
+        metrics.push(Metric::lower(worst_name, "ms", worst_outage));
+        metrics.push(Metric::lower(slowest_name, "ms", median_of(slowest_member_outages)));
     }
 
     let recoveries = rounds.iter().map(|round| round.recovery).collect();

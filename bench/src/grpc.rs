@@ -164,8 +164,8 @@ impl Method {
     /// Calls the method and returns the response message, not decoded.
     pub(crate) async fn call(&mut self, message: &impl Message) -> Result<Bytes, Failure> {
         let end_of_stream = true;
-        let (response, mut body) = self.start().await?;
-        body.send_data(encode_frame(message), end_of_stream).map_err(from_h2)?;
+        let (response, mut request_body) = self.start().await?;
+        request_body.send_data(encode_frame(message), end_of_stream).map_err(from_h2)?;
 
         let (head, mut body) = response.await.map_err(from_h2)?.into_parts();
         // A call that fails at once has its status in the headers instead of the trailers.
@@ -182,7 +182,8 @@ impl Method {
         }
 
         let trailers = body.trailers().await.map_err(from_h2)?.unwrap_or_default();
-        status_of(&trailers).unwrap_or_else(|| Err(Failure::malformed("response has no grpc-status")))?;
+        let status = status_of(&trailers).ok_or_else(|| Failure::malformed("response has no grpc-status"))?;
+        status?;
         if payload.len() < PREFIX_BYTES {
             return Err(Failure::malformed("successful response has no message"));
         }

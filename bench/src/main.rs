@@ -75,25 +75,30 @@ const EXIT_NOT_RUN: u8 = 2;
 fn main() -> ExitCode {
     child::kill_all_on_panic();
 
-    let result = match Flags::parse().command.into_workload() {
-        Ok((common, workload)) => {
-            runtime(common.threads).and_then(|runtime| runtime.block_on(run_workload(&common, &workload)))
-        }
-        Err(ComparisonCommand::Compare(command)) => runtime(command.threads).and_then(|runtime| {
-            runtime.block_on(run_comparison(async |stop| command.run(stop).await, command.output.format()))
-        }),
-        Err(ComparisonCommand::Bystander(command)) => runtime(1).and_then(|runtime| {
-            runtime.block_on(run_comparison(async |stop| command.run(stop).await, command.output.format()))
-        }),
-    };
-
-    let (code, message) = match result {
+    let (code, message) = match run_command(Flags::parse()) {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(problem)) => (EXIT_FAILED, problem),
         Err(failure) => (EXIT_NOT_RUN, failure.to_string()),
     };
     report::print_stderr(&format!("tenure-bench: {message}"));
     ExitCode::from(code)
+}
+
+/// Runs the selected command on a new runtime. Returns the reason if the run failed its checks, and
+/// an error if it could not be run.
+fn run_command(flags: Flags) -> Result<Option<String>, Failure> {
+    match flags.command.into_workload() {
+        Ok((common, workload)) => runtime(common.threads)?.block_on(run_workload(&common, &workload)),
+        Err(ComparisonCommand::Compare(command)) => {
+            let comparison = run_comparison(async |stop| command.run(stop).await, command.output.format());
+            runtime(command.threads)?.block_on(comparison)
+        }
+        Err(ComparisonCommand::Bystander(command)) => {
+            let threads = 1;
+            let comparison = run_comparison(async |stop| command.run(stop).await, command.output.format());
+            runtime(threads)?.block_on(comparison)
+        }
+    }
 }
 
 /// Runs one workload and prints its report. Returns the reason if the run failed its checks.

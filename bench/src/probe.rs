@@ -157,12 +157,15 @@ impl Probe {
         // the current connection.
         let mut connection = None;
         let mut generation = 0_u64;
-        let mut calls = JoinSet::new();
+        let mut calls: JoinSet<Option<u64>> = JoinSet::new();
 
         loop {
             ticks.tick().await;
+
+            // Collect the finished calls, which report a connection that has broken.
             while let Some(joined) = calls.try_join_next() {
-                if joined.is_ok_and(|broken_generation| broken_generation == Some(generation)) {
+                let broken_generation = joined.ok().flatten();
+                if broken_generation == Some(generation) {
                     connection = None;
                 }
             }

@@ -34,7 +34,8 @@ pub(crate) fn summary(metrics: &[Metric]) -> String {
 
 /// Formats a workload's results as human-readable tables.
 pub(crate) fn text(outcome: &Outcome) -> String {
-    let mut table = Table::new(2, &[]);
+    let left_aligned_columns = 2;
+    let mut table = Table::new(left_aligned_columns, &[]);
     table.row(vec![
         outcome.workload.clone(),
         format!("{} clients, {} connections", outcome.clients, outcome.connections),
@@ -49,26 +50,7 @@ pub(crate) fn text(outcome: &Outcome) -> String {
     };
     table.row(vec![outcome.unit.to_owned(), format!("{operations} in {seconds:.2} s{rate}")]);
     table.row(vec!["errors".to_owned(), errors_text(&outcome.errors)]);
-
-    if let Some(server) = outcome.usage.server {
-        let cpu = cpu_text(
-            outcome.server_cpu_us().filter(|_| outcome.has_throughput),
-            server.cpu.as_secs_f64() / seconds,
-        );
-        let peak = format_number(server.peak_rss_bytes as f64 / MIB);
-        let rss = format_number(server.rss_bytes as f64 / MIB);
-        table.row(vec!["server".to_owned(), format!("{cpu}; peak RSS {peak} MiB, RSS {rss} MiB")]);
-        if let Some(us) = outcome.busiest_thread_us().filter(|_| outcome.has_throughput) {
-            let text = format!("CPU {} µs/op, which limits throughput on many cores", format_number(us));
-            table.row(vec!["busiest thread".to_owned(), text]);
-        }
-    }
-
-    let client_cores = outcome.usage.client_cpu.as_secs_f64() / seconds;
-    table.row(vec![
-        "client".to_owned(),
-        cpu_text(outcome.has_throughput.then(|| outcome.client_cpu_us()), client_cores),
-    ]);
+    add_usage_rows(&mut table, outcome);
 
     for metric in &outcome.extra_metrics {
         table.row(vec![
@@ -86,6 +68,30 @@ pub(crate) fn text(outcome: &Outcome) -> String {
         text.push_str(&latency_table(outcome).text());
     }
     text
+}
+
+/// Adds the CPU time and memory of the server, if they were measured, and the client's CPU time.
+fn add_usage_rows(table: &mut Table, outcome: &Outcome) {
+    let seconds = outcome.usage.elapsed.as_secs_f64();
+    // CPU time per operation is meaningless for a workload that waits for timers.
+    let if_meaningful = |cpu_us: Option<f64>| if outcome.has_throughput { cpu_us } else { None };
+
+    if let Some(server) = outcome.usage.server {
+        let server_cores = server.cpu.as_secs_f64() / seconds;
+        let cpu = cpu_text(if_meaningful(outcome.server_cpu_us()), server_cores);
+        let peak = format_number(server.peak_rss_bytes as f64 / MIB);
+        let rss = format_number(server.rss_bytes as f64 / MIB);
+        table.row(vec!["server".to_owned(), format!("{cpu}; peak RSS {peak} MiB, RSS {rss} MiB")]);
+
+        if let Some(us) = if_meaningful(outcome.busiest_thread_us()) {
+            let text = format!("CPU {} µs/op, which limits throughput on many cores", format_number(us));
+            table.row(vec!["busiest thread".to_owned(), text]);
+        }
+    }
+
+    let client_cores = outcome.usage.client_cpu.as_secs_f64() / seconds;
+    let client_cpu_us = outcome.has_throughput.then(|| outcome.client_cpu_us());
+    table.row(vec!["client".to_owned(), cpu_text(client_cpu_us, client_cores)]);
 }
 
 /// Returns one outcome as a JSON object on one line.

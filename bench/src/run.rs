@@ -196,7 +196,8 @@ impl Run {
         Ok(Measured { usage: meter.end()?, counts: self.tally.take() })
     }
 
-    /// Waits for the tasks until [`GRACE`] after the end of the run, then aborts the rest.
+    /// Waits for the tasks until [`GRACE`] after the end of the run, then aborts the rest and
+    /// counts each of them as one unanswered request. Propagates the panic of a task.
     async fn join(&self, mut tasks: JoinSet<()>) {
         let overdue = async {
             tokio::select! {
@@ -215,14 +216,15 @@ impl Run {
                     Some(Ok(())) => {}
                     Some(Err(error)) => std::panic::resume_unwind(error.into_panic()),
                 },
-                () = &mut overdue => {
-                    let failure = Failure::timed_out(format!("no response within {GRACE:?} after the end of the run"));
-                    for caller_id in 0..tasks.len() {
-                        self.record_failure(caller_id, &failure);
-                    }
-                    return tasks.shutdown().await;
-                }
+                () = &mut overdue => break,
             }
         }
+
+        // Only the total is reported, so it does not matter to which caller a failure is charged.
+        let failure = Failure::timed_out(format!("no response within {GRACE:?} after the end of the run"));
+        for caller_id in 0..tasks.len() {
+            self.record_failure(caller_id, &failure);
+        }
+        tasks.shutdown().await;
     }
 }

@@ -15,6 +15,9 @@ const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 const HASH_KV: &str = "/etcdserverpb.Maintenance/HashKV";
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
+/// Number of `--keys` for which [`Job::LargeValues`] writes one value.
+const KEYS_PER_LARGE_VALUE: u64 = 300;
+
 /// A heavy job. The read-only ones come first, up to `StalledReaders`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(super) enum Job {
@@ -163,7 +166,8 @@ impl Job {
             Self::Compact => writes::compact(driver).await,
             Self::Defragment => driver.call(DEFRAGMENT, &DefragmentRequest::default()).await,
             Self::LargeValues => {
-                writes::put_each(driver, self.clients(), keys.div_ceil(300), LARGE_VALUE_BYTES).await
+                let value_count = keys.div_ceil(KEYS_PER_LARGE_VALUE);
+                writes::put_each(driver, self.clients(), value_count, LARGE_VALUE_BYTES).await
             }
             Self::PutFlood => {
                 let value_bytes = 16;

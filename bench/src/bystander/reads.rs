@@ -23,6 +23,8 @@ const PAGE_KEYS: i64 = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Length of the start of an HTTP response that is kept for error messages.
 const HTTP_START_BYTES: u64 = 1024;
+/// The minimum size of a response whose size is not checked.
+const ANY_SIZE: u64 = 0;
 
 pub(super) async fn count(driver: &Driver<'_>) -> Result<u64, Failure> {
     let request = RangeRequest { count_only: true, ..driver.range() };
@@ -63,14 +65,16 @@ pub(super) async fn read_in_pages(driver: &Driver<'_>) -> Result<(), Failure> {
 
     loop {
         let response = range.call(&request).await?;
-        driver.record_response(response.len() as u64, 0)?;
+        driver.record_response(response.len() as u64, ANY_SIZE)?;
         let page: RangeResponse = decode(response)?;
+
         // A page's count covers the rest of the range, regardless of the limit.
         check_count("keys in total", driver.settings.keys, key_count + page.count as u64)?;
         key_count += page.kvs.len() as u64;
 
-        let Some(last) = page.kvs.last().filter(|_| page.more) else {
-            return check_count("keys", driver.settings.keys, key_count);
+        let last = match page.kvs.last() {
+            Some(last) if page.more => last,
+            _ => return check_count("keys", driver.settings.keys, key_count),
         };
 
         // Continue directly after the last key, at the revision of the first page.
@@ -174,7 +178,7 @@ impl Watch {
     async fn next(&mut self, driver: &Driver<'_>) -> Result<WatchResponse, Failure> {
         let message = self.responses.next().await?;
         let message = message.ok_or_else(|| Failure::wrong_response("the watch stream has ended"))?;
-        driver.record_response(message.len() as u64, 0)?;
+        driver.record_response(message.len() as u64, ANY_SIZE)?;
 
         let response: WatchResponse = decode(message)?;
         if response.canceled {

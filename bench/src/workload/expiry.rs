@@ -173,9 +173,12 @@ impl ExpiryStats {
             };
 
             // The TTL started between `sent` and `received`. Use the bound that favours the server.
-            stats.early += u64::from(*deleted < granted.sent + granted.ttl);
-            let late = deleted.saturating_duration_since(granted.received + granted.ttl);
-            stats.lateness.record("late", late);
+            let earliest_expiry = granted.sent + granted.ttl;
+            let latest_expiry = granted.received + granted.ttl;
+            if *deleted < earliest_expiry {
+                stats.early += 1;
+            }
+            stats.lateness.record("late", deleted.saturating_duration_since(latest_expiry));
         }
         stats
     }

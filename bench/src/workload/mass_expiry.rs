@@ -38,6 +38,31 @@ const BASELINE_MARGIN: Duration = Duration::from_millis(200);
 /// Prefix of the other clients' keys, which separates them from the leases' keys.
 const BACKGROUND_PREFIX: &str = "~others/";
 
+/// The names of a phase in the progress bar, and of its requests in the report.
+struct PhaseLabels {
+    progress: &'static str,
+    put: &'static str,
+    get: &'static str,
+}
+
+const BASELINE: PhaseLabels = PhaseLabels { progress: "before", put: "put before", get: "get before" };
+const EXPIRING: PhaseLabels = PhaseLabels { progress: "during", put: "put", get: "get" };
+
+/// The results of one phase.
+struct Phase {
+    load: Measured,
+    /// Number of log entries other than the background puts, which the cluster wrote by itself.
+    extra_entries: f64,
+}
+
+impl Phase {
+    /// Creates the results of a phase in which the log grew from `start_index` to `end_index`.
+    fn new(labels: &PhaseLabels, load: Measured, start_index: u64, end_index: u64) -> Self {
+        let puts = load.counts.count(labels.put);
+        Self { load, extra_entries: end_index as f64 - start_index as f64 - puts as f64 }
+    }
+}
+
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MassExpiry {
     /// Number of leases, each with a key
@@ -78,11 +103,12 @@ impl MassExpiry {
         let granted = grant_with_keys(session, &connections, &keys, self.ttl).await?;
         let renewed = renew_all(&connections, &granted).await?;
         let expiry = |granted: &Granted| granted.sent + granted.ttl;
-        let baseline_end = renewed.iter().map(expiry).min().unwrap_or_else(Instant::now) - BASELINE_MARGIN;
+        let first_expiry = renewed.iter().map(expiry).min().unwrap_or_else(Instant::now);
         let last_expiry = renewed.iter().map(expiry).max().unwrap_or_else(Instant::now);
 
         // First phase: the baseline, until shortly before the first lease is due.
         let start_index = status::log_end(&session.endpoints).await?.index;
+        let baseline_end = first_expiry - BASELINE_MARGIN;
         let baseline_time = baseline_end.saturating_duration_since(Instant::now());
         if baseline_time < MIN_BASELINE {
             return Err(Failure::setup(
@@ -90,53 +116,57 @@ impl MassExpiry {
             ));
         }
         let load = BackgroundLoad { session, connections: &connections, keys: &background_keys };
-        let baseline = load
-            .drive("before", "put before", "get before", baseline_time, std::future::pending::<()>())
-            .await?;
+        let measured = load.drive(&BASELINE, baseline_time, std::future::pending::<()>()).await?;
         let middle_index = status::log_end(&session.endpoints).await?.index;
+        let baseline = Phase::new(&BASELINE, measured, start_index, middle_index);
 
         // Second phase: until all keys are deleted.
         let timeout =
             last_expiry.saturating_duration_since(Instant::now()) + Duration::from_secs(self.timeout_s);
         let all_deleted = async { recorder.join_next().await };
-        let expiring = load.drive("during", "put", "get", timeout, all_deleted).await?;
+        let measured = load.drive(&EXPIRING, timeout, all_deleted).await?;
         let end_index = status::log_end(&session.endpoints).await?.index;
+        let expiring = Phase::new(&EXPIRING, measured, middle_index, end_index);
+
         let deletions = deletions.lock().expect("the mutex is not poisoned").clone();
         let stats = ExpiryStats::of(&renewed, &deletions);
-
-        // Log entries other than the background puts were written by the cluster itself.
-        let extra_entries = |from: u64, to: u64, put_kind: &str, measured: &Measured| {
-            to as f64 - from as f64 - measured.counts.count(put_kind) as f64
-        };
-        let baseline_entries = extra_entries(start_index, middle_index, "put before", &baseline);
-        let expiry_entries = extra_entries(middle_index, end_index, "put", &expiring);
-
-        let first_expiry = baseline_end + BASELINE_MARGIN;
         let last_deletion = deletions.iter().flatten().max();
         let expiry_time = last_deletion.map(|last| last.saturating_duration_since(first_expiry));
-        let p99_before = baseline.counts.all().value_at_quantile(0.99) as f64 / 1000.0;
+        Ok(self.outcome(session, baseline, expiring, stats, expiry_time.unwrap_or_default()))
+    }
 
-        let mut outcome = Outcome::from_requests(session, "mass-expiry", expiring);
+    /// Combines both phases into one outcome, whose overall latency is that of the second phase.
+    /// `expiry_time` lasts from the first lease's due time to the last deletion.
+    fn outcome(
+        &self,
+        session: &Session,
+        baseline: Phase,
+        expiring: Phase,
+        stats: ExpiryStats,
+        expiry_time: Duration,
+    ) -> Outcome {
+        let mut outcome = Outcome::from_requests(session, "mass-expiry", expiring.load);
         // The load has a fixed rate, so only its latency is meaningful.
         outcome.has_throughput = false;
-        let p99_during = outcome.latency.value_at_quantile(0.99) as f64 / 1000.0;
-        outcome.errors.merge(baseline.counts.errors.clone());
-        outcome.kinds.extend(baseline.counts.kinds);
+
+        // The histograms count microseconds.
+        let p99_before_ms = baseline.load.counts.all().value_at_quantile(0.99) as f64 / 1000.0;
+        let p99_during_ms = outcome.latency.value_at_quantile(0.99) as f64 / 1000.0;
+        let max_delay_ms = stats.lateness.all().max() as f64 / 1000.0;
         outcome.extra_metrics = vec![
             Metric::neutral("leases", "", self.leases as f64),
-            Metric::lower("p99 before", "ms", p99_before),
-            Metric::lower("p99 during", "ms", p99_during),
-            Metric::lower(
-                "first due to last gone",
-                "ms",
-                expiry_time.unwrap_or_default().as_secs_f64() * 1000.0,
-            ),
-            Metric::lower("last late", "ms", stats.lateness.all().max() as f64 / 1000.0),
-            Metric::lower("log entries to remove them", "", expiry_entries),
-            Metric::lower("log entries to count them", "", baseline_entries),
+            Metric::lower("p99 before", "ms", p99_before_ms),
+            Metric::lower("p99 during", "ms", p99_during_ms),
+            Metric::lower("first due to last gone", "ms", expiry_time.as_secs_f64() * 1000.0),
+            Metric::lower("last late", "ms", max_delay_ms),
+            Metric::lower("log entries to remove them", "", expiring.extra_entries),
+            Metric::lower("log entries to count them", "", baseline.extra_entries),
         ];
+
+        outcome.errors.merge(baseline.load.counts.errors.clone());
+        outcome.kinds.extend(baseline.load.counts.kinds);
         stats.add_violations(session, self.timeout_s, &mut outcome);
-        Ok(outcome)
+        outcome
     }
 }
 
@@ -209,13 +239,10 @@ struct BackgroundLoad<'a> {
 }
 
 impl BackgroundLoad<'_> {
-    /// Generates the load for `duration`, or until `done` completes. Latencies are recorded under
-    /// `put_kind` and `get_kind`.
+    /// Generates the load for `duration`, or until `done` completes.
     async fn drive<T>(
         &self,
-        label: &'static str,
-        put_kind: &'static str,
-        get_kind: &'static str,
+        labels: &PhaseLabels,
         duration: Duration,
         done: impl Future<Output = T>,
     ) -> Result<Measured, Failure> {
@@ -223,15 +250,15 @@ impl BackgroundLoad<'_> {
         let limit = Limit { total: None, duration, warmup: Duration::ZERO, rate };
         let values = self.session.values();
 
-        let run = self.session.begin(label, limit);
+        let run = self.session.begin(labels.progress, limit);
         let tasks = run.spawn(self.session.callers(self.connections, |connection, index| BackgroundCaller {
             put: connection.method(PUT),
             range: connection.method(RANGE),
             keys: self.keys.clone(),
             values: values.clone(),
             rng: self.session.rng(index),
-            put_kind,
-            get_kind,
+            put_kind: labels.put,
+            get_kind: labels.get,
         }));
 
         let finishing = run.finish(tasks, async {});

@@ -92,6 +92,7 @@ struct RangeCount {
 }
 
 impl Caller for Reader {
+    /// Sends a put, or reads a span of keys and checks that the response is complete.
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         // `puts` is the percentage of requests that write instead.
         if self.rng.random_range(0..100) < self.range.puts {

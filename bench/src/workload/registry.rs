@@ -70,13 +70,13 @@ impl Registry {
 
         // Renew all instances once before the measurement, because the first ones were registered
         // long ago.
-        let unmeasured = Limit {
+        let one_round = Limit {
             total: Some(messages.len() as u64),
             duration: Duration::from_secs(600),
             warmup: Duration::ZERO,
             rate: None,
         };
-        self.send(session, &connections, &messages, "warming up", unmeasured).await?;
+        self.send(session, &connections, &messages, "warming up", one_round).await?;
 
         // By default, each instance sends three heartbeats per TTL, as the client libraries do.
         let interval_s = self.ttl as f64 / 3.0;
@@ -85,20 +85,7 @@ impl Registry {
         let start_index = status::log_end(&session.endpoints).await?.index;
         let mut outcome = self.send(session, &connections, &messages, "registry", limit).await?;
         let end_index = status::log_end(&session.endpoints).await?.index;
-
-        // The run counted messages, but the report counts the heartbeats in them.
-        let seconds = outcome.usage.elapsed.as_secs_f64().max(1e-9);
-        let heartbeats = outcome.operations * u64::from(self.instances) / messages.len() as u64;
-        outcome.operations = heartbeats;
-        outcome.unit = "heartbeats";
-        outcome.extra_metrics = vec![
-            Metric::neutral("instances", "", f64::from(self.instances)),
-            Metric::lower("log entries", "/s", (end_index - start_index) as f64 / seconds),
-        ];
-        if let Some(server) = outcome.usage.server {
-            let share = server.cpu.as_secs_f64() / seconds * 100.0;
-            outcome.extra_metrics.push(Metric::lower("CPU", "% of a core", share));
-        }
+        self.add_results(&mut outcome, messages.len() as u64, end_index - start_index);
 
         let new_deregistrar = |connection: &Connection, _| Deregistrar {
             deregister: connection.method(DEREGISTER),
@@ -106,6 +93,23 @@ impl Registry {
         };
         session.prepare("deregistering", instances.len() as u64, &connections, new_deregistrar).await?;
         Ok(outcome)
+    }
+
+    /// Makes `outcome` count heartbeats instead of messages, and adds the log's growth and the
+    /// server's CPU usage. It takes `messages_per_round` messages to renew every instance once.
+    fn add_results(&self, outcome: &mut Outcome, messages_per_round: u64, log_entries: u64) {
+        outcome.operations = outcome.operations * u64::from(self.instances) / messages_per_round;
+        outcome.unit = "heartbeats";
+
+        let seconds = outcome.usage.elapsed.as_secs_f64().max(1e-9);
+        outcome.extra_metrics = vec![
+            Metric::neutral("instances", "", f64::from(self.instances)),
+            Metric::lower("log entries", "/s", log_entries as f64 / seconds),
+        ];
+        if let Some(server) = outcome.usage.server {
+            let cpu_percent = server.cpu.as_secs_f64() / seconds * 100.0;
+            outcome.extra_metrics.push(Metric::lower("CPU", "% of a core", cpu_percent));
+        }
     }
 
     /// Returns the heartbeat of instance `number`, whose ID is a distinct address in 10.0.0.0/8.
@@ -179,6 +183,7 @@ struct HeartbeatSender {
 }
 
 impl Caller for HeartbeatSender {
+    /// Sends the ticket's message of heartbeats. Fails unless every instance is reported as alive.
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let message = &self.messages[ticket.number as usize % self.messages.len()];
         self.outgoing.send(message)?;

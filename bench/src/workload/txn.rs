@@ -41,6 +41,8 @@ pub(crate) enum CompareField {
 }
 
 impl Txn {
+    /// Measures compare-and-swap transactions, and reports the share that succeeded. Fails if there
+    /// are too few keys for the clients.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let keys_needed = self.shared.max(1) + session.load.clients as u64;
         let available = session.keys.count;
@@ -68,14 +70,10 @@ impl Txn {
         let measured = session.drive("txn", callers).await?;
 
         let name = if self.shared == 0 { "txn".to_owned() } else { format!("txn-shared-{}", self.shared) };
-        let swapped = measured.counts.count(SWAPPED);
-        let total = measured.counts.all().len();
+        let attempts = measured.counts.all().len().max(1);
+        let swapped_percent = measured.counts.count(SWAPPED) as f64 * 100.0 / attempts as f64;
         let mut outcome = Outcome::from_requests(session, name, measured);
-        outcome.extra_metrics.push(Metric::neutral(
-            "swapped",
-            "% of txns",
-            swapped as f64 * 100.0 / total.max(1) as f64,
-        ));
+        outcome.extra_metrics.push(Metric::neutral("swapped", "% of txns", swapped_percent));
         Ok(outcome)
     }
 }

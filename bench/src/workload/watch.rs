@@ -73,19 +73,7 @@ impl Watch {
         let acknowledged = Arc::new(AtomicU64::new(0));
 
         let (stop_sender, stop_receiver) = tokio::sync::watch::channel(false);
-        let mut receivers = JoinSet::new();
-        for (caller_id, mut stream) in streams.into_iter().enumerate() {
-            let run = run.clone();
-            let delivered = delivered.clone();
-            let mut stop_receiver = stop_receiver.clone();
-            receivers.spawn(async move {
-                let received = stream.receive(&run, caller_id, epoch, &delivered, &mut stop_receiver).await;
-                if let Err(failure) = received {
-                    run.record_failure(caller_id, &failure);
-                }
-                stream.stats
-            });
-        }
+        let receivers = spawn_receivers(streams, &run, epoch, &delivered, &stop_receiver);
 
         let values = session.values();
         let writers = run.spawn(session.callers(&connections, |connection, index| Putter {
@@ -143,14 +131,18 @@ impl Watch {
         let histogram_of = |kind: &str| {
             outcome.kinds.iter().find(|(name, _)| *name == kind).map(|(_, histogram)| histogram.clone())
         };
-        let events = histogram_of(EVENT);
-        let puts = histogram_of(PUT_KIND);
-        outcome.extra_metrics.push(Metric::neutral("watchers", "", f64::from(self.watchers)));
-        let puts_per_s = puts.map_or(0.0, |puts| puts.len() as f64 / outcome.usage.elapsed.as_secs_f64());
-        outcome.extra_metrics.push(Metric::higher("puts", "/s", puts_per_s));
-        outcome.extra_metrics.push(Metric::lower("lost", "events", lost as f64));
+        let event_latency = histogram_of(EVENT);
+        let put_latency = histogram_of(PUT_KIND);
 
-        outcome.latency = events.unwrap_or_else(crate::tally::empty_histogram);
+        let seconds = outcome.usage.elapsed.as_secs_f64();
+        let puts_per_s = put_latency.map_or(0.0, |histogram| histogram.len() as f64 / seconds);
+        outcome.extra_metrics.extend([
+            Metric::neutral("watchers", "", f64::from(self.watchers)),
+            Metric::higher("puts", "/s", puts_per_s),
+            Metric::lower("lost", "events", lost as f64),
+        ]);
+
+        outcome.latency = event_latency.unwrap_or_else(crate::tally::empty_histogram);
         outcome.operations = outcome.latency.len();
         outcome.unit = "events";
     }
@@ -259,6 +251,31 @@ impl Stream {
             delivered.fetch_add(response.events.len() as u64, Ordering::Relaxed);
         }
     }
+}
+
+/// Spawns a task for each stream, which runs [`Stream::receive`] until `stop` is set and then
+/// returns the statistics of its watchers. A stream that fails is recorded in `run` and ends early.
+fn spawn_receivers(
+    streams: Vec<Stream>,
+    run: &Arc<Run>,
+    epoch: Instant,
+    delivered: &Arc<AtomicU64>,
+    stop: &Receiver<bool>,
+) -> JoinSet<Vec<WatcherStats>> {
+    let mut receivers = JoinSet::new();
+    for (caller_id, mut stream) in streams.into_iter().enumerate() {
+        let run = run.clone();
+        let delivered = delivered.clone();
+        let mut stop = stop.clone();
+        receivers.spawn(async move {
+            let received = stream.receive(&run, caller_id, epoch, &delivered, &mut stop).await;
+            if let Err(failure) = received {
+                run.record_failure(caller_id, &failure);
+            }
+            stream.stats
+        });
+    }
+    receivers
 }
 
 /// Waits until every watcher has received every acknowledged put, or until no event has arrived for
