@@ -209,25 +209,11 @@ impl LocalCheck {
         // `run` applies the timeout itself, so that a timeout is logged like any other failure.
         let times =
             CheckTimes { timeout: self.times.timeout.saturating_add(Duration::from_secs(1)), ..self.times };
-        let shared = Arc::new((self, name, Mutex::new(Verdict::PASSING)));
+        let check = Arc::new(LoggedCheck { check: self, name, last_verdict: Mutex::new(Verdict::PASSING) });
 
         instance.check(times, move || {
-            let shared = shared.clone();
-            async move {
-                let (check, name, previous) = &*shared;
-                let verdict = check.run().await;
-                let previous_verdict = std::mem::replace(&mut *previous.lock(), verdict.clone());
-                if previous_verdict != verdict {
-                    warn(&match verdict.health {
-                        Health::Passing => format!("the health check of {name} passes"),
-                        Health::Warning => {
-                            format!("the health check of {name} reports a warning: {}", verdict.reason)
-                        }
-                        _ => format!("the health check of {name} fails: {}", verdict.reason),
-                    });
-                }
-                CheckResult { health: verdict.health, note: verdict.reason }
-            }
+            let check = check.clone();
+            async move { check.run().await }
         })
     }
 
@@ -243,6 +229,35 @@ impl LocalCheck {
                 Err(_) => Verdict::timed_out(timeout),
             },
         }
+    }
+}
+
+/// A local check that remembers its verdict, so that only changes are logged.
+struct LoggedCheck {
+    check: LocalCheck,
+    /// The instance's name in log lines.
+    name: String,
+    last_verdict: Mutex<Verdict>,
+}
+
+impl LoggedCheck {
+    /// Runs the check once, and logs the verdict if it differs from the previous one.
+    async fn run(&self) -> CheckResult {
+        let verdict = self.check.run().await;
+        let previous_verdict = std::mem::replace(&mut *self.last_verdict.lock(), verdict.clone());
+
+        if previous_verdict != verdict {
+            let name = &self.name;
+            let message = match verdict.health {
+                Health::Passing => format!("the health check of {name} passes"),
+                Health::Warning => {
+                    format!("the health check of {name} reports a warning: {}", verdict.reason)
+                }
+                _ => format!("the health check of {name} fails: {}", verdict.reason),
+            };
+            warn(&message);
+        }
+        CheckResult { health: verdict.health, note: verdict.reason }
     }
 }
 

@@ -68,21 +68,12 @@ impl Cluster {
         self.check_data_dir()?;
         self.check_ports_free()?;
 
-        let arguments =
-            (0..self.members).map(|number| self.arguments(number)).collect::<Result<Vec<_>, _>>()?;
-
         let (sender, mut events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
-        let mut members = BTreeMap::new();
-        for (number, arguments) in (0..).zip(arguments) {
-            let member =
-                Member::start(&self.server_binary(), &member_name(number), arguments, sender.clone())?;
-            members.insert(member_name(number), member);
-        }
+        let mut running = self.start_members(&sender)?;
 
-        let mut running = RunningMembers { members, colours: std::io::stdout().is_terminal() };
         let ready = wait_until_ready(self.endpoints());
         tokio::pin!(ready);
-        let mut announced = false;
+        let mut is_ready = false;
         loop {
             tokio::select! {
                 biased;
@@ -92,8 +83,8 @@ impl Cluster {
                     return running.stop(&mut signals, &mut events).await;
                 }
                 Some(event) = events.recv() => running.handle_event(event)?,
-                () = &mut ready, if !announced => {
-                    announced = true;
+                () = &mut ready, if !is_ready => {
+                    is_ready = true;
                     self.announce()?;
                 }
             }
@@ -103,11 +94,25 @@ impl Cluster {
 
             // Without a quorum the remaining members would wait forever.
             let has_quorum = running.members.len() * 2 > usize::from(self.members);
-            if !announced && !has_quorum {
+            if !is_ready && !has_quorum {
                 running.stop(&mut signals, &mut events).await?;
                 return Err(Failure::failed("too many members exited during startup; see their logs above"));
             }
         }
+    }
+
+    /// Starts all members, which report to `events`. Starts none if the flags of any are invalid.
+    fn start_members(&self, events: &mpsc::Sender<MemberEvent>) -> Result<RunningMembers, Failure> {
+        let command_lines =
+            (0..self.members).map(|number| self.arguments(number)).collect::<Result<Vec<_>, _>>()?;
+
+        let mut members = BTreeMap::new();
+        for (number, arguments) in (0..).zip(command_lines) {
+            let name = member_name(number);
+            let member = Member::start(&self.server_binary(), &name, arguments, events.clone())?;
+            members.insert(name, member);
+        }
+        Ok(RunningMembers { members, uses_colours: std::io::stdout().is_terminal() })
     }
 
     /// Checks that `--dir` is unused or was created with the same member count and ports. Members
@@ -223,7 +228,7 @@ impl Cluster {
 /// The members that are still running.
 struct RunningMembers {
     members: BTreeMap<String, Member>,
-    colours: bool,
+    uses_colours: bool,
 }
 
 impl RunningMembers {
@@ -232,7 +237,7 @@ impl RunningMembers {
         match event {
             MemberEvent::Line { member, line } => {
                 let number = member.trim_start_matches('m').parse::<u8>().unwrap_or(0);
-                if self.colours {
+                if self.uses_colours {
                     // Cycle through the six ANSI colours from red (31) to cyan (36).
                     print_line(&format!("\x1b[{}m{member} |\x1b[0m {line}", 31 + number % 6))
                 } else {

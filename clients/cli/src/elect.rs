@@ -61,14 +61,14 @@ pub struct Elect {
 /// The progress of a candidacy.
 #[derive(Default)]
 struct Progress {
-    elected: Cell<bool>,
+    is_elected: Cell<bool>,
     /// The command's exit code, or the reason why there is none.
     exit_code: Cell<Option<Result<u8, Failure>>>,
 }
 
 impl Elect {
     /// Campaigns in the election, runs the command once elected, and returns the command's exit
-    /// code.
+    /// code. Fails if a signal arrives or `--wait` ends before the election.
     pub async fn run(self) -> Result<u8, Failure> {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = whoami::labels(&self.command);
@@ -85,10 +85,11 @@ impl Elect {
             "standing for {} as a candidate; run `tenure why {}` to see the current leader",
             self.name, self.name
         ));
+
         let progress = Progress::default();
-        let result = {
+        let campaign_result = {
             let campaign = candidate.run_within(self.wait.unwrap_or(Duration::MAX), |term| async {
-                progress.elected.set(true);
+                progress.is_elected.set(true);
                 progress.exit_code.set(Some(self.lead(term).await));
             });
             let mut campaign = std::pin::pin!(campaign);
@@ -98,16 +99,16 @@ impl Elect {
                     signal = signals.next() => {
                         let name = signals::name(signal);
                         // Before the election, a signal cancels the campaign.
-                        if !progress.elected.get() {
+                        if !progress.is_elected.get() {
                             close_session(&session).await;
                             return Err(Failure::not_acquired(format!("received {name} before being elected")));
                         }
                         // After the command has exited, a signal interrupts the resignation. While
                         // the command runs, `Running` forwards signals to it, so they are ignored
                         // here.
-                        if let Some(result) = progress.exit_code.take() {
+                        if let Some(exit_code) = progress.exit_code.take() {
                             warn(&format!("received {name}: the leadership ends when the session expires"));
-                            return result;
+                            return exit_code;
                         }
                     }
                 }
@@ -116,9 +117,9 @@ impl Elect {
 
         close_session(&session).await;
         // The command's result takes precedence over that of the campaign.
-        match (progress.exit_code.take(), result) {
-            (Some(code), _) => code,
-            (None, Err(error)) if progress.elected.get() => Err(Failure::lost(error)),
+        match (progress.exit_code.take(), campaign_result) {
+            (Some(exit_code), _) => exit_code,
+            (None, Err(error)) if progress.is_elected.get() => Err(Failure::lost(error)),
             (None, Err(error)) => Err(acquire_failure(error, self.wait.is_some())),
             (None, Ok(_)) => {
                 Err(Failure::not_acquired(format!("not elected in {} within --wait", self.name)))

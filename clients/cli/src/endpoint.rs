@@ -80,8 +80,8 @@ impl EndpointArgs {
         let unreachable = statuses.iter().filter(|member| member.status.is_err());
         let unreachable: Vec<&str> = unreachable.map(|member| member.address.as_str()).collect();
 
-        let metadata = statuses.iter().map(|member| self.status_metadata(member));
-        let metadata = futures::future::join_all(metadata).await;
+        let requests = statuses.iter().map(|member| self.status_metadata(member));
+        let metadata = futures::future::join_all(requests).await;
 
         let header = &[
             "ENDPOINT", "ID", "ROLE", "VERSION", "REVISION", "SIZE", "TERM", "APPLIED", "TENURE", "LEVEL",
@@ -119,21 +119,14 @@ impl EndpointArgs {
             |member: &MemberStatus| self.endpoints.client_with_timeout(&member.address, HEALTH_TIMEOUT);
         let clients: Vec<Client> = statuses.iter().map(client_for).collect::<Result<_, _>>()?;
 
-        let checks =
+        let probes =
             statuses.iter().zip(clients).map(|(member, member_client)| Health::check(member, member_client));
-        let checks = futures::future::join_all(checks).await;
+        let checks = futures::future::join_all(probes).await;
 
-        let rows = checks.iter().map(|check| {
-            let healthy = if check.error.is_none() { "yes" } else { "no" };
-            let elapsed = format!("{:.1} ms", check.elapsed.as_secs_f64() * 1e3);
-            vec![check.address.to_owned(), healthy.into(), elapsed, check.error.clone().unwrap_or_default()]
-        });
-        let json = checks.iter().map(|check| {
-            let elapsed_ms = check.elapsed.as_secs_f64() * 1e3;
-            json!({ "endpoint": check.address, "health": check.error.is_none(), "tookMs": elapsed_ms, "error": check.error })
-        });
         let header = &["ENDPOINT", "HEALTHY", "TOOK", "ERROR"];
-        output::print_all(self.output, header, rows.collect(), json.collect())?;
+        let rows = checks.iter().map(|check| check.table_row()).collect();
+        let json = checks.iter().map(|check| check.json()).collect();
+        output::print_all(self.output, header, rows, Value::Array(json))?;
 
         let failed = checks.iter().filter(|check| check.error.is_some());
         let unreachable: Vec<&str> =
@@ -255,5 +248,20 @@ impl Health<'_> {
             elapsed: started.elapsed(),
             error,
         }
+    }
+
+    fn table_row(&self) -> Vec<String> {
+        let healthy = if self.error.is_none() { "yes" } else { "no" };
+        let elapsed = format!("{:.1} ms", self.elapsed.as_secs_f64() * 1e3);
+        vec![self.address.to_owned(), healthy.into(), elapsed, self.error.clone().unwrap_or_default()]
+    }
+
+    fn json(&self) -> Value {
+        json!({
+            "endpoint": self.address,
+            "health": self.error.is_none(),
+            "tookMs": self.elapsed.as_secs_f64() * 1e3,
+            "error": self.error,
+        })
     }
 }

@@ -96,16 +96,7 @@ impl Get {
         };
 
         if self.author {
-            let format = match self.output {
-                None | Some(Format::Table) => output::Format::Table,
-                Some(Format::Json) => output::Format::Json,
-                Some(Format::Value | Format::Raw) => {
-                    return Err(Failure::failed(
-                        "--author prints a table or JSON; choose -o table or -o json",
-                    ));
-                }
-            };
-            return authors::print(&client, key, end, self.limit, format).await;
+            return authors::print(&client, key, end, self.limit, self.author_format()?).await;
         }
 
         if self.output == Some(Format::Raw) {
@@ -118,6 +109,18 @@ impl Get {
         }
     }
 
+    /// Returns the output format for `--author`. Fails for the formats that print only values.
+    fn author_format(&self) -> Result<output::Format, Failure> {
+        match self.output {
+            None | Some(Format::Table) => Ok(output::Format::Table),
+            Some(Format::Json) => Ok(output::Format::Json),
+            Some(Format::Value | Format::Raw) => {
+                Err(Failure::failed("--author prints a table or JSON; choose -o table or -o json"))
+            }
+        }
+    }
+
+    /// Prints a single key, by default only its value. Fails if the key does not exist.
     async fn print_key(&self, client: &Client, key: &[u8]) -> Result<(), Failure> {
         let mut get = client.kv().get(key).limit(self.limit).revision(self.rev);
         if self.serializable {
@@ -146,6 +149,7 @@ impl Get {
         let mut from = if key.is_empty() { vec![0] } else { key };
         let mut revision = self.rev;
         let mut page_size = PAGE_KEYS_FIRST;
+        // A `--limit` of 0 means no limit, in which case `remaining` is ignored.
         let mut remaining = self.limit;
         let mut printer = Printer::new(self.output.unwrap_or(Format::Table));
 

@@ -39,31 +39,41 @@ async fn find_problem(address: &str, files: Option<&TlsFiles>) -> Option<String>
     let port = url.port_u16()?;
     let socket = TcpStream::connect((host, port)).await.ok()?;
 
-    let Some(files) = files else {
-        // The command used no TLS, so check whether the member requires it. One address may serve
-        // both schemes.
-        if responds(socket).await.is_ok() {
-            return None;
-        }
+    match files {
+        None => find_problem_without_tls(socket, host, port).await,
+        Some(files) => find_problem_with_tls(socket, host, port, files).await,
+    }
+}
 
-        let socket = TcpStream::connect((host, port)).await.ok()?;
-        let trust_any = config(Arc::new(AnyServer), &TlsFiles::default())?;
-        let speaks_tls = match responds_with_tls(socket, host, trust_any).await {
-            Ok(_) => true,
-            // Only a TLS server sends an alert, such as for a missing client certificate.
-            Err(error) => matches!(tls_error(&error), Some(Error::AlertReceived(_))),
-        };
-        let advice = "the member requires TLS; pass --cacert, and --cert and --key if it requires a client certificate";
-        return speaks_tls.then(|| advice.to_owned());
+/// Returns advice if the member requires TLS. `socket` is an unused connection to it.
+async fn find_problem_without_tls(socket: TcpStream, host: &str, port: u16) -> Option<String> {
+    // One address may serve both schemes, so clear text is tried first.
+    if responds(socket).await.is_ok() {
+        return None;
+    }
+
+    let socket = TcpStream::connect((host, port)).await.ok()?;
+    let trust_any = config(Arc::new(AnyServer), &TlsFiles::default())?;
+    let speaks_tls = match responds_with_tls(socket, host, trust_any).await {
+        Ok(_) => true,
+        // Only a TLS server sends an alert, such as for a missing client certificate.
+        Err(error) => matches!(tls_error(&error), Some(Error::AlertReceived(_))),
     };
+    let advice =
+        "the member requires TLS; pass --cacert, and --cert and --key if it requires a client certificate";
+    speaks_tls.then(|| advice.to_owned())
+}
 
-    // The command used TLS, so repeat its handshake to obtain the error.
+/// Repeats the command's handshake on the unused connection `socket`. Returns advice if the
+/// handshake fails with a TLS error, or if the member serves only clear text.
+async fn find_problem_with_tls(socket: TcpStream, host: &str, port: u16, files: &TlsFiles) -> Option<String> {
     let trust = match &files.ca {
         Some(path) => TrustStore::from_pem(&read(path)?).ok()?,
         None => TrustStore::system()?,
     };
     let config = config(Arc::new(Verifier::new(Arc::new(trust))), files)?;
-    let error = responds_with_tls(socket, host, config).await.err()?;
+
+    let Err(error) = responds_with_tls(socket, host, config).await else { return None };
     if let Some(error) = tls_error(&error).filter(|error| !matches!(error, Error::InvalidMessage(_))) {
         return Some(format!("{}{}", tenure_tls::explain(error), advice(error)));
     }

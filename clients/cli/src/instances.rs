@@ -102,16 +102,7 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
             object["check"] = check.map_or(Value::Null, check_json);
         }
     }
-
-    for (title, cell) in OPTIONAL_COLUMNS {
-        let cells: Vec<String> = instances.iter().map(cell).collect();
-        if cells.iter().any(|cell| !cell.is_empty()) {
-            header.push(title);
-            for (row, cell) in rows.iter_mut().zip(cells) {
-                row.push(if cell.is_empty() { "-".into() } else { cell });
-            }
-        }
-    }
+    add_optional_columns(&mut header, &mut rows, &instances);
 
     let mut text = format!("service {}\n{}", escape(name), output::format_table(&header, rows));
     let mut absent_objects = Vec::new();
@@ -121,6 +112,22 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
         absent_objects.push(json!({ "id": id, "draining": drain.is_some(), "maintenance": maintenance }));
     }
     Ok(Some((text, json!({ "instances": objects, "absent": absent_objects }))))
+}
+
+/// Appends each of [`OPTIONAL_COLUMNS`] for which any instance has a value. `rows` has one row per
+/// instance, in the same order.
+fn add_optional_columns(header: &mut Vec<&'static str>, rows: &mut [Vec<String>], instances: &[Instance]) {
+    for (title, format_cell) in OPTIONAL_COLUMNS {
+        let cells: Vec<String> = instances.iter().map(format_cell).collect();
+        if cells.iter().all(String::is_empty) {
+            continue;
+        }
+
+        header.push(title);
+        for (row, cell) in rows.iter_mut().zip(cells) {
+            row.push(if cell.is_empty() { "-".into() } else { cell });
+        }
+    }
 }
 
 fn version(instance: &Instance) -> String {

@@ -8,7 +8,7 @@ use tenure_client::proto::tenure::v1::set_instance_request::Change;
 use tenure_client::proto::tenure::v1::set_instance_response::Outcome;
 use tenure_client::proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_client::proto::tenure::v1::*;
-use tenure_client::whole_seconds;
+use tenure_client::{Client, whole_seconds};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
@@ -80,6 +80,7 @@ pub struct Break {
 }
 
 impl Break {
+    /// Revokes the grant with the given fencing token. Fails if that grant has already ended.
     pub async fn run(self) -> Result<(), Failure> {
         let request = BreakLockRequest {
             name: self.name.clone(),
@@ -109,6 +110,14 @@ fn announce_wait(max_wait_s: i64) {
         warn(&format!(
             "successors wait up to {wait} for the holder to stop, and then until any lock delay expires"
         ));
+    }
+}
+
+/// Prints how long the successor may have to wait for the former leader to confirm that it has
+/// stopped: the TTL of the leader's session. Prints nothing if the session cannot be read.
+async fn announce_confirmation_wait(client: &Client, session: i64) {
+    if let Ok(response) = client.admin().session(GetSessionRequest { session }).await {
+        announce_wait(response.session.map_or(0, |session| session.ttl));
     }
 }
 
@@ -161,16 +170,12 @@ impl Transfer {
                 Phase::Requested => print_line("requested a handover from the leader")?,
                 Phase::Vacant => {
                     print_line("the leader's term has ended; waiting for the successor")?;
-                    // A leader with an acquisition ID confirms when it has stopped. The successor
-                    // waits for that confirmation, for at most the TTL of the leader's session.
+                    // Only a leader with an acquisition ID confirms that it has stopped.
                     if let Some(leader) = &leader
                         && leader.acquisition_id != 0
                         && !self.skip_delay
                     {
-                        let request = GetSessionRequest { session: leader.session_id };
-                        if let Ok(response) = client.admin().session(request).await {
-                            announce_wait(response.session.map_or(0, |session| session.ttl));
-                        }
+                        announce_confirmation_wait(&client, leader.session_id).await;
                     }
                 }
                 Phase::Committed => return print_line(&format!("{} leads, epoch {}", self.to, event.epoch)),
@@ -325,7 +330,8 @@ async fn update_instance(
     match response.outcome() {
         Outcome::Set | Outcome::Unspecified => {
             let updated = response.instance.unwrap_or_default();
-            if is_drain && !updated.drain.as_ref().is_some_and(|drain| drain.persistent) {
+            let has_persistent_drain = updated.drain.as_ref().is_some_and(|drain| drain.persistent);
+            if is_drain && !has_persistent_drain {
                 warn(
                     "a member runs an earlier version, so the drain ends when the instance restarts; \
                      upgrade all members",

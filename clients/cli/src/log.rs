@@ -148,7 +148,9 @@ impl Dump {
             let mut text = String::new();
             for (id, payload) in entries {
                 let entry = Entry::decode(id, payload.to_vec());
-                undecodable += u64::from(entry.kind == entry::UNKNOWN);
+                if entry.kind == entry::UNKNOWN {
+                    undecodable += 1;
+                }
                 if key.as_ref().is_none_or(|key| entry.writes(key, self.prefix)) {
                     text += &self.format_entry(id, entry);
                     text.push('\n');
@@ -159,6 +161,8 @@ impl Dump {
         Ok(undecodable)
     }
 
+    /// Formats an entry as one line. Only a table row is truncated, after [`COMMAND_CHARS_MAX`]
+    /// characters of the command.
     fn format_entry(&self, id: LogId, entry: Entry) -> String {
         if self.output == Format::Json {
             return output::json_line(&json!({
@@ -170,11 +174,13 @@ impl Dump {
             }));
         }
 
-        let user = entry.user.map(|user| ("user".to_owned(), Value::from(user)));
-        let fields = user.into_iter().chain(entry.fields.as_object().cloned().unwrap_or_default());
-        let fields: Vec<String> =
+        let user_field = entry.user.map(|user| ("user".to_owned(), Value::from(user)));
+        let command_fields = entry.fields.as_object().cloned().unwrap_or_default();
+        let fields = user_field.into_iter().chain(command_fields);
+        let pairs: Vec<String> =
             fields.map(|(name, value)| format!("{name}={}", output::json_line(&value))).collect();
-        let mut command = fields.join(" ");
+
+        let mut command = pairs.join(" ");
         if let Some((cut, _)) = command.char_indices().nth(COMMAND_CHARS_MAX) {
             command.replace_range(cut.., "...");
         }

@@ -52,12 +52,15 @@ impl Login {
             return Ok(Some((name.to_owned(), password.to_owned())));
         }
 
-        if self.prompted_password.get().is_none() {
-            let password = prompt_password(&format!("Password of {user}: "))?;
-            // `set` fails only if another thread has stored a password first.
-            let _ = self.prompted_password.set(password);
-        }
-        Ok(Some((user.clone(), self.prompted_password.get().cloned().unwrap_or_default())))
+        // The answer is kept, so that the user is prompted only once.
+        let password = match self.prompted_password.get() {
+            Some(password) => password,
+            None => {
+                let entered = prompt_password(&format!("Password of {user}: "))?;
+                self.prompted_password.get_or_init(|| entered)
+            }
+        };
+        Ok(Some((user.clone(), password.clone())))
     }
 
     /// Returns the environment variables that pass these credentials on to a child process.

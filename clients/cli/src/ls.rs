@@ -61,23 +61,43 @@ struct Listing {
 }
 
 impl Ls {
+    /// Prints one table for each kind of object, or a single JSON object with all kinds.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
-        let all = [Kind::Locks, Kind::Elections, Kind::Services];
-        let kinds = self.kind.map_or(all.to_vec(), |kind| vec![kind]);
+        let mut listings = self.list_permitted(&client).await?;
+
+        if self.output == Format::Json {
+            let object: serde_json::Map<String, Value> =
+                listings.into_iter().map(|listing| (listing.name.to_owned(), listing.json.into())).collect();
+            return print_json(&Value::Object(object));
+        }
+
+        // An empty table is printed only if it is the only one.
+        let is_single_kind = listings.len() == 1;
+        listings.retain(|listing| is_single_kind || !listing.rows.is_empty());
+        let tables = listings.into_iter().map(|listing| output::format_table(listing.header, listing.rows));
+        print_line(&tables.collect::<Vec<_>>().join("\n\n"))
+    }
+
+    /// Lists the requested kind, or else the default kinds. Warns about those that the user may not
+    /// read, and fails if that applies to all of them.
+    async fn list_permitted(&self, client: &Client) -> Result<Vec<Listing>, Failure> {
+        let kinds = match self.kind {
+            Some(kind) => vec![kind],
+            None => vec![Kind::Locks, Kind::Elections, Kind::Services],
+        };
 
         let mut denials = Denials::default();
         let mut listings = Vec::new();
         for kind in kinds {
-            listings.extend(match kind {
-                Kind::Locks => denials.permit("locks", list_locks(&client, &self.prefix).await)?,
-                Kind::Jobs => denials.permit("jobs", list_jobs(&client, &self.prefix).await)?,
-                Kind::Elections => {
-                    denials.permit("elections", list_elections(&client, &self.prefix).await)?
-                }
-                Kind::Services => denials.permit("services", list_services(&client, &self.prefix).await)?,
-                Kind::Sessions => Some(list_sessions(&client).await?),
-            });
+            let listing = match kind {
+                Kind::Locks => denials.permit("locks", list_locks(client, &self.prefix).await)?,
+                Kind::Jobs => denials.permit("jobs", list_jobs(client, &self.prefix).await)?,
+                Kind::Elections => denials.permit("elections", list_elections(client, &self.prefix).await)?,
+                Kind::Services => denials.permit("services", list_services(client, &self.prefix).await)?,
+                Kind::Sessions => Some(list_sessions(client).await?),
+            };
+            listings.extend(listing);
         }
 
         let denied =
@@ -89,21 +109,10 @@ impl Ls {
         // Most clusters have no jobs, and most users no permission for their records. Neither
         // deserves a mention unless jobs were requested.
         if self.kind.is_none() {
-            let jobs = Denials::default().permit("jobs", list_jobs(&client, &self.prefix).await)?;
+            let jobs = Denials::default().permit("jobs", list_jobs(client, &self.prefix).await)?;
             listings.extend(jobs.filter(|listing| !listing.rows.is_empty()));
         }
-
-        if self.output == Format::Json {
-            let object: serde_json::Map<String, Value> =
-                listings.into_iter().map(|listing| (listing.name.to_owned(), listing.json.into())).collect();
-            return print_json(&Value::Object(object));
-        }
-
-        // An empty table is printed only if its kind was requested explicitly.
-        let is_single_kind = listings.len() == 1;
-        listings.retain(|listing| is_single_kind || !listing.rows.is_empty());
-        let tables = listings.into_iter().map(|listing| output::format_table(listing.header, listing.rows));
-        print_line(&tables.collect::<Vec<_>>().join("\n\n"))
+        Ok(listings)
     }
 }
 
@@ -136,21 +145,7 @@ pub fn lock_row(lock: &LockSummary) -> Vec<String> {
         LockMode::Shared => "shared".to_owned(),
         LockMode::Permits => format!("{}/{}", lock.permits_used, lock.capacity),
     };
-    let state = match &lock.delay {
-        Some(delay) => {
-            format!(
-                "delayed {} (holder {} lost)",
-                duration::format_seconds(delay.remaining_s),
-                delay.lost_owner_id
-            )
-        }
-        None if !lock.revoked.is_empty() && lock.holders.is_empty() => "revoked, stopping".into(),
-        None if !lock.revoked.is_empty() => format!("held, {} revoked", lock.revoked.len()),
-        None if lock.holder_count > 0 => "held".into(),
-        // The lock has waiters but no holder yet.
-        None if lock.waiter_count > 0 => "changing".into(),
-        None => "free".into(),
-    };
+    let state = lock_state(lock);
     let waiting = lock.waiter_count.to_string();
 
     let Some(first) = lock.holders.first().or(lock.revoked.first()) else {
@@ -170,6 +165,25 @@ pub fn lock_row(lock: &LockSummary) -> Vec<String> {
         waiting,
         state,
     ]
+}
+
+/// Returns the cell for the state column of a lock.
+fn lock_state(lock: &LockSummary) -> String {
+    match &lock.delay {
+        Some(delay) => {
+            format!(
+                "delayed {} (holder {} lost)",
+                duration::format_seconds(delay.remaining_s),
+                delay.lost_owner_id
+            )
+        }
+        None if !lock.revoked.is_empty() && lock.holders.is_empty() => "revoked, stopping".into(),
+        None if !lock.revoked.is_empty() => format!("held, {} revoked", lock.revoked.len()),
+        None if lock.holder_count > 0 => "held".into(),
+        // The lock has waiters but no holder yet.
+        None if lock.waiter_count > 0 => "changing".into(),
+        None => "free".into(),
+    }
 }
 
 pub fn lock_json(lock: &LockSummary) -> Value {
@@ -232,20 +246,16 @@ async fn list_elections(client: &Client, prefix: &str) -> Result<Listing, Failur
 
 fn election_row(election: &Election) -> Vec<String> {
     let waiting = election.candidates.to_string();
-    match election.term.as_ref().filter(|_| !election.vacant) {
-        Some(term) => {
-            let leader = leader_id(term);
-            let value = leader_value(term);
-            vec![
-                election.name.clone(),
-                term.epoch.to_string(),
-                leader,
-                term.token.to_string(),
-                value,
-                waiting,
-            ]
-        }
-        None => vec![election.name.clone(), "-".into(), "(vacant)".into(), "-".into(), "-".into(), waiting],
+    match &election.term {
+        Some(term) if !election.vacant => vec![
+            election.name.clone(),
+            term.epoch.to_string(),
+            leader_id(term),
+            term.token.to_string(),
+            leader_value(term),
+            waiting,
+        ],
+        _ => vec![election.name.clone(), "-".into(), "(vacant)".into(), "-".into(), "-".into(), waiting],
     }
 }
 
@@ -331,6 +341,7 @@ async fn list_sessions(client: &Client) -> Result<Listing, Failure> {
             }));
         }
 
+        // A cursor of 0 marks the last page.
         if page.next == 0 {
             return Ok(listing);
         }

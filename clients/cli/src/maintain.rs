@@ -186,6 +186,8 @@ pub struct MoveLeader {
 }
 
 impl MoveLeader {
+    /// Transfers the leadership to the member. Warns if a member with a higher priority will take
+    /// it back.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let members = client.members().list().await?;

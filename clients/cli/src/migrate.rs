@@ -135,7 +135,8 @@ struct SourceCredentials {
 
 impl Migrate {
     /// Copies the source to the target, replicates later changes until the cutover, and verifies
-    /// that both sides are equal.
+    /// that both sides are equal. A signal starts the cutover while changes are followed, and fails
+    /// the migration in any other step.
     pub async fn run(self) -> Result<(), Failure> {
         let mut signals = Signals::listen()?;
         let target = new_client(&self.to, &self.certificates, &self.login)?;
@@ -151,6 +152,7 @@ impl Migrate {
         let replaced_range = (!self.keep_others).then(|| range.clone());
         let leases = Leases::new(source.clone(), target.clone(), replaced_range);
         let migration = Migration { source, target, leases, range, keep_others: self.keep_others };
+
         let mut target_is_empty = interruptible(&mut signals, self.check_target(&migration)).await?;
         let cluster_wide = interruptible(&mut signals, self.copy_cluster_wide(&migration)).await?;
 
@@ -164,6 +166,7 @@ impl Migrate {
             if self.once || matches!(migration.source, Source::File(_)) {
                 break copied_revision;
             }
+
             if !self.until_caught_up {
                 output::print_line(
                     "following changes at the source; press Ctrl-C or send SIGTERM to cut over",
@@ -308,10 +311,12 @@ impl Migrate {
                 Err(ScanError::Failed(failure)) => return Err(failure),
             };
 
-            let is_final = comparison.is_equal() && (later_change.is_none() || self.once);
-            if is_final || repairs == REPAIRS_MAX {
+            // With `--once`, the target only has to match the compared revision.
+            let is_up_to_date = later_change.is_none() || self.once;
+            if (comparison.is_equal() && is_up_to_date) || repairs == REPAIRS_MAX {
                 break (comparison, later_change);
             }
+
             match &later_change {
                 Some(key) => {
                     warn(&format!("the source has changed (first key: {key}); copying the differences"))

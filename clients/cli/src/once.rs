@@ -56,13 +56,13 @@ impl OnceArgs {
 
         // The skip stands even if the state of the other run cannot be determined.
         let is_interrupted = lock.is_interrupted(run).await.unwrap_or(false);
-        let reason = if run.slot == slot {
+        let started_slot = if run.slot == slot {
             "it".to_owned()
         } else {
             format!("the later slot {}", jobs::format_slot(run.slot))
         };
         warn(&format!(
-            "skipping slot {} of {name}: {reason} was started on {} at {} ({})",
+            "skipping slot {} of {name}: {started_slot} was started on {} at {} ({})",
             jobs::format_slot(slot),
             jobs::process(run),
             duration::format_utc(run.started_unix_ms),

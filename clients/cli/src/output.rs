@@ -43,26 +43,27 @@ impl Field {
 
 /// Prints the properties of one result, as lines or as one JSON object.
 pub fn print(format: Format, fields: Vec<Field>) -> Result<(), Failure> {
-    let text = match format {
+    match format {
         Format::Json => {
             let object: Map<String, Value> =
                 fields.into_iter().map(|field| (field.key.to_owned(), field.value)).collect();
-            return print_json(&Value::Object(object));
+            print_json(&Value::Object(object))
         }
         Format::Table => {
             let width = fields.iter().map(|field| field.label.len()).max().unwrap_or(0);
-            let line = |field: Field| {
-                let value = match field.value {
-                    Value::String(text) => escape(&text),
-                    other => other.to_string(),
-                };
-                format!("{:width$}  {value} {}", field.label, escape(&field.note)).trim_end().to_owned()
-            };
-
-            fields.into_iter().map(line).collect::<Vec<_>>().join("\n")
+            let lines: Vec<String> = fields.into_iter().map(|field| format_field(field, width)).collect();
+            print_line(&lines.join("\n"))
         }
+    }
+}
+
+/// Formats a field as one line, with its label padded to `width`.
+fn format_field(field: Field, width: usize) -> String {
+    let value = match field.value {
+        Value::String(text) => escape(&text),
+        other => other.to_string(),
     };
-    print_line(&text)
+    format!("{:width$}  {value} {}", field.label, escape(&field.note)).trim_end().to_owned()
 }
 
 /// Prints `header` and `rows` as a table, or prints `json`, depending on `format`.
@@ -89,28 +90,40 @@ const COLUMN_WIDTH_MAX: usize = 1_024;
 
 /// The column widths of a table that is printed in parts.
 #[derive(Default)]
-pub struct Columns(Vec<usize>);
+pub struct Columns {
+    widths: Vec<usize>,
+}
 
 impl Columns {
     /// Formats the next rows of the table. Columns grow to fit the cells and never shrink.
     pub fn format_rows(&mut self, header: Option<&[&str]>, rows: Vec<Vec<String>>) -> String {
-        let header = header.map(|header| header.iter().map(|title| (*title).to_owned()).collect());
-        let rows = header.into_iter().chain(rows);
-        let rows: Vec<Vec<String>> = rows.map(|row| row.iter().map(|cell| escape(cell)).collect()).collect();
-
-        let widths = &mut self.0;
-        for row in &rows {
-            widths.resize(widths.len().max(row.len()), 0);
-            for (width, cell) in widths.iter_mut().zip(row) {
-                *width = cell.chars().count().min(COLUMN_WIDTH_MAX).max(*width);
-            }
+        let mut escaped_rows: Vec<Vec<String>> = Vec::new();
+        if let Some(titles) = header {
+            escaped_rows.push(titles.iter().map(|title| escape(title)).collect());
+        }
+        for row in rows {
+            escaped_rows.push(row.iter().map(|cell| escape(cell)).collect());
         }
 
-        let line = |row: &Vec<String>| {
-            let cells = row.iter().zip(widths.iter()).map(|(cell, width)| format!("{cell:width$}"));
-            cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-        };
-        rows.iter().map(line).collect::<Vec<_>>().join("\n")
+        for row in &escaped_rows {
+            self.widen_to_fit(row);
+        }
+        let lines: Vec<String> = escaped_rows.iter().map(|row| self.pad_row(row)).collect();
+        lines.join("\n")
+    }
+
+    /// Adds and widens columns until `row` fits, up to [`COLUMN_WIDTH_MAX`] each.
+    fn widen_to_fit(&mut self, row: &[String]) {
+        self.widths.resize(self.widths.len().max(row.len()), 0);
+        for (width, cell) in self.widths.iter_mut().zip(row) {
+            *width = cell.chars().count().min(COLUMN_WIDTH_MAX).max(*width);
+        }
+    }
+
+    /// Joins the cells, each padded to the width of its column.
+    fn pad_row(&self, row: &[String]) -> String {
+        let cells = row.iter().zip(self.widths.iter()).map(|(cell, width)| format!("{cell:width$}"));
+        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     }
 }
 

@@ -246,33 +246,7 @@ impl Election {
             policy = admin.election_policy(request(Some(policy))).await?.policy.unwrap_or_default();
         }
 
-        let preemption = policy.preemption().as_str_name().to_lowercase();
-        let labels: Vec<String> =
-            policy.required_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let default_grace_s = 30;
-        let default_history_terms = 1_000;
-        let fields = vec![
-            Field::new("settleSeconds", "settling period in seconds", policy.settle_s),
-            Field::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
-            Field::new("minTenureSeconds", "minimum term in seconds", policy.min_tenure_s),
-            Field::new("preemption", "preemption", preemption),
-            with_default(
-                Field::new(
-                    "preemptionGraceSeconds",
-                    "preemption grace in seconds",
-                    policy.preemption_grace_s,
-                ),
-                default_grace_s,
-                self.output,
-            ),
-            with_default(
-                Field::new("historyTerms", "terms kept in history", policy.history_terms),
-                default_history_terms,
-                self.output,
-            ),
-            Field::new("requiredLabels", "required labels", labels.join(",")),
-        ];
-        output::print(self.output, fields)
+        output::print(self.output, election_fields(&policy, self.output))
     }
 }
 
@@ -333,49 +307,103 @@ impl Service {
     }
 }
 
+/// Returns the settings of an election. The table shows the default for a setting that is unset.
+fn election_fields(policy: &ElectionPolicy, format: Format) -> Vec<Field> {
+    let default_grace_s = 30;
+    let default_history_terms = 1_000;
+    let grace =
+        Field::new("preemptionGraceSeconds", "preemption grace in seconds", policy.preemption_grace_s);
+    let history_terms = Field::new("historyTerms", "terms kept in history", policy.history_terms);
+
+    let preemption = policy.preemption().as_str_name().to_lowercase();
+    let labels: Vec<String> =
+        policy.required_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+
+    vec![
+        Field::new("settleSeconds", "settling period in seconds", policy.settle_s),
+        Field::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
+        Field::new("minTenureSeconds", "minimum term in seconds", policy.min_tenure_s),
+        Field::new("preemption", "preemption", preemption),
+        with_default(grace, default_grace_s, format),
+        with_default(history_terms, default_history_terms, format),
+        Field::new("requiredLabels", "required labels", labels.join(",")),
+    ]
+}
+
+/// One numeric setting of a service.
+struct Setting {
+    /// Name in JSON.
+    key: &'static str,
+    /// Name in the table.
+    label: &'static str,
+    /// The stored value, which is 0 for the default.
+    stored: i64,
+    /// The value in force.
+    effective: i64,
+}
+
+impl Setting {
+    fn new(
+        key: &'static str,
+        label: &'static str,
+        stored: impl Into<i64>,
+        effective: impl Into<i64>,
+    ) -> Setting {
+        Setting { key, label, stored: stored.into(), effective: effective.into() }
+    }
+}
+
 /// Returns the settings of a service. The table shows the values in force. JSON has the values as
 /// they were set, with 0 for a default, and those in force under `effective`.
 fn service_fields(policy: &ServicePolicy, format: Format) -> Vec<Field> {
     let effective = EffectivePolicy::from_message(policy);
-    let settings: [(&str, &str, i64, i64); 9] = [
-        ("ttlSeconds", "TTL in seconds", policy.ttl_s, effective.ttl_s),
-        ("up", "reports to upgrade health", policy.up.into(), effective.up.into()),
-        ("down", "reports to downgrade health", policy.down.into(), effective.down.into()),
-        (
+    let settings = [
+        Setting::new("ttlSeconds", "TTL in seconds", policy.ttl_s, effective.ttl_s),
+        Setting::new("up", "reports to upgrade health", policy.up, effective.up),
+        Setting::new("down", "reports to downgrade health", policy.down, effective.down),
+        Setting::new(
             "deregisterAfterSeconds",
             "deregistration delay in seconds",
             policy.deregister_after_s,
             effective.deregister_after_s,
         ),
-        (
+        Setting::new(
             "minAvailable",
             "minimum available instances",
-            policy.min_available.into(),
-            effective.min_available.into(),
+            policy.min_available,
+            effective.min_available,
         ),
-        (
+        Setting::new(
             "maxLossPercent",
             "mass-loss threshold in percent",
-            policy.max_loss_percent.into(),
-            effective.max_loss_percent.into(),
+            policy.max_loss_percent,
+            effective.max_loss_percent,
         ),
-        (
+        Setting::new(
             "protectMin",
             "mass-loss threshold in instances",
-            policy.protect_min.into(),
-            effective.protect_min.into(),
+            policy.protect_min,
+            effective.protect_min,
         ),
-        ("windowSeconds", "mass-loss window in seconds", policy.window_s, effective.window_s),
-        ("maxProtectSeconds", "maximum protection in seconds", policy.max_protect_s, effective.max_protect_s),
+        Setting::new("windowSeconds", "mass-loss window in seconds", policy.window_s, effective.window_s),
+        Setting::new(
+            "maxProtectSeconds",
+            "maximum protection in seconds",
+            policy.max_protect_s,
+            effective.max_protect_s,
+        ),
     ];
 
-    let mut fields: Vec<Field> = settings
-        .iter()
-        .map(|&(key, label, set, in_force)| with_default(Field::new(key, label, set), in_force, format))
-        .collect();
+    let mut fields = Vec::new();
+    let mut effective_values = serde_json::Map::new();
+    for setting in settings {
+        let field = Field::new(setting.key, setting.label, setting.stored);
+        fields.push(with_default(field, setting.effective, format));
+        effective_values.insert(setting.key.to_owned(), serde_json::Value::from(setting.effective));
+    }
+
     if format == Format::Json {
-        let in_force = settings.iter().map(|&(key, _, _, in_force)| (key.to_owned(), in_force.into()));
-        fields.push(Field::new("effective", "", serde_json::Map::from_iter(in_force)));
+        fields.push(Field::new("effective", "", effective_values));
     }
     fields
 }

@@ -105,35 +105,48 @@ fn write_section(page: &mut String, command: &Command, parent: &str, globals: &[
 fn write_arguments(page: &mut String, arguments: &[&Arg]) {
     page.push_str("| argument | default | description |\n|---|---|---|\n");
     for argument in arguments {
-        let value = argument.get_value_names().unwrap_or_default().join(" ");
-        let takes_value = argument.get_action().takes_values();
-        let name = match (argument.get_short(), argument.get_long()) {
-            (short, Some(long)) => {
-                let short = short.map(|short| format!("-{short}, ")).unwrap_or_default();
-                format!("{short}--{long}{}", if takes_value { format!(" {value}") } else { String::new() })
-            }
-            (_, None) => value,
-        };
-
-        let defaults = argument.get_default_values().iter().map(|value| value.to_string_lossy());
-        let default = if argument.is_hide_default_value_set() || !takes_value {
-            String::new()
-        } else {
-            defaults.collect::<Vec<_>>().join(",")
-        };
-
-        let mut about = argument.get_help().map(ToString::to_string).unwrap_or_default();
-        if let Some(variable) = argument.get_env() {
-            about.push_str(&format!("; also `{}`", variable.to_string_lossy()));
-        }
-        let possible = argument.get_possible_values();
-        if takes_value && !possible.is_empty() {
-            let names: Vec<String> = possible.iter().map(|value| format!("`{}`", value.get_name())).collect();
-            about.push_str(&format!(": {}", names.join(", ")));
-        }
-
-        writeln!(page, "| `{}` | {} | {} |", cell(&name), cell(&default), cell(&about)).unwrap();
+        let name = cell(&argument_name(argument));
+        let default = cell(&argument_default(argument));
+        let description = cell(&argument_description(argument));
+        writeln!(page, "| `{name}` | {default} | {description} |").unwrap();
     }
+}
+
+/// Returns an argument as it is written on the command line, such as `-o, --output FORMAT`.
+fn argument_name(argument: &Arg) -> String {
+    let value = argument.get_value_names().unwrap_or_default().join(" ");
+    let Some(long) = argument.get_long() else { return value };
+
+    let short = argument.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
+    if argument.get_action().takes_values() {
+        format!("{short}--{long} {value}")
+    } else {
+        format!("{short}--{long}")
+    }
+}
+
+/// Returns the default values, or an empty string for a switch or a default that the help hides.
+fn argument_default(argument: &Arg) -> String {
+    if argument.is_hide_default_value_set() || !argument.get_action().takes_values() {
+        return String::new();
+    }
+    let defaults = argument.get_default_values().iter().map(|value| value.to_string_lossy());
+    defaults.collect::<Vec<_>>().join(",")
+}
+
+/// Returns the help text, followed by the environment variable and the possible values.
+fn argument_description(argument: &Arg) -> String {
+    let mut description = argument.get_help().map(ToString::to_string).unwrap_or_default();
+    if let Some(variable) = argument.get_env() {
+        description.push_str(&format!("; also `{}`", variable.to_string_lossy()));
+    }
+
+    let possible = argument.get_possible_values();
+    if argument.get_action().takes_values() && !possible.is_empty() {
+        let names: Vec<String> = possible.iter().map(|value| format!("`{}`", value.get_name())).collect();
+        description.push_str(&format!(": {}", names.join(", ")));
+    }
+    description
 }
 
 /// Escapes text for a cell of a Markdown table.

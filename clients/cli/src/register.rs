@@ -133,10 +133,13 @@ impl Register {
 
     /// Runs the command. A termination signal takes the instances out of rotation first.
     async fn run_command(self, instances: &Instances) -> Result<u8, Failure> {
-        let variables = instances.all.iter().take(1).flat_map(|first| {
-            [("TENURE_SERVICE", first.service.clone()), ("TENURE_INSTANCE", first.id.clone())]
-        });
-        let environment = variables.chain(self.endpoints.environment()).collect();
+        // With several instances, the command's environment names only the first.
+        let mut environment = Vec::new();
+        if let Some(first) = instances.all.first() {
+            environment.push(("TENURE_SERVICE", first.service.clone()));
+            environment.push(("TENURE_INSTANCE", first.id.clone()));
+        }
+        environment.extend(self.endpoints.environment());
         let job =
             Job { command: self.command, environment, held: None, keep_background: self.keep_background };
 
@@ -154,7 +157,8 @@ impl Register {
         };
 
         let running = Running::start(job)?;
-        running.wait_delaying_stop(instances.wait_for_loss(), std::future::pending(), leave).await
+        let no_stop_request = std::future::pending();
+        running.wait_delaying_stop(instances.wait_for_loss(), no_stop_request, leave).await
     }
 }
 

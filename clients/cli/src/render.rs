@@ -157,7 +157,7 @@ impl Renderer {
     }
 
     /// Runs a pass after every change and after every failure. Reports each failure once, and the
-    /// recovery from it.
+    /// recovery from it. Returns only if the triggers cannot be set up.
     async fn follow(&mut self, debounce: Duration) -> Result<(), Failure> {
         let templates = self.files.iter().map(|(template, _)| template.clone()).collect();
         let outputs = self.files.iter().map(|(_, target)| target.path().to_owned()).collect();
@@ -171,13 +171,7 @@ impl Renderer {
             let failures = self.run_pass(&values).await;
             let failures: Vec<String> = failures.iter().map(Failure::to_string).collect();
             triggers.finish_pass(&values);
-
-            for failure in failures.iter().filter(|failure| !reported.contains(failure)) {
-                warn(&format!("{failure}; retrying"));
-            }
-            if failures.is_empty() && !reported.is_empty() {
-                warn("all files are up to date again");
-            }
+            report_changes(&reported, &failures);
             reported = failures;
 
             // Wait for the next trigger. After a failure, retry with a growing delay even without
@@ -240,6 +234,16 @@ impl Renderer {
             target.remove_reload_marker();
         }
         Ok(())
+    }
+}
+
+/// Warns about each of `failures` that is not yet `reported`, or announces that none remains.
+fn report_changes(reported: &[String], failures: &[String]) {
+    for failure in failures.iter().filter(|failure| !reported.contains(failure)) {
+        warn(&format!("{failure}; retrying"));
+    }
+    if failures.is_empty() && !reported.is_empty() {
+        warn("all files are up to date again");
     }
 }
 

@@ -246,13 +246,14 @@ impl Role {
 }
 
 impl Grant {
+    /// Grants a user access to a resource, through a role of the same name as the user. Creates
+    /// that role if necessary.
     pub async fn run(self) -> Result<(), Failure> {
         let users = self.endpoints.client()?.users();
         // Fails if there is no such user, before anything is changed.
         users.get(AuthUserGetRequest { name: self.grantee.clone() }).await?;
 
         let access = if self.read { Type::Read } else { Type::Readwrite };
-        // The permissions go to a role that is named after the user.
         ensure_exists(&users, &self.grantee).await?;
         for (key, range_end) in self.key_ranges() {
             grant_permission(&users, &self.grantee, new_permission(access, key, range_end)).await?;

@@ -82,7 +82,7 @@ pub struct Running {
     control: Control,
     held: Option<Held>,
     /// The command has its own process group.
-    grouped: bool,
+    has_own_group: bool,
     /// That group, if descendants cannot be listed and the supervisor has reported it.
     group: Option<ProcessGroup>,
     /// Time at which the supervisor kills the command, unless the grant is extended.
@@ -106,6 +106,34 @@ pub async fn wait_for_loss(held: &Held) -> Lost {
     Lost { reason, grace: if has_expired { Duration::MAX } else { REVOKED_GRACE } }
 }
 
+/// Builds the command line of the supervisor that runs `job`.
+fn supervisor_command(job: &Job, has_own_group: bool) -> Result<Command, Failure> {
+    // Group 0 stands for a new process group.
+    let group = if has_own_group { 0 } else { getpgrp().as_raw_nonzero().get() };
+
+    let mut command = Command::new(exec::current_executable()?);
+    command
+        .arg0(supervisor::NAME.to_string_lossy().as_ref())
+        .arg(supervisor::SUBCOMMAND)
+        .arg(group.to_string());
+    if job.keep_background {
+        command.arg("--keep-background");
+    }
+    if job.held.is_some() {
+        command.arg("--await-deadline");
+    }
+    command.arg("--").args(&job.command);
+    Ok(command)
+}
+
+/// Creates the control connection, and returns this process's end and the supervisor's. The latter
+/// becomes the supervisor's standard input, so the real one is sent over the connection.
+fn connect_supervisor() -> std::io::Result<(Control, OwnedFd)> {
+    let (parent_socket, child_socket) = UnixStream::pair()?;
+    send_fd(&parent_socket, std::io::stdin())?;
+    Ok((Control::new(parent_socket)?, OwnedFd::from(child_socket)))
+}
+
 impl Drop for Running {
     fn drop(&mut self) {
         // The caller may release the lock next, so kill the command without waiting for the
@@ -126,32 +154,12 @@ impl Running {
         let children = Children::adopt().map_err(Failure::before_command)?;
         let signals = Signals::all().map_err(Failure::before_command)?;
 
-        // The command gets its own process group (0), except at a terminal, where it must stay in
-        // the foreground group. If descendants cannot be listed, only a group can reach them.
-        let grouped = !std::io::stdin().is_terminal() || !can_list_descendants();
-        let group = if grouped { 0 } else { getpgrp().as_raw_nonzero().get() };
-
-        let mut command = Command::new(exec::current_executable()?);
-        command
-            .arg0(supervisor::NAME.to_string_lossy().as_ref())
-            .arg(supervisor::SUBCOMMAND)
-            .arg(group.to_string());
-        if job.keep_background {
-            command.arg("--keep-background");
-        }
-        if job.held.is_some() {
-            command.arg("--await-deadline");
-        }
-        command.arg("--").args(&job.command).envs(job.environment);
-
-        // The control socket becomes the supervisor's standard input, so the real one is sent over
-        // it.
-        let connect = || {
-            let (parent_socket, child_socket) = UnixStream::pair()?;
-            send_fd(&parent_socket, std::io::stdin())?;
-            Ok((Control::new(parent_socket)?, OwnedFd::from(child_socket)))
-        };
-        let (control, child_socket) = connect().map_err(exec::spawn_failure)?;
+        // The command gets its own process group, except at a terminal, where it must stay in the
+        // foreground group. If descendants cannot be listed, only a group can reach them.
+        let has_own_group = !std::io::stdin().is_terminal() || !can_list_descendants();
+        let mut command = supervisor_command(&job, has_own_group)?;
+        command.envs(job.environment);
+        let (control, child_socket) = connect_supervisor().map_err(exec::spawn_failure)?;
 
         // Give the supervisor its own process group, so that it does not receive Ctrl-C or other
         // signals sent to the group of this process.
@@ -168,7 +176,7 @@ impl Running {
             supervisor,
             control,
             held,
-            grouped,
+            has_own_group,
             group: None,
             kill_at,
             finished: false,
@@ -198,10 +206,12 @@ impl Running {
         let mut before_stop = std::pin::pin!(before_stop.fuse());
         let mut loss = std::pin::pin!(loss.fuse());
         let mut request = std::pin::pin!(request.fuse());
-        let mut loss_reason = None;
+
+        let mut loss_reason: Option<String> = None;
         // The first termination signal, which is held back until `before_stop` completes.
         let mut stop_signal = None;
-        let mut connected = true;
+        let mut is_connected = true;
+
         loop {
             if loss_reason.is_some() {
                 self.enforce_deadline();
@@ -212,35 +222,24 @@ impl Running {
             let interval = self.update_interval();
             tokio::select! {
                 biased;
-                report = self.control.next(), if connected => match report {
+                report = self.control.next(), if is_connected => match report {
                     Some(Report::Started(command)) => self.record_start(command),
                     Some(Report::Warning(text)) => warn(&text),
                     Some(Report::Expired) => {
                         loss_reason.get_or_insert_with(expiry_reason);
                     }
-                    None => connected = false,
+                    None => is_connected = false,
                 },
                 exited = self.children.next() => match exited {
-                    // The supervisor exits with the command's exit code.
                     Some(exited) if exited.pid == self.supervisor => {
-                        let expired = self.drain_reports().await;
-                        if expired {
-                            loss_reason.get_or_insert_with(expiry_reason);
-                        }
-                        self.kill_orphans(&exited).await;
-                        self.finished = true;
-                        return match loss_reason {
-                            Some(reason) => Err(Failure::lost(format!("{reason}; the command was stopped"))),
-                            None => Ok(exited.code()),
-                        };
+                        return self.finish(&exited, loss_reason).await;
                     }
                     // An orphan that this process adopted.
                     Some(_) => {}
                     None => return Err(Failure::lost("the command's supervisor exited unexpectedly")),
                 },
                 Lost { reason, grace } = &mut loss => {
-                    self.kill_at = self.kill_at.min(now().saturating_add(grace));
-                    self.control.send(&Instruction::Deadline { stop: Duration::ZERO, kill: self.kill_at });
+                    self.stop_within(grace);
                     warn(&format!("{reason}: stopping the command"));
                     loss_reason = Some(reason);
                 }
@@ -255,6 +254,34 @@ impl Running {
                 () = tokio::time::sleep(interval) => {}
             }
         }
+    }
+
+    /// Cleans up after the supervisor has exited, and returns the command's exit code. Fails if
+    /// there is a `loss_reason`, or if the supervisor's last reports reveal an expired deadline.
+    async fn finish(
+        &mut self,
+        supervisor: &ExitedProcess,
+        mut loss_reason: Option<String>,
+    ) -> Result<u8, Failure> {
+        let has_expired = self.drain_reports().await;
+        if has_expired {
+            loss_reason.get_or_insert_with(expiry_reason);
+        }
+        self.kill_orphans(supervisor).await;
+        self.finished = true;
+
+        match loss_reason {
+            Some(reason) => Err(Failure::lost(format!("{reason}; the command was stopped"))),
+            // The supervisor exits with the command's exit code.
+            None => Ok(supervisor.code()),
+        }
+    }
+
+    /// Tells the supervisor to stop the command now, and to kill it after `grace` or at the current
+    /// deadline, whichever comes first.
+    fn stop_within(&mut self, grace: Duration) {
+        self.kill_at = self.kill_at.min(now().saturating_add(grace));
+        self.control.send(&Instruction::Deadline { stop: Duration::ZERO, kill: self.kill_at });
     }
 
     /// Remembers the command's process group if there is no other way to find its processes.
@@ -343,7 +370,8 @@ impl Running {
         // client. Send SIGTERM after a quarter of the margin, and SIGKILL after three quarters.
         let margin = limit.saturating_sub(remaining);
         self.kill_at = now + limit - margin / 4;
-        self.control.send(&Instruction::Deadline { stop: self.kill_at - margin / 2, kill: self.kill_at });
+        let stop_at = self.kill_at - margin / 2;
+        self.control.send(&Instruction::Deadline { stop: stop_at, kill: self.kill_at });
     }
 
     /// Passes a signal on to the command. The first termination signal is left in `stop_signal` for
@@ -351,7 +379,7 @@ impl Running {
     /// already received Ctrl-C and Ctrl-\ itself.
     fn forward_signal(&self, signal: Signal, stop_signal: &mut Option<Signal>) {
         let from_keyboard = matches!(signal, Signal::INT | Signal::QUIT);
-        if !self.grouped && from_keyboard {
+        if !self.has_own_group && from_keyboard {
             return;
         }
 

@@ -97,6 +97,8 @@ fn https_url(address: &str, port: u16) -> String {
 }
 
 impl Secure {
+    /// Generates the missing CA, certificates and configuration files, and prints how to install
+    /// them. Writes nothing until all new and existing files have been verified.
     pub fn run(self) -> Result<(), Failure> {
         self.check_arguments()?;
         let mut pending = PendingFiles::default();
@@ -198,29 +200,21 @@ impl Secure {
     /// Generates a key and a certificate, and verifies them against each CA of the chain.
     fn issue(&self, subject: &Subject, ca: &Ca) -> Result<KeyFiles, Failure> {
         let is_member = !subject.hosts.is_empty();
-        let mut problem = String::new();
+        let mut last_problem = String::new();
 
         // The CA's name constraints may forbid loopback names, so try each set of them in turn.
         let loopback_sets: &[&[&str]] = if is_member { &LOOPBACK_NAMES } else { &[&[]] };
         for loopback in loopback_sets {
-            let names = subject.hosts.iter().cloned().chain(loopback.iter().map(|name| (*name).to_owned()));
-            let names = Vec::from_iter(BTreeSet::from_iter(names));
-            let mut parameters = CertificateParams::new(names).map_err(ca::generation_failure)?;
-            parameters.distinguished_name.push(DnType::CommonName, &subject.common_name);
-            parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-            parameters.extended_key_usages.extend(is_member.then_some(ExtendedKeyUsagePurpose::ServerAuth));
-            parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
-
-            let issued = ca.issue(parameters, self.days)?;
+            let issued = ca.issue(certificate_parameters(subject, loopback)?, self.days)?;
             match ca.chain.chunks(1).try_for_each(|anchor| verify::check(&issued, subject, anchor)) {
                 Ok(()) => return Ok(issued),
-                Err(cause) => problem = cause,
+                Err(problem) => last_problem = problem,
             }
         }
 
         let names = if is_member { subject.hosts.join(", ") } else { subject.common_name.clone() };
         Err(Failure::failed(format!(
-            "cannot issue a valid certificate for {names}: {problem}; use other names or another CA"
+            "cannot issue a valid certificate for {names}: {last_problem}; use other names or another CA"
         )))
     }
 
@@ -313,6 +307,22 @@ impl Secure {
     }
 }
 
+/// Returns the parameters of a certificate for the subject's hosts and the `loopback` names. Every
+/// certificate can authenticate a client; that of a member, which has hosts, also a server.
+fn certificate_parameters(subject: &Subject, loopback: &[&str]) -> Result<CertificateParams, Failure> {
+    let mut names: BTreeSet<String> = subject.hosts.iter().cloned().collect();
+    names.extend(loopback.iter().map(|name| (*name).to_owned()));
+
+    let mut parameters = CertificateParams::new(Vec::from_iter(names)).map_err(ca::generation_failure)?;
+    parameters.distinguished_name.push(DnType::CommonName, &subject.common_name);
+    parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    if !subject.hosts.is_empty() {
+        parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+    }
+    parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+    Ok(parameters)
+}
+
 /// Makes a member's `ca.crt` trust the signing CA. A CA that the member trusts is never removed,
 /// because running members and clients may depend on it.
 fn prepare_trust_file(path: &Path, ca: &Ca, ca_pem: &str, pending: &mut PendingFiles) -> Result<(), Failure> {
@@ -324,14 +334,16 @@ fn prepare_trust_file(path: &Path, ca: &Ca, ca_pem: &str, pending: &mut PendingF
     };
     let existing = files::read(path)?.map(|pem| files::parse_certificates(&pem)).transpose();
     let existing = existing.map_err(|problem| unusable(&problem))?.unwrap_or_default();
+    let is_subset = existing.iter().all(|certificate| ca.trusted.contains(certificate));
+    let trusts_chain = existing.iter().any(|certificate| ca.chain.contains(certificate));
 
     // Write the file only if that adds CAs and removes none. Otherwise keep it, provided that it
     // trusts a CA of the signing chain.
-    if existing.iter().all(|certificate| ca.trusted.contains(certificate)) {
+    if is_subset {
         if existing.len() < ca.trusted.len() {
             pending.add(path.to_owned(), ca_pem);
         }
-    } else if existing.iter().any(|certificate| ca.chain.contains(certificate)) {
+    } else if trusts_chain {
         warn(&format!(
             "{} trusts a CA that is not in ca.crt; remove it and rerun the command to replace it with a \
              copy of ca.crt",
@@ -343,20 +355,27 @@ fn prepare_trust_file(path: &Path, ca: &Ca, ca_pem: &str, pending: &mut PendingF
     Ok(())
 }
 
+/// Splits `HOST[:PORT]` into the host, without brackets, and the port, by default [`CLIENT_PORT`].
+fn parse_address(text: &str) -> Result<(String, u16), String> {
+    // Try a bare IP address first, because the colons of IPv6 do not introduce a port.
+    if let Ok(ip) = text.parse::<IpAddr>() {
+        return Ok((ip.to_string(), CLIENT_PORT));
+    }
+    let Some((host, port)) = text.rsplit_once(':') else { return Ok((text.to_owned(), CLIENT_PORT)) };
+
+    match port.parse::<u16>() {
+        Ok(port) if (1..u16::MAX).contains(&port) => Ok((host.trim_matches(['[', ']']).to_owned(), port)),
+        _ => Err("the port must be between 1 and 65534; the next port is used for peers".to_owned()),
+    }
+}
+
 /// Parses `[NAME=]HOST[:PORT]`. The name defaults to the host.
 fn parse_host(text: &str) -> Result<Host, String> {
-    let (name, rest) = text.split_once('=').map_or((None, text), |(name, rest)| (Some(name), rest));
-    // Try a bare IP address first, because the colons of IPv6 do not introduce a port.
-    let (address, port) = match rest.parse::<IpAddr>() {
-        Ok(address) => (address.to_string(), None),
-        Err(_) => match rest.rsplit_once(':') {
-            Some((address, port)) => (address.trim_matches(['[', ']']).to_owned(), Some(port)),
-            None => (rest.to_owned(), None),
-        },
+    let (name, rest) = match text.split_once('=') {
+        Some((name, rest)) => (Some(name), rest),
+        None => (None, text),
     };
-
-    let port = port.map_or(Ok(CLIENT_PORT), str::parse).ok().filter(|port| (1..u16::MAX).contains(port));
-    let port = port.ok_or("the port must be between 1 and 65534; the next port is used for peers")?;
+    let (address, port) = parse_address(rest)?;
 
     let is_name = |text: &str| {
         !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))

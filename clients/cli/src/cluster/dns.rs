@@ -25,27 +25,32 @@ pub fn shift_ports(flags: &[String], offset: u16) -> Result<Vec<String>, Failure
     Ok(shifted)
 }
 
-/// Adds `offset` to each port in a list of `IP[:PORT]`. Leaves invalid addresses for the server to
-/// report.
+/// Adds `offset` to each port in a comma-separated list of `IP[:PORT]`.
 fn shift_addresses(addresses: &str, offset: u16) -> Result<String, Failure> {
-    let shift = |text: &str| {
-        let without_port = text.trim_matches(['[', ']']).parse::<IpAddr>();
-        let Ok(address) = text.parse().or(without_port.map(|ip| SocketAddr::new(ip, DEFAULT_PORT))) else {
-            return Ok(text.to_owned());
-        };
+    let shifted = addresses.split(',').map(|address| shift_address(address.trim(), offset));
+    Ok(shifted.collect::<Result<Vec<_>, _>>()?.join(","))
+}
 
-        // With port 0, the kernel chooses a free port.
-        if address.port() == 0 {
-            return Ok(text.to_owned());
-        }
-
-        match address.port().checked_add(offset) {
-            Some(port) => Ok(SocketAddr::new(address.ip(), port).to_string()),
-            None => Err(Failure::failed(format!(
-                "--listen-dns {text} plus the per-member port offset {offset} exceeds port 65535; choose a \
-                 lower port"
-            ))),
-        }
+/// Adds `offset` to the port of `IP[:PORT]`. Leaves an invalid address for the server to report.
+fn shift_address(text: &str, offset: u16) -> Result<String, Failure> {
+    let address = if let Ok(address) = text.parse::<SocketAddr>() {
+        address
+    } else if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        SocketAddr::new(ip, DEFAULT_PORT)
+    } else {
+        return Ok(text.to_owned());
     };
-    Ok(addresses.split(',').map(str::trim).map(shift).collect::<Result<Vec<_>, _>>()?.join(","))
+
+    // With port 0, the kernel chooses a free port.
+    if address.port() == 0 {
+        return Ok(text.to_owned());
+    }
+
+    match address.port().checked_add(offset) {
+        Some(port) => Ok(SocketAddr::new(address.ip(), port).to_string()),
+        None => Err(Failure::failed(format!(
+            "--listen-dns {text} plus the per-member port offset {offset} exceeds port 65535; choose a \
+             lower port"
+        ))),
+    }
 }

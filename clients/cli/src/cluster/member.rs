@@ -81,6 +81,8 @@ async fn wait(child: &mut Child, mut killed: watch::Receiver<bool>) -> std::io::
     child.wait().await
 }
 
+/// Sends each line of a member's output to `events`. Returns when the output ends or fails, or when
+/// the receiver is gone.
 async fn forward_lines(output: impl AsyncRead + Unpin, member: String, events: mpsc::Sender<MemberEvent>) {
     let mut lines = BufReader::new(output).lines();
 

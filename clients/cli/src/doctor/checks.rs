@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::survey::Survey;
+use super::survey::{Report, Survey};
 use crate::duration::{self, format_duration, now_unix_ms};
 use crate::output::format_bytes;
 
@@ -103,6 +103,7 @@ fn foreign_cluster(survey: &Survey) -> Option<Finding> {
 /// Reports the loss of the quorum, or else each running member that cannot reach a leader.
 fn missing_leader(survey: &Survey) -> Vec<Finding> {
     let responding = survey.responding_voters();
+    // A leader ID of 0 means that the member knows no leader.
     let has_leader = survey.reports().any(|(_, report)| report.status.leader != 0);
     if !has_leader && responding < survey.quorum() {
         let cause = match survey.voters() {
@@ -119,11 +120,7 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
         )];
     }
 
-    let cut_off = survey.reports().filter(|(_, report)| {
-        let metrics = report.metrics.as_ref().ok();
-        let unreachable = metrics.and_then(|metrics| metrics.value("tenure_leader_unreachable"));
-        report.status.leader == 0 || unreachable.is_some_and(|gauge| gauge > 0.0)
-    });
+    let cut_off = survey.reports().filter(|(_, report)| is_cut_off(report));
     let findings = cut_off.map(|(member, _)| {
         error(
             "no-leader",
@@ -135,12 +132,22 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Returns whether a member knows no leader, or cannot reach the one that it knows.
+fn is_cut_off(report: &Report) -> bool {
+    let metrics = report.metrics.as_ref().ok();
+    let unreachable_gauge = metrics.and_then(|metrics| metrics.value("tenure_leader_unreachable"));
+    report.status.leader == 0 || unreachable_gauge.is_some_and(|gauge| gauge > 0.0)
+}
+
+/// Reports each member without a status: a warning if it has never started, otherwise an error.
 fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
     survey.members.iter().filter_map(|member| {
         let reason = member.report.as_ref().err()?;
         let label = member.label();
         let tolerated = survey.tolerated_failures();
-        if member.name.is_empty() {
+
+        let has_started = !member.name.is_empty();
+        if !has_started {
             return Some(warning(
                 "member-unstarted",
                 format!(
@@ -189,6 +196,7 @@ fn lagging_members(survey: &Survey, max_lag: u64) -> impl Iterator<Item = Findin
     })
 }
 
+/// Reports an active NOSPACE alarm once, and a CORRUPT alarm for each affected member.
 fn alarms(survey: &Survey) -> Vec<Finding> {
     // Every member lists all alarms, in the form `memberID:7 alarm:NOSPACE`.
     let errors: BTreeSet<&String> = survey.reports().flat_map(|(_, report)| &report.status.errors).collect();
@@ -204,8 +212,9 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
 
     for text in errors.iter().filter(|text| text.contains("alarm:CORRUPT")) {
         let member = survey.members.iter().find(|member| text.contains(&format!("memberID:{} ", member.id)));
+        // For a member that is not listed, the suggested command has a placeholder.
         let label = member.map_or_else(|| "NAME".to_owned(), |member| member.label());
-        let subject = member.map_or_else(|| "a member".to_owned(), |_| format!("member {label}"));
+        let subject = if member.is_some() { format!("member {label}") } else { "a member".to_owned() };
         findings.push(error(
             "corrupt",
             format!("the alarm CORRUPT is active: the data of {subject} differs from that of the others"),
@@ -218,6 +227,7 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
+/// Reports data that has reached [`QUOTA_WARNING_PERCENT`] of the smallest quota.
 fn low_space(survey: &Survey) -> Option<Finding> {
     // The size is the same on all members, but their quotas can differ.
     let with_quota = survey.reports().filter(|(_, report)| report.status.db_size_quota > 0);
@@ -239,11 +249,13 @@ fn low_space(survey: &Survey) -> Option<Finding> {
     })
 }
 
+/// Reports each member with a stalled write, or with an average fsync time above `max_fsync`.
 fn slow_disks(survey: &Survey, max_fsync: Duration) -> impl Iterator<Item = Finding> {
     survey.metrics().filter_map(move |(member, metrics)| {
         let value = |name| metrics.value(name).unwrap_or(0.0);
         let waited_s = value("tenure_disk_write_wait_seconds");
         let fsyncs = value("etcd_disk_wal_fsync_duration_seconds_count");
+        // Without any fsync, this is NaN; it is used only once there are enough samples.
         let average_s = value("etcd_disk_wal_fsync_duration_seconds_sum") / fsyncs;
 
         let symptom = if waited_s >= STALL_SECONDS {
@@ -289,8 +301,9 @@ fn unfinished_upgrade(survey: &Survey) -> Option<Finding> {
 fn held_level(survey: &Survey) -> Option<Finding> {
     let limited = survey.metrics().filter(|(_, metrics)| {
         let supported = metrics.value("tenure_feature_level_supported");
-        metrics.value("tenure_feature_level") < supported
-            && metrics.value("tenure_feature_level_limit") < supported
+        let active = metrics.value("tenure_feature_level");
+        let limit = metrics.value("tenure_feature_level_limit");
+        active < supported && limit < supported
     });
     let names: Vec<String> = limited.map(|(member, _)| member.label()).collect();
 
@@ -303,19 +316,25 @@ fn held_level(survey: &Survey) -> Option<Finding> {
     })
 }
 
+/// Reports that no member has sent a backup within `max_age`. A `max_age` of 0 disables the check.
 fn old_backup(survey: &Survey, max_age: Duration, now_s: f64) -> Option<Finding> {
+    // A member without metrics may have sent a backup.
+    let has_all_metrics = survey.metrics().count() == survey.members.len();
+    if max_age.is_zero() || !has_all_metrics {
+        return None;
+    }
+
     // A member knows only the backups since its start, so an earlier one cannot be ruled out.
-    let times = survey.metrics().map(|(_, metrics)| {
-        let last_backup = metrics.value("tenure_last_backup_timestamp_seconds")?;
-        Some(last_backup.max(metrics.value("process_start_time_seconds")?))
-    });
-    let times: Vec<f64> = times.collect::<Option<_>>()?;
-    let newest_s = times.iter().copied().reduce(f64::max)?;
+    let mut possible_backups_s = Vec::new();
+    for (_, metrics) in survey.metrics() {
+        let last_backup_s = metrics.value("tenure_last_backup_timestamp_seconds")?;
+        let start_s = metrics.value("process_start_time_seconds")?;
+        possible_backups_s.push(last_backup_s.max(start_s));
+    }
+    let newest_s = possible_backups_s.into_iter().reduce(f64::max)?;
     let age = Duration::try_from_secs_f64(now_s - newest_s).ok()?;
 
-    // A member without metrics may have sent a backup. A `max_age` of 0 disables the check.
-    let has_all_members = times.len() == survey.members.len();
-    (has_all_members && !max_age.is_zero() && age > max_age).then(|| {
+    (age > max_age).then(|| {
         warning(
             "old-backup",
             format!("no member has sent a backup for {}", format_duration(age)),
@@ -324,6 +343,7 @@ fn old_backup(survey: &Survey, max_age: Duration, now_s: f64) -> Option<Finding>
     })
 }
 
+/// Reports certificates that have expired, or that expire within `min_validity`.
 fn expiring_certificates(survey: &Survey, min_validity: Duration, now_s: f64) -> Vec<Finding> {
     const REMEDY: &str =
         "replace the file with a renewed certificate; the member reloads it without a restart";
@@ -348,6 +368,7 @@ fn expiring_certificates(survey: &Survey, min_validity: Duration, now_s: f64) ->
     findings
 }
 
+/// Reports each responding member whose metrics could not be read, so that some checks skip it.
 fn missing_metrics(survey: &Survey) -> impl Iterator<Item = Finding> {
     survey.reports().filter_map(|(member, report)| {
         let reason = report.metrics.as_ref().err()?;

@@ -42,6 +42,7 @@ pub struct Report {
 
 impl Survey {
     /// Queries the configured addresses, then the advertised addresses of the remaining members.
+    /// Fails if no endpoint returns the member list, unless the reason is the lack of a leader.
     pub async fn collect(endpoints: &Endpoints) -> Result<Survey, Failure> {
         let results = join_all(endpoints.addresses().map(|address| Report::fetch(endpoints, address))).await;
         let mut reports = Vec::new();
@@ -56,17 +57,7 @@ impl Survey {
         // The member that has applied the most has the newest list of members.
         let with_members = reports.iter().filter(|report| !report.members.is_empty());
         let Some(newest) = with_members.max_by_key(|report| report.status.raft_applied_index) else {
-            // A login needs a quorum, but the metrics do not. If they show that there is no leader,
-            // return a survey without members, which the checks report as a lost quorum.
-            let probes = endpoints.addresses().map(|address| is_leaderless(endpoints, address));
-            let leaderless = join_all(probes).await;
-            if leaderless.contains(&true) {
-                return Ok(Survey { members: Vec::new(), foreign_addresses: Vec::new() });
-            }
-
-            let no_list =
-                || Failure::failed("no endpoint returned the member list; pass a voter in --endpoints");
-            return Err(first_failure.unwrap_or_else(no_list));
+            return Survey::without_member_list(endpoints, first_failure).await;
         };
 
         // Set aside the endpoints of other clusters, then match the reports to the members.
@@ -75,13 +66,30 @@ impl Survey {
         let foreign = reports.extract_if(.., |report| report.cluster_id() != cluster_id);
         let foreign_addresses = foreign.map(|report| report.address).collect();
 
-        let members = listed.into_iter().map(|member| {
+        let examinations = listed.into_iter().map(|member| {
             let known = reports.extract_if(.., |report| report.member_id() == member.id).next();
             Member::examine(endpoints, member, cluster_id, known)
         });
-        let mut members = join_all(members).await;
+        let mut members = join_all(examinations).await;
         members.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Survey { members, foreign_addresses })
+    }
+
+    /// Returns a survey without members if an endpoint has no leader, which the checks report as a
+    /// lost quorum. Otherwise fails, with `first_failure` if there is one.
+    async fn without_member_list(
+        endpoints: &Endpoints,
+        first_failure: Option<Failure>,
+    ) -> Result<Survey, Failure> {
+        // A login needs a quorum, but the metrics do not.
+        let probes = endpoints.addresses().map(|address| is_leaderless(endpoints, address));
+        let leaderless = join_all(probes).await;
+        if leaderless.contains(&true) {
+            return Ok(Survey { members: Vec::new(), foreign_addresses: Vec::new() });
+        }
+
+        let no_list = || Failure::failed("no endpoint returned the member list; pass a voter in --endpoints");
+        Err(first_failure.unwrap_or_else(no_list))
     }
 
     /// Returns the members that responded, each with its report.
@@ -120,7 +128,8 @@ async fn is_leaderless(endpoints: &Endpoints, address: &str) -> bool {
 }
 
 impl Member {
-    /// Completes a listed member with its report, which is fetched unless it is `known`.
+    /// Completes a listed member with its report, which is fetched unless it is `known`. Tries the
+    /// advertised URLs in order, and keeps the error of the last one if all fail.
     async fn examine(
         endpoints: &Endpoints,
         listed: etcdserverpb::Member,
@@ -172,12 +181,13 @@ impl Report {
             tokio::time::timeout(CALL_TIMEOUT, Metrics::fetch(channel)),
         );
 
-        let status = status.map_err(|_| no_response())?.map_err(|status| match status.code() {
+        let Ok(status_result) = status else { return Err(no_response()) };
+        let status = status_result.map_err(|error| match error.code() {
             Code::Unavailable | Code::Unknown | Code::Cancelled => no_response(),
-            _ if status.message().ends_with("user name is empty") => {
+            _ if error.message().ends_with("user name is empty") => {
                 Failure::failed("authentication is required: pass --user, or --cert and --key")
             }
-            _ => Failure::failed(format!("{address}: {}", status.message())),
+            _ => Failure::failed(format!("{address}: {}", error.message())),
         })?;
         let member_list = members.ok().and_then(Result::ok);
 

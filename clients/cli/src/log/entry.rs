@@ -99,6 +99,8 @@ fn describe_members(membership: &Membership) -> Value {
     json!({ "members": members.collect::<Value>() })
 }
 
+/// Returns an operation's entry type and fields, or `None` for an authentication change that is
+/// empty or unknown to this version.
 fn describe_operation(operation: &Operation) -> Option<(&'static str, Value)> {
     Some(match operation {
         Operation::Put(put) => ("put", describe_put(put)),
@@ -139,6 +141,7 @@ fn describe_operation(operation: &Operation) -> Option<(&'static str, Value)> {
     })
 }
 
+/// Returns the entry type and fields of a change to users or roles. Omits password hashes.
 fn describe_auth_change(change: &Change) -> (&'static str, Value) {
     match change {
         Change::Enable(_) => ("auth-enable", json!({})),

@@ -223,6 +223,7 @@ fn check_quorum(
     // A single voter may always add a second one, which votes only once it has caught up.
     let quorum = if others().count() == 1 { 1 } else { voters.len() / 2 + 1 };
 
+    // A member has no name until it has started.
     let started = others().filter(|voter| !voter.name.is_empty()).count();
     if started < quorum {
         return Err(Failure::failed(format!(

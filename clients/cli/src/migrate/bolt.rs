@@ -262,13 +262,17 @@ fn visit_leaf(
     }
 
     for index in 0..element_count(page) {
-        // Layout: flags (0), relative key offset (4), key length (8), value length (12).
         let element = element_offset(page, index, name)?;
         let field = |field_offset| u32_at(page, element + field_offset) as usize;
+        let flags = field(0);
+        let key_offset = field(4);
+        let key_length = field(8);
+        let value_length = field(12);
+
         // The sum of three 32-bit lengths and an offset within a page cannot overflow 64 bits.
-        let key_start = element + field(4);
-        let value_start = key_start + field(8);
-        let end = value_start + field(12);
+        let key_start = element + key_offset;
+        let value_start = key_start + key_length;
+        let end = value_start + value_length;
         if end > page.len() {
             return Err(Error::Damaged(format!("element {index} extends beyond {name}")));
         }
@@ -277,7 +281,7 @@ fn visit_leaf(
             key: &page[key_start..value_start],
             value: &page[value_start..end],
             offset: offset + value_start as u64,
-            is_bucket: field(0) & IS_BUCKET as usize != 0,
+            is_bucket: flags & IS_BUCKET as usize != 0,
         })?;
     }
     Ok(())

@@ -98,16 +98,7 @@ impl Migration {
                 }
                 MergedEntry::Both(source_pair, target_pair) => {
                     copied.count(&source_pair);
-                    match self.leases.target_id(source_pair.lease) {
-                        Some(lease)
-                            if source_pair.value != target_pair.value || lease != target_pair.lease =>
-                        {
-                            writer.put(source_pair, lease).await?;
-                        }
-                        Some(_) => {}
-                        // The key's lease has expired at the source.
-                        None => writer.delete(source_pair.key).await?,
-                    }
+                    self.update_key(&mut writer, source_pair, &target_pair).await?;
                 }
             }
             bar.set_progress(copied.keys, total);
@@ -119,7 +110,24 @@ impl Migration {
         Ok(copied)
     }
 
-    /// Compares the target's current state with the source at `revision`.
+    /// Queues the change that a key on both sides needs: a put if its value or lease differs, or a
+    /// deletion if its lease has expired at the source.
+    async fn update_key(
+        &self,
+        writer: &mut Writer,
+        source_pair: KeyValue,
+        target_pair: &KeyValue,
+    ) -> Result<(), ScanError> {
+        match self.leases.target_id(source_pair.lease) {
+            Some(lease) if source_pair.value == target_pair.value && lease == target_pair.lease => {}
+            Some(lease) => writer.put(source_pair, lease).await?,
+            None => writer.delete(source_pair.key).await?,
+        }
+        Ok(())
+    }
+
+    /// Compares the target's current state with the source at `revision`. A missing key whose
+    /// lease has expired at the source is no difference; that expiry is recorded in `leases`.
     pub async fn compare(&self, revision: i64) -> Result<Comparison, ScanError> {
         let total = self.source.count(&self.range, revision).await?;
         let bar = KeyProgress::start("comparing", total);
@@ -196,9 +204,9 @@ impl Migration {
                 Some(MergedEntry::Both(old, new)) if old.mod_revision == new.mod_revision => continue,
                 Some(MergedEntry::Both(_, pair) | MergedEntry::OnlyRight(pair)) => pair,
                 Some(MergedEntry::OnlyLeft(pair)) => {
+                    // The key was deleted. The scan has only keys, so read its lease separately.
                     let found =
                         with_retries(|| client.kv().get(&pair.key).revision(revision).into_future()).await?;
-                    // A key that was deleted by the expiry of its lease does not count as a write.
                     let lease = found.first().map_or(0, |pair| pair.lease);
                     if self.leases.has_expired(lease).await? {
                         continue;

@@ -64,6 +64,8 @@ impl EtcdFile {
         has_bytes_at(path, bolt::MAGIC_OFFSET, &bolt::MAGIC_BYTES)
     }
 
+    /// Opens an etcd snapshot or database file and indexes its keys. The error has advice if `path`
+    /// is a Tenure backup or a directory.
     pub fn open(path: &Path) -> Result<EtcdFile, Failure> {
         if has_bytes_at(path, 0, tenure_disk::backup::MAGIC) {
             return Err(Failure::damaged(format!(
@@ -87,6 +89,7 @@ impl EtcdFile {
         })
     }
 
+    /// Verifies the checksum, if the file has one, and reads everything but the values into memory.
     fn read(path: &Path) -> Result<EtcdFile, Error> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
@@ -188,8 +191,8 @@ fn read_keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, RecordLocation>, i64), Er
     let mut keys = BTreeMap::new();
     let mut newest = 0;
     bolt.for_each("key", |record| {
-        let deleted = record.key.len() == REVISION_BYTES + 1 && record.key[REVISION_BYTES] == TOMBSTONE;
-        if record.key.len() != REVISION_BYTES && !deleted {
+        let is_tombstone = record.key.len() == REVISION_BYTES + 1 && record.key[REVISION_BYTES] == TOMBSTONE;
+        if record.key.len() != REVISION_BYTES && !is_tombstone {
             return Err(Error::Damaged(format!("invalid revision {}", record.key.escape_ascii())));
         }
 
@@ -199,7 +202,7 @@ fn read_keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, RecordLocation>, i64), Er
 
         // Records are sorted by revision, so later ones overwrite earlier ones.
         let pair = decode_pair(record.value)?;
-        if deleted {
+        if is_tombstone {
             keys.remove(&pair.key[..]);
         } else {
             let location =

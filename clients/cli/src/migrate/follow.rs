@@ -35,6 +35,7 @@ impl Migration {
     ///
     /// The cutover revision is the source's latest revision when the first signal arrives, or at
     /// the time of this call if `until_caught_up` is set. A signal during the cutover is an error.
+    /// Returns [`FollowOutcome::Incomplete`] if the target misses changes before the cutover.
     pub async fn follow(
         &self,
         revision: i64,
@@ -81,25 +82,30 @@ impl Migration {
                 Err(error) => Err(error.into()),
             };
             match result {
-                Ok(written) => replicated = written,
-                // A cutover that has begun continues: its comparison finds what is missing.
+                Ok(reached_revision) => replicated = reached_revision,
                 Err(ScanError::Compacted) => {
+                    // A cutover that has begun continues: its comparison finds what is missing.
+                    if let Some(cutover_revision) = cutover_revision {
+                        return Ok(FollowOutcome::Until(cutover_revision));
+                    }
                     let reason = "the source compacted changes that were not replicated yet";
-                    return Ok(
-                        cutover_revision.map_or(FollowOutcome::Incomplete(reason), FollowOutcome::Until)
-                    );
+                    return Ok(FollowOutcome::Incomplete(reason));
                 }
                 Err(ScanError::Failed(failure)) => return Err(failure),
             }
-
-            let puts = writer.written.puts;
-            let deletes = writer.written.deletes;
-            let leases = self.leases.count();
-            status.set_message(&format!(
-                "revision {replicated}, written since the copy: {puts}, removed: {deletes}, leases: \
-                 {leases}; press Ctrl-C to cut over"
-            ));
+            status.set_message(&self.progress_message(replicated, &writer));
         }
+    }
+
+    /// Returns the status line for a target that has reached the source's revision `replicated`.
+    fn progress_message(&self, replicated: i64, writer: &Writer) -> String {
+        let puts = writer.written.puts;
+        let deletes = writer.written.deletes;
+        let leases = self.leases.count();
+        format!(
+            "revision {replicated}, written since the copy: {puts}, removed: {deletes}, leases: \
+             {leases}; press Ctrl-C to cut over"
+        )
     }
 
     /// Writes `change` to the target, batched with the changes that follow immediately on `watch`.

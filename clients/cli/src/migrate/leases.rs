@@ -39,6 +39,18 @@ enum LeaseState {
     Expired(Option<i64>),
 }
 
+/// The result of querying the source for a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SourceResponse {
+    /// The lease lasts for at most this long, unless it is renewed.
+    Alive {
+        remaining: Duration,
+    },
+    Expired,
+    /// The source was not queried, or the query failed or timed out.
+    Unknown,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Copied {
     id: i64,
@@ -221,7 +233,7 @@ impl Shared {
             return Ok(match &self.source {
                 Source::Live(_) => None,
                 // The file has the key but no longer its lease. An etcd started from this file
-                // would keep the key, so it is copied without a lease.
+                // would keep the key, so it is copied without a lease, which is ID 0.
                 Source::File(_) => Some(Copied::new(0, FOREVER, Instant::now())),
             });
         };
@@ -311,25 +323,16 @@ impl Shared {
     /// whether the source was queried and has responded. Records the expiry if the source no longer
     /// has the lease.
     async fn renew(&self, id: i64, copied: Copied, query_source: bool) -> bool {
-        let response = match &self.source {
-            Source::Live(client) if query_source => {
-                let leases = client.leases();
-                tokio::time::timeout(SOURCE_TIMEOUT, leases.time_to_live(id)).await.ok().and_then(Result::ok)
-            }
-            Source::Live(_) | Source::File(_) => None,
-        };
-
-        let source_remaining = match &response {
-            // The source rounds the remaining time down.
-            Some(Some(lease)) => clamped_duration(lease.remaining_s.saturating_add(1)),
-            // The lease has expired. Its keys are deleted at the target when their watch events
-            // arrive.
-            Some(None) => {
+        let response = if query_source { self.poll_source(id).await } else { SourceResponse::Unknown };
+        let source_remaining = match response {
+            SourceResponse::Alive { remaining } => remaining,
+            // The lease's keys are deleted at the target when their watch events arrive.
+            SourceResponse::Expired => {
                 self.record_expiry(id);
                 return true;
             }
             // Without a response, assume that the lease is alive.
-            None => FOREVER,
+            SourceResponse::Unknown => FOREVER,
         };
 
         if copied.remaining() > source_remaining {
@@ -339,7 +342,23 @@ impl Shared {
             // After an error the lease stays due, so the next round retries.
             let _ = self.keep_alive(id, copied).await;
         }
-        response.is_some()
+        response != SourceResponse::Unknown
+    }
+
+    /// Queries the source once for the lease `id`, and waits for at most [`SOURCE_TIMEOUT`].
+    async fn poll_source(&self, id: i64) -> SourceResponse {
+        let Source::Live(client) = &self.source else { return SourceResponse::Unknown };
+        let leases = client.leases();
+        let response = tokio::time::timeout(SOURCE_TIMEOUT, leases.time_to_live(id)).await;
+
+        match response {
+            // The source rounds the remaining time down.
+            Ok(Ok(Some(lease))) => {
+                SourceResponse::Alive { remaining: clamped_duration(lease.remaining_s.saturating_add(1)) }
+            }
+            Ok(Ok(None)) => SourceResponse::Expired,
+            Ok(Err(_)) | Err(_) => SourceResponse::Unknown,
+        }
     }
 
     /// Checks the lease `id` on both sides. Records its expiry at the source, or else renews a copy

@@ -34,8 +34,9 @@ impl Revisions {
 
     /// Raises the target's revision above the source's, so that fencing tokens keep increasing.
     ///
-    /// A rejected request is not an error, because the target may be etcd or the user may not be
-    /// root.
+    /// Also compacts the target's history if `compact` is set. A rejected request is not an error,
+    /// because the target may be etcd or the user may not be root; it causes a warning if the
+    /// target is behind.
     pub async fn raise(&mut self, migration: &Migration) -> Result<(), Failure> {
         let source_revision = migration.source.revision().await?.max(INITIAL_REVISION);
         // An earlier call has already raised the revision far enough.
@@ -57,7 +58,8 @@ impl Revisions {
             }
             Err(Error::Refused { text, .. }) => {
                 let revision = target_revision(migration).await?;
-                if revision < source_revision && self.warned_at != source_revision {
+                let has_warned = self.warned_at == source_revision;
+                if revision < source_revision && !has_warned {
                     self.warned_at = source_revision;
                     warn(&format!(
                         "fencing tokens may go backwards: the source is at revision {source_revision}, the \

@@ -86,24 +86,12 @@ impl UserCopy {
         }
 
         // Grant before revoking, so that a permission whose access changes never lapses.
-        let target = self.read_target().await?;
-        let missing: Vec<Entry> = source.difference(&target).cloned().collect();
-        for entry in &missing {
-            entry.add(&self.admin, &accounts).await.map_err(target_error)?;
-            if let (Entry::User(name), Source::File(_)) = (entry, &self.source) {
-                self.passwords_copied.insert(name.clone());
-            }
-        }
+        let added = self.add_missing(&accounts, &source).await?;
+        self.remove_surplus(&source).await?;
 
-        // Remove in reverse order, because an entry sorts after those that it depends on.
         let target = self.read_target().await?;
-        for entry in self.surplus(&source, &target).iter().rev() {
-            entry.remove(&self.admin).await.map_err(target_error)?;
-        }
-
-        // Verify the result.
-        let target = self.read_target().await?;
-        if let Some(entry) = source.difference(&target).chain(&self.surplus(&source, &target)).next() {
+        let surplus = self.surplus(&source, &target);
+        if let Some(entry) = source.difference(&target).next().or(surplus.first()) {
             let text = format!(
                 "source and target differ in the {entry}; stop changing users and rerun with --again"
             );
@@ -111,8 +99,8 @@ impl UserCopy {
         }
 
         if source != previous {
-            let added_users = missing.iter().filter(|entry| matches!(entry, Entry::User(_))).count();
-            let added_roles = missing.iter().filter(|entry| matches!(entry, Entry::Role(_))).count();
+            let added_users = added.iter().filter(|entry| matches!(entry, Entry::User(_))).count();
+            let added_roles = added.iter().filter(|entry| matches!(entry, Entry::Role(_))).count();
             print_line(&format!(
                 "users {}, roles {}; users added {added_users}, roles added {added_roles}",
                 accounts.users.len(),
@@ -123,6 +111,35 @@ impl UserCopy {
         // Remember the users and roles that only the target has, for `report`.
         self.kept = target.difference(&source).filter(|entry| entry.owner().is_none()).cloned().collect();
         self.copied = accounts;
+        Ok(())
+    }
+
+    /// Adds the entries of `source` that the target lacks, and returns them. `accounts` has the
+    /// password hashes of new users if the source is a snapshot file.
+    async fn add_missing(
+        &mut self,
+        accounts: &Accounts,
+        source: &BTreeSet<Entry>,
+    ) -> Result<Vec<Entry>, CopyError> {
+        let target = self.read_target().await?;
+        let missing: Vec<Entry> = source.difference(&target).cloned().collect();
+
+        for entry in &missing {
+            entry.add(&self.admin, accounts).await.map_err(target_error)?;
+            if let (Entry::User(name), Source::File(_)) = (entry, &self.source) {
+                self.passwords_copied.insert(name.clone());
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Removes the entries that [`UserCopy::surplus`] selects from the target.
+    async fn remove_surplus(&self, source: &BTreeSet<Entry>) -> Result<(), CopyError> {
+        let target = self.read_target().await?;
+        // Remove in reverse order, because an entry sorts after those that it depends on.
+        for entry in self.surplus(source, &target).iter().rev() {
+            entry.remove(&self.admin).await.map_err(target_error)?;
+        }
         Ok(())
     }
 
@@ -201,6 +218,8 @@ impl UserCopy {
         self.target_has_auth && (name == ROOT || self.caller.as_deref() == Some(name))
     }
 
+    /// Reads the source's users and roles. Fails with [`CopyError::Skipped`] if the source refuses
+    /// access to them.
     async fn read_source(&self) -> Result<Accounts, CopyError> {
         let client = match &self.source {
             Source::File(file) => return Ok(file.accounts.clone()),

@@ -25,20 +25,7 @@ fn error_at(line: usize, text: impl Into<String>) -> SyntaxError {
 
 /// Parses a list of instances, or a single one. Rejects an instance that is listed twice.
 fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {
-    // The list may be nested under a single top-level key, `services`.
-    let root = parse_document(text, DEPTH_MAX)?.map(|root| match root.content {
-        Content::Mapping(mut pairs) if pairs.len() == 1 && pairs[0].key == "services" => {
-            pairs.remove(0).value
-        }
-        content => Node { line: root.line, content },
-    });
-    let entries = match root {
-        Some(Node { content: Content::List(entries), .. }) if !entries.is_empty() => entries,
-        // PowerShell's ConvertTo-Json writes a list of one entry as that entry.
-        Some(entry @ Node { content: Content::Mapping(_), .. }) => vec![entry],
-        _ => return Err(error_at(1, "expected a list of instances, such as `- {service: web, port: 8080}`")),
-    };
-
+    let entries = parse_entries(text)?;
     let command = description::command();
     let mut line_by_instance = BTreeMap::new();
     let mut planned = Vec::new();
@@ -56,6 +43,24 @@ fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {
         planned.push(plan);
     }
     Ok(planned)
+}
+
+/// Returns the YAML node of each instance in the document. Fails if there are none.
+fn parse_entries(text: &str) -> Result<Vec<Node>, SyntaxError> {
+    // The list may be nested under a single top-level key, `services`.
+    let root = parse_document(text, DEPTH_MAX)?.map(|root| match root.content {
+        Content::Mapping(mut pairs) if pairs.len() == 1 && pairs[0].key == "services" => {
+            pairs.remove(0).value
+        }
+        content => Node { line: root.line, content },
+    });
+
+    match root {
+        Some(Node { content: Content::List(entries), .. }) if !entries.is_empty() => Ok(entries),
+        // PowerShell's ConvertTo-Json writes a list of one entry as that entry.
+        Some(entry @ Node { content: Content::Mapping(_), .. }) => Ok(vec![entry]),
+        _ => Err(error_at(1, "expected a list of instances, such as `- {service: web, port: 8080}`")),
+    }
 }
 
 /// Converts an entry to the equivalent command line and parses that, so that the file and the flags
@@ -86,18 +91,22 @@ fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
     let words = flags.into_iter().chain(["--".to_owned()]).chain(service);
     let matches = command.clone().try_get_matches_from(words);
     let description = matches.and_then(|matches| Description::from_arg_matches(&matches));
-    let description = description.map_err(|error| {
-        // Report the first paragraph of clap's message, at the line of the key that it names.
-        let message = error.to_string();
-        let summary = message.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
-        let key_line = line_by_key.iter().find(|(key, _)| summary.contains(&format!("'--{key} ")));
-        let summary = summary.split_whitespace().collect::<Vec<_>>().join(" ");
-        error_at(key_line.map_or(entry.line, |(_, line)| *line), summary)
-    })?;
+    let description = description.map_err(|error| locate_error(&error, &line_by_key, entry.line))?;
 
     let plan = description.plan().map_err(|text| error_at(entry.line, text))?;
     plan.check_limits().map_err(|text| error_at(entry.line, text))?;
     Ok(plan)
+}
+
+/// Returns the first paragraph of clap's message, at the line of the key that it names, or else at
+/// `entry_line`.
+fn locate_error(error: &clap::Error, line_by_key: &BTreeMap<&str, usize>, entry_line: usize) -> SyntaxError {
+    let message = error.to_string();
+    let paragraph = message.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+
+    let named_key = line_by_key.iter().find(|(key, _)| paragraph.contains(&format!("'--{key} ")));
+    let line = named_key.map_or(entry_line, |(_, line)| *line);
+    error_at(line, paragraph.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 fn key_of(argument: &Arg) -> &str {
@@ -118,7 +127,8 @@ fn find_argument<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
     })
 }
 
-/// Converts a value to command-line words. A null value gives none.
+/// Converts a value to command-line words. A null value gives none. The error is a message that
+/// follows the name of the key.
 fn to_words(argument: &Arg, content: Content) -> Result<Vec<String>, &'static str> {
     let scalar = |node: Node| match node.content {
         Content::Scalar { text, plain: true } if is_null(&text) => Ok(String::new()),
@@ -126,6 +136,7 @@ fn to_words(argument: &Arg, content: Content) -> Result<Vec<String>, &'static st
         Content::List(_) | Content::Mapping(_) => Err("must not contain lists or mappings"),
     };
     let key = key_of(argument);
+    // A mapping becomes `NAME:VALUE` words for HTTP headers, and `KEY=VALUE` words otherwise.
     let separator = if key == "check-header" { ':' } else { '=' };
 
     let values: Vec<String> = match content {

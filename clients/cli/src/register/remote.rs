@@ -30,6 +30,8 @@ pub async fn register(client: &Client, planned: Vec<Planned>, takeover: bool) ->
             changes.push((*service, change));
         }
     }
+
+    // All services have passed their checks, so writing can start.
     for (service, (policy, revision)) in changes {
         policy::set_service(client, service, policy, revision).await?;
     }
@@ -70,7 +72,8 @@ async fn require_unused_ids(client: &Client, service: &str, plans: &[&Planned]) 
 }
 
 /// Returns the policy that gives the instances their check, with the revision that it replaces.
-/// Returns `None` if the policy can stay as it is.
+/// Returns `None` if the policy can stay as it is. Fails if the instances have different checks, or
+/// if the check of the service's other remote instances would change.
 async fn plan_policy(
     client: &Client,
     service: &str,
@@ -85,7 +88,7 @@ async fn plan_policy(
         )));
     }
 
-    // Settings without a flag keep their values.
+    // Settings without a flag are 0 in `requested`, and keep their current values.
     let (mut policy, revision) = policy::get_service(client, service).await?;
     let current = policy.check.clone().unwrap_or_default();
     let or_current = |requested: u32, current: u32| if requested == 0 { current } else { requested };
@@ -101,11 +104,12 @@ async fn plan_policy(
 
     // Registering one instance must not change how the others are checked.
     let existing = instances::list(client, service).await?;
-    let mut others = existing.iter().filter_map(|instance| instance.registration.as_ref());
-    let other =
-        others.find(|other| other.remote && plans.iter().all(|plan| plan.registration.id != other.id));
+    let is_planned = |id: &str| plans.iter().any(|plan| plan.registration.id == id);
+    let mut registrations = existing.iter().filter_map(|instance| instance.registration.as_ref());
+    let other_remote =
+        registrations.find(|registration| registration.remote && !is_planned(&registration.id));
     if policy.check.is_some()
-        && let Some(other) = other
+        && let Some(other) = other_remote
     {
         return Err(Failure::failed(format!(
             "{} of {service} has different health check settings ({}), which apply to all remote instances; \

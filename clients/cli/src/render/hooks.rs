@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 use super::target::Target;
 use crate::duration::format_duration;
@@ -53,6 +53,7 @@ impl Hooks {
     /// timeout, only warns about a slow command. Fails unless the command exits successfully.
     async fn run(&self, mut command: Command, name: &str) -> Result<(), Failure> {
         let cannot_run = |error| Failure::failed(format!("cannot run {name}: {error}"));
+
         // Without a timeout the command stays in our process group, where Ctrl-C reaches it.
         if self.timeout.is_some() {
             command.process_group(0);
@@ -60,13 +61,11 @@ impl Hooks {
         let mut child = command.kill_on_drop(true).spawn().map_err(cannot_run)?;
 
         let limit = self.timeout.unwrap_or(SLOW_COMMAND);
-        let timed_out = tokio::time::timeout(limit, child.wait()).await.is_err();
-        if timed_out {
+        let is_overdue = tokio::time::timeout(limit, child.wait()).await.is_err();
+        if is_overdue {
             let elapsed = format_duration(limit);
             if self.timeout.is_some() {
-                if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
-                    let _ = kill_process_group(group, Signal::KILL);
-                }
+                kill_group(&child);
                 return Err(Failure::failed(format!("{name} did not finish within {elapsed}")));
             }
             warn(&format!(
@@ -77,6 +76,13 @@ impl Hooks {
 
         let status = child.wait().await.map_err(cannot_run)?;
         if status.success() { Ok(()) } else { Err(Failure::failed(format!("{name} failed: {status}"))) }
+    }
+}
+
+/// Kills the process group that `child` leads. Ignores errors, because the group may have ended.
+fn kill_group(child: &Child) {
+    if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+        let _ = kill_process_group(group, Signal::KILL);
     }
 }
 

@@ -73,6 +73,8 @@ fn render(source: &[u8], lookup: Lookup) -> Result<Vec<u8>, String> {
     rendered.map(|text| raw_text::to_bytes(&text)).map_err(|error| describe_error(&source, &error))
 }
 
+/// Builds the template engine with Tenure's functions, which read the cluster through `lookup`.
+/// Output is not escaped, and an undefined value is an error.
 fn environment(lookup: Lookup) -> Environment<'static> {
     let mut syntax = SyntaxConfig::builder();
     syntax.trim_blocks(true).lstrip_blocks(true).keep_trailing_newline(true);

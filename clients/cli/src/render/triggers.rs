@@ -134,11 +134,14 @@ async fn wait_for_change(client: &Client, ranges: &[KeyRange], revision: i64) {
     let ranges = if ranges.len() > WATCHES_MAX { &covering } else { ranges };
 
     let watches = ranges.iter().map(|(key, end)| {
+        // In a watch request, a zero byte as the end means no upper bound.
         let end = if end.is_empty() { &[0][..] } else { end };
         let builder = client.watch(key).to(end).from(revision + 1);
         async move { next_event(builder.await?).await }.boxed()
     });
-    let first_result = select_all(watches).await.0;
+
+    // The delay keeps a failing watch from causing passes in a tight loop.
+    let first_result = select_all(watches).map(|(result, ..)| result).await;
     if first_result.is_err() {
         tokio::time::sleep(WATCH_RETRY_DELAY).await;
     }
