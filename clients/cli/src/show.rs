@@ -69,7 +69,16 @@ pub struct History {
     endpoints: Endpoints,
 }
 
+/// The description of one lock, election or service, in both output formats.
+struct Section {
+    kind: &'static str,
+    text: String,
+    json: Value,
+}
+
 impl Show {
+    /// Prints the lock, the election and the service with this name. Fails if none of them is
+    /// visible to this user.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let mut denials = Denials::default();
@@ -80,25 +89,30 @@ impl Show {
         ];
 
         // Omit the kinds that this user may not read, and those of which nothing has this name.
-        let sections: Vec<_> =
-            reads.into_iter().filter_map(|(kind, section)| Some((kind, section.flatten()?))).collect();
+        let mut sections = Vec::new();
+        for (kind, description) in reads {
+            if let Some((text, json)) = description.flatten() {
+                sections.push(Section { kind, text, json });
+            }
+        }
 
-        let denied = denials.finish()?;
+        let denied_kinds = denials.finish()?;
         if sections.is_empty() {
-            let note =
-                denied.map(|kinds| format!(" is visible; this user may not read the {kinds} of that name"));
-            let note = note.unwrap_or_default();
+            let note = match denied_kinds {
+                Some(kinds) => format!(" is visible; this user may not read the {kinds} of that name"),
+                None => String::new(),
+            };
             return Err(Failure::failed(format!("no lock, election or service named {}{note}", self.name)));
         }
 
         match self.output {
             Format::Json => {
                 let object: serde_json::Map<String, Value> =
-                    sections.into_iter().map(|(kind, (_, json))| (kind.to_owned(), json)).collect();
+                    sections.into_iter().map(|section| (section.kind.to_owned(), section.json)).collect();
                 print_json(&Value::Object(object))
             }
             Format::Table => {
-                let texts: Vec<String> = sections.into_iter().map(|(_, (text, _))| text).collect();
+                let texts: Vec<String> = sections.into_iter().map(|section| section.text).collect();
                 print_line(&texts.join("\n\n"))
             }
         }
@@ -211,6 +225,24 @@ async fn describe_election(client: &Client, name: &str) -> Result<Option<(String
         return Ok(None);
     }
 
+    let mut text = leadership_text(name, &state);
+    if !state.candidates.is_empty() {
+        text.push_str("\n\n");
+        text.push_str(&candidate_table(&state.candidates));
+    }
+
+    let json = json!({
+        "vacant": state.vacant,
+        "pause": state.pause().as_str_name(),
+        "term": state.term.as_ref().map(term_json),
+        "candidates": state.candidates.iter().map(|candidate| candidate.id.clone()).collect::<Vec<_>>(),
+        "handoverTo": state.handover.as_ref().map(|handover| handover.to_candidate_id.clone()),
+    });
+    Ok(Some((text, json)))
+}
+
+/// Formats the heading, the leader or the reason for the vacancy, and any requested handover.
+fn leadership_text(name: &str, state: &ElectionLeaderResponse) -> String {
     let mut text = format!("election {}\n", escape(name));
     match state.term.as_ref().filter(|_| !state.vacant) {
         Some(term) => text.push_str(&format!(
@@ -222,37 +254,29 @@ async fn describe_election(client: &Client, name: &str) -> Result<Option<(String
         )),
         None => text.push_str(&format!("vacant: {}", state.pause().as_str_name().to_lowercase())),
     }
-    if let Some(process) = leader_process(&state) {
+    if let Some(process) = leader_process(state) {
         let role = if state.vacant { "waiting for the revoked leader, process" } else { "process" };
         text.push_str(&format!("\n{role} {}", escape(&process)));
     }
     if let Some(handover) = &state.handover {
         text.push_str(&format!("\nhandover to {} requested", escape(&handover.to_candidate_id)));
     }
+    text
+}
 
-    if !state.candidates.is_empty() {
-        let rows = state.candidates.iter().map(|candidate| {
-            let eligible = if candidate.ineligible { "no" } else { "yes" };
-            vec![
-                candidate.id.clone(),
-                candidate.priority.to_string(),
-                candidate.rank.to_string(),
-                eligible.into(),
-                candidate.value.clone(),
-            ]
-        });
-        let header = &["CANDIDATE", "PRIORITY", "RANK", "ELIGIBLE", "VALUE"];
-        text.push_str(&format!("\n\n{}", output::format_table(header, rows.collect())));
-    }
-
-    let json = json!({
-        "vacant": state.vacant,
-        "pause": state.pause().as_str_name(),
-        "term": state.term.as_ref().map(term_json),
-        "candidates": state.candidates.iter().map(|candidate| candidate.id.clone()).collect::<Vec<_>>(),
-        "handoverTo": state.handover.as_ref().map(|handover| handover.to_candidate_id.clone()),
+/// Formats the waiting candidates as a table.
+fn candidate_table(candidates: &[Candidate]) -> String {
+    let rows = candidates.iter().map(|candidate| {
+        let eligible = if candidate.ineligible { "no" } else { "yes" };
+        vec![
+            candidate.id.clone(),
+            candidate.priority.to_string(),
+            candidate.rank.to_string(),
+            eligible.into(),
+            candidate.value.clone(),
+        ]
     });
-    Ok(Some((text, json)))
+    output::format_table(&["CANDIDATE", "PRIORITY", "RANK", "ELIGIBLE", "VALUE"], rows.collect())
 }
 
 pub async fn inspect_election(client: &Client, name: &str) -> Result<ElectionLeaderResponse, Failure> {

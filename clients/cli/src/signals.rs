@@ -35,18 +35,20 @@ impl Signals {
     /// Installs handlers for the given signals. Skips SIGHUP if the process was started with SIGHUP
     /// ignored, as under `nohup`.
     fn listen_to(numbers: &[Number]) -> Result<Signals, Failure> {
-        let handled = numbers.iter().filter(|number| **number != Number::HUP || !ignores_hangup());
-        let listen = |number: &Number| {
-            let listening = signal(SignalKind::from_raw(number.as_raw()));
-            let listening = listening.map_err(|error| {
-                Failure::failed(format!("cannot install a handler for {}: {error}", name(*number)))
-            });
-            Ok((*number, listening?))
-        };
+        let mut handlers = Vec::new();
+        for &number in numbers {
+            if number == Number::HUP && ignores_hangup() {
+                continue;
+            }
+            let handler = signal(SignalKind::from_raw(number.as_raw())).map_err(|error| {
+                Failure::failed(format!("cannot install a handler for {}: {error}", name(number)))
+            })?;
+            handlers.push((number, handler));
+        }
 
-        let listening = handled.map(listen).collect::<Result<_, Failure>>()?;
+        // The count tells `wait_as_pid_one` whether other code handles the signals.
         LISTENER_COUNT.fetch_add(1, Ordering::Relaxed);
-        Ok(Signals(listening))
+        Ok(Signals(handlers))
     }
 
     /// Returns the next signal. Cancel-safe: no signal is lost if the future is dropped.

@@ -81,14 +81,8 @@ impl Supervise {
         let _signals = Signals::all()?;
         let children = Children::adopt()?;
 
-        let connect = || {
-            let socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
-            let stdin = receive_fd(&socket)?;
-            Ok((Control::new(socket)?, stdin))
-        };
-        let (mut control, stdin) = connect().map_err(|error: std::io::Error| {
-            Failure::failed(format!("cannot connect to the parent process: {error}"))
-        })?;
+        let (mut control, stdin) = connect_to_parent()
+            .map_err(|error| Failure::failed(format!("cannot connect to the parent process: {error}")))?;
 
         // Receive the first deadline before starting the command. Otherwise the command could run
         // without a limit if the parent process were paused now.
@@ -106,16 +100,7 @@ impl Supervise {
             }
         }
 
-        let mut command = Command::new(exec::current_executable()?);
-        command.arg(exec::SUBCOMMAND).arg(getpid().as_raw_nonzero().to_string());
-        if can_list_descendants() {
-            std::os::unix::process::CommandExt::process_group(&mut command, self.group);
-        } else {
-            // Unlike a background group of the same session, a new session may read the terminal.
-            command.arg("--new-session");
-        }
-        command.arg("--").args(&self.command).stdin(Stdio::from(stdin));
-
+        let mut command = self.exec_command(stdin)?;
         let child = command.spawn().map_err(exec::spawn_failure)?;
         let pid = Pid::from_child(&child);
         control.send(&Report::Started(pid));
@@ -134,6 +119,28 @@ impl Supervise {
         };
         Ok(supervisor.run().await)
     }
+
+    /// Builds the invocation of this binary's `exec` subcommand that starts the user's command.
+    fn exec_command(&self, stdin: Stdio) -> Result<Command, Failure> {
+        let mut command = Command::new(exec::current_executable()?);
+        command.arg(exec::SUBCOMMAND).arg(getpid().as_raw_nonzero().to_string());
+        if can_list_descendants() {
+            std::os::unix::process::CommandExt::process_group(&mut command, self.group);
+        } else {
+            // Unlike a background group of the same session, a new session may read the terminal.
+            command.arg("--new-session");
+        }
+        command.arg("--").args(&self.command).stdin(stdin);
+        Ok(command)
+    }
+}
+
+/// Opens the control connection, which is this process's standard input. Also returns the standard
+/// input for the command, which the parent process sends over that connection.
+fn connect_to_parent() -> std::io::Result<(Control, Stdio)> {
+    let socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
+    let stdin = receive_fd(&socket)?;
+    Ok((Control::new(socket)?, Stdio::from(stdin)))
 }
 
 /// The times at which processes are asked to stop and are killed.
@@ -202,25 +209,39 @@ impl Supervisor {
                 },
                 exited = next_exit(&mut self.children, self.group, self.killing_since) => match exited {
                     Some(exited) if exited.pid == self.command => {
-                        self.code = Some(exited.code());
-                        // From now on, the group is needed only if descendants cannot be listed.
-                        self.group = self.group.filter(|_| !can_list_descendants());
-                        // Background processes are not kept after a kill or a lost grant.
-                        if self.keep_background && self.killing_since.is_none() && !self.grant.stopped {
+                        self.record_exit(exited.code());
+                        if self.may_keep_background() {
                             return exited.code();
                         }
-
-                        // Give background processes time to exit before stopping them.
-                        let stop = now() + BACKGROUND_WAIT;
-                        self.background = Deadlines { stop, kill: stop + BACKGROUND_STOP, stopped: false };
+                        self.schedule_background_stop();
                     }
                     // An orphan that this process adopted.
                     Some(_) => {}
+                    // No process is left to wait for.
                     None => return self.code.unwrap_or(1),
                 },
                 () = tokio::time::sleep(pause) => self.enforce_deadlines(),
             }
         }
+    }
+
+    /// Records that the command has exited with `code`.
+    fn record_exit(&mut self, code: u8) {
+        self.code = Some(code);
+        // From now on, the group is needed only if descendants cannot be listed.
+        self.group = self.group.filter(|_| !can_list_descendants());
+    }
+
+    /// Returns whether background processes may outlive the command. They never do after a kill or
+    /// a lost grant.
+    fn may_keep_background(&self) -> bool {
+        self.keep_background && self.killing_since.is_none() && !self.grant.stopped
+    }
+
+    /// Sets the deadlines of the background processes, which first get time to exit by themselves.
+    fn schedule_background_stop(&mut self) {
+        let stop = now() + BACKGROUND_WAIT;
+        self.background = Deadlines { stop, kill: stop + BACKGROUND_STOP, stopped: false };
     }
 
     fn handle(&mut self, instruction: Instruction) {

@@ -67,14 +67,16 @@ pub struct Undo {
 }
 
 impl Undo {
+    /// Prints the steps that would revert the revision. With `--yes`, also performs them, and fails
+    /// if a key has a conflict or all keys were skipped.
     pub async fn run(self) -> Result<(), Failure> {
         let revision = self.revision;
         let prefix = key_bytes(self.prefix.as_deref().unwrap_or_default(), self.hex)?;
         let client = self.endpoints.client()?;
         let scope = Scope::read(&client, &prefix).await?;
 
-        let steps = plan::read(&client, &scope, revision).await;
-        let mut steps = steps.map_err(|error| read_failure(revision, error))?;
+        let mut steps =
+            plan::read(&client, &scope, revision).await.map_err(|error| read_failure(revision, error))?;
         if steps.is_empty() {
             return Err(Failure::failed(format!(
                 "revision {revision} changed no keys in the selected range; `tenure get KEY --author` shows \
@@ -86,14 +88,14 @@ impl Undo {
             let rows = steps.iter().map(table_row).collect();
             print_line(&output::format_table(&["ACTION", "KEY", "DETAIL"], rows))?;
         }
-        let revisions =
+        let written_at =
             if self.yes { apply::write(&client, &mut steps, revision).await? } else { Vec::new() };
 
         match self.output {
-            Format::Table => print_line(&self.summary(&steps, &revisions))?,
+            Format::Table => print_line(&self.summary(&steps, &written_at))?,
             Format::Json => {
                 let keys: Vec<Value> = steps.iter().map(step_json).collect();
-                output::print_json(&json!({ "revision": revision, "writtenAt": revisions, "keys": keys }))?;
+                output::print_json(&json!({ "revision": revision, "writtenAt": written_at, "keys": keys }))?;
             }
         }
         if self.yes { self.check_complete(&steps) } else { Ok(()) }

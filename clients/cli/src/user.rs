@@ -228,6 +228,8 @@ impl User {
 }
 
 impl Add {
+    /// Adds the user, then grants its roles. A role that is given with a permission is created if
+    /// necessary. The user remains if granting a role fails.
     async fn run(mut self) -> Result<(), Failure> {
         // Split NAME:PASSWORD. Only the name of a user without a password may contain a colon.
         if !self.no_password

@@ -112,17 +112,16 @@ fn draw(updates: &Receiver<Vec<String>>) {
 /// Returns the progress lines for the waiter with this session.
 fn progress_lines(name: &str, state: &InspectLockResponse, session: i64) -> Vec<String> {
     let waiters = &state.waiters;
-    let position = waiters.iter().position(|waiter| waiter.session_id == session);
-    let (ahead, since) = match position {
-        Some(position) => {
-            (&waiters[..position], format!(" for {}", duration::format_age(waiters[position].since_unix_ms)))
-        }
-        None => (&waiters[..], String::new()),
-    };
+    let own_index = waiters.iter().position(|waiter| waiter.session_id == session);
+    let mut heading = format!("waiting for {name}");
+    if let Some(index) = own_index {
+        let age = duration::format_age(waiters[index].since_unix_ms);
+        heading.push_str(&format!(" for {age}, position {} of {} in the queue", index + 1, waiters.len()));
+    }
 
-    let position =
-        position.map(|position| format!(", position {} of {} in the queue", position + 1, waiters.len()));
-    let mut lines = vec![format!("waiting for {name}{since}{}", position.unwrap_or_default())];
+    // If this session is not listed, all listed waiters are ahead of it.
+    let ahead = &waiters[..own_index.unwrap_or(waiters.len())];
+    let mut lines = vec![heading];
     lines.extend(describe_blocker(state));
     lines.push(match ahead {
         [] => "no waiters ahead".to_owned(),
@@ -134,8 +133,8 @@ fn progress_lines(name: &str, state: &InspectLockResponse, session: i64) -> Vec<
 /// Describes why the lock is unavailable and when it will become available.
 fn describe_blocker(state: &InspectLockResponse) -> Vec<String> {
     if let Some(holder) = state.holders.first() {
-        let others = state.holders.len() - 1;
-        let others = if others > 0 { format!(" and {others} more") } else { String::new() };
+        let other_count = state.holders.len() - 1;
+        let others = if other_count > 0 { format!(" and {other_count} more") } else { String::new() };
         let shared = if holder.mode() == LockMode::Shared { " shared" } else { "" };
         let name = whoami::display_name(&holder.labels, &holder.owner_id);
         let command = holder.labels.get("command").map(|command| format!(": {command}")).unwrap_or_default();

@@ -75,20 +75,10 @@ impl Watch {
         }
     }
 
+    /// Watches the locks, election, service or keys that the flags select. Ends only with an error.
     async fn follow(&self, client: &Client) -> Result<(), Failure> {
         if let Some(prefix) = &self.locks {
-            let is_prefix = true;
-            return match self.locks(client, prefix, is_prefix).await {
-                // The user may have been granted this one lock, and not all names that start with it.
-                Err(failure) if failure.is_denied() && inspect_lock(client, prefix).await.is_ok() => {
-                    warn(&format!(
-                        "this user may not read all locks with this prefix; watching only {prefix}"
-                    ));
-                    let is_prefix = false;
-                    self.locks(client, prefix, is_prefix).await
-                }
-                result => result,
-            };
+            return self.readable_locks(client, prefix).await;
         }
         if let Some(name) = &self.election {
             return self.election(client, name).await;
@@ -134,10 +124,24 @@ impl Watch {
         self.output == Format::Table && std::io::stdout().is_terminal()
     }
 
-    /// Watches one lock or all whose names start with `name`, and prints each change or redraws the
-    /// table.
-    async fn locks(&self, client: &Client, name: &str, is_prefix: bool) -> Result<(), Failure> {
-        let request = WatchLocksRequest { name: name.to_owned(), prefix: is_prefix };
+    /// Watches all locks whose names start with `prefix`. If this user may read only the lock with
+    /// exactly that name, warns and watches that lock instead.
+    async fn readable_locks(&self, client: &Client, prefix: &str) -> Result<(), Failure> {
+        let all_locks = WatchLocksRequest { name: prefix.to_owned(), prefix: true };
+        let result = self.locks(client, all_locks).await;
+
+        let is_denied = matches!(&result, Err(failure) if failure.is_denied());
+        let may_read_only_one = is_denied && inspect_lock(client, prefix).await.is_ok();
+        if !may_read_only_one {
+            return result;
+        }
+
+        warn(&format!("this user may not read all locks with this prefix; watching only {prefix}"));
+        self.locks(client, WatchLocksRequest { name: prefix.to_owned(), prefix: false }).await
+    }
+
+    /// Watches the locks that `request` selects, and prints each change or redraws the table.
+    async fn locks(&self, client: &Client, request: WatchLocksRequest) -> Result<(), Failure> {
         let mut watch = client.admin().watch_locks(request);
         let mut locks: BTreeMap<String, LockSummary> = BTreeMap::new();
         let mut has_full_state = false;
@@ -164,14 +168,9 @@ impl Watch {
             }
 
             for lock in response.locks {
-                if !self.is_interactive() {
-                    print_line(&match self.output {
-                        Format::Json => output::json_line(&lock_json(&lock)),
-                        Format::Table => output::format_row(&lock_row(&lock)),
-                    })?;
-                }
-                let free = lock.holder_count == 0 && lock.waiter_count == 0 && lock.delay.is_none();
-                if free {
+                self.print_lock(&lock)?;
+                let is_free = lock.holder_count == 0 && lock.waiter_count == 0 && lock.delay.is_none();
+                if is_free {
                     locks.remove(&lock.name);
                 } else {
                     locks.insert(lock.name.clone(), lock);
@@ -183,6 +182,18 @@ impl Watch {
                 redraw(&output::format_table(LOCK_HEADER, locks.values().map(lock_row).collect()))?;
             }
         }
+    }
+
+    /// Prints the new state of a lock on one line, unless the output is a table that is redrawn.
+    fn print_lock(&self, lock: &LockSummary) -> Result<(), Failure> {
+        if self.is_interactive() {
+            return Ok(());
+        }
+        let line = match self.output {
+            Format::Json => output::json_line(&lock_json(lock)),
+            Format::Table => output::format_row(&lock_row(lock)),
+        };
+        print_line(&line)
     }
 
     /// Observes an election and prints one line per event.

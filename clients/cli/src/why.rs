@@ -3,7 +3,9 @@
 
 use clap::Args;
 use tenure_client::proto::tenure::v1::election_leader_response::Pause;
-use tenure_client::proto::tenure::v1::{ElectionLeaderResponse, InspectLockResponse, LockHolder, LockMode};
+use tenure_client::proto::tenure::v1::{
+    ElectionLeaderResponse, InspectLockResponse, LockHolder, LockMode, LockSummary, LockWaiter,
+};
 
 use crate::denials::Denials;
 use crate::endpoints::Endpoints;
@@ -30,6 +32,8 @@ pub struct Why {
 }
 
 impl Why {
+    /// Prints one paragraph each for the election, the service and the lock with this name. Omits
+    /// those that this user may not read.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let mut denials = Denials::default();
@@ -64,32 +68,13 @@ fn is_in_use(state: &InspectLockResponse) -> bool {
     !state.holders.is_empty() || !state.waiters.is_empty() || is_blocked
 }
 
+/// Explains who holds or blocks the lock, and who waits for it.
 fn explain_lock(name: &str, state: &InspectLockResponse) -> String {
     let summary = state.lock.clone().unwrap_or_default();
-    let mut text = match &state.holders[..] {
-        [] if !summary.revoked.is_empty() => format!("The lock {name} is not free yet."),
-        [] => match &summary.delay {
-            Some(delay) => format!(
-                "The lock {name} is in its lock delay, because {} was lost{}; it will be free in {}.",
-                if delay.lost_owner_id.is_empty() { "a holder" } else { &delay.lost_owner_id },
-                reason_suffix(&delay.reason),
-                duration::format_seconds(delay.remaining_s)
-            ),
-            None => format!("The lock {name} is free."),
-        },
-        holders => {
-            let listed: Vec<String> = holders.iter().take(LISTED_HOLDERS_MAX).map(describe_holder).collect();
-            let more = holders.len().saturating_sub(LISTED_HOLDERS_MAX);
-            let more = if more > 0 { format!(", and {more} more") } else { String::new() };
-            let mode = match summary.mode() {
-                LockMode::Exclusive => "held".to_owned(),
-                LockMode::Shared => "shared".to_owned(),
-                LockMode::Permits => {
-                    format!("held ({} of {} permits)", summary.permits_used, summary.capacity)
-                }
-            };
-            format!("The lock {name} is {mode} by {}{more}.", listed.join("; "))
-        }
+    let mut text = if state.holders.is_empty() {
+        explain_unheld_lock(name, &summary)
+    } else {
+        explain_held_lock(name, &summary, &state.holders)
     };
 
     for holder in summary.revoked.iter().take(LISTED_HOLDERS_MAX) {
@@ -103,21 +88,48 @@ fn explain_lock(name: &str, state: &InspectLockResponse) -> String {
         ));
     }
 
-    match &state.waiters[..] {
-        [] => text.push_str(" There are no waiters."),
-        [next, rest @ ..] => {
-            let client = whoami::display_name(&next.labels, &next.owner_id);
-            text.push_str(&format!(
-                " Next is {client}, waiting for {}",
-                duration::format_age(next.since_unix_ms)
-            ));
-            match rest.len() {
-                0 => text.push('.'),
-                count => text.push_str(&format!(", followed by {count} more.")),
-            }
-        }
-    }
+    text.push_str(&explain_queue(&state.waiters));
     text
+}
+
+/// Returns the first sentence for a lock without holders, which may still be blocked.
+fn explain_unheld_lock(name: &str, summary: &LockSummary) -> String {
+    if !summary.revoked.is_empty() {
+        return format!("The lock {name} is not free yet.");
+    }
+    match &summary.delay {
+        Some(delay) => format!(
+            "The lock {name} is in its lock delay, because {} was lost{}; it will be free in {}.",
+            if delay.lost_owner_id.is_empty() { "a holder" } else { &delay.lost_owner_id },
+            reason_suffix(&delay.reason),
+            duration::format_seconds(delay.remaining_s)
+        ),
+        None => format!("The lock {name} is free."),
+    }
+}
+
+/// Returns the first sentence for a held lock. It names at most [`LISTED_HOLDERS_MAX`] holders.
+fn explain_held_lock(name: &str, summary: &LockSummary, holders: &[LockHolder]) -> String {
+    let listed: Vec<String> = holders.iter().take(LISTED_HOLDERS_MAX).map(describe_holder).collect();
+    let unlisted_count = holders.len() - listed.len();
+    let more = if unlisted_count > 0 { format!(", and {unlisted_count} more") } else { String::new() };
+
+    let mode = match summary.mode() {
+        LockMode::Exclusive => "held".to_owned(),
+        LockMode::Shared => "shared".to_owned(),
+        LockMode::Permits => format!("held ({} of {} permits)", summary.permits_used, summary.capacity),
+    };
+    format!("The lock {name} is {mode} by {}{more}.", listed.join("; "))
+}
+
+/// Returns the sentence about a lock's waiters, with a leading space.
+fn explain_queue(waiters: &[LockWaiter]) -> String {
+    let [next, rest @ ..] = waiters else { return " There are no waiters.".to_owned() };
+
+    let client = whoami::display_name(&next.labels, &next.owner_id);
+    let age = duration::format_age(next.since_unix_ms);
+    let more = if rest.is_empty() { String::new() } else { format!(", followed by {} more", rest.len()) };
+    format!(" Next is {client}, waiting for {age}{more}.")
 }
 
 fn describe_holder(holder: &LockHolder) -> String {
@@ -150,6 +162,7 @@ fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(" ({reason})") }
 }
 
+/// Explains who leads the election or why it is vacant, and who is next.
 fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
     let mut text = match state.term.as_ref().filter(|_| !state.vacant) {
         Some(term) => {
@@ -163,17 +176,7 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
             )
         }
         None => {
-            let pause = match state.pause() {
-                Pause::LockDelay => "the last leader was lost, and the lock delay has not expired",
-                Pause::Revocation => {
-                    "the last term was revoked; the successor waits until the deposed leader has stopped, \
-                     for at most one session TTL"
-                }
-                Pause::Settle => "waiting for higher-priority candidates during the settling period",
-                Pause::NoCandidate => "there is no eligible candidate",
-                Pause::None => "the next leader is being elected",
-            };
-            format!("The election {name} has no leader: {pause}.")
+            format!("The election {name} has no leader: {}.", describe_pause(state.pause()))
         }
     };
 
@@ -192,4 +195,18 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
         None => text.push_str(" There are no other candidates."),
     }
     text
+}
+
+/// Returns the reason why a vacant election elects no candidate.
+fn describe_pause(pause: Pause) -> &'static str {
+    match pause {
+        Pause::LockDelay => "the last leader was lost, and the lock delay has not expired",
+        Pause::Revocation => {
+            "the last term was revoked; the successor waits until the deposed leader has stopped, \
+             for at most one session TTL"
+        }
+        Pause::Settle => "waiting for higher-priority candidates during the settling period",
+        Pause::NoCandidate => "there is no eligible candidate",
+        Pause::None => "the next leader is being elected",
+    }
 }

@@ -25,6 +25,10 @@ use crate::running::warn;
 pub const VALIDITY_DAYS: u32 = 7300;
 /// Position of the issuer among the fields of a version 3 `TBSCertificate` (RFC 5280, 4.1).
 const ISSUER_FIELD: usize = 3;
+/// Position of the `TBSCertificate`, which holds the signed fields, in a certificate.
+const SIGNED_PART: usize = 0;
+/// Position of the signature in a certificate.
+const SIGNATURE_PART: usize = 2;
 
 /// The supported signature algorithms, as rustls and rcgen name them.
 static ALGORITHMS: [(SignatureScheme, &SignatureAlgorithm); 4] = [
@@ -65,7 +69,8 @@ impl Ca {
     }
 
     /// Parses the contents of `ca.crt` and `ca.key` in `directory`, and checks that they can issue
-    /// certificates now.
+    /// certificates now. Prints a warning if `ca.crt` lacks the root CA or trusts more of the chain
+    /// than the signing CA.
     pub fn parse(directory: &Path, contents: &KeyFiles) -> Result<Ca, Failure> {
         let invalid = |name: &str, problem: String| {
             Failure::failed(format!("invalid CA file {}: {problem}", directory.join(name).display()))
@@ -101,10 +106,7 @@ impl Ca {
         }
         warn_about_trust(&parsed, &chain_positions);
 
-        let key_id = signing.iter_extensions().find_map(|extension| match extension.parsed_extension() {
-            ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
-            _ => None,
-        });
+        let key_id = subject_key_id(signing);
         let subject = signing.subject().as_raw().to_vec();
         let chain = chain_positions.iter().map(|position| trusted[*position].clone()).collect();
         Ok(Ca { trusted: trusted.clone(), chain, not_after, intermediates, subject, key_id, key })
@@ -145,12 +147,13 @@ impl Ca {
 
         // A certificate consists of the signed fields, the algorithm and the signature.
         let mut parts = split(certificate)?;
-        let mut fields = split(&parts[0])?;
+        let mut fields = split(&parts[SIGNED_PART])?;
         fields[ISSUER_FIELD].clone_from(&self.subject);
-        parts[0] = join(&fields);
+        parts[SIGNED_PART] = join(&fields);
 
-        let signature = self.key.sign(&parts[0]).map_err(generation_failure)?;
-        parts[2] = yasna::construct_der(|writer| writer.write_bitvec_bytes(&signature, signature.len() * 8));
+        let signature = self.key.sign(&parts[SIGNED_PART]).map_err(generation_failure)?;
+        parts[SIGNATURE_PART] =
+            yasna::construct_der(|writer| writer.write_bitvec_bytes(&signature, signature.len() * 8));
         Ok(join(&parts))
     }
 }
@@ -174,6 +177,14 @@ fn find_chain(certificates: &[X509Certificate<'_>], public_key: &[u8]) -> Vec<us
         next = find(&|certificate| certificate.subject().as_raw() == child.issuer().as_raw());
     }
     chain
+}
+
+/// Returns the certificate's subject key identifier, if it has that extension.
+fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
+    certificate.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+        _ => None,
+    })
 }
 
 fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {

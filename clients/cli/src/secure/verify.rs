@@ -35,7 +35,9 @@ pub fn server_name(host: &str) -> Result<ServerName<'static>, String> {
     ServerName::try_from(name).map_err(|_| format!("{host:?} is not a valid host name or IP address"))
 }
 
-/// Checks that `contents` prove `subject` to a peer that trusts `anchors`. The error is the cause.
+/// Checks that the certificate matches its key and the subject's common name, and that a peer that
+/// trusts `anchors` accepts it from a client, and from a server on each of the subject's hosts. The
+/// error describes the first problem.
 pub fn check(
     contents: &KeyFiles,
     subject: &Subject,
@@ -58,20 +60,23 @@ pub fn check(
     let now = UnixTime::now();
 
     // Members are also clients of each other.
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-    let verifier = verifier.map_err(|error| error.to_string())?;
-    verifier.verify_client_cert(certificate, intermediates, now).map_err(describe)?;
+    let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
+        .build()
+        .map_err(|error| error.to_string())?;
+    client_verifier.verify_client_cert(certificate, intermediates, now).map_err(describe)?;
 
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
-    let verifier = verifier.map_err(|error| error.to_string())?;
+    let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider)
+        .build()
+        .map_err(|error| error.to_string())?;
     for host in &subject.hosts {
-        verifier
+        server_verifier
             .verify_server_cert(certificate, intermediates, &server_name(host)?, &[], now)
             .map_err(describe)?;
     }
     Ok(())
 }
 
+/// Explains a verification error in an operator's terms, or else returns the text of rustls.
 fn describe(error: rustls::Error) -> String {
     match error {
         rustls::Error::InconsistentKeys(_) => "the key does not belong to the certificate".to_owned(),

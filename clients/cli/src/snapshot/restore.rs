@@ -135,11 +135,6 @@ fn print_summary(
     ))?;
 
     let members = identity.first_members.len();
-    let hint = if members == 1 {
-        ""
-    } else {
-        "; restore all members from the same file before starting any of them"
-    };
     output::print_line(&format!(
         "member {} of the new cluster {} begins at revision {revision} (cluster size: {members})",
         identity.member, identity.cluster
@@ -148,5 +143,11 @@ fn print_summary(
     if args.bump_revision.is_none() {
         warn("the first start raises the revision to the current time; check the members' clocks");
     }
+
+    let hint = if members == 1 {
+        ""
+    } else {
+        "; restore all members from the same file before starting any of them"
+    };
     output::print_line(&format!("start it with --name {} --data-dir {}{hint}", args.name, data_dir.display()))
 }

@@ -35,18 +35,7 @@ pub struct OfflineState {
 impl OfflineState {
     /// Locks the data directory and recovers the member's state from a temporary copy of it.
     pub fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<OfflineState, Failure> {
-        let member = StoppedMember::lock(data_dir).map_err(|error| match error {
-            data_dir::Error::InUse(_) => Failure::failed(format!(
-                "{} is in use by a running member; save from it with --endpoints, or stop it first",
-                data_dir.display()
-            )),
-            data_dir::Error::Etcd(_) => Failure::failed(format!(
-                "{0} is an etcd data directory; copy it into Tenure with `tenure migrate \
-                 --from-snapshot {0}/member/snap/db`",
-                data_dir.display()
-            )),
-            error => Failure::failed(error),
-        })?;
+        let member = lock_data_dir(data_dir)?;
 
         let log = wal_dir.map_or_else(|| data_dir.join("wal"), Path::to_owned);
         if !log.is_dir() {
@@ -56,16 +45,7 @@ impl OfflineState {
             )));
         }
 
-        let copy = tempfile::Builder::new().prefix("tenure-save-").tempdir();
-        let copy = copy.map_err(|error| {
-            let text = format!(
-                "cannot create a temporary directory: {error}; set TMPDIR to a directory with space \
-                 for the log"
-            );
-            Failure::failed(text)
-        })?;
-        mirror(&data_dir.join("state"), &copy.path().join("state"), FileMode::Copy)?;
-        mirror(&log, &copy.path().join("wal"), FileMode::Copy)?;
+        let copy = copy_state_and_log(data_dir, &log)?;
 
         let read_failure = |error: &dyn std::fmt::Display| {
             // Replace the copy's paths in the message by the original ones.
@@ -76,12 +56,11 @@ impl OfflineState {
         };
 
         let options = WalOptions { workers: Workers::Caller, ..WalOptions::default() };
-        let wal = Wal::open(Arc::new(Files), &copy.path().join("wal"), options);
-        let wal = wal.map_err(|error| read_failure(&error))?;
-        let store = Store::open(&copy.path().join("state"), StoreOptions::default());
-        let store = store.map_err(|error| read_failure(&error))?;
-        let state = stopped::recover(&wal, store);
-        let state = state.map_err(|error| read_failure(&error))?;
+        let wal = Wal::open(Arc::new(Files), &copy.path().join("wal"), options)
+            .map_err(|error| read_failure(&error))?;
+        let store = Store::open(&copy.path().join("state"), StoreOptions::default())
+            .map_err(|error| read_failure(&error))?;
+        let state = stopped::recover(&wal, store).map_err(|error| read_failure(&error))?;
         Ok(OfflineState { member, uncommitted: state.uncommitted, state, _copy: copy })
     }
 
@@ -123,6 +102,36 @@ impl OfflineState {
 enum FileMode {
     Copy,
     Symlink,
+}
+
+/// Locks the data directory. Fails if a running member uses it or it belongs to etcd.
+fn lock_data_dir(data_dir: &Path) -> Result<StoppedMember, Failure> {
+    StoppedMember::lock(data_dir).map_err(|error| match error {
+        data_dir::Error::InUse(_) => Failure::failed(format!(
+            "{} is in use by a running member; save from it with --endpoints, or stop it first",
+            data_dir.display()
+        )),
+        data_dir::Error::Etcd(_) => Failure::failed(format!(
+            "{0} is an etcd data directory; copy it into Tenure with `tenure migrate \
+             --from-snapshot {0}/member/snap/db`",
+            data_dir.display()
+        )),
+        error => Failure::failed(error),
+    })
+}
+
+/// Copies the store and the log to `state` and `wal` in a new temporary directory.
+fn copy_state_and_log(data_dir: &Path, log: &Path) -> Result<TempDir, Failure> {
+    let copy = tempfile::Builder::new().prefix("tenure-save-").tempdir().map_err(|error| {
+        Failure::failed(format!(
+            "cannot create a temporary directory: {error}; set TMPDIR to a directory with space \
+             for the log"
+        ))
+    })?;
+
+    mirror(&data_dir.join("state"), &copy.path().join("state"), FileMode::Copy)?;
+    mirror(log, &copy.path().join("wal"), FileMode::Copy)?;
+    Ok(copy)
 }
 
 /// Reproduces a directory recursively. `mode` applies to the files directly in it. In

@@ -93,16 +93,17 @@ impl Target {
     /// Verifies the written backup and makes it final.
     pub fn finish(self) -> Result<Saved, Failure> {
         match self {
-            Target::File(part) => {
-                let revision = revision(&part.verify()?);
-                part.finish()?;
-                Ok(Saved { revision, name: None })
+            Target::File(partial_file) => {
+                let head = partial_file.verify()?;
+                partial_file.finish()?;
+                Ok(Saved { revision: revision(&head), name: None })
             }
-            Target::Unnamed(mut part) => {
-                let head = part.verify()?;
+            // A rotated backup is named after its cluster and revision, which are known only now.
+            Target::Unnamed(mut partial_file) => {
+                let head = partial_file.verify()?;
                 let name = BackupName::new(head.cluster, revision(&head));
-                part.target.set_file_name(name.file_name());
-                part.finish()?;
+                partial_file.target.set_file_name(name.file_name());
+                partial_file.finish()?;
                 Ok(Saved { revision: revision(&head), name: Some(name) })
             }
             Target::Stream(stream) => Ok(Saved { revision: stream.finish()?, name: None }),

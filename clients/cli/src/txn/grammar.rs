@@ -80,10 +80,9 @@ fn split_key<'a>(
     }
 
     // Both the key and the value may contain parentheses.
-    let closing = (0..rest.len())
-        .filter(|index| rest[*index] == b')' && ends_key(&rest[index + 1..], is_existence_check));
-    let closing: Vec<usize> = closing.collect();
-    match closing[..] {
+    let is_key_end = |index: usize| rest[index] == b')' && ends_key(&rest[index + 1..], is_existence_check);
+    let possible_ends: Vec<usize> = (0..rest.len()).filter(|index| is_key_end(*index)).collect();
+    match possible_ends[..] {
         [] => Err(invalid_condition(text)),
         [index] => Ok((parse_word(text, "the key", &rest[..index])?, &rest[index + 1..])),
         [first, second, ..] => Err(ambiguity_error(text, "the key", &rest[..first], &rest[..second])),
@@ -141,31 +140,43 @@ pub fn parse_operation(text: &[u8]) -> Result<Operation, String> {
 /// Parses `rest` as the `KEY VALUE` of a put. An unquoted value is taken verbatim, including
 /// whitespace. `text` is the whole operation, for error messages.
 fn parse_put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
-    let quoted = quotes::parse_prefix(rest).filter(|quoted| quoted.rest.is_empty() || quoted.rest[0] == b' ');
-    let (key, remainder) = match quoted {
-        Some(quoted) => (quoted.word, quoted.rest),
-        None => {
-            // An unquoted key ends at the first space. A tab or newline before that is ambiguous.
-            let end = rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len());
-            if let Some(index) = rest[..end].iter().position(u8::is_ascii_whitespace) {
-                return Err(ambiguity_error(text, "the key", &rest[..end], &rest[..index]));
-            }
-            (parse_word(text, "the key", &rest[..end])?, &rest[end..])
-        }
-    };
-
-    let value = remainder.strip_prefix(b" ").unwrap_or(remainder);
-    let inner = value.trim_ascii();
-    // If anything surrounds a quoted word, the quotes may or may not be part of the value.
-    let value = match quotes::parse_exact(inner) {
-        Some(word) if inner.len() == value.len() => word,
-        Some(word) => return Err(ambiguity_error(text, "the value", value, &word)),
-        None if quotes::starts_with_quote(value) => {
-            return Err(ambiguity_error(text, "the value", value, &strip_quotes(value)));
-        }
-        None => value.to_vec(),
-    };
+    let (key, remainder) = split_put_key(text, rest)?;
+    // Only the first space is a separator. Further ones belong to the value.
+    let value = parse_put_value(text, remainder.strip_prefix(b" ").unwrap_or(remainder))?;
     Ok(Operation::Put { key, value })
+}
+
+/// Splits `rest` into the key of a put and the text after it, which is empty or starts with a
+/// space. `text` is the whole operation, for error messages.
+fn split_put_key<'a>(text: &[u8], rest: &'a [u8]) -> Result<(Vec<u8>, &'a [u8]), String> {
+    if let Some(quoted) = quotes::parse_prefix(rest)
+        && (quoted.rest.is_empty() || quoted.rest.starts_with(b" "))
+    {
+        return Ok((quoted.word, quoted.rest));
+    }
+
+    // An unquoted key ends at the first space. A tab or newline before that is ambiguous.
+    let end = rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len());
+    let (key, remainder) = rest.split_at(end);
+    if let Some(index) = key.iter().position(u8::is_ascii_whitespace) {
+        return Err(ambiguity_error(text, "the key", key, &key[..index]));
+    }
+    Ok((parse_word(text, "the key", key)?, remainder))
+}
+
+/// Parses the value of a put: either exactly one quoted word, or verbatim text. `text` is the whole
+/// operation, for error messages.
+fn parse_put_value(text: &[u8], value: &[u8]) -> Result<Vec<u8>, String> {
+    let trimmed = value.trim_ascii();
+    // If anything surrounds a quoted word, the quotes may or may not be part of the value.
+    match quotes::parse_exact(trimmed) {
+        Some(word) if trimmed.len() == value.len() => Ok(word),
+        Some(word) => Err(ambiguity_error(text, "the value", value, &word)),
+        None if quotes::starts_with_quote(value) => {
+            Err(ambiguity_error(text, "the value", value, &strip_quotes(value)))
+        }
+        None => Ok(value.to_vec()),
+    }
 }
 
 /// Parses `KEY`, `KEY...`, or `"FROM" "TO"`.

@@ -15,7 +15,8 @@ const BATCH_KEYS_MAX: usize = 128;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Performs the writes among `steps`, which revert `revision`, and returns the revision of each
-/// transaction. A step that cannot be performed becomes a conflict.
+/// transaction. A step that cannot be performed becomes a conflict, with a warning. After an error,
+/// the transactions that were already committed stay in effect.
 pub async fn write(client: &Client, steps: &mut [Step], revision: i64) -> Result<Vec<i64>, Failure> {
     let kv = client.kv();
     let mut writes: Vec<&mut Step> = steps.iter_mut().filter(|step| step.is_write()).collect();
@@ -40,13 +41,15 @@ pub async fn write(client: &Client, steps: &mut [Step], revision: i64) -> Result
             Err(error) => return Err(interrupted(error, position, total)),
         };
 
-        // Halving the batch isolates the key that has changed, or fits a server with lower limits.
         match (conflict, batch) {
+            // The batch was written, so a reduced size may grow again.
             (None, _) => keys_max = (keys_max * 2).min(BATCH_KEYS_MAX),
+            // A single key cannot be split further, so give up on it.
             (Some(reason), [step]) => {
                 warn(&format!("cannot revert {}: {reason}", escape_bytes(&step.key)));
                 step.action = Action::Conflict(reason);
             }
+            // Halving the batch isolates the changed key, or fits a server with lower limits.
             (Some(_), _) => {
                 keys_max = length / 2;
                 continue;

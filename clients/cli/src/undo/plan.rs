@@ -60,6 +60,7 @@ pub async fn read(client: &Client, scope: &Scope, revision: i64) -> Result<Vec<S
         while !remaining.is_empty() {
             let (batch, rest) = remaining.split_at(batch_max.min(remaining.len()));
             let versions = match read_versions(&kv, batch, revision).await {
+                // The values exceed a limit of the server, so retry with half as many keys.
                 Err(error) if batch.len() > 1 && exceeds_limit(&error) => {
                     batch_max = batch.len() / 2;
                     continue;
@@ -142,28 +143,30 @@ async fn changed_keys(kv: &Kv, range: &Range, revision: i64) -> Result<Vec<Chang
     let mut changes = Vec::new();
 
     // Merge the two sorted key lists. A key that only the earlier one has was deleted.
-    let mut new = after.next().await?;
-    let mut old = before.next().await?;
-    loop {
-        match (&old, &new) {
-            (None, None) => return Ok(changes),
-            (Some(old_pair), _) if new.as_ref().is_none_or(|new_pair| old_pair.key < new_pair.key) => {
-                changes.push(Change { key: old_pair.key.clone(), was_deleted: true });
-                old = before.next().await?;
-            }
-            // The smallest key exists at `revision`, so `new` is not `None`.
-            _ => {
-                let pair = new.unwrap_or_default();
-                if old.as_ref().is_some_and(|old_pair| old_pair.key == pair.key) {
-                    old = before.next().await?;
-                }
-                if pair.mod_revision == revision {
-                    changes.push(Change { key: pair.key, was_deleted: false });
-                }
-                new = after.next().await?;
-            }
+    let mut next_new = after.next().await?;
+    let mut next_old = before.next().await?;
+    while let Some(new) = next_new {
+        while let Some(deleted) = next_old.take_if(|old| old.key < new.key) {
+            changes.push(Change { key: deleted.key, was_deleted: true });
+            next_old = before.next().await?;
         }
+
+        let existed_before = next_old.as_ref().is_some_and(|old| old.key == new.key);
+        if existed_before {
+            next_old = before.next().await?;
+        }
+        if new.mod_revision == revision {
+            changes.push(Change { key: new.key, was_deleted: false });
+        }
+        next_new = after.next().await?;
     }
+
+    // The later list is exhausted, so all remaining keys were deleted.
+    while let Some(deleted) = next_old {
+        changes.push(Change { key: deleted.key, was_deleted: true });
+        next_old = before.next().await?;
+    }
+    Ok(changes)
 }
 
 /// Reads the previous and the current version of each key.
@@ -203,8 +206,10 @@ async fn read_deletions(client: &Client, batch: &[Change]) -> Result<BTreeMap<By
         };
 
         // Continue at the next key of the batch, because many others may lie in between.
-        let reached = page.changes.last().map(|change| change.key.clone()).filter(|_| page.more);
-        let next = reached.and_then(|reached| batch.iter().find(|change| change.key > reached));
+        let next = match page.changes.last() {
+            Some(last_read) if page.more => batch.iter().find(|change| change.key > last_read.key),
+            _ => None,
+        };
         let deleted = page.changes.into_iter().filter(|change| change.deleted);
         deletions.extend(deleted.map(|change| (change.key, change.revision)));
 
