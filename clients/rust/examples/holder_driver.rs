@@ -22,30 +22,43 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     LocalSet::new().run_until(serve()).await
 }
 
+/// The means to control a running job.
+struct JobControl {
+    operations: mpsc::Sender<String>,
+    task: AbortHandle,
+}
+
 /// Executes one JSON command per line of standard input, until the input is closed.
 async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let mut owners = HashMap::new();
-    let mut jobs: HashMap<String, (mpsc::Sender<String>, AbortHandle)> = HashMap::new();
+    let mut jobs: HashMap<String, JobControl> = HashMap::new();
 
     while let Some(line) = spawn_blocking(|| std::io::stdin().lines().next()).await? {
         let command: Value = serde_json::from_str(&line?)?;
         let client = text(&command["client"]);
         let id = text(&command["job"]);
-        jobs.retain(|_, (_, task)| !task.is_finished());
+        jobs.retain(|_, job| !job.task.is_finished());
 
         match (text(&command["op"]).as_str(), jobs.get(&id)) {
-            ("open", _) => drop(owners.insert(client, Arc::new(Owner::new(&command)?))),
-            ("close", _) => drop(spawn_local(owners.remove(&client).ok_or("unknown client")?.close())),
+            ("open", _) => {
+                owners.insert(client, Arc::new(Owner::new(&command)?));
+            }
+            ("close", _) => {
+                let owner = owners.remove(&client).ok_or("unknown client")?;
+                spawn_local(Owner::close(owner));
+            }
             ("start", _) => {
                 let (sender, operations) = mpsc::channel(16);
                 let job = Job { id: id.clone(), linger: seconds(&command["linger"]), operations };
                 let task = spawn_local(run(owners[&client].clone(), command, job));
-                jobs.insert(id.clone(), (sender, task.abort_handle()));
+                jobs.insert(id.clone(), JobControl { operations: sender, task: task.abort_handle() });
                 spawn_local(async move { emit(&id, "done", json!({ "text": format!("{:?}", task.await) })) });
             }
-            ("cancel", Some((_, task))) => task.abort(),
+            ("cancel", Some(job)) => job.task.abort(),
             // Any other operation is for the job itself.
-            (operation, Some((sender, _))) => drop(sender.try_send(operation.to_owned())),
+            (operation, Some(job)) => {
+                let _ = job.operations.try_send(operation.to_owned());
+            }
             // The job has already finished.
             (_, None) => {}
         }

@@ -33,32 +33,42 @@ pub fn url(address: &str, tls: bool) -> Result<String, Error> {
         return Err(invalid("the scheme must be http or https"));
     }
 
-    // The last colon separates the port, unless it is part of an IPv6 address.
-    let rest = rest.trim_end_matches('/');
-    let (host, port) = match rest.rsplit_once(':') {
-        _ if rest.parse::<Ipv6Addr>().is_ok() => (format!("[{rest}]"), None),
-        Some((host, port)) if !port.ends_with(']') => (host.to_owned(), Some(port)),
-        _ => (rest.to_owned(), None),
-    };
-    let port = match port {
+    let (host, port_text) = split_port(rest.trim_end_matches('/'));
+    let port = match port_text {
         None => DEFAULT_PORT,
         Some(port) => match port.parse() {
             Ok(port @ 1..) => port,
             _ => return Err(invalid("the port must be a number from 1 to 65535")),
         },
     };
-
-    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let valid = match bracketed {
-        Some(address) => address.parse::<Ipv6Addr>().is_ok(),
-        None => !host.is_empty() && host.bytes().all(is_host_byte),
-    };
-    if !valid {
+    if !is_valid_host(&host) {
         return Err(invalid("expected host:port, such as 127.0.0.1:2379 or [::1]:2379"));
     }
 
     Ok(format!("{scheme}://{host}:{port}"))
+}
+
+/// Splits `host:port` into the host and the port, if any. Adds brackets to a bare IPv6 address.
+fn split_port(authority: &str) -> (String, Option<&str>) {
+    if authority.parse::<Ipv6Addr>().is_ok() {
+        return (format!("[{authority}]"), None);
+    }
+
+    // The last colon separates the port, unless it is inside the brackets of an IPv6 address.
+    match authority.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => (host.to_owned(), Some(port)),
+        _ => (authority.to_owned(), None),
+    }
+}
+
+/// Returns whether `host` is an IPv6 address in brackets, or consists of host name characters.
+fn is_valid_host(host: &str) -> bool {
+    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    match bracketed {
+        Some(address) => address.parse::<Ipv6Addr>().is_ok(),
+        None => !host.is_empty() && host.bytes().all(is_host_byte),
+    }
 }
 
 #[cfg(test)]

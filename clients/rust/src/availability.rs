@@ -38,11 +38,12 @@ impl Client {
         // Query the members that are not among the configured endpoints too.
         let responding_ids: BTreeSet<u64> = responses.iter().flatten().map(member_id).collect();
         let members = fetch_members(channels[first_responder].clone()).await;
-        let others = members.iter().filter(|member| !responding_ids.contains(&member.id));
-        let others = futures::future::join_all(others.map(|member| self.member_status(member))).await;
+        let other_members = members.iter().filter(|member| !responding_ids.contains(&member.id));
+        let other_responses =
+            futures::future::join_all(other_members.map(|member| self.member_status(member))).await;
 
         // Several endpoints may lead to the same member, so count distinct ids.
-        let statuses: Vec<&StatusResponse> = responses.iter().chain(&others).flatten().collect();
+        let statuses: Vec<&StatusResponse> = responses.iter().chain(&other_responses).flatten().collect();
         let answering = statuses.iter().map(|status| member_id(status)).collect::<BTreeSet<_>>().len();
         let leader = statuses.iter().any(|status| status.leader != 0);
         Availability { members: members.len().max(answering), answering, leader }

@@ -75,12 +75,14 @@ impl Check {
             ticker.tick().await;
 
             // A probe that panics or hangs counts as a failed check.
-            let check = AssertUnwindSafe(async { (self.probe)().await }).catch_unwind();
-            let check = check.map(|result| result.unwrap_or_else(|_| Err("the check panicked").into()));
-            let result = timeout(self.times.timeout, check).await;
+            let probe = AssertUnwindSafe(async { (self.probe)().await }).catch_unwind();
+            let result: CheckResult = match timeout(self.times.timeout, probe).await {
+                Ok(Ok(result)) => result,
+                Ok(Err(_panic)) => Err("the check panicked").into(),
+                Err(_elapsed) => Err(format!("timed out after {:?}", self.times.timeout)).into(),
+            };
 
-            let timed_out = || Err(format!("timed out after {:?}", self.times.timeout)).into();
-            let changed = tracker.record(result.unwrap_or_else(|_| timed_out()));
+            let changed = tracker.record(result);
             if let Some(changed) = changed {
                 report(changed);
             }

@@ -234,24 +234,14 @@ impl Lock {
     }
 
     /// Long-polls until the lock is granted, or returns `None` at `deadline`. Retries transient
-    /// errors until then; the caller must cancel this future if the session is lost.
+    /// errors until then; the caller must cancel this future if the session is lost. Records in
+    /// `acquisition` if a busy lock has left nothing on the server to clean up.
     async fn wait_for_grant(
         &self,
         acquisition: &mut Acquisition,
         deadline: Moment,
     ) -> Result<Option<LockGrant>, Error> {
-        let request = AcquireLockRequest {
-            locks: vec![self.spec.clone()],
-            session_id: acquisition.session().id(),
-            owner_id: acquisition.identity.owner.clone(),
-            // 0 tries once without queueing. With `keep_place`, `send` sets the actual wait.
-            wait_ms: Some(0),
-            delay_s: self.delay_s,
-            keep_place: Moment::now() < deadline,
-            labels: with_process_labels(self.labels.clone()),
-            acquisition_id: acquisition.wire_id(),
-            notify: false,
-        };
+        let request = self.acquire_request(acquisition, deadline);
         let attempts = AtomicU32::new(0);
 
         loop {
@@ -293,6 +283,22 @@ impl Lock {
                 Err(error) if error.is_transient() && has_time => {}
                 Err(error) => return Err(error),
             }
+        }
+    }
+
+    /// Builds the request for `acquisition`. It joins the queue only if `deadline` has not passed.
+    fn acquire_request(&self, acquisition: &Acquisition, deadline: Moment) -> AcquireLockRequest {
+        AcquireLockRequest {
+            locks: vec![self.spec.clone()],
+            session_id: acquisition.session().id(),
+            owner_id: acquisition.identity.owner.clone(),
+            // 0 tries once without queueing. With `keep_place`, each attempt sets its own wait.
+            wait_ms: Some(0),
+            delay_s: self.delay_s,
+            keep_place: Moment::now() < deadline,
+            labels: with_process_labels(self.labels.clone()),
+            acquisition_id: acquisition.wire_id(),
+            notify: false,
         }
     }
 }
@@ -400,7 +406,9 @@ impl Locked {
         } else if let Some(grant) = response.grant {
             self.held = self.acquisition.accept(grant.token, grant.guard)?;
         }
-        self.check().map(|()| outcome != ConvertOutcome::Busy)
+
+        self.check()?;
+        Ok(outcome != ConvertOutcome::Busy)
     }
 
     /// Runs `work` and then releases the lock, like [`Lock::run`] after the lock was acquired.

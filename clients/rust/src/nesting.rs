@@ -80,15 +80,26 @@ impl EnclosingHolders {
 
     /// Asks the server whether an enclosing holder blocks `waiter`.
     async fn check_deadlock(&self, waiter: &Identity) -> Result<Deadlock, Error> {
-        let client = waiter.session.client();
-        if waiter.kind == Kind::Term {
-            let state = client.election(&waiter.name).leader().await?;
-            // The term of a vacant election has ended, so its leader blocks no candidate.
-            let leader = state.term.filter(|_| !state.vacant).and_then(|term| term.leader);
-            let is_blocked = leader.is_some_and(|leader| self.contains(leader.session_id, &leader.id));
-            return Ok(if is_blocked { Deadlock::Found } else { Deadlock::Absent });
+        match waiter.kind {
+            Kind::Term => self.check_election(waiter).await,
+            Kind::Lock => self.check_lock(waiter).await,
         }
+    }
 
+    /// Asks the server whether an enclosing holder leads the election that `waiter` campaigns in.
+    async fn check_election(&self, waiter: &Identity) -> Result<Deadlock, Error> {
+        let state = waiter.session.client().election(&waiter.name).leader().await?;
+        // The term of a vacant election has ended, so its leader blocks no candidate.
+        let leader = state.term.filter(|_| !state.vacant).and_then(|term| term.leader);
+        let is_blocked = leader.is_some_and(|leader| self.contains(leader.session_id, &leader.id));
+        Ok(if is_blocked { Deadlock::Found } else { Deadlock::Absent })
+    }
+
+    /// Asks the server whether an enclosing holder blocks `waiter` or a waiter ahead of it in the
+    /// lock's queue. Returns [`Deadlock::Undecided`] if that depends on the queue, and `waiter` is
+    /// not listed in it.
+    async fn check_lock(&self, waiter: &Identity) -> Result<Deadlock, Error> {
+        let client = waiter.session.client();
         let request = InspectLockRequest { name: waiter.name.clone(), limit: INSPECT_MAX };
         let mut state = client.admin().inspect_lock(request).await?;
         state.holders.retain(|holder| self.contains(holder.session_id, &holder.owner_id));

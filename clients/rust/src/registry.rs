@@ -418,10 +418,9 @@ fn is_registered(response: &RegisterResponse, registration: &Registration) -> bo
     }
 }
 
-/// Sends a heartbeat about every third of the TTL, until another process replaces the instance.
-/// Registers the instance again if the server no longer knows it. `sent` is the send time of the
-/// initial registration. A drain is restored after such a registration. Also ends if that
-/// registration is refused because the instance was deregistered.
+/// Sends a heartbeat about every third of the TTL. If the server no longer knows the instance,
+/// registers it again and restores its drain. Returns once the instance has been replaced by
+/// another process or deregistered. `sent` is the send time of the initial registration.
 async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: Moment) {
     let mut backoff = Backoff::default();
     let mut must_restore_drain = false;
@@ -451,8 +450,7 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
             Ok((_, response)) => response.results.into_iter().next().unwrap_or_default(),
             Err(_) => {
                 // Retry after this pause even if no heartbeat is due: it may carry a new health.
-                tokio::time::sleep(backoff.next_delay().min(ttl / 6)).await;
-                shared.changed.notify_one();
+                shared.trigger_heartbeat_after(backoff.next_delay().min(ttl / 6)).await;
                 continue;
             }
         };
@@ -478,11 +476,8 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
                         shared.was_removed.store(was_removed, Ordering::Relaxed);
                         return shared.mark_replaced();
                     }
-                    // After the pause, send the next heartbeat at once, which leads here again.
-                    Err(_) => {
-                        tokio::time::sleep(backoff.next_delay().min(ttl / 6)).await;
-                        shared.changed.notify_one();
-                    }
+                    // The next heartbeat leads here again.
+                    Err(_) => shared.trigger_heartbeat_after(backoff.next_delay().min(ttl / 6)).await,
                 }
             }
             HeartbeatOutcome::Superseded => return shared.mark_replaced(),
@@ -495,6 +490,12 @@ impl Shared {
         let mut desired = self.desired.lock();
         desired.health = health;
         desired.note = note;
+        self.changed.notify_one();
+    }
+
+    /// Sleeps for `pause`, then makes the next heartbeat due at once.
+    async fn trigger_heartbeat_after(&self, pause: Duration) {
+        tokio::time::sleep(pause).await;
         self.changed.notify_one();
     }
 

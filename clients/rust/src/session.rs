@@ -119,18 +119,29 @@ pub(crate) struct SessionCore {
     end_lock: tokio::sync::Mutex<()>,
 }
 
-impl Session {
+/// The lease that the server has granted for a new session.
+struct SessionLease {
+    id: i64,
+    ttl_s: i64,
+    /// The TTL started no earlier than this.
+    sent: Moment,
+    /// The server's wall clock when it opened the session, if it reported that.
+    opened_unix_ms: Option<i64>,
+    is_plain_lease: bool,
+    tracks_acquisitions: bool,
+}
+
+impl SessionLease {
     /// Opens a session with the server's Sessions service, which stores the labels. If the server
-    /// has no such service, uses a plain lease.
-    pub(crate) async fn open(
+    /// has no such service, grants a plain lease.
+    async fn obtain(
         client: &Client,
-        ttl: Duration,
+        ttl_s: i64,
         labels: BTreeMap<String, String>,
-    ) -> Result<Session, Error> {
-        let ttl = whole_seconds(ttl).max(1);
+    ) -> Result<SessionLease, Error> {
         // The random key makes the request idempotent: a retry returns the same session.
         let client_key = format!("{:016x}{:016x}", lease::new_id(), lease::new_id());
-        let request = OpenSessionRequest { ttl, labels: with_process_labels(labels), client_key };
+        let request = OpenSessionRequest { ttl: ttl_s, labels: with_process_labels(labels), client_key };
 
         // A repeated request renews the session, so the TTL counts from the last attempt.
         let send = |channel, request| async move {
@@ -139,30 +150,57 @@ impl Session {
             Ok(response.map(|opened| (sent, opened)))
         };
         let (sent, opened) = match client.call(Retry::Idempotent, request, send).await {
-            Ok((sent, opened)) => (sent, Some(opened)),
-            // The TTL of the plain lease that is granted below starts no earlier than now.
-            Err(Error::Refused { code: Code::Unimplemented, .. }) => (Moment::now(), None),
+            Ok(response) => response,
+            Err(Error::Refused { code: Code::Unimplemented, .. }) => {
+                return SessionLease::grant_plain(client, ttl_s).await;
+            }
             Err(error) => return Err(error),
         };
 
-        let (id, ttl_s) = match &opened {
-            Some(opened) => {
-                opened.session.as_ref().map(|session| (session.id, session.ttl)).unwrap_or_default()
-            }
-            None => client.leases().grant(ttl).await?,
-        };
+        let session = opened.session.unwrap_or_default();
+        Ok(SessionLease {
+            id: session.id,
+            ttl_s: session.ttl,
+            sent,
+            opened_unix_ms: (session.opened_unix_ms > 0).then_some(session.opened_unix_ms),
+            is_plain_lease: false,
+            tracks_acquisitions: opened.tracks_acquisitions,
+        })
+    }
 
-        let opened_unix_ms = opened.as_ref().and_then(|opened| Some(opened.session.as_ref()?.opened_unix_ms));
+    /// Grants a plain etcd lease.
+    async fn grant_plain(client: &Client, ttl_s: i64) -> Result<SessionLease, Error> {
+        let sent = Moment::now();
+        let (id, ttl_s) = client.leases().grant(ttl_s).await?;
+        Ok(SessionLease {
+            id,
+            ttl_s,
+            sent,
+            opened_unix_ms: None,
+            is_plain_lease: true,
+            tracks_acquisitions: false,
+        })
+    }
+}
+
+impl Session {
+    /// Opens a session and starts the task that renews it. If the server has no Sessions service,
+    /// the session is a plain lease without labels.
+    pub(crate) async fn open(
+        client: &Client,
+        ttl: Duration,
+        labels: BTreeMap<String, String>,
+    ) -> Result<Session, Error> {
+        let SessionLease { id, ttl_s, sent, opened_unix_ms, is_plain_lease, tracks_acquisitions } =
+            SessionLease::obtain(client, whole_seconds(ttl).max(1), labels).await?;
+
         let deadline = Deadline::confirmed(seconds(ttl_s), sent, Moment::now());
         let core = Arc::new(SessionCore {
             id,
             client: client.clone(),
-            is_plain_lease: opened.is_none(),
-            opened_at: opened_unix_ms.filter(|unix_ms| *unix_ms > 0).map(|unix_ms| (unix_ms, sent)),
-            ledger: Mutex::new(Ledger::new(
-                deadline,
-                opened.is_some_and(|opened| opened.tracks_acquisitions),
-            )),
+            is_plain_lease,
+            opened_at: opened_unix_ms.map(|unix_ms| (unix_ms, sent)),
+            ledger: Mutex::new(Ledger::new(deadline, tracks_acquisitions)),
             refusal: Mutex::default(),
             needs_reports: Notify::new(),
             ids_to_end: Mutex::default(),

@@ -47,24 +47,16 @@ impl TlsFiles {
 
     /// Validates the contents of the files, and returns the function that applies them.
     fn parse(&self, contents: &Contents) -> Result<Secure, Error> {
-        let invalid = |path: &Path, reason| Error::Setup(format!("cannot use {}: {reason}", path.display()));
-        let trust = match self.ca.as_ref().zip(contents.ca.as_ref()) {
-            Some((path, pem)) => {
-                TrustStore::from_pem(pem.as_bytes()).map_err(|reason| invalid(path, reason))?
-            }
-            None => TrustStore::system().ok_or_else(|| {
-                Error::Setup("no system CA certificates found; specify the cluster's CA file".into())
-            })?,
-        };
-        let verifier = Arc::new(Verifier::new(Arc::new(trust)));
+        let verifier = Arc::new(Verifier::new(Arc::new(self.trust_store(contents)?)));
 
         // Members speak HTTP/2 even if a proxy that terminates TLS does not negotiate it by ALPN.
         let mut config = ClientTlsConfig::new().assume_http2(true);
         if let Some((cert_path, key_path)) = &self.identity
             && let Some((cert, key)) = &contents.identity
         {
-            let chain =
-                tenure_tls::parse_pem_chain(cert.as_bytes()).map_err(|reason| invalid(cert_path, reason))?;
+            // Check the pair here, so that an error can name the files.
+            let chain = tenure_tls::parse_pem_chain(cert.as_bytes())
+                .map_err(|reason| unusable_file(cert_path, reason))?;
             tenure_tls::parse_key_pair(chain, key.as_bytes()).map_err(|reason| {
                 let files =
                     format!("the certificate {} with the key {}", cert_path.display(), key_path.display());
@@ -81,6 +73,18 @@ impl TlsFiles {
         }))
     }
 
+    /// Returns the CAs of the CA file, or those of the system if no file is configured.
+    fn trust_store(&self, contents: &Contents) -> Result<TrustStore, Error> {
+        match self.ca.as_ref().zip(contents.ca.as_ref()) {
+            Some((path, pem)) => {
+                TrustStore::from_pem(pem.as_bytes()).map_err(|reason| unusable_file(path, reason))
+            }
+            None => TrustStore::system().ok_or_else(|| {
+                Error::Setup("no system CA certificates found; specify the cluster's CA file".into())
+            }),
+        }
+    }
+
     fn contents(&self) -> Result<Contents, Error> {
         let ca = self.ca.as_ref().map(|path| read_pem(path, "CERTIFICATE")).transpose()?;
         let identity = match &self.identity {
@@ -95,6 +99,10 @@ impl TlsFiles {
         let identity = self.identity.iter().flat_map(|(cert, key)| [cert, key]);
         self.ca.iter().chain(identity).all(|path| path.is_file())
     }
+}
+
+fn unusable_file(path: &Path, reason: impl std::fmt::Display) -> Error {
+    Error::Setup(format!("cannot use {}: {reason}", path.display()))
 }
 
 impl Contents {

@@ -329,11 +329,11 @@ impl Watch {
             return;
         }
 
-        // A response without events reports progress. It also shows that the member responds.
-        let is_progress = response.events.is_empty();
+        // Both events and progress show that the member responds.
         self.progress.pending_requests = 0;
-        if !is_progress {
-            // Events have followed the last progress response, so it no longer proves an empty gap.
+        let has_events = !response.events.is_empty();
+        if has_events {
+            // The last progress response no longer proves that a compacted range has no events.
             self.progress.revision = 0;
             self.progress.revision_at_open = 0;
         } else if response.watch_id == PROGRESS_WATCH_ID {
@@ -346,17 +346,19 @@ impl Watch {
         if response.fragment {
             return;
         }
-
         self.queue_changes();
 
-        // Advance the start revision, so that a reopened stream resumes after the queued changes.
-        let next_revision = self.create.start_revision;
-        self.create.start_revision = match self.ready.back() {
-            Some(last) => next_revision.max(last.revision + 1),
+        if let Some(last_queued) = self.ready.back().map(|change| change.revision) {
+            self.resume_after(last_queued);
+        } else if !has_events {
             // The server has reported everything up to this revision.
-            None if is_progress => next_revision.max(revision + 1),
-            None => next_revision,
-        };
+            self.resume_after(revision);
+        }
+    }
+
+    /// Makes a reopened stream start after `revision`. Never moves the start revision back.
+    fn resume_after(&mut self, revision: i64) {
+        self.create.start_revision = self.create.start_revision.max(revision + 1);
     }
 
     /// Moves the received events to `ready`, grouped by revision. Skips revisions that were already
