@@ -75,7 +75,8 @@ pub async fn barriers<P: Primitives>(
 /// Kills a session and revokes its tracked grants. Returns whether the session existed.
 ///
 /// Unlike with [`session::kill`], successors wait until the owner acknowledges the revocation or
-/// the session's remaining TTL has passed.
+/// the session's remaining TTL has passed. `unused_lease` is a free lease id for the record of the
+/// session's end.
 pub async fn kill<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
@@ -116,7 +117,8 @@ struct Call<'a, P> {
 
 impl<P: LeaseKeys> Call<'_, P> {
     /// Removes the selected waiters and ends the selected grants. Grants are revoked if `kill` is
-    /// set, and released otherwise.
+    /// set, and released otherwise. Repeats until the session has no selected item left, because a
+    /// waiter can be granted its lock in the meantime.
     async fn clear(&self, kill: Option<&Ended>) -> Result<(), Error> {
         for _ in 0..PASSES_MAX {
             let inventory = Inventory::read(self.primitives, self.root, self.session).await?;
@@ -129,19 +131,24 @@ impl<P: LeaseKeys> Call<'_, P> {
             // Remove the waiters first, so that they are not granted the locks released below.
             self.delete_waiters(&items).await?;
 
-            // Keep one waiter per queue, so that each queue is reconciled only once.
-            let mut queues = BTreeSet::new();
-            items.retain(|item| match &item.role {
-                Role::Waiter { keys } => {
-                    // A lock and an election may have the same name. `part` parses only lock keys.
-                    let is_lock = part(self.root, &keys[0]).is_some();
-                    queues.insert((item.name.clone(), is_lock))
-                }
-                Role::Holder(..) | Role::Leader => true,
-            });
+            self.retain_one_waiter_per_queue(&mut items);
             for_each_by_name(items, |item| item.name.clone(), |item| self.clear_one(item, kill)).await?;
         }
         Err(self.contention_error())
+    }
+
+    /// Removes all but the first waiter of each queue from `items`, so that each queue is
+    /// reconciled only once. Keeps all holders and leaders.
+    fn retain_one_waiter_per_queue(&self, items: &mut Vec<Item>) {
+        let mut seen_queues = BTreeSet::new();
+        items.retain(|item| match &item.role {
+            Role::Waiter { keys } => {
+                // A lock and an election may have the same name. `part` parses only lock keys.
+                let is_lock = part(self.root, &keys[0]).is_some();
+                seen_queues.insert((item.name.clone(), is_lock))
+            }
+            Role::Holder(..) | Role::Leader => true,
+        });
     }
 
     /// Deletes the keys of the waiters among `items` in batches. Without batching, a client could

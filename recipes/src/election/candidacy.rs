@@ -77,8 +77,8 @@ impl<P: Primitives> Elections<P> {
             )
             .await?;
             let state = self.read(keys).await?;
-            let existing = state.candidate(id, session);
-            if existing.is_some_and(is_same_acquisition) {
+            let has_entered = state.candidate(id, session).is_some_and(is_same_acquisition);
+            if has_entered {
                 break;
             }
 
@@ -93,20 +93,7 @@ impl<P: Primitives> Elections<P> {
                 return Ok(Enqueued { state, deposed_term: Some(term) });
             }
 
-            if existing.is_some() {
-                let text = format!(
-                    "candidate {id:?} of this session is already in election {:?}; use another id",
-                    keys.name()
-                );
-                return Err(Refusal::new(Reason::IdentityConflict, text).into());
-            }
-            if state.candidates.len() >= CANDIDATES_MAX {
-                let text = format!(
-                    "election {:?} has reached the limit of {CANDIDATES_MAX} candidates",
-                    keys.name()
-                );
-                return Err(Refusal::new(Reason::QueueFull, text).into());
-            }
+            check_may_enter(keys, &state, request)?;
 
             let mut txn = create_candidate_txn(keys, &state, request);
             step.append_to(&mut txn);
@@ -216,15 +203,15 @@ impl<P: Primitives> Elections<P> {
             };
 
             if let Some(term) = state.led_by(id, session) {
-                let name = request.name.clone();
                 let token = term.token;
+                let resignation =
+                    ElectionResignRequest { name: request.name.clone(), token, ..Default::default() };
                 // If a switchover's target is gone, this only aborts the switchover. The term is
                 // then still current, and the next round resigns.
-                self.resign(&ElectionResignRequest { name: name.clone(), token, ..Default::default() })
-                    .await?;
-                let resigned = self.read(&keys).await?;
-                if resigned.current(token).is_none() {
-                    return respond(WithdrawOutcome::Resigned, resigned.revision);
+                self.resign(&resignation).await?;
+                let state_after = self.read(&keys).await?;
+                if state_after.current(token).is_none() {
+                    return respond(WithdrawOutcome::Resigned, state_after.revision);
                 }
                 // Count this round towards the retry limit.
                 attempts.record(&keys, Ok(Attempt::Retry))?;
@@ -244,21 +231,28 @@ impl<P: Primitives> Elections<P> {
                 return respond(outcome, state.revision);
             };
 
-            let key = keys.candidate(id, session);
-            let candidate = &state.candidates[index].value;
-            let mut step = Step::default();
-            step.require_created(key.clone(), candidate.since_revision);
-            step.delete(key);
-            if candidate.acquisition_id != 0 {
-                tracking::notify(&mut step, &self.root, session);
-            }
-
-            let result = self.commit(step.into_txn()).await;
+            let txn = self.delete_candidate_txn(&keys, &state.candidates[index].value);
+            let result = self.commit(txn).await;
             if let Attempt::Done(revision) = attempts.record(&keys, result)? {
                 self.run_due_transitions(&keys).await?;
                 return respond(WithdrawOutcome::Withdrawn, revision);
             }
         }
+    }
+
+    /// Builds the transaction that deletes a waiting candidate's key, unless the key has been
+    /// deleted or recreated since it was read. Notifies the session of a tracked candidate.
+    fn delete_candidate_txn(&self, keys: &Keys, candidate: &Candidate) -> TxnRequest {
+        let key = keys.candidate(&candidate.id, candidate.session_id);
+        let mut step = Step::default();
+        step.require_created(key.clone(), candidate.since_revision);
+        step.delete(key);
+
+        let is_tracked = candidate.acquisition_id != 0;
+        if is_tracked {
+            tracking::notify(&mut step, &self.root, candidate.session_id);
+        }
+        step.into_txn()
     }
 }
 
@@ -283,6 +277,24 @@ pub(super) fn stand_response(keys: &Keys, state: &State, id: &str, session: i64)
         term: state.leading().cloned(),
         ..response
     })
+}
+
+/// Fails if the session already has a candidate with the requested id, or the election is full.
+fn check_may_enter(keys: &Keys, state: &State, request: &CampaignRequest) -> Result<(), Refusal> {
+    let id = &request.candidate_id;
+    if state.candidate(id, request.session_id).is_some() {
+        let text = format!(
+            "candidate {id:?} of this session is already in election {:?}; use another id",
+            keys.name()
+        );
+        return Err(Refusal::new(Reason::IdentityConflict, text));
+    }
+
+    if state.candidates.len() >= CANDIDATES_MAX {
+        let text = format!("election {:?} has reached the limit of {CANDIDATES_MAX} candidates", keys.name());
+        return Err(Refusal::new(Reason::QueueFull, text));
+    }
+    Ok(())
 }
 
 /// Builds the transaction that creates the candidate's key, provided that the candidate is neither

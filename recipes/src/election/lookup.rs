@@ -1,5 +1,7 @@
 //! Read-only calls, and the election's policy.
 
+use std::ops::Range;
+
 use tenure_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use tenure_proto::tenure::v1::election_leader_response::Pause;
 use tenure_proto::tenure::v1::election_term::End;
@@ -65,37 +67,48 @@ impl<P: Primitives> Elections<P> {
         let end_epoch = requested_end.min(state.epoch() + 1);
 
         // The history contains only ended terms, so add the running term separately.
-        let running =
-            state.last.filter(|last| last.value.end() == End::Running && last.value.epoch < end_epoch);
-        let until = running.as_ref().map_or(end_epoch, |last| last.value.epoch);
-        let mut terms: Vec<ElectionTerm> = running.map(|last| last.value).into_iter().collect();
+        let latest = state.last.map(|last| last.value);
+        let running = latest.filter(|term| term.end() == End::Running && term.epoch < end_epoch);
+        let (past_end, past_limit) = match &running {
+            Some(term) => (term.epoch, limit - 1),
+            None => (end_epoch, limit),
+        };
 
-        let remaining = limit - i64::try_from(terms.len()).unwrap_or(limit);
         // Epochs are consecutive; only the oldest may be missing.
-        let from = (until - remaining).max(0);
-        let range = RangeRequest {
-            key: keys.past_term(from).into(),
-            range_end: keys.past_term(until).into(),
-            revision: state.revision,
+        let past_start = (past_end - past_limit).max(0);
+        let (past, more) = self.read_history_page(&keys, past_start..past_end, state.revision).await?;
+        let terms = running.into_iter().chain(past).collect();
+        Ok(ElectionHistoryResponse { header: header(state.revision), terms, more })
+    }
+
+    /// Reads the ended terms of `epochs` at `revision`, newest first. Also returns whether older
+    /// terms are recorded.
+    async fn read_history_page(
+        &self,
+        keys: &Keys,
+        epochs: Range<i64>,
+        revision: i64,
+    ) -> Result<(Vec<ElectionTerm>, bool), Failure> {
+        let page = RangeRequest {
+            key: keys.past_term(epochs.start).into(),
+            range_end: keys.past_term(epochs.end).into(),
+            revision,
             ..RangeRequest::default()
         };
-        // Counting the older terms shows whether there is another page.
         let older = RangeRequest {
             key: keys.past_term(0).into(),
-            range_end: keys.past_term(from).into(),
-            revision: state.revision,
+            range_end: keys.past_term(epochs.start).into(),
+            revision,
             count_only: true,
             ..RangeRequest::default()
         };
-        let response = self.primitives.txn(ops::read([range, older])).await?;
+        let response = self.primitives.txn(ops::read([page, older])).await?;
 
         let mut ranges = ops::range_responses(response);
-        let past = ranges.next().unwrap_or_default().kvs;
-        for kv in past.iter().rev() {
-            terms.push(state::decode_past_term(kv)?);
-        }
-        let more = ranges.next().is_some_and(|older| older.count > 0);
-        Ok(ElectionHistoryResponse { header: header(state.revision), terms, more })
+        let kvs = ranges.next().unwrap_or_default().kvs;
+        let terms = kvs.iter().rev().map(state::decode_past_term).collect::<Result<Vec<_>, _>>()?;
+        let has_older = ranges.next().is_some_and(|older| older.count > 0);
+        Ok((terms, has_older))
     }
 
     /// Returns the effective policy, after replacing it if the request has a new one.
@@ -117,7 +130,8 @@ impl<P: Primitives> Elections<P> {
         Ok(ElectionPolicyResponse { header: header(state.revision), policy: Some(state.policy.to_message()) })
     }
 
-    /// Lists elections by name, one page at a time.
+    /// Lists one page of the elections whose names start with `request.prefix` and follow
+    /// `request.after`. A limit that is unset or too large selects the largest page.
     pub async fn list(&self, request: &ListElectionsRequest) -> Result<ListElectionsResponse, Error> {
         let limit = match request.limit {
             1..ELECTIONS_PAGE_MAX => request.limit,
@@ -138,6 +152,7 @@ impl<P: Primitives> Elections<P> {
         let response = self.primitives.range(range).await?;
         let revision = response.header.map_or(0, |header| header.revision);
 
+        // Each key has the form `elections/<name>`.
         let mut names: Vec<String> = response
             .kvs
             .iter()

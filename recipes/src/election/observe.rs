@@ -170,7 +170,7 @@ impl TermTracker {
         has_leader: bool,
     ) -> Vec<Event> {
         let mut events = Vec::new();
-        let is_first = !self.has_replayed;
+        let is_first_replay = !self.has_replayed;
         let latest_epoch = latest.map_or(0, |latest| latest.epoch);
 
         if self.from_now {
@@ -183,14 +183,10 @@ impl TermTracker {
         // Report the ended terms, and any vacancy after each.
         for (index, term) in past.iter().enumerate() {
             self.report_start(term, &mut events);
-            let next_token = past.get(index + 1).map(|next| next.token);
-            let next_token = next_token.or_else(|| {
-                latest.filter(|latest| latest.epoch == term.epoch + 1).map(|latest| latest.token)
-            });
-            // A direct successor's token is the revision that ended this term.
-            let left_vacancy = term.end() == End::SessionExpired || next_token != Some(term.end_revision);
-            let ended = self.report_end(term, &mut events);
-            if ended && left_vacancy {
+            let latest_if_next = latest.filter(|latest| latest.epoch == term.epoch + 1);
+            let successor = past.get(index + 1).or(latest_if_next);
+            let is_new_end = self.report_end(term, &mut events);
+            if is_new_end && left_vacancy(term, successor) {
                 events.push(Event::Vacant(Vacant { epoch: term.epoch }));
             }
         }
@@ -200,15 +196,15 @@ impl TermTracker {
             self.report_start(latest, &mut events);
             self.report_value(latest, &mut events);
             if !has_leader {
-                let ended = self.report_end(&expired_term(latest), &mut events);
-                if ended {
+                let is_new_end = self.report_end(&expired_term(latest), &mut events);
+                if is_new_end {
                     events.push(Event::Vacant(Vacant { epoch: latest.epoch }));
                 }
             }
         }
 
         // A new observer of a vacant election always receives an initial event.
-        if is_first && events.is_empty() && !has_leader && latest_epoch == self.epoch {
+        if is_first_replay && events.is_empty() && !has_leader && latest_epoch == self.epoch {
             events.push(Event::Vacant(Vacant { epoch: latest_epoch }));
         }
         self.has_replayed = true;
@@ -269,9 +265,14 @@ impl TermTracker {
 
         self.epoch = term.epoch;
         // The record may be of an ended term, so clear the fields that describe its end.
-        let started =
-            ElectionTerm { end: End::Running.into(), end_revision: 0, end_unix_ms: 0, ..term.clone() };
-        let started = ElectionTerm { note: String::new(), transfer_id: String::new(), ..started };
+        let started = ElectionTerm {
+            end: End::Running.into(),
+            end_revision: 0,
+            end_unix_ms: 0,
+            note: String::new(),
+            transfer_id: String::new(),
+            ..term.clone()
+        };
         self.running = Some(started.clone());
         events.push(Event::Started(started));
         true
@@ -310,4 +311,12 @@ impl TermTracker {
 /// Returns a copy of `term` that is marked as ended by session expiry.
 fn expired_term(term: &ElectionTerm) -> ElectionTerm {
     ElectionTerm { end: End::SessionExpired.into(), ..term.clone() }
+}
+
+/// Returns whether the election was vacant after the ended `term`. `successor` is the next term, if
+/// there is one.
+fn left_vacancy(term: &ElectionTerm, successor: Option<&ElectionTerm>) -> bool {
+    // A direct successor's token is the revision that ended this term.
+    let has_direct_successor = successor.is_some_and(|successor| successor.token == term.end_revision);
+    term.end() == End::SessionExpired || !has_direct_successor
 }

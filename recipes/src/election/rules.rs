@@ -54,18 +54,20 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     }
 
     let handover = state.handover.as_ref().map(|handover| &handover.value);
+    let handover_target = state.handover_target();
     let names_successor = !request.successor_id.is_empty();
     let designated = if names_successor {
         state.find_eligible(&request.successor_id, request.successor_session_id)
     } else {
-        state.handover_target()
+        handover_target
     };
 
     // If the designated successor is gone, the term continues, unless the leader is closing its
     // session.
-    if designated.is_none() && (names_successor || handover.is_some()) && !request.closing {
+    let is_successor_gone = (names_successor || handover.is_some()) && designated.is_none();
+    if is_successor_gone && !request.closing {
         // A switchover without its target can never complete, so abort it too.
-        if handover.is_some() && state.handover_target().is_none() {
+        if handover.is_some() && handover_target.is_none() {
             return Verdict::Apply(Box::new(abort_handover(Reason::TargetGone)), Departure::NoSuchSuccessor);
         }
         return Verdict::Respond(Departure::NoSuchSuccessor);
@@ -80,17 +82,18 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     };
 
     // A switchover in progress succeeds only if its target is the successor.
-    let is_target = designated.is_some() && is_same_candidate(designated, state.handover_target());
-    let transfer_id = handover.filter(|_| is_target).map_or("", |handover| &handover.transfer_id);
-    let handover_end = match state.handover_target() {
-        Some(_) if is_target => HandoverChange::End(Phase::Committed, Reason::None),
-        Some(_) => aborted(Reason::Superseded),
-        None => aborted(Reason::TargetGone),
+    let (handover_end, transfer_id) = match handover {
+        None => (None, String::new()),
+        Some(_) if handover_target.is_none() => (Some(aborted(Reason::TargetGone)), String::new()),
+        Some(handover) if is_same_candidate(designated, handover_target) => {
+            (Some(HandoverChange::End(Phase::Committed, Reason::None)), handover.transfer_id.clone())
+        }
+        Some(_) => (Some(aborted(Reason::Superseded)), String::new()),
     };
 
     let transition = Transition {
-        end: Some(Ending { end, note: request.note.clone(), transfer_id: transfer_id.to_owned() }),
-        handover: handover.map(|_| handover_end),
+        end: Some(Ending { end, note: request.note.clone(), transfer_id }),
+        handover: handover_end,
         stand_again: request.stand_again && !request.closing,
         ..start_term(state, designated)
     };
@@ -298,18 +301,18 @@ fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> T
 
     // A tracked leader blocks successors until it acknowledges the revocation or its deadline
     // passes. The lock delay starts afterwards.
-    let wait_for = |open_timers| Transition { open_timers, ..Transition::default() };
     let delay_s = state.policy.lock_delay_s;
+    let has_delay = delay_s != 0;
     let next = if skip_delay {
         elect_successor(state)
-    } else if tracked && delay_s == 0 {
-        wait_for(vec![Timer::Revocation])
     } else if tracked {
-        wait_for(vec![Timer::Revocation, Timer::DelayPending])
-    } else if delay_s == 0 {
-        elect_successor(state)
-    } else {
+        let open_timers =
+            if has_delay { vec![Timer::Revocation, Timer::DelayPending] } else { vec![Timer::Revocation] };
+        Transition { open_timers, ..Transition::default() }
+    } else if has_delay {
         Transition { timers: vec![(Timer::Delay, delay_s)], ..Transition::default() }
+    } else {
+        elect_successor(state)
     };
     Transition { end: Some(ending), revocation, ..next }
 }

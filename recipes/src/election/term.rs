@@ -80,12 +80,11 @@ impl<P: Primitives> Elections<P> {
             Departure::Ended if committed => (ResignOutcome::Resigned, revision),
             Departure::Ended | Departure::NotCurrent => {
                 // The term had already ended, possibly by an earlier attempt of this request.
-                let (ended, revision) = self.find_ended_term(&keys, request.token).await?;
-                let voluntary_ends = [End::Resigned, End::Transferred, End::Closed];
-                match ended.filter(|term| voluntary_ends.contains(&term.end())) {
-                    Some(_) => (ResignOutcome::Resigned, revision),
-                    None => (ResignOutcome::NotCurrent, revision),
-                }
+                let (ended, read_revision) = self.find_ended_term(&keys, request.token).await?;
+                let was_voluntary = ended
+                    .is_some_and(|term| matches!(term.end(), End::Resigned | End::Transferred | End::Closed));
+                let outcome = if was_voluntary { ResignOutcome::Resigned } else { ResignOutcome::NotCurrent };
+                (outcome, read_revision)
             }
         };
 
@@ -113,10 +112,8 @@ impl<P: Primitives> Elections<P> {
 
         // The term had already ended, possibly by an earlier attempt of this request.
         let (ended, revision) = self.find_ended_term(&keys, request.token).await?;
-        let outcome = match ended.filter(|term| term.end() == End::Deposed) {
-            Some(_) => DeposeOutcome::Deposed,
-            None => DeposeOutcome::NotCurrent,
-        };
+        let was_deposed = ended.is_some_and(|term| term.end() == End::Deposed);
+        let outcome = if was_deposed { DeposeOutcome::Deposed } else { DeposeOutcome::NotCurrent };
         Ok(DeposeResponse { header: header(revision), outcome: outcome.into(), next, max_wait_s })
     }
 

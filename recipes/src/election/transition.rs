@@ -97,24 +97,30 @@ impl Transition {
         self.end_term(keys, state, &mut success);
         self.start_term(keys, state, &mut success);
         self.switch_over(keys, state, &mut success);
-
-        // A timer runs while its key exists. An open timer has no lease here, so it cannot expire
-        // yet.
-        for ((timer, _), lease) in self.timers.iter().zip(leases) {
-            success.push(ops::put_text(keys.timer(*timer), &state.epoch().to_string(), *lease));
-        }
-        if self.settling {
-            success.push(ops::put_text(keys.settling(), &state.epoch().to_string(), NO_LEASE));
-        }
-        for timer in &self.open_timers {
-            success.push(ops::put_text(keys.timer(*timer), &state.epoch().to_string(), NO_LEASE));
-        }
-        success.extend(self.stopped_timers.iter().map(|timer| ops::delete(keys.timer(*timer))));
+        self.update_timers(keys, state, leases, &mut success);
 
         let mut txn =
             TxnRequest { compare: self.compares(keys, state, strict_order), success, failure: Vec::new() };
         self.tracking_step(keys, state).append_to(&mut txn);
         txn
+    }
+
+    /// Appends the operations that start and stop timers. A timer runs while its key exists.
+    /// `leases` has one lease id per entry of `self.timers`.
+    fn update_timers(&self, keys: &Keys, state: &State, leases: &[i64], success: &mut Vec<RequestOp>) {
+        let put_epoch = |key: Vec<u8>, lease: i64| ops::put_text(key, &state.epoch().to_string(), lease);
+
+        for ((timer, _), lease) in self.timers.iter().zip(leases) {
+            success.push(put_epoch(keys.timer(*timer), *lease));
+        }
+        if self.settling {
+            success.push(put_epoch(keys.settling(), NO_LEASE));
+        }
+        // The length of an open timer is not known yet. Without a lease, it cannot expire.
+        for timer in &self.open_timers {
+            success.push(put_epoch(keys.timer(*timer), NO_LEASE));
+        }
+        success.extend(self.stopped_timers.iter().map(|timer| ops::delete(keys.timer(*timer))));
     }
 
     /// Builds the operations for tracked acquisitions: notifies the sessions of the leader and the
@@ -189,11 +195,10 @@ impl Transition {
         record.transfer_id.clone_from(transfer_id);
         success.push(ops::put(keys.past_term(record.epoch), &record, NO_LEASE));
 
-        // Trim the history.
-        // Epochs start at 1, so there is nothing to delete until `oldest` exceeds that.
-        let oldest = record.epoch + 1 - state.policy.history_terms;
-        if oldest > 1 {
-            success.push(ops::delete_range((keys.past_term(0), keys.past_term(oldest))));
+        // Trim the history. The first epoch is 1, so there is nothing to delete before it.
+        let oldest_kept = record.epoch + 1 - state.policy.history_terms;
+        if oldest_kept > 1 {
+            success.push(ops::delete_range((keys.past_term(0), keys.past_term(oldest_kept))));
         }
 
         // If there is a successor, `start_term` writes this key, and a transaction may write a key
@@ -248,21 +253,26 @@ impl Transition {
                 let record = EndedTransfer {
                     phase: (*phase).into(),
                     reason: (*reason).into(),
+                    // This is the successor's epoch if the transition starts a term.
                     epoch: state.epoch() + i64::from(self.start.is_some()),
                     handover: Some(handover.value.clone()),
                 };
                 success.push(ops::put(keys.transfer(&handover.value.transfer_id), &record, NO_LEASE));
-
-                // Trim the oldest records, except the one that was just written.
-                let surplus = (state.transfers.len() + 1).saturating_sub(TRANSFERS_KEPT);
-                for old in state.transfers.iter().take(surplus) {
-                    let id = old.value.handover.as_ref().map_or("", |old_handover| &old_handover.transfer_id);
-                    if id != handover.value.transfer_id {
-                        success.push(ops::delete(keys.transfer(id)));
-                    }
-                }
+                trim_transfers(keys, state, &handover.value.transfer_id, success);
             }
             (Some(HandoverChange::End(..)) | None, _) => {}
+        }
+    }
+}
+
+/// Appends the deletions that keep the recorded switchovers within [`TRANSFERS_KEPT`] once `new_id`
+/// is added. Deletes the oldest records, but never that of `new_id`.
+fn trim_transfers(keys: &Keys, state: &State, new_id: &str, success: &mut Vec<RequestOp>) {
+    let surplus = (state.transfers.len() + 1).saturating_sub(TRANSFERS_KEPT);
+    for record in state.transfers.iter().take(surplus) {
+        let id = record.value.handover.as_ref().map_or("", |handover| &handover.transfer_id);
+        if id != new_id {
+            success.push(ops::delete(keys.transfer(id)));
         }
     }
 }

@@ -152,7 +152,7 @@ pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<
                 Selected::Entry(Err(failure)) | Selected::Predecessor(Err(failure)) => break Err(failure),
             }
         };
-        let compacted = match result {
+        let was_compacted = match result {
             Ok(()) => false,
             Err(Failure::Compacted { .. }) => true,
             Err(failure) => return Err(failure),
@@ -160,11 +160,16 @@ pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<
 
         // The predecessor may have left from the middle of the queue, so look for the next one.
         let position = read_position(primitives, &waiter.name, &waiter.key, waiter.create_revision).await?;
-        let Some(Position { predecessor: next, revision }) = position else { return Ok(Turn::Gone) };
-        let Some(next) = next else { return Ok(Turn::Front { revision }) };
+        let Some(Position { predecessor: next_predecessor, revision }) = position else {
+            return Ok(Turn::Gone);
+        };
+        predecessor = match next_predecessor {
+            Some(key) => key,
+            None => return Ok(Turn::Front { revision }),
+        };
 
-        predecessor = next;
-        if compacted {
+        // The compaction may have ended either watch. The predecessor's is restarted in any case.
+        if was_compacted {
             entry_watch = primitives.watch(waiter.key.to_vec(), Vec::new(), revision + 1).await?;
         }
         read_revision = revision;

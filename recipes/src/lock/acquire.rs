@@ -217,24 +217,29 @@ impl<P: Primitives> Call<'_, P> {
         // Only a request with an acquisition id is tracked.
         let untracked = request.acquisition_id == 0;
 
-        match read_claim(primitives, root, &request.owner, &request.locks, Freshness::AtLeast(revision))
-            .await?
-        {
-            (Claim::Held(held), revision) if untracked => {
-                return Ok(Attempt::Done(existing_grants(root, request, &held, revision)?));
+        let (claim, claim_revision) =
+            read_claim(primitives, root, &request.owner, &request.locks, Freshness::AtLeast(revision))
+                .await?;
+        match claim {
+            Claim::Held(held) if untracked => {
+                return Ok(Attempt::Done(existing_grants(root, request, &held, claim_revision)?));
             }
-            (Claim::Waiting(waiter), _) if untracked => {
+            Claim::Waiting(waiter) if untracked => {
                 return Ok(Attempt::Done(existing_waiter(request, waiter)?));
             }
-            (Claim::Nothing, _) => {}
-            _ => return Err(identity_conflict(request).into()),
+            Claim::Held(_) | Claim::Waiting(_) | Claim::Mixed => {
+                return Err(identity_conflict(request).into());
+            }
+            Claim::Nothing => {}
         }
 
         // The mark of a lost or revoked grant may remain. It must be removed before a new grant.
         for spec in &request.locks {
             // A revoked grant has not ended while its barrier exists.
             let barrier = Reads::default().key(Keys::new(root, &spec.name).revoked(&request.owner));
-            if barrier.run(primitives, Freshness::AtLeast(revision)).await?.take_one().is_some() {
+            let is_being_revoked =
+                barrier.run(primitives, Freshness::AtLeast(revision)).await?.take_one().is_some();
+            if is_being_revoked {
                 return Err(identity_conflict(request).into());
             }
             run_due_transitions(primitives, root, &spec.name, request.unix_ms).await?;
@@ -253,11 +258,13 @@ impl<P: Primitives> Call<'_, P> {
         let Call { primitives, root, .. } = *self;
         let id = request.acquisition_id;
 
-        match read_claim(primitives, root, &request.owner, &request.locks, Freshness::Linearizable).await? {
-            (Claim::Held(held), revision) if held.iter().all(|grant| grant.holding.acquisition_id == id) => {
+        let (claim, revision) =
+            read_claim(primitives, root, &request.owner, &request.locks, Freshness::Linearizable).await?;
+        match claim {
+            Claim::Held(held) if held.iter().all(|grant| grant.holding.acquisition_id == id) => {
                 return Ok(Attempt::Done(existing_grants(root, &request, &held, revision)?));
             }
-            (Claim::Waiting(waiter), _) => {
+            Claim::Waiting(waiter) => {
                 // The entry is missing if the waiter was granted the lock or left after the
                 // previous read.
                 let Some(entry) = queue_entry(primitives, root, &waiter).await? else {
@@ -416,14 +423,7 @@ impl<P: Primitives> Call<'_, P> {
             let keys = Keys::new(self.root, &spec.name);
             let queue_start = &lock.stored.record.line;
             if queue_start.is_empty() {
-                // The first waiter starts the queue just before its own position.
-                let mut record = lock.stored.record.clone();
-                record.line = hexadecimal(snapshot.revision - 1);
-                if record.capacity == 0 {
-                    record.capacity = spec.capacity;
-                }
-                step.require_unchanged(keys.state(), lock.stored.mod_revision);
-                step.put(keys.state(), &record, NO_LEASE);
+                open_queue(&mut step, &keys, &lock.stored, spec, snapshot.revision);
             } else {
                 // The queue must not have been served past the new position.
                 self.check_queue_limit(spec, lock, snapshot.revision).await?;
@@ -470,6 +470,21 @@ impl<P: Primitives> Call<'_, P> {
         let text = format!("the queue of lock {:?} is full ({limit} waiters); retry later", spec.name);
         Err(Refusal::new(Reason::QueueFull, text).with("queue_max", limit).into())
     }
+}
+
+/// Adds the write that opens a lock's queue for its first waiter, who joins at `position`. The
+/// transaction fails if the lock's record has changed.
+fn open_queue(step: &mut Step, keys: &Keys<'_>, stored: &StoredRecord, spec: &LockSpec, position: i64) {
+    let mut record = stored.record.clone();
+    // The queue counts as served up to `line`, which must therefore precede the waiter.
+    record.line = hexadecimal(position - 1);
+    // A capacity of 0 means that the record has none yet.
+    if record.capacity == 0 {
+        record.capacity = spec.capacity;
+    }
+
+    step.require_unchanged(keys.state(), stored.mod_revision);
+    step.put(keys.state(), &record, NO_LEASE);
 }
 
 /// Fills in and validates the capacity of each requested semaphore.

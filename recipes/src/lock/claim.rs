@@ -67,19 +67,11 @@ pub(super) async fn read_claim<P: Primitives>(
             (0, None) => return Ok((Claim::Nothing, revision)),
             (count, None) if count == locks.len() => return Ok((Claim::Held(held), revision)),
             (0, Some((name, position))) if positions.len() == locks.len() => {
-                // The queue entry lists all locks that the waiter requested.
-                let key = Keys::new(root, name).queued(&position.number, owner);
-                let mut entry_read =
-                    Reads::default().key(key).run(primitives, Freshness::AtLeast(revision)).await?;
-                if let Some(kv) = entry_read.take_one() {
-                    let QueueEntry { number, queued, .. } = QueueEntry::decode(root, &kv)?;
-                    let waiter = QueuePlace {
-                        owner: owner.clone(),
-                        locks: queued.locks,
-                        number,
-                        revision: entry_read.revision,
-                    };
-                    return Ok((Claim::Waiting(waiter), entry_read.revision));
+                let waiter =
+                    read_queue_place(primitives, root, name, owner, &position.number, revision).await?;
+                if let Some(waiter) = waiter {
+                    let revision = waiter.revision;
+                    return Ok((Claim::Waiting(waiter), revision));
                 }
 
                 // The waiter was granted the lock or left between the two reads.
@@ -89,6 +81,24 @@ pub(super) async fn read_claim<P: Primitives>(
         }
     }
     Err(contention_error(&locks[0].name))
+}
+
+/// Reads the owner's entry at position `number` in the queue of lock `name`, at `min_revision` or
+/// later. The entry lists all locks that the waiter requested. Returns `None` if it is gone.
+async fn read_queue_place<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    owner: &Owner,
+    number: &str,
+    min_revision: i64,
+) -> Result<Option<QueuePlace>, Failure> {
+    let key = Keys::new(root, name).queued(number, owner);
+    let mut found = Reads::default().key(key).run(primitives, Freshness::AtLeast(min_revision)).await?;
+    let Some(kv) = found.take_one() else { return Ok(None) };
+
+    let QueueEntry { number, queued, .. } = QueueEntry::decode(root, &kv)?;
+    Ok(Some(QueuePlace { owner: owner.clone(), locks: queued.locks, number, revision: found.revision }))
 }
 
 /// Decodes a grant from the next two results: the owner's original and upgraded holder keys.

@@ -151,10 +151,10 @@ impl<P: Primitives> Conversion<'_, P> {
             return Ok(exact_match);
         }
 
-        // A retried upgrade passes the token from before the upgrade.
-        let mut upgraded =
-            find(primitives, root, name, owner, freshness, |held| held.holding.converted_from == token)
-                .await?;
+        // The lock is held exclusively, so this may be a retried upgrade, which passes the token
+        // from before the upgrade.
+        let had_token = |held: &Grant| held.holding.converted_from == token;
+        let mut upgraded = find(primitives, root, name, owner, freshness, had_token).await?;
         Ok(upgraded.pop())
     }
 

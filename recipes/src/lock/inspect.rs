@@ -56,26 +56,43 @@ pub async fn inspect<P: Primitives>(
 
     let mut lock = summarize_record(primitives, root, name, &stored.record).await?;
     let mut holders = read_holders(primitives, root, name, &stored.record, limit, freshness).await?;
-    // The remaining times are not stored in keys, so each takes a lease lookup.
-    for holder in &mut holders {
+    fill_lease_times(primitives, &mut holders).await?;
+    fill_blocking_times(primitives, root, name, stored.record.delay_lease, &mut lock).await?;
+
+    Ok(Inspected { lock, holders, waiters, policy, revision })
+}
+
+/// Sets each holder's remaining and granted TTL. They are not stored in keys, so each holder takes
+/// a lease lookup. They stay unknown if the session has ended.
+async fn fill_lease_times<P: Primitives>(primitives: &P, holders: &mut [LockHolder]) -> Result<(), Failure> {
+    for holder in holders {
         if let Some(ttl) = primitives.time_to_live(holder.session_id).await? {
             holder.remaining_s = ttl.remaining_s;
             holder.ttl_s = ttl.granted_s;
         }
     }
+    Ok(())
+}
 
-    // Revoked holders and the lock delay show how long they still block successors.
+/// Sets the time for which each revoked holder and the lock delay still block successors.
+async fn fill_blocking_times<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    delay_lease: i64,
+    lock: &mut LockSummary,
+) -> Result<(), Failure> {
     for holder in &mut lock.revoked {
         let owner = Owner { session: holder.session_id, id: holder.owner_id.clone() };
         holder.remaining_s =
             super::revocation_wait_s(primitives, root, name, holder.token, Some(&owner)).await?;
     }
+
     if let Some(delay) = &mut lock.delay {
-        let ttl = primitives.time_to_live(stored.record.delay_lease).await?;
+        let ttl = primitives.time_to_live(delay_lease).await?;
         delay.remaining_s = ttl.map_or(0, |ttl| ttl.remaining_s);
     }
-
-    Ok(Inspected { lock, holders, waiters, policy, revision })
+    Ok(())
 }
 
 /// Returns a summary of the lock's holders and queue from this member's possibly stale state.

@@ -367,7 +367,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
     /// exists.
     async fn may_be_granted(&mut self, name: &str, entry: &QueueEntry) -> Result<bool, Failure> {
         for spec in &entry.queued.locks {
-            if spec.name != name && !self.locks.contains_key(&spec.name) {
+            let is_other_lock = spec.name != name;
+            if is_other_lock && !self.locks.contains_key(&spec.name) {
                 let freshness = self.lock_mut(name).freshness;
                 self.load(&spec.name, freshness).await?;
             }
@@ -375,7 +376,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             let is_available = match self.next_waiter(&spec.name).await? {
                 // Another waiter is ahead in that lock's queue.
                 Some(head) if head.owner != entry.owner || head.number != entry.number => {
-                    if spec.name != name {
+                    if is_other_lock {
                         self.require_waiter(&head);
                     }
                     return Ok(false);
@@ -387,7 +388,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             };
 
             if !is_available {
-                if spec.name != name {
+                if is_other_lock {
                     let key = Keys::new(self.root, &spec.name).state();
                     let mod_revision = self.lock_mut(&spec.name).stored.mod_revision;
                     self.step.require_unchanged(key, mod_revision);
@@ -436,7 +437,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
     }
 
     /// Returns the first waiter that the plan has not removed. Returns `None` if there is none, the
-    /// lock is held exclusively or delayed, or the transaction's grant limit is reached.
+    /// lock is held exclusively or delayed, or the transaction's grant limit is reached. In the
+    /// last case, sets `more` in the record, which leaves further grants to the next transaction.
     async fn next_waiter(&mut self, name: &str) -> Result<Option<QueueEntry>, Failure> {
         let lock = self.lock_mut(name);
         let taken = lock.record.holders > 0 && lock.record.mode() == LockMode::Exclusive;
@@ -445,29 +447,38 @@ impl<'a, P: Primitives> Plan<'a, P> {
         }
 
         // All waiters read so far are removed. Read further, up to the limit per transaction.
-        if lock.removed == lock.front.len() && lock.has_more {
+        let needs_read = lock.removed == lock.front.len() && lock.has_more;
+        if needs_read {
             if lock.front.len() > GRANTS_MAX {
                 lock.record.more = true;
                 return Ok(None);
             }
-
-            let queue_start = lock.stored.record.line.clone();
-            let freshness = lock.freshness;
-            let removed = lock.front.clone();
-            let (front, has_more) = self.read_front(name, &queue_start, GRANTS_MAX + 1, freshness).await?;
-
-            let lock = self.lock_mut(name);
-            // The queue has changed since the first read, so the transaction will fail anyway.
-            if front.len() < removed.len() || front[..removed.len()] != removed {
+            // If the queue has changed since the first read, the transaction will fail anyway.
+            let is_extended = self.extend_front(name).await?;
+            if !is_extended {
                 return Ok(None);
             }
-
-            lock.front = front;
-            lock.has_more = has_more;
         }
 
         let lock = self.lock_mut(name);
         Ok(lock.front.get(lock.removed).cloned())
+    }
+
+    /// Reads further waiters into the lock's `front`. Returns false, and changes nothing, if the
+    /// queue no longer begins with the waiters that were read before.
+    async fn extend_front(&mut self, name: &str) -> Result<bool, Failure> {
+        let lock = self.lock_mut(name);
+        let queue_start = lock.stored.record.line.clone();
+        let freshness = lock.freshness;
+        let (front, has_more) = self.read_front(name, &queue_start, GRANTS_MAX + 1, freshness).await?;
+
+        let lock = self.lock_mut(name);
+        if !front.starts_with(&lock.front) {
+            return Ok(false);
+        }
+        lock.front = front;
+        lock.has_more = has_more;
+        Ok(true)
     }
 
     /// Reads the first `limit` waiters of the queue. Also returns whether more waiters follow.

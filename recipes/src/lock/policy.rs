@@ -48,8 +48,9 @@ pub async fn set_policy<P: Primitives>(
 
         // The record of a lock in use has a copy of the capacity that must be updated. Compare even
         // a missing record, because a concurrent acquisition could create it with the old capacity.
-        let resizes = policy.capacity > 0 && stored.exists();
-        if policy.capacity > 0 {
+        let sets_capacity = policy.capacity > 0;
+        let resizes = sets_capacity && stored.exists();
+        if sets_capacity {
             plan.step().require_unchanged(keys.state(), stored.mod_revision);
         }
 

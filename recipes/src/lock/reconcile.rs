@@ -56,6 +56,7 @@ pub(super) async fn run_due_transitions<P: Primitives>(
             return Ok(changed);
         }
         // A first waiter that wants more permits than the lock has would block the queue forever.
+        // `Plan::promote` sets `more` when it meets one.
         if stored.record.more {
             let waiters_to_check = 1;
             let evicted = evict_oversized(primitives, root, name, waiters_to_check, unix_ms).await?;
@@ -149,19 +150,12 @@ async fn plan_due_transition<P: Primitives>(
 ) -> Result<Step, Failure> {
     let keys = Keys::new(root, name);
     let lost = find_lost_holders(primitives, root, name, &stored.record, freshness).await?;
-
-    // The longest delay that was not waived applies.
-    let mut delay_s = 0;
-    for holder in lost.iter().filter(|holder| holder.mark.delay_s > 0) {
-        let ended = session::ended(primitives, root, holder.owner.session).await?;
-        if !ended.as_ref().is_some_and(session::waives_delay) {
-            delay_s = delay_s.max(holder.mark.delay_s);
-        }
-    }
+    let delay_s = longest_delay_s(primitives, root, &lost).await?;
 
     let mut plan = Plan::new(primitives, root, unix_ms);
-    let record = plan.add_lock(name, stored.clone(), freshness).await?.clone();
-    if record.delay_lease != 0 && is_delay_over(primitives, &keys, freshness).await? {
+    plan.add_lock(name, stored.clone(), freshness).await?;
+    let has_delay = stored.record.delay_lease != 0;
+    if has_delay && is_delay_over(primitives, &keys, freshness).await? {
         plan.step().require_absent(keys.delay());
         plan.record(name).delay_lease = 0;
     }
@@ -176,6 +170,23 @@ async fn plan_due_transition<P: Primitives>(
 
     plan.promote(name).await?;
     Ok(plan.finish())
+}
+
+/// Returns the longest lock delay of the `lost` holders, or 0 if none applies. The way in which a
+/// holder's session ended can waive its delay.
+async fn longest_delay_s<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    lost: &[LostHolder],
+) -> Result<i64, Failure> {
+    let mut delay_s = 0;
+    for holder in lost.iter().filter(|holder| holder.mark.delay_s > 0) {
+        let ended = session::ended(primitives, root, holder.owner.session).await?;
+        if !ended.as_ref().is_some_and(session::waives_delay) {
+            delay_s = delay_s.max(holder.mark.delay_s);
+        }
+    }
+    Ok(delay_s)
 }
 
 /// Adds a lock delay of `delay_s` to the plan, unless a longer delay is in progress.

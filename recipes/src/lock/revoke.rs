@@ -90,9 +90,10 @@ struct Call<'a, P> {
 }
 
 impl<P: Primitives> Call<'_, P> {
-    /// Revokes the grant, retrying after conflicts. Returns the result of [`break_grant`].
+    /// Revokes the grant, retrying after conflicts. Returns the revision, or `None` if the grant
+    /// had already ended and no longer blocks successors.
     async fn run(&self) -> Result<Option<i64>, Failure> {
-        let Call { primitives, root, name, token, owner, request, cause } = *self;
+        let Call { primitives, root, name, token, owner, request, .. } = *self;
         let keys = Keys::new(root, name);
         let mut maybe_committed = false;
 
@@ -112,6 +113,7 @@ impl<P: Primitives> Call<'_, P> {
             } else {
                 // The grant has ended, but an earlier revocation may still block successors.
                 let Some(barrier) = find_barrier(primitives, &keys, token, owner).await? else {
+                    // If a response was lost, that transaction most likely ended the grant.
                     return Ok(maybe_committed.then_some(revision));
                 };
 
@@ -127,12 +129,8 @@ impl<P: Primitives> Call<'_, P> {
             let needs_reconcile = plan.record(name).more;
             match plan.finish().run(primitives).await {
                 Ok(TxnOutcome::Committed(revision)) => {
-                    // A kill starts the timers itself, once for all grants of the session.
-                    let tracked = grant.filter(|grant| grant.holding.acquisition_id != 0);
-                    if cause == Cause::Broken
-                        && let Some(grant) = tracked
-                    {
-                        revocation::start_timers(primitives, root, grant.owner.session).await?;
+                    if let Some(grant) = &grant {
+                        self.start_timers_if_broken(grant).await?;
                     }
                     if needs_reconcile {
                         reconcile(primitives, root, name, request.unix_ms).await?;
@@ -146,6 +144,16 @@ impl<P: Primitives> Call<'_, P> {
             }
         }
         Err(contention_error(name))
+    }
+
+    /// Starts the revocation timers after an operator has broken a tracked grant. A kill starts
+    /// them itself, once for all grants of the session.
+    async fn start_timers_if_broken(&self, grant: &Grant) -> Result<(), Failure> {
+        let is_tracked = grant.holding.acquisition_id != 0;
+        if self.cause == Cause::Broken && is_tracked {
+            revocation::start_timers(self.primitives, self.root, grant.owner.session).await?;
+        }
+        Ok(())
     }
 
     /// Plans the end of a grant. `record_revision` is the revision of the lock's record. An

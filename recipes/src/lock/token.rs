@@ -147,8 +147,8 @@ pub async fn request_release<P: Primitives>(
     crate::check::optional_id("requester", &request.by)?;
 
     for _ in 0..ATTEMPTS_MAX {
-        let found = find_by_token(primitives, root, name, token, owner, Freshness::Linearizable).await?;
-        let Some(held) = found else { return Ok(false) };
+        let grant = find_by_token(primitives, root, name, token, owner, Freshness::Linearizable).await?;
+        let Some(held) = grant else { return Ok(false) };
 
         // Read the key again for its modification revision, which the transaction compares.
         let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
@@ -160,11 +160,13 @@ pub async fn request_release<P: Primitives>(
         // Fails if the holder converts its grant at the same time.
         step.require_unchanged(key.clone(), kv.mod_revision);
         step.rewrite(key, &holding);
-        if holding.acquisition_id != 0 {
+        let is_tracked = holding.acquisition_id != 0;
+        if is_tracked {
             tracking::notify(&mut step, root, held.owner.session);
         }
 
-        if let TxnOutcome::Committed(_) = step.run(primitives).await? {
+        let outcome = step.run(primitives).await?;
+        if let TxnOutcome::Committed(_) = outcome {
             return Ok(true);
         }
     }
