@@ -78,16 +78,16 @@ impl Reads {
         freshness: Freshness,
     ) -> Result<ReadResults, Failure> {
         let serializable = freshness != Freshness::Linearizable;
-        let range = |range: &RangeRequest| RangeRequest { serializable, ..range.clone() };
+        let with_freshness = |range: &RangeRequest| RangeRequest { serializable, ..range.clone() };
 
         // A single range needs no transaction.
         if let [only] = &self.0[..] {
-            let response = primitives.range(range(only)).await?;
+            let response = primitives.range(with_freshness(only)).await?;
             let revision = response.header.map_or(0, |header| header.revision);
             return Ok(ReadResults { ranges: vec![response.kvs], revision });
         }
 
-        let operation = |request| RequestOp { request: Some(Request::RequestRange(range(request))) };
+        let operation = |range| RequestOp { request: Some(Request::RequestRange(with_freshness(range))) };
         let txn = TxnRequest { success: self.0.iter().map(operation).collect(), ..TxnRequest::default() };
         let response = primitives.txn(txn).await?;
 

@@ -98,8 +98,8 @@ pub async fn open<P: Primitives>(
     .into())
 }
 
-/// Grants a lease and returns the granted TTL. The id must be unused, so that `LeaseExists` on a
-/// retry proves that the first attempt succeeded.
+/// Grants a lease and returns the granted TTL. Retries once if the response is lost. The id must be
+/// unused, so that `LeaseExists` on the retry proves that the first attempt succeeded.
 async fn grant<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
     let outage = match primitives.grant(lease, ttl_s).await {
         Err(Failure::Unknown(outage)) => outage,
@@ -301,8 +301,9 @@ pub async fn list<P: Primitives>(
     let response = primitives.range(range).await?;
 
     let sessions = response.kvs.iter().map(decode::<Session>).collect::<Result<Vec<_>, _>>()?;
-    let next = if response.more { sessions.last().map_or(0, |session| session.id) } else { 0 };
-    Ok((sessions, next, response.header.map_or(0, |header| header.revision)))
+    let next_after = if response.more { sessions.last().map_or(0, |session| session.id) } else { 0 };
+    let revision = response.header.map_or(0, |header| header.revision);
+    Ok((sessions, next_after, revision))
 }
 
 /// Formats a session id for keys, in an order that puts negative ids last.

@@ -47,8 +47,9 @@ pub fn affected<'a>(
 ) -> BTreeMap<String, BTreeSet<ServiceCheck>> {
     let keys = Keys::new(root.clone());
     let mut checks: BTreeMap<String, BTreeSet<ServiceCheck>> = BTreeMap::new();
-    let mut removed = BTreeSet::new();
-    let mut expired = Vec::new();
+    let mut removed_instances = BTreeSet::new();
+    // Instances whose `alive` key or drain timer was deleted, by expiry or by a removal.
+    let mut possibly_expired = Vec::new();
 
     for (key, change) in events {
         match (keys.parse(key), change) {
@@ -57,13 +58,13 @@ pub fn affected<'a>(
             }
             (Some(ParsedKey::Instance { kind: InstanceKey::Instance, service, id }), KeyChange::Deleted) => {
                 checks.entry(service.clone()).or_default().insert(ServiceCheck::Emptied);
-                removed.insert((service, id));
+                removed_instances.insert((service, id));
             }
             (
                 Some(ParsedKey::Instance { kind: InstanceKey::Alive | InstanceKey::DrainTimer, service, id }),
                 KeyChange::Deleted,
             ) => {
-                expired.push((service, id));
+                possibly_expired.push((service, id));
             }
             (Some(ParsedKey::Service { kind: ServiceKey::ProtectionTimer, service }), KeyChange::Deleted)
             | (Some(ParsedKey::Service { kind: ServiceKey::Projecting, service }), KeyChange::Put) => {
@@ -74,7 +75,8 @@ pub fn affected<'a>(
     }
 
     // Keys that were deleted together with their instance did not expire.
-    for (service, _) in expired.into_iter().filter(|name| !removed.contains(name)) {
+    let expired = possibly_expired.into_iter().filter(|instance| !removed_instances.contains(instance));
+    for (service, _) in expired {
         checks.entry(service).or_default().insert(ServiceCheck::Ended);
     }
     checks

@@ -97,23 +97,39 @@ impl<P: Primitives> Registry<P> {
             transition =
                 transition.if_unchanged(&withdrawals, withdrawals_kv).put_empty(&withdrawals, NO_LEASE);
         }
+
+        let committed = self.commit_with_leases(transition, request, change, &record).await?;
+        let Some(commit_revision) = committed else { return Ok(Attempt::Retry) };
+        let instance = instance::from_record(&record, *alive, stored.kv.create_revision, commit_revision);
+        Ok(Attempt::Done(response_with_instance(commit_revision, Outcome::Set, instance)))
+    }
+
+    /// Adds the drain timer and the saved overrides that the changed `record` requires, and commits
+    /// the transition. Returns the revision, or `None` after a conflict, in which case the leases
+    /// granted for these keys are discarded.
+    async fn commit_with_leases(
+        &self,
+        transition: Transition,
+        request: &SetInstanceRequest,
+        change: &Change,
+        record: &InstanceRecord,
+    ) -> Result<Option<i64>, Failure> {
         let (transition, timer_lease) = match change {
-            Change::Drain(_) => self.grant_drain_timer(transition, request, &record).await?,
+            Change::Drain(_) => self.grant_drain_timer(transition, request, record).await?,
             Change::Undrain(_) => (self.without_drain(transition, &request.service, &request.id), None),
             Change::Maintenance(_) | Change::Weight(_) => (transition, None),
         };
 
         // The record of a lost instance expires, so its overrides are also saved separately.
         let (transition, overrides_lease) =
-            if record.lost { self.save_overrides(transition, &record).await? } else { (transition, None) };
+            if record.lost { self.save_overrides(transition, record).await? } else { (transition, None) };
 
-        let Some(revision) = transition.commit(&self.primitives).await? else {
+        let committed = transition.commit(&self.primitives).await?;
+        if committed.is_none() {
             self.discard_lease(timer_lease).await;
             self.discard_lease(overrides_lease).await;
-            return Ok(Attempt::Retry);
-        };
-        let instance = instance::from_record(&record, *alive, stored.kv.create_revision, revision);
-        Ok(Attempt::Done(response_with_instance(revision, Outcome::Set, instance)))
+        }
+        Ok(committed)
     }
 
     /// Makes one attempt to end a saved override of an instance that has no record.
@@ -133,7 +149,10 @@ impl<P: Primitives> Registry<P> {
 
         let not_registered = || Attempt::Done(set_instance_response(revision, Outcome::NotRegistered));
         // `if_revision` refers to the instance's record, which no longer exists.
-        let Some(saved) = saved.filter(|_| request.if_revision == 0) else { return Ok(not_registered()) };
+        if request.if_revision != 0 {
+            return Ok(not_registered());
+        }
+        let Some(saved) = saved else { return Ok(not_registered()) };
         let Some(remaining) = overrides::lift(&saved, change) else { return Ok(not_registered()) };
 
         // The key stays even if it is empty now, so that a retry has the same outcome.
@@ -243,7 +262,8 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Reads the service's policy and makes one attempt to replace it with `requested`.
+    /// Reads the service's policy and makes one attempt to replace it with `requested`. If the
+    /// projections change, also applies them to the service's instances.
     async fn try_set_policy(
         &self,
         request: &SetServicePolicyRequest,
@@ -251,9 +271,9 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<Attempt<SetServicePolicyResponse>, Error> {
         use set_service_policy_response::Outcome;
 
-        let key = self.keys.policy(&request.service);
-        let projecting = self.keys.service_key(ServiceKey::Projecting, &request.service);
-        let (revision, [policy_kv, marker]) = read_keys(&self.primitives, [&key, &projecting]).await?;
+        let policy_key = self.keys.policy(&request.service);
+        let marker_key = self.keys.service_key(ServiceKey::Projecting, &request.service);
+        let (revision, [policy_kv, marker]) = read_keys(&self.primitives, [&policy_key, &marker_key]).await?;
         let policy_revision = policy_kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let respond = |revision, outcome: Outcome, policy, policy_revision| SetServicePolicyResponse {
             header: response_header(revision),
@@ -270,28 +290,32 @@ impl<P: Primitives> Registry<P> {
             }
             return Ok(Attempt::Done(respond(revision, Outcome::Set, current, policy_revision)));
         }
+        // An `if_revision` of 0 makes the change unconditional.
         if request.if_revision != 0 && request.if_revision != policy_revision {
             return Ok(Attempt::Done(respond(revision, Outcome::Changed, current, policy_revision)));
         }
 
-        let mut transition =
-            Transition::default().if_unchanged(&key, policy_kv.as_ref()).put(&key, requested, NO_LEASE);
+        let if_policy_unchanged = Transition::default().if_unchanged(&policy_key, policy_kv.as_ref());
+        let mut transition = if_policy_unchanged.put(&policy_key, requested, NO_LEASE);
         let projections_changed = requested.projections != current.projections;
         if projections_changed && !requested.projections.is_empty() {
             let checked_revision = self.check_no_overlap(&request.service, &requested.projections).await?;
             let Some(checked_revision) = checked_revision else { return Ok(Attempt::Retry) };
-            transition = transition.if_unchanged_since(&self.keys.policies(""), checked_revision);
+            // The check holds only while no service's policy changes.
+            let all_policies = self.keys.policies("");
+            transition = transition.if_unchanged_since(&all_policies, checked_revision);
         }
         if projections_changed {
             // A marker key lets any process finish a change of the projections.
-            transition = transition.put_empty(&projecting, NO_LEASE);
+            transition = transition.put_empty(&marker_key, NO_LEASE);
         }
 
-        let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
+        let committed = transition.commit(&self.primitives).await?;
+        let Some(commit_revision) = committed else { return Ok(Attempt::Retry) };
         if projections_changed {
             self.reconcile(&request.service).await?;
         }
-        Ok(Attempt::Done(respond(revision, Outcome::Set, requested.clone(), revision)))
+        Ok(Attempt::Done(respond(commit_revision, Outcome::Set, requested.clone(), commit_revision)))
     }
 
     /// Ends a service's mass-loss protection early. Instances that are still silent are marked as

@@ -47,18 +47,18 @@ impl<P: Primitives> Registry<P> {
         let timer_key = key(InstanceKey::DrainTimer);
         let alive_key = key(InstanceKey::Alive);
         let draining_key = key(InstanceKey::Draining);
-        let (_, [stored, alive]) = read_keys(&self.primitives, [&instance_key, &alive_key]).await?;
+        let (_, [instance_kv, alive]) = read_keys(&self.primitives, [&instance_key, &alive_key]).await?;
 
         // The timer's key is on a lease that expires at the deadline.
         let if_expired = |transition: Transition| transition.if_absent(&timer_key);
-        // Clean up after an instance that is gone, or has returned without the drain.
-        let cleanup = if_expired(Transition::default())
-            .if_unchanged(&instance_key, stored.as_ref())
-            .delete(&draining_key);
-        let active = stored
-            .and_then(StoredInstance::decode)
-            .and_then(|stored| Some((stored.record.drain.clone()?, stored)));
-        let Some((drain, stored)) = active else {
+
+        let stored = instance_kv.clone().and_then(StoredInstance::decode);
+        let drain = stored.as_ref().and_then(|stored| stored.record.drain.clone());
+        let (Some(stored), Some(drain)) = (stored, drain) else {
+            // The instance is gone, or has returned without the drain, so only the marker remains.
+            let cleanup = if_expired(Transition::default())
+                .if_unchanged(&instance_key, instance_kv.as_ref())
+                .delete(&draining_key);
             let committed = cleanup.commit(&self.primitives).await?;
             return Ok(committed.is_some());
         };
@@ -72,6 +72,7 @@ impl<P: Primitives> Registry<P> {
                 if_expired(self.forget(removal, service, id))
             }
             end @ (End::StayOut | End::Return) => {
+                // An instance that stays out keeps its drain, marked as over.
                 record.drain = (end == End::StayOut).then_some(Drain { over: true, ..drain });
                 if_expired(Transition::default())
                     .if_unchanged(&instance_key, Some(&stored.kv))

@@ -32,13 +32,14 @@ enum LocalInstance {
 }
 
 impl<P: Primitives> Registry<P> {
-    /// Processes heartbeats and returns one result each, in order.
+    /// Renews the leases of the heartbeats' instances and stores changes of their health. Returns
+    /// one result per heartbeat, in order.
     pub async fn heartbeat(&self, beats: &[Heartbeat]) -> Result<Vec<HeartbeatResult>, Error> {
         validate::heartbeats(beats)?;
 
         let mut instances = Vec::with_capacity(beats.len());
-        for beats in beats.chunks(RECORDS_PER_READ) {
-            instances.extend(self.read_local(beats).await?);
+        for batch in beats.chunks(RECORDS_PER_READ) {
+            instances.extend(self.read_local(batch).await?);
         }
         let ttls = self.renew(&instances).await?;
 
@@ -60,6 +61,7 @@ impl<P: Primitives> Registry<P> {
             }
         }
 
+        // Slow path: read each remaining instance again, and write it if necessary.
         let updates: Vec<_> = slow_path.iter().map(|index| self.apply_heartbeat(&beats[*index])).collect();
         let outcomes: Vec<_> = stream::iter(updates).buffered(SLOW_PATH_CONCURRENCY).collect().await;
         for (index, outcome) in slow_path.into_iter().zip(outcomes) {
@@ -155,7 +157,8 @@ impl<P: Primitives> Registry<P> {
     }
 
     /// Returns the record with the heartbeat's health and note, as far as damping admits them, and
-    /// updates the damping state. Counts a changed health only if `store_health` is still `None`.
+    /// updates the damping state. `store_health` caches the decision to admit a changed health: the
+    /// first attempt that sees the change sets it, so that retries do not count the report again.
     fn apply_reported_health(
         &self,
         beat: &Heartbeat,
@@ -192,10 +195,10 @@ impl<P: Primitives> Registry<P> {
         let alive_key = key(InstanceKey::Alive);
         let loss_key = key(InstanceKey::Loss);
         let policy_key = self.keys.policy(&beat.service);
-        let (_, [stored, alive_kv, policy]) =
+        let (_, [instance_kv, alive_kv, policy_kv]) =
             read_keys(&self.primitives, [&instance_key, &alive_key, &policy_key]).await?;
 
-        let stored = match stored.and_then(StoredInstance::decode) {
+        let stored = match instance_kv.and_then(StoredInstance::decode) {
             Some(stored) if stored.incarnation() == beat.incarnation => stored,
             Some(stored) if stored.incarnation() > beat.incarnation => {
                 return Ok(Attempt::Done(heartbeat_result(Outcome::Superseded, 0, Health::Unspecified)));
@@ -203,41 +206,55 @@ impl<P: Primitives> Registry<P> {
             Some(_) | None => return Ok(Attempt::Done(not_registered())),
         };
 
-        let mut record =
-            self.apply_reported_health(beat, &stored, &Policy::from_stored(policy.as_ref()), store_health);
+        let policy = Policy::from_stored(policy_kv.as_ref());
+        let mut record = self.apply_reported_health(beat, &stored, &policy, store_health);
 
-        // Renew the lease, or grant it again if the instance has been silent.
-        let ttl_s = match alive_kv {
-            Some(_) => self.primitives.keep_alive(record.lease).await?,
-            // An ended session cannot be renewed.
-            None if !stored.has_own_lease() => return Ok(Attempt::Done(not_registered())),
-            None => match self.primitives.grant(record.lease, record.ttl_s).await {
-                Ok(ttl_s) => Some(ttl_s),
-                Err(Failure::LeaseExists) => self.primitives.keep_alive(record.lease).await?,
-                Err(failure) => return Err(failure),
-            },
+        // The `alive` key disappears with the lease, so a silent instance needs a new grant.
+        let is_alive = alive_kv.is_some();
+        let renewed_ttl_s = if is_alive {
+            self.primitives.keep_alive(record.lease).await?
+        } else if stored.has_own_lease() {
+            self.regrant_lease(&record).await?
+        } else {
+            // The instance was on a session, and an ended session cannot be revived.
+            return Ok(Attempt::Done(not_registered()));
         };
-        let Some(ttl_s) = ttl_s else { return Ok(Attempt::Retry) };
+        let Some(ttl_s) = renewed_ttl_s else { return Ok(Attempt::Retry) };
 
         if record.lost {
             record.lost = false;
             record.health_since_unix_ms = self.now_unix_ms();
         }
 
+        let response = heartbeat_result(Outcome::Alive, ttl_s, record.health());
+        let record_changed = record != stored.record;
+        if is_alive && !record_changed {
+            return Ok(Attempt::Done(response));
+        }
+
         // Write only what has changed: the `alive` key of a silent instance, and the record.
         let mut transition = Transition::default().if_unchanged(&instance_key, Some(&stored.kv));
-        let response = heartbeat_result(Outcome::Alive, ttl_s, record.health());
-        transition = match alive_kv {
-            Some(_) if record == stored.record => return Ok(Attempt::Done(response)),
-            Some(_) => transition.if_present(&alive_key),
-            None => transition.if_absent(&alive_key).put_empty(&alive_key, record.lease).delete(&loss_key),
+        transition = if is_alive {
+            transition.if_present(&alive_key)
+        } else {
+            transition.if_absent(&alive_key).put_empty(&alive_key, record.lease).delete(&loss_key)
         };
-        if record != stored.record {
+        if record_changed {
             transition =
                 transition.put(&instance_key, &record, NO_LEASE).project(Some(&stored.record), Some(&record));
         }
         let committed = transition.commit(&self.primitives).await?.is_some();
         Ok(if committed { Attempt::Done(response) } else { Attempt::Retry })
+    }
+
+    /// Grants a silent instance's lease again under its old id, or renews it if it already exists.
+    /// Returns the TTL in seconds, or `None` if the existing lease expired before the renewal.
+    async fn regrant_lease(&self, record: &InstanceRecord) -> Result<Option<i64>, Failure> {
+        match self.primitives.grant(record.lease, record.ttl_s).await {
+            Ok(ttl_s) => Ok(Some(ttl_s)),
+            Err(Failure::LeaseExists) => self.primitives.keep_alive(record.lease).await,
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Counts a report of a changed health. Returns whether the policy's damping threshold is

@@ -34,12 +34,14 @@ pub(super) enum Scan {
 }
 
 impl<P: Primitives> Registry<P> {
-    /// Returns the selected instances at one revision, in order and in pages.
+    /// Returns one page of the selected instances, ordered by service and id. If there are more,
+    /// the response's `next` is the cursor for the next page, which is read at the same revision.
     pub async fn lookup(&self, request: LookupRequest) -> Result<LookupResponse, Error> {
         validate::lookup(&request)?;
 
         let freshness = if request.serializable { Freshness::Serializable } else { Freshness::Linearizable };
         let range = self.range_of(request.services.as_ref());
+        // The default cursor precedes all instances, and its revision selects the latest state.
         let after = request.after.unwrap_or_default();
         let (mirror, revision) = self.load(&range, after.revision, freshness).await?;
 
@@ -53,9 +55,9 @@ impl<P: Primitives> Registry<P> {
             .take(limit + 1)
             .collect::<Vec<Instance>>();
 
-        let more = selected.len() > limit;
+        let has_more = selected.len() > limit;
         selected.truncate(limit);
-        let next = selected.last().filter(|_| more).map(|last| {
+        let next = selected.last().filter(|_| has_more).map(|last| {
             let (service, id) = sort_key(last);
             InstancePlace { service: service.to_owned(), id: id.to_owned(), revision }
         });
@@ -128,8 +130,8 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Reads the range page by page at one revision, and calls `visit` for each key. Returns the
-    /// read revision.
+    /// Reads the range page by page at the given revision or [`LATEST`], and calls `visit` for each
+    /// key. Returns the read revision.
     pub(super) async fn scan(
         &self,
         (from, to): &Range,
@@ -181,6 +183,7 @@ fn sort_key(instance: &Instance) -> (&str, &str) {
         .map_or(("", ""), |registration| (registration.service.as_str(), registration.id.as_str()))
 }
 
+/// Builds a service's entry in the listing. `mirror` must hold this service only.
 fn service_summary(name: String, policy_kv: &KeyValue, mirror: &Mirror) -> Service {
     let mut service = Service {
         policy: Some(policy::decode(Some(policy_kv))),

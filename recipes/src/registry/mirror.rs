@@ -97,6 +97,7 @@ impl Mirror {
         self.protections.get(service)
     }
 
+    /// Mirrors a written record, `alive` key or protection. Other keys do not affect lookups.
     fn put(&mut self, kv: KeyValue) {
         match self.keys.parse(&kv.key) {
             Some(ParsedKey::Instance { service, kind: InstanceKey::Instance, id }) => {
@@ -113,6 +114,7 @@ impl Mirror {
         }
     }
 
+    /// Mirrors the deletion of a record, an `alive` key or a protection. Ignores other keys.
     fn delete(&mut self, key: &[u8]) {
         match self.keys.parse(key) {
             Some(ParsedKey::Instance {

@@ -67,6 +67,8 @@ pub fn decode(kv: Option<&KeyValue>) -> ServicePolicy {
     kv.and_then(|kv| ServicePolicy::decode(kv.value.clone()).ok()).unwrap_or_default()
 }
 
+/// Validates a policy's durations, report counts and health check. Each of these numbers may be 0,
+/// which selects its default.
 pub fn validate(policy: &ServicePolicy) -> Result<(), Refusal> {
     let seconds = [
         ("ttl_s", policy.ttl_s, check::TTL_S_MAX),

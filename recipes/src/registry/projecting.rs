@@ -43,15 +43,17 @@ impl<P: Primitives> Registry<P> {
         let if_policy_unchanged = || Transition::default().if_unchanged(&policy_key, policy.as_ref());
         let mut all_updated = true;
         for batch in outdated.chunks(INSTANCES_PER_TXN) {
-            let transition = batch.iter().fold(if_policy_unchanged(), |transition, stored| {
+            let mut transition = if_policy_unchanged();
+            for stored in batch {
                 let registration = stored.registration();
                 let key =
                     self.keys.instance_key(InstanceKey::Instance, &registration.service, &registration.id);
                 let record = InstanceRecord { projections: projections.clone(), ..stored.record.clone() };
-                let transition =
-                    transition.if_unchanged(&key, Some(&stored.kv)).put(&key, &record, stored.kv.lease);
-                transition.project(Some(&stored.record), Some(&record))
-            });
+                transition = transition
+                    .if_unchanged(&key, Some(&stored.kv))
+                    .put(&key, &record, stored.kv.lease)
+                    .project(Some(&stored.record), Some(&record));
+            }
             let committed = transition.commit(&self.primitives).await?;
             all_updated &= committed.is_some();
         }
@@ -75,8 +77,11 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<Option<i64>, Error> {
         let mut others = Vec::new();
         let collect = |kv: KeyValue| {
-            let name = self.keys.parse_policy_key(&kv.key).filter(|name| name != service);
-            others.extend(name.map(|name| (name, policy::decode(Some(&kv)).projections)));
+            if let Some(name) = self.keys.parse_policy_key(&kv.key)
+                && name != service
+            {
+                others.push((name, policy::decode(Some(&kv)).projections));
+            }
         };
         let range = self.keys.policies("");
         let scanned = self.scan(&range, LATEST, Freshness::Linearizable, Scan::WithValues, collect).await;
@@ -101,15 +106,8 @@ impl<P: Primitives> Registry<P> {
 
         // A service whose projections are changing may still have keys under its old prefixes.
         for batch in others.chunks(KEYS_PER_READ) {
-            let marker_keys: Vec<Vec<u8>> =
-                batch.iter().map(|(name, _)| self.keys.service_key(ServiceKey::Projecting, name)).collect();
-            let Read { kvs, .. } = read(&self.primitives, &marker_keys, Freshness::Linearizable).await?;
-            let changing: Vec<&str> = batch
-                .iter()
-                .zip(kvs)
-                .filter(|(_, marker)| marker.is_some())
-                .map(|((name, _), _)| name.as_str())
-                .collect();
+            let names: Vec<&str> = batch.iter().map(|(name, _)| name.as_str()).collect();
+            let changing = self.find_changing_projections(&names).await?;
             for name in &changing {
                 self.reconcile(name).await?;
             }
@@ -118,5 +116,16 @@ impl<P: Primitives> Registry<P> {
             }
         }
         Ok(Some(revision))
+    }
+
+    /// Returns those of `services` that have an unfinished change of their projections. Reads all
+    /// markers in one transaction, so pass at most [`KEYS_PER_READ`] services.
+    async fn find_changing_projections<'a>(&self, services: &[&'a str]) -> Result<Vec<&'a str>, Failure> {
+        let marker_keys: Vec<Vec<u8>> =
+            services.iter().map(|service| self.keys.service_key(ServiceKey::Projecting, service)).collect();
+        let Read { kvs, .. } = read(&self.primitives, &marker_keys, Freshness::Linearizable).await?;
+
+        let changing = services.iter().zip(kvs).filter(|(_, marker)| marker.is_some());
+        Ok(changing.map(|(service, _)| *service).collect())
     }
 }

@@ -40,6 +40,7 @@ pub fn projected_keys(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
     }
 
     let to_key_value = |projection: &Projection| {
+        // A projection without an endpoint name uses the instance's first endpoint.
         let mut endpoints = registration.endpoints.iter();
         let is_selected =
             |endpoint: &&Endpoint| projection.endpoint.is_empty() || endpoint.name == projection.endpoint;
@@ -145,6 +146,7 @@ fn validate_naming(Naming { target }: &Naming) -> Result<(), Refusal> {
     )))
 }
 
+/// Validates a SkyDNS projection. An empty path and a TTL of 0 mean that the field is not set.
 fn validate_skydns(SkyDns { domain, path, ttl_s }: &SkyDns) -> Result<(), Refusal> {
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     let is_label = |label: &str| {

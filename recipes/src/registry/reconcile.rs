@@ -75,6 +75,7 @@ impl<P: Primitives> Registry<P> {
     async fn reconcile_once(&self, service: &str) -> Result<bool, Failure> {
         let survey = self.survey(service).await?;
 
+        // First end the drains whose deadline has passed.
         let drained = survey.drained();
         for id in &drained {
             self.end_drain(service, id).await?;
@@ -100,8 +101,8 @@ impl<P: Primitives> Registry<P> {
             return Ok(false);
         }
 
-        let (_, [policy]) = read_keys(&self.primitives, [&self.keys.policy(service)]).await?;
-        let policy = Policy::from_stored(policy.as_ref());
+        // Silent instances become lost, unless there are so many that the service is protected.
+        let policy = self.read_effective_policy(service).await?;
         let counts = survey.counts();
         if is_mass_loss(&counts, &policy) {
             self.start_protection(service, &counts, &policy).await?;
@@ -118,8 +119,7 @@ impl<P: Primitives> Registry<P> {
         survey: &Survey,
         silent: Vec<String>,
     ) -> Result<bool, Failure> {
-        let (_, [policy]) = read_keys(&self.primitives, [&self.keys.policy(service)]).await?;
-        let policy = Policy::from_stored(policy.as_ref());
+        let policy = self.read_effective_policy(service).await?;
 
         // While the timer runs, recent losses are undone and silent instances stay.
         let recently_lost = survey.recently_lost();
@@ -145,6 +145,12 @@ impl<P: Primitives> Registry<P> {
             .delete(&self.keys.service_key(ServiceKey::ProtectionTimer, service));
         transition.commit(&self.primitives).await?;
         Ok(true)
+    }
+
+    /// Reads a service's policy and fills in the defaults.
+    async fn read_effective_policy(&self, service: &str) -> Result<Policy, Failure> {
+        let (_, [policy_kv]) = read_keys(&self.primitives, [&self.keys.policy(service)]).await?;
+        Ok(Policy::from_stored(policy_kv.as_ref()))
     }
 
     /// Starts the mass-loss protection and its timer, unless another process already has.
@@ -181,6 +187,7 @@ impl<P: Primitives> Registry<P> {
         action: Rewrite,
         policy: &Policy,
     ) -> Result<(), Failure> {
+        // Each group has its own leases, which bounds the number of keys that expire at once.
         for group in ids.chunks(INSTANCES_PER_LEASE) {
             let leases = match action {
                 Rewrite::Lost => {
@@ -192,6 +199,7 @@ impl<P: Primitives> Registry<P> {
                     let (retention, _) = self.grant_lease(policy.deregister_after_s).await?;
                     Leases { retention, window: NO_LEASE }
                 }
+                // A restored record does not expire.
                 Rewrite::Restore => Leases::default(),
             };
 

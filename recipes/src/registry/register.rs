@@ -41,6 +41,14 @@ impl InstanceState {
     }
 }
 
+/// The lease that keeps an instance alive.
+#[derive(Clone, Copy)]
+struct InstanceLease {
+    id: i64,
+    /// The TTL to report to the client, or 0 for a session's lease.
+    ttl_s: i64,
+}
+
 /// Decision about a registration.
 enum Verdict {
     Respond(Outcome),
@@ -56,7 +64,7 @@ impl<P: Primitives> Registry<P> {
         let registration = validate::register(&request)?;
 
         // A new lease is reused across attempts, and revoked if none of them needed it.
-        let mut spare_lease = None;
+        let mut spare_lease: Option<InstanceLease> = None;
         let mut attempts = Attempts::default();
         let response = loop {
             match self.try_register(&request, registration, &mut spare_lease).await {
@@ -75,79 +83,72 @@ impl<P: Primitives> Registry<P> {
             }
         };
 
-        self.discard_lease(spare_lease.map(|(lease, _)| lease)).await;
+        self.discard_lease(spare_lease.map(|spare| spare.id)).await;
         response
     }
 
-    /// Makes one attempt to register the instance. `spare_lease` carries the id and TTL of a newly
-    /// granted lease across attempts, and is cleared once the instance uses that lease.
+    /// Makes one attempt to register the instance. `spare_lease` carries a newly granted lease
+    /// across attempts, and is cleared once the instance uses that lease.
     async fn try_register(
         &self,
         request: &RegisterRequest,
         registration: &Registration,
-        spare_lease: &mut Option<(i64, i64)>,
+        spare_lease: &mut Option<InstanceLease>,
     ) -> Result<Attempt<RegisterResponse>, Error> {
         let state = self.read_instance_state(&registration.service, &registration.id).await?;
-        let check = policy::decode(state.policy.as_ref()).check;
-        if registration.remote && check.is_none() {
-            let text = format!(
-                "service {0} has no health check for remote instances; pass --check, or configure one with \
-                 `tenure policy service {0} --check tcp`",
-                registration.service
-            );
-            return Err(Refusal::new(Reason::PolicyConflict, text).into());
-        }
-
-        let policy = Policy::from_stored(state.policy.as_ref());
-        let mut requested_ttl_s = if registration.ttl_s > 0 { registration.ttl_s } else { policy.ttl_s };
-        // Health checks renew a remote instance, so their interval sets a minimum for its TTL.
-        if let Some(check) = check.filter(|_| registration.remote) {
-            requested_ttl_s = requested_ttl_s.max(remote::ttl_min_s(&check));
-        }
-
+        let requested_ttl_s = effective_ttl_s(registration, state.policy.as_ref())?;
         let keeps_lease = match decide(&state, request, registration, requested_ttl_s) {
             Verdict::Respond(outcome) => return Ok(self.respond_without_write(&state, outcome).await?),
             Verdict::Write { keeps_lease } => keeps_lease,
         };
 
         // Use the session's lease, the instance's existing lease, or a new one.
-        let (lease, ttl_s) = if registration.session != 0 {
-            (registration.session, 0)
+        let lease = if registration.session != 0 {
+            InstanceLease { id: registration.session, ttl_s: 0 }
         } else if keeps_lease && let Some(stored) = &state.stored {
             let Some(ttl_s) = self.primitives.keep_alive(stored.record.lease).await? else {
                 return Ok(Attempt::Retry);
             };
-            (stored.record.lease, ttl_s)
+            InstanceLease { id: stored.record.lease, ttl_s }
         } else if let Some(spare) = *spare_lease {
             spare
         } else {
-            let granted = self.grant_lease(requested_ttl_s).await?;
+            let (id, ttl_s) = self.grant_lease(requested_ttl_s).await?;
+            let granted = InstanceLease { id, ttl_s };
             *spare_lease = Some(granted);
             granted
         };
 
-        let record = self.build_record(&state, request, registration, lease, requested_ttl_s);
+        let record = self.build_record(&state, request, registration, lease.id, requested_ttl_s);
         let transition = self.register_transition(&state, registration, &record, keeps_lease);
         let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
 
-        // Keep the caller from revoking the new lease, and revoke the instance's previous lease.
-        if spare_lease.is_some_and(|(id, _)| id == lease) {
+        // Keep the caller from revoking a lease that is now in use.
+        if spare_lease.is_some_and(|spare| spare.id == lease.id) {
             *spare_lease = None;
         }
-        let replaced =
-            state.stored.as_ref().filter(|stored| stored.has_own_lease() && stored.record.lease != lease);
-        self.discard_lease(replaced.map(|stored| stored.record.lease)).await;
-        // The transaction has deleted the saved overrides, so their lease is unused too.
-        self.discard_lease(state.saved_overrides.as_ref().map(|saved| saved.lease)).await;
+        self.discard_replaced_leases(&state, lease.id).await;
 
-        let created = state.stored.as_ref().map_or(revision, |stored| stored.kv.create_revision);
+        let create_revision = state.stored.as_ref().map_or(revision, |stored| stored.kv.create_revision);
         let alive = true;
-        let instance = instance::from_record(&record, alive, created, revision);
-        Ok(Attempt::Done(register_response(revision, Outcome::Registered, Some(instance), ttl_s)))
+        let instance = instance::from_record(&record, alive, create_revision, revision);
+        Ok(Attempt::Done(register_response(revision, Outcome::Registered, Some(instance), lease.ttl_s)))
     }
 
-    /// Responds to a registration that needs no write. Renews the instance's lease, because
-    /// registering counts as a heartbeat.
+    /// Discards the leases that a committed registration has left unused: the instance's previous
+    /// lease, and that of the saved overrides, which the transaction has deleted.
+    async fn discard_replaced_leases(&self, previous: &InstanceState, current_lease: i64) {
+        let replaced = previous
+            .stored
+            .as_ref()
+            .filter(|stored| stored.has_own_lease() && stored.record.lease != current_lease);
+        self.discard_lease(replaced.map(|stored| stored.record.lease)).await;
+        self.discard_lease(previous.saved_overrides.as_ref().map(|saved| saved.lease)).await;
+    }
+
+    /// Responds to a registration that needs no write. If the outcome is `Registered`, renews the
+    /// instance's lease, because registering counts as a heartbeat, and requests a retry if that
+    /// lease has expired.
     async fn respond_without_write(
         &self,
         state: &InstanceState,
@@ -157,7 +158,9 @@ impl<P: Primitives> Registry<P> {
         let instance = stored.as_ref().map(|stored| stored.instance(alive.is_some()));
 
         let mut ttl_s = 0;
-        if let Some(stored) = stored.as_ref().filter(|_| outcome == Outcome::Registered) {
+        if outcome == Outcome::Registered
+            && let Some(stored) = stored
+        {
             let Some(renewed_ttl_s) = self.primitives.keep_alive(stored.record.lease).await? else {
                 return Ok(Attempt::Retry);
             };
@@ -185,11 +188,18 @@ impl<P: Primitives> Registry<P> {
             (Health::Unspecified, None) => Health::Passing,
             (health, _) => health,
         };
-        let same_health = continued.filter(|stored| stored.record.health() == health && !stored.record.lost);
-        let since =
-            same_health.map_or_else(|| self.now_unix_ms(), |stored| stored.record.health_since_unix_ms);
-        let keeps_note = request.health() == Health::Unspecified && request.note.is_empty();
-        let note = continued.filter(|_| keeps_note).map_or(&request.note, |stored| &stored.record.note);
+        let health_since_unix_ms = match continued {
+            Some(stored) if stored.record.health() == health && !stored.record.lost => {
+                stored.record.health_since_unix_ms
+            }
+            _ => self.now_unix_ms(),
+        };
+
+        let reports_nothing = request.health() == Health::Unspecified && request.note.is_empty();
+        let note = match continued {
+            Some(stored) if reports_nothing => &stored.record.note,
+            _ => &request.note,
+        };
 
         let InstanceOverrides { drain, maintenance, weight } = state.overrides();
         InstanceRecord {
@@ -203,7 +213,7 @@ impl<P: Primitives> Registry<P> {
             weight,
             lease,
             ttl_s,
-            health_since_unix_ms: since,
+            health_since_unix_ms,
             projections: policy::decode(state.policy.as_ref()).projections,
         }
     }
@@ -246,10 +256,13 @@ impl<P: Primitives> Registry<P> {
         let previous = state.stored.as_ref().map(|stored| &stored.record);
         transition = transition.project(previous, None).project(None, Some(record));
 
+        // Unless the existing `alive` key stays, attach one to the record's lease.
         if !keeps_lease {
             transition =
                 transition.put_empty(&key(InstanceKey::Alive), record.lease).delete(&key(InstanceKey::Loss));
         }
+
+        // A drain that does not carry over must not leave its marker and timer behind.
         let had_drain = previous.is_some_and(|previous| previous.drain.is_some());
         if had_drain && record.drain.is_none() {
             transition = transition.delete(&key(InstanceKey::Draining)).delete(&key(InstanceKey::DrainTimer));
@@ -295,20 +308,23 @@ impl<P: Primitives> Registry<P> {
             return Ok(Attempt::Done(respond(revision, Outcome::Deregistered)));
         };
 
-        // The incarnation 0 matches any instance.
-        if request.incarnation != 0 && stored.incarnation() > request.incarnation {
+        // An operator passes the incarnation 0, which matches any instance.
+        let is_operator = request.incarnation == 0;
+        if !is_operator && stored.incarnation() > request.incarnation {
             return Ok(Attempt::Done(respond(state.revision, Outcome::Superseded)));
         }
 
+        // The new tombstone must reject every incarnation seen so far.
         let tombstone_incarnation = incarnation_of(state.tombstone.as_ref());
         let incarnation = stored.incarnation().max(request.incarnation).max(tombstone_incarnation);
         let lease = self.lease_for_tombstone(stored, state.alive.is_some()).await?;
         let transition = self.remove_transition(stored, &Tombstone { incarnation }, lease);
 
         // An operator removes the id with its settings. A process that leaves may return.
-        let (transition, overrides_lease) = match request.incarnation {
-            0 => (self.forget(transition, &request.service, &request.id), None),
-            _ => self.save_overrides(transition, &stored.record).await?,
+        let (transition, overrides_lease) = if is_operator {
+            (self.forget(transition, &request.service, &request.id), None)
+        } else {
+            self.save_overrides(transition, &stored.record).await?
         };
         let Some(revision) = transition.commit(&self.primitives).await? else {
             self.discard_lease(overrides_lease).await;
@@ -426,6 +442,27 @@ impl<P: Primitives> Registry<P> {
             drain_timer,
         })
     }
+}
+
+/// Returns the TTL for a registration's lease: its own, or else that of the service's policy.
+/// Refuses a remote instance if the policy has no health check.
+fn effective_ttl_s(registration: &Registration, policy_kv: Option<&KeyValue>) -> Result<i64, Refusal> {
+    let policy = Policy::from_stored(policy_kv);
+    let ttl_s = if registration.ttl_s > 0 { registration.ttl_s } else { policy.ttl_s };
+    if !registration.remote {
+        return Ok(ttl_s);
+    }
+
+    let Some(check) = policy::decode(policy_kv).check else {
+        let text = format!(
+            "service {0} has no health check for remote instances; pass --check, or configure one with \
+             `tenure policy service {0} --check tcp`",
+            registration.service
+        );
+        return Err(Refusal::new(Reason::PolicyConflict, text));
+    };
+    // Health checks renew a remote instance, so their interval sets a minimum for its TTL.
+    Ok(ttl_s.max(remote::ttl_min_s(&check)))
 }
 
 /// Decides whether a registration is written, by comparing its incarnation and sequence with the

@@ -65,6 +65,8 @@ impl Pending {
             self.remove(&mut step);
         }
 
+        // The lease is unknown if it has expired or its grant was lost. As after a conflict, the
+        // caller's next read shows whether the timer is still missing.
         match step.run(primitives).await {
             Ok(TxnOutcome::Committed(_) | TxnOutcome::Conflict | TxnOutcome::Unknown)
             | Err(Failure::LeaseUnknown) => Ok(()),

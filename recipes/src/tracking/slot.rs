@@ -53,20 +53,20 @@ impl Slot {
         Ok(reads.key(key(root, session, id)).key(session::ended_key(root, session)))
     }
 
-    /// Takes the results of [`Slot::add_reads`], which must be the next ones in `found`.
+    /// Takes the results of [`Slot::add_reads`], which must be the next ones in `found`. Returns
+    /// `None` and takes nothing for id 0, the id of untracked acquisitions.
     pub fn take(found: &mut ReadResults, session: i64, id: i64) -> Result<Option<Slot>, Failure> {
         if id == 0 {
             return Ok(None);
         }
 
-        let stored = found.take_one();
-        Ok(Some(Slot {
-            session,
-            id,
-            greatest_used: stored.as_ref().map(decode).transpose()?.unwrap_or(0),
-            mod_revision: stored.map_or(0, |kv| kv.mod_revision),
-            session_ending: found.take_one().is_some(),
-        }))
+        // A slot without a key has never been used.
+        let slot_kv = found.take_one();
+        let greatest_used: i64 = slot_kv.as_ref().map(decode).transpose()?.unwrap_or(0);
+        let mod_revision = slot_kv.map_or(0, |kv| kv.mod_revision);
+
+        let session_ending = found.take_one().is_some();
+        Ok(Some(Slot { session, id, greatest_used, mod_revision, session_ending }))
     }
 
     /// Fails if the acquisition id has been used or the session is ending. Both conditions are
@@ -101,6 +101,7 @@ pub fn check_id(id: i64) -> Result<(), Refusal> {
 /// Marks an acquisition id as used, so that a delayed request with that id cannot start an
 /// acquisition.
 pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id: i64) -> Result<(), Error> {
+    // A stale read only makes the write conflict, so try this member's state first.
     let mut freshness = Freshness::Serializable;
     for _ in 0..ATTEMPTS_MAX {
         let slot = Slot::read(primitives, root, session, id, freshness).await?;
