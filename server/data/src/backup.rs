@@ -91,7 +91,9 @@ impl VerifiedBackup {
 fn rebuild(reader: &mut Reader<impl Read>) -> Result<(BackupHead, Machine), Error> {
     let head = head(reader.head())?;
     let applied = head.applied.clone().unwrap_or_default();
-    let mut load = Load::new(0, Revision(applied.revision), Revision(applied.compacted));
+    let cached_record_bytes_max = 0;
+    let mut load =
+        Load::new(cached_record_bytes_max, Revision(applied.revision), Revision(applied.compacted));
 
     for item in reader {
         match item? {

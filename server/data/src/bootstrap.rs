@@ -143,17 +143,17 @@ fn check_unique_urls(members: &BTreeMap<String, Vec<Url>>) -> Result<(), String>
 /// Checks that `--initial-cluster` and `--initial-advertise-peer-urls` list the same URLs for this
 /// member. Otherwise peers would dial the wrong address or compute a different member ID.
 fn check_same_addresses(name: &str, listed: &[Url], advertised: &[Url]) -> Result<(), String> {
-    let is_missing = |from: &[Url], url: &&Url| !from.iter().any(|other| other.same_address(url));
+    let has_address = |urls: &[Url], url: &Url| urls.iter().any(|other| other.same_address(url));
     let mismatch = |url: &Url, missing_from: &str, urls: &[Url]| {
         let urls = urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
         Err(format!("{name}={url} is missing from {missing_from}={urls}; both flags must list the same URLs"))
     };
 
-    if let Some(url) = listed.iter().find(|url| is_missing(advertised, url)) {
+    if let Some(url) = listed.iter().find(|url| !has_address(advertised, url)) {
         return mismatch(url, "--initial-advertise-peer-urls", advertised);
     }
-    match advertised.iter().find(|url| is_missing(listed, url)) {
-        Some(url) => mismatch(url, "--initial-cluster", listed),
-        None => Ok(()),
+    if let Some(url) = advertised.iter().find(|url| !has_address(listed, url)) {
+        return mismatch(url, "--initial-cluster", listed);
     }
+    Ok(())
 }

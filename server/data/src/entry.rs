@@ -139,6 +139,8 @@ impl Proposal {
         })
     }
 
+    /// Decodes the command and its optional proposal id. Returns `None` if the payload is malformed
+    /// or is not a command that this version knows.
     fn try_decode(&self) -> Option<(Command, Option<ProposalId>)> {
         let payload = LogPayload::decode(self.0.clone()).ok()?;
         // Member 0 is the protobuf default, and means that the proposal has no id.

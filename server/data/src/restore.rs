@@ -127,9 +127,10 @@ fn initial_applied(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) 
     let old_revision = verified.machine.revision().0;
     let bump = plan.bump.unwrap_or_else(|| raise::offline_margin(verified.machine.revision()));
     // The limit applies only to a bump, so that any backup can be restored at its own revision.
-    let revision =
-        old_revision.checked_add(bump).filter(|revision| bump == 0 || *revision < raise::REQUESTED_MAX.0);
-    let revision = revision.ok_or(Error::BumpTooLarge { bump, revision: old_revision })?;
+    let revision = match old_revision.checked_add(bump) {
+        Some(revision) if bump == 0 || revision < raise::REQUESTED_MAX.0 => revision,
+        _ => return Err(Error::BumpTooLarge { bump, revision: old_revision }),
+    };
     let compacted = if plan.mark_compacted { revision } else { verified.machine.compacted().0 };
 
     let position =

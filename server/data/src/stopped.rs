@@ -91,7 +91,9 @@ pub fn make_sole_member(member: u64, wal: &Wal, store: &Store) -> Result<Option<
     Ok(Some(SoleMembership { removed_members, dropped_entries }))
 }
 
-/// Appends a membership entry in a new term led by `member`, and waits until it is durable.
+/// Appends a membership entry at `index`, marks it as committed, and waits until it is durable.
+/// Also saves a vote for `member` in a new term, above those of the saved vote and of `last`, the
+/// log's last entry before its truncation.
 fn append_membership(
     member: u64,
     wal: &Wal,
@@ -105,9 +107,9 @@ fn append_membership(
     let id = LogId { term, node: member, index };
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
 
+    // The vote needs no callback: the log writes in order, so it is durable once the entry is.
     wal.save_vote(Vote { term, node: member, committed: true }, |_| {});
     wal.save_committed(Some(id));
-    // The log writes in order, so the vote is durable once the entry is.
     let entry = Payload::Membership(membership).encode();
     wal.append(vec![(id, entry)], move |outcome| drop(sender.send(outcome)));
 

@@ -48,26 +48,51 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
     stream.put(Bytes::from_static(MAGIC));
     stream.put_frame(Kind::Head, head);
 
-    let mut records = 0u64;
-    let mut pairs = 0u64;
     let mut body = BytesMut::with_capacity(FRAME_BYTES + 4096);
+    let Some(records) = write_records(snapshot, &mut stream, &mut body)? else { return Ok(()) };
+    let Some(pairs) = write_meta(snapshot, &mut stream, &mut body)? else { return Ok(()) };
 
-    // Send the records, then the metadata, each in frames of about `FRAME_BYTES`.
+    // The end frame holds both counts, so that a reader can verify that nothing is missing.
+    stream.put_frame(Kind::End, &[records.to_be_bytes(), pairs.to_be_bytes()].concat());
+    stream.finish();
+    Ok(())
+}
+
+/// Sends the records in frames of about [`FRAME_BYTES`], which it collects in `body`. Returns their
+/// number, or `None` if it stopped early because the receiver is gone.
+fn write_records(
+    snapshot: &Snapshot,
+    stream: &mut Stream<impl FnMut(Bytes) -> bool>,
+    body: &mut BytesMut,
+) -> Result<Option<u64>, Fatal> {
+    let mut records = 0;
     for record in snapshot.records() {
         let (record_id, bytes): (RecordId, Bytes) = record?;
         body.put_slice(&record_id.encode());
         body.put_u32(bytes.len() as u32);
         body.put_slice(&bytes);
         records += 1;
+
         if body.len() >= FRAME_BYTES {
-            let is_open = stream.flush(Kind::Records, &mut body);
+            let is_open = stream.flush(Kind::Records, body);
             if !is_open {
-                return Ok(());
+                return Ok(None);
             }
         }
     }
-    stream.flush(Kind::Records, &mut body);
 
+    stream.flush(Kind::Records, body);
+    Ok(Some(records))
+}
+
+/// Sends the metadata pairs in frames of about [`FRAME_BYTES`], which it collects in `body`.
+/// Returns their number, or `None` if it stopped early because the receiver is gone.
+fn write_meta(
+    snapshot: &Snapshot,
+    stream: &mut Stream<impl FnMut(Bytes) -> bool>,
+    body: &mut BytesMut,
+) -> Result<Option<u64>, Fatal> {
+    let mut pairs = 0;
     for pair in snapshot.meta() {
         let (key, value): (Bytes, Bytes) = pair?;
         // Omit the signing key, so that a backup cannot be used to forge tokens.
@@ -75,23 +100,22 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
             continue;
         }
 
-        for part in [key, value] {
-            body.put_u32(part.len() as u32);
-            body.put_slice(&part);
+        for field in [key, value] {
+            body.put_u32(field.len() as u32);
+            body.put_slice(&field);
         }
         pairs += 1;
+
         if body.len() >= FRAME_BYTES {
-            let is_open = stream.flush(Kind::Meta, &mut body);
+            let is_open = stream.flush(Kind::Meta, body);
             if !is_open {
-                return Ok(());
+                return Ok(None);
             }
         }
     }
-    stream.flush(Kind::Meta, &mut body);
 
-    stream.put_frame(Kind::End, &[records.to_be_bytes(), pairs.to_be_bytes()].concat());
-    stream.finish();
-    Ok(())
+    stream.flush(Kind::Meta, body);
+    Ok(Some(pairs))
 }
 
 /// Frames and hashes the output. Nothing more is sent once `send` has returned false.

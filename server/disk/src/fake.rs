@@ -23,6 +23,8 @@ use file::FakeFile;
 
 /// Page size in bytes. A page cache writes back whole pages, so unsynced writes are lost by page.
 const PAGE: u64 = 4096;
+/// Size in bytes of the units that [`Loss::Sectors`] loses.
+const SECTOR: u64 = 512;
 
 /// The fake disk. Clones share it; [`FakeDisk::fork`] copies it.
 #[derive(Clone, Default)]
@@ -112,39 +114,34 @@ impl FakeDisk {
     pub fn cut_power(&self, loss: Loss) {
         let mut state = self.state.lock();
         let writes = std::mem::take(&mut state.unsynced);
-        let names = std::mem::take(&mut state.names_unsynced);
+        let name_changes = std::mem::take(&mut state.names_unsynced);
 
         let mut rng = match loss {
             Loss::Pages(seed) | Loss::Sectors(seed) => Rng(seed),
+            // The other kinds of loss ignore the random numbers.
             _ => Rng(0),
         };
-        // Either one page in `one_in` is lost, or only one in `one_in` survives.
+        // Either one page in `one_in` (2 to 256) is lost, or only one in `one_in` survives.
         let one_in = 2 << rng.below(8);
         let most_survive = rng.below(2) == 0;
 
         let names_kept = match loss {
             Loss::Everything | Loss::After(_) => 0,
-            Loss::Nothing => names.len(),
+            Loss::Nothing => name_changes.len(),
             // A journaled directory keeps the order of its changes, so a prefix of them survives.
-            Loss::Pages(_) | Loss::Sectors(_) => rng.below(names.len() as u64 + 1) as usize,
+            Loss::Pages(_) | Loss::Sectors(_) => rng.below(name_changes.len() as u64 + 1) as usize,
         };
-        for change in &names[..names_kept] {
+        for change in &name_changes[..names_kept] {
             change.apply(&mut state.names_durable);
         }
 
-        let page_survives = || (rng.below(one_in) != 0) == most_survive;
+        let page_survives = || {
+            let is_exception = rng.below(one_in) == 0;
+            if most_survive { !is_exception } else { is_exception }
+        };
         persist_surviving_pages(&mut state, writes, loss, page_survives);
 
-        // After the restart, only durable data is visible.
-        state.names = state.names_durable.clone();
-        let named: BTreeSet<u64> = state.names.values().copied().collect();
-        state.nodes.retain(|node, _| named.contains(node));
-        for node in state.nodes.values_mut() {
-            node.visible.clone_from(&node.durable);
-        }
-        state.locks.clear();
-        state.faults = Faults::default();
-        state.generation += 1;
+        restart(&mut state);
     }
 
     /// Simulates a disk with only `bytes` of free space. `None` removes the limit.
@@ -404,6 +401,21 @@ impl Rng {
     }
 }
 
+/// Resets the disk as after a restart: only durable data is visible, locks and faults are gone, and
+/// earlier handles fail.
+fn restart(state: &mut DiskState) {
+    state.names = state.names_durable.clone();
+    let named: BTreeSet<u64> = state.names.values().copied().collect();
+    state.nodes.retain(|node, _| named.contains(node));
+    for node in state.nodes.values_mut() {
+        node.visible.clone_from(&node.durable);
+    }
+
+    state.locks.clear();
+    state.faults = Faults::default();
+    state.generation += 1;
+}
+
 /// Makes the parts of `writes` durable that survive `loss`, page by page. For a random loss,
 /// `page_survives` decides about each page.
 fn persist_surviving_pages(
@@ -413,24 +425,29 @@ fn persist_surviving_pages(
     mut page_survives: impl FnMut() -> bool,
 ) {
     let mut bytes_left = if let Loss::After(bytes) = loss { bytes } else { u64::MAX };
+    let page_bytes = if matches!(loss, Loss::Sectors(_)) { SECTOR } else { PAGE };
+
     for write in writes {
-        let page = if matches!(loss, Loss::Sectors(_)) { 512 } else { PAGE };
         let mut from = 0;
         while from < write.bytes.len() {
+            // Take the write's bytes up to the next page boundary of the file.
             let offset = write.offset + from as u64;
-            let end = write.bytes.len().min(from + (page - offset % page) as usize);
+            let bytes_to_boundary = (page_bytes - offset % page_bytes) as usize;
+            let length = bytes_to_boundary.min(write.bytes.len() - from);
+
             let kept = match loss {
                 Loss::Everything => 0,
-                Loss::Nothing => end - from,
-                Loss::After(_) => bytes_left.min((end - from) as u64) as usize,
+                Loss::Nothing => length,
+                Loss::After(_) => bytes_left.min(length as u64) as usize,
                 Loss::Pages(_) | Loss::Sectors(_) => {
                     let survives = page_survives();
-                    if survives { end - from } else { 0 }
+                    if survives { length } else { 0 }
                 }
             };
-            bytes_left = bytes_left.saturating_sub((end - from) as u64);
             state.node(write.node).write_durable(offset, &write.bytes[from..from + kept]);
-            from = end;
+
+            bytes_left = bytes_left.saturating_sub(length as u64);
+            from += length;
         }
     }
 }

@@ -254,9 +254,10 @@ impl Wal {
             }
             Workers::Threads => {
                 let shared = Arc::clone(&shared);
-                let thread = std::thread::Builder::new().name("wal-writer".to_owned());
-                let thread =
-                    thread.spawn(move || writer.run(&shared)).map_err(io_error("start the threads for"))?;
+                let thread = std::thread::Builder::new()
+                    .name("wal-writer".to_owned())
+                    .spawn(move || writer.run(&shared))
+                    .map_err(io_error("start the threads for"))?;
                 Worker::Thread(Mutex::new(Some(thread)))
             }
         };
@@ -415,6 +416,8 @@ impl Owner {
         }
     }
 
+    /// Closes the log and waits until the queued writes are finished. On the writer thread itself,
+    /// returns without waiting.
     fn close(&self) {
         self.shared.close();
         match &self.worker {

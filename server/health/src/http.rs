@@ -27,14 +27,15 @@ pub(crate) async fn probe(
     }
 
     let request = format_request(check, path, &format_authority(target.name, target.port));
-    let report = |status| report(to_verdict(path, status));
+    let report_status = |status| report(to_verdict(path, status));
     let stream = TcpStream::connect(&target.addresses[..]).await?;
-    let Some(settings) = &check.tls else { return exchange(stream, &request, report).await };
+    let Some(settings) = &check.tls else { return exchange(stream, &request, report_status).await };
 
     // A `Host` header also names the server whose certificate is expected.
     let authority = header(check, "host").and_then(|value| value.parse::<Authority>().ok());
     let name = authority.as_ref().map_or(target.name, |authority| strip_brackets(authority.host()));
-    exchange(tls::connect(stream, name, settings).await?, &request, report).await
+    let tls_stream = tls::connect(stream, name, settings).await?;
+    exchange(tls_stream, &request, report_status).await
 }
 
 fn header<'a>(check: &'a HealthCheck, name: &str) -> Option<&'a str> {
@@ -63,7 +64,8 @@ fn to_verdict(path: &str, status: StatusCode) -> Verdict {
     }
 }
 
-/// Sends the request, reports the response's status, and reads the rest.
+/// Sends the request and reports the response's status. Then reads the rest, within the limits
+/// [`BODY_TIMEOUT`] and [`RESPONSE_BYTES_MAX`]. Fails only if no status was reported.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &str,
@@ -107,9 +109,10 @@ fn parse_status(mut input: &[u8]) -> Result<Option<StatusCode>, BoxError> {
         let mut response = httparse::Response::new(&mut headers);
         let parsed = response.parse(input);
         match (response.code, parsed) {
+            // The final response follows an informational one.
             (Some(100..200), Ok(httparse::Status::Complete(length))) => input = &input[length..],
             (Some(100..200) | None, Ok(_)) => return Ok(None),
-            // Nothing after the status matters.
+            // Nothing after the status matters, so malformed or excess headers are tolerated.
             (Some(code @ 200..), _) => return Ok(Some(StatusCode::from_u16(code)?)),
             (_, Err(error)) => return Err(format!("invalid HTTP response: {error}").into()),
             (Some(_), Ok(_)) => return Err("the response has no status".into()),

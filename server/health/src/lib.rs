@@ -134,17 +134,22 @@ async fn probe_grpc(target: &Target<'_>, service: &str) -> Result<Verdict, BoxEr
     let mut last_error: BoxError = "the host has no IP address".into();
     for address in &target.addresses {
         let origin = format!("http://{}", format_authority(target.name, target.port)).parse()?;
-        match Endpoint::from_shared(format!("http://{address}"))?.origin(origin).connect().await {
-            Ok(channel) => {
-                let mut client = HealthClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-                let request = HealthCheckRequest { service: service.to_owned() };
-                return Ok(match client.check(request).await?.into_inner().status() {
-                    ServingStatus::Serving => Verdict::PASSING,
-                    status => Verdict::critical(format!("gRPC health: {}", status.as_str_name())),
-                });
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))?.origin(origin);
+        let channel = match endpoint.connect().await {
+            Ok(channel) => channel,
+            Err(error) => {
+                last_error = error.into();
+                continue;
             }
-            Err(error) => last_error = error.into(),
-        }
+        };
+
+        let mut client = HealthClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let request = HealthCheckRequest { service: service.to_owned() };
+        let response = client.check(request).await?.into_inner();
+        return Ok(match response.status() {
+            ServingStatus::Serving => Verdict::PASSING,
+            status => Verdict::critical(format!("gRPC health: {}", status.as_str_name())),
+        });
     }
 
     Err(last_error)

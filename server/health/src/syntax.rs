@@ -16,16 +16,14 @@ pub fn parse(text: &str) -> Result<HealthCheck, String> {
     let mut check = HealthCheck { tls: (scheme == "https").then(Tls::default), ..HealthCheck::default() };
 
     // The subject is the HTTP path with its query, or the name of the gRPC service.
-    let mut subject = rest.to_owned();
-    if rest.starts_with("//") {
+    let subject = if rest.starts_with("//") {
         let url: Uri = text.parse().map_err(|error| format!("invalid URL: {error}"))?;
         check.server_name = strip_brackets(url.host().unwrap_or_default()).to_owned();
         check.port = port_of(&url, &scheme)?.into();
-
-        let path = url.path().trim_start_matches('/');
-        let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
-        subject = if scheme.starts_with("http") { format!("{}{query}", url.path()) } else { path.to_owned() };
-    }
+        subject_of(&url, &scheme)
+    } else {
+        rest.to_owned()
+    };
 
     check.question = Some(match scheme.as_str() {
         "http" | "https" if subject.starts_with('/') => Question::Http(subject),
@@ -34,6 +32,18 @@ pub fn parse(text: &str) -> Result<HealthCheck, String> {
         _ => return Err(EXPECTED.to_owned()),
     });
     Ok(check)
+}
+
+/// Returns the path and query of an HTTP URL. For other schemes, returns the path without its
+/// leading slashes.
+fn subject_of(url: &Uri, scheme: &str) -> String {
+    if !scheme.starts_with("http") {
+        return url.path().trim_start_matches('/').to_owned();
+    }
+    match url.query() {
+        Some(query) => format!("{}?{query}", url.path()),
+        None => url.path().to_owned(),
+    }
 }
 
 /// Validates a URL's authority, and returns its port or the scheme's default.
@@ -68,6 +78,7 @@ pub fn format_probe(check: &HealthCheck) -> String {
         None => return String::new(),
     };
 
+    // An empty server name and the port 0 mean that the check does not set them.
     let authority = match (check.server_name.as_str(), check.port) {
         ("", 0) if subject.is_empty() => return scheme.to_owned(),
         ("", 0) => return format!("{scheme}:{subject}"),

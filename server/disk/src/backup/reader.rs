@@ -132,6 +132,7 @@ impl<R: Read> Reader<R> {
                 return Ok(Some(item));
             }
 
+            // Record frames come first, then metadata frames, then the end frame.
             let kind = self.read_frame()?;
             match Kind::ALL.into_iter().find(|known| *known as u8 == kind) {
                 Some(Kind::End) => {
@@ -181,7 +182,8 @@ impl<R: Read> Reader<R> {
         Ok(Item::Meta(key, value))
     }
 
-    /// Verifies the counts, the padding, the checksum and the end of the file.
+    /// Verifies the counts in the end frame, then reads and verifies the padding, the checksum and
+    /// the end of the file. Sets the summary if all are valid.
     fn verify_end(&mut self) -> Result<(), ReadError> {
         let expected = [self.records.to_be_bytes(), self.pairs.to_be_bytes()].concat();
         if self.body != expected {
@@ -192,18 +194,21 @@ impl<R: Read> Reader<R> {
             return Err(self.damaged_frame(reason));
         }
 
-        let offset = self.offset;
-        let padding = self.read_exact((ALIGNMENT - offset % ALIGNMENT) % ALIGNMENT, "the padding")?;
+        let padding_offset = self.offset;
+        let padding_length = (ALIGNMENT - padding_offset % ALIGNMENT) % ALIGNMENT;
+        let padding = self.read_exact(padding_length, "the padding")?;
         if let Some(stray) = padding.iter().position(|byte| *byte != 0) {
-            return Err(damaged(offset + stray as u64, "non-zero byte in the padding"));
+            return Err(damaged(padding_offset + stray as u64, "non-zero byte in the padding"));
         }
 
-        let offset = self.offset;
+        // The checksum covers everything before it, so compute it before reading on.
+        let digest_offset = self.offset;
         let computed: [u8; DIGEST_BYTES] = self.digest.clone().finalize().into();
         let found = self.read_exact(DIGEST_BYTES as u64, "the SHA-256")?;
         if found != computed[..] {
-            return Err(damaged(offset, "SHA-256 mismatch"));
+            return Err(damaged(digest_offset, "SHA-256 mismatch"));
         }
+
         let trailing = self.read(1)?;
         if !trailing.is_empty() {
             return Err(damaged(self.offset - 1, "unexpected data after the checksum"));

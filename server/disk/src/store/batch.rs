@@ -112,17 +112,20 @@ impl Prepared {
 
 /// Sorts by key and keeps only the last value of each.
 pub(super) fn last_per_key<K: Ord, V>(mut items: Vec<(K, V)>) -> Vec<(K, V)> {
-    if !items.is_sorted_by(|left, right| left.0 < right.0) {
-        items.sort_by(|left, right| left.0.cmp(&right.0));
-        // The sort is stable and `dedup_by` keeps the first duplicate, so swap in the later value.
-        items.dedup_by(|later, kept| {
-            let same = later.0 == kept.0;
-            if same {
-                std::mem::swap(later, kept);
-            }
-            same
-        });
+    let is_sorted_and_unique = items.is_sorted_by(|(left, _), (right, _)| left < right);
+    if is_sorted_and_unique {
+        return items;
     }
+
+    items.sort_by(|(left, _), (right, _)| left.cmp(right));
+    // The sort is stable and `dedup_by` keeps the first duplicate, so swap in the later value.
+    items.dedup_by(|later, kept| {
+        let is_same_key = later.0 == kept.0;
+        if is_same_key {
+            std::mem::swap(later, kept);
+        }
+        is_same_key
+    });
     items
 }
 

@@ -93,14 +93,8 @@ impl Database {
             sync_directory(parent)?;
         }
 
-        if let Some(Cut { file, kept, lost_from }) = cut {
-            // Tables contain only batches that were synced to the journal. If the repair removed
-            // such a batch, the journal was corrupt, not torn, and applied records may be missing.
-            if lost_from.is_some_and(|lost| meta.tree.get_highest_persisted_seqno() >= Some(lost)) {
-                return Err(fjall::Error::JournalRecovery(fjall::JournalRecoveryError::ChecksumMismatch));
-            }
-            journal::accept_truncation(path)?;
-            (options.observer)(StoreEvent::Repaired { file, kept });
+        if let Some(cut) = cut {
+            Database::confirm_repair(path, cut, &meta, options)?;
         }
 
         Ok(Database {
@@ -115,6 +109,21 @@ impl Database {
             observer: Arc::clone(&options.observer),
             directory: DatabaseDirectory::new(path.into()),
         })
+    }
+
+    /// Accepts and reports the truncation of the journal at `path`. Fails if it removed a batch
+    /// that had been synced.
+    fn confirm_repair(path: &Path, cut: Cut, meta: &Keyspace, options: &StoreOptions) -> fjall::Result<()> {
+        let Cut { file, kept, lost_from } = cut;
+        // Tables contain only batches that were synced to the journal. If the repair removed such a
+        // batch, the journal was corrupt, not torn, and applied records may be missing.
+        if lost_from.is_some_and(|lost| meta.tree.get_highest_persisted_seqno() >= Some(lost)) {
+            return Err(fjall::Error::JournalRecovery(fjall::JournalRecoveryError::ChecksumMismatch));
+        }
+
+        journal::accept_truncation(path)?;
+        (options.observer)(StoreEvent::Repaired { file, kept });
+        Ok(())
     }
 
     /// Returns the committed record with this id.
@@ -149,6 +158,7 @@ impl Database {
     /// Commits one batch together with its applied position, without syncing. Evicts the records
     /// that it drops from the read cache.
     fn commit_one(&self, batch: &Batch) -> Result<(), Fatal> {
+        // The additional item is the applied position.
         let items = batch.records.len() + batch.meta.len() + 1;
         let mut writes = OwnedWriteBatch::with_capacity(self.database.clone(), items)
             .durability(Some(PersistMode::Buffer));
@@ -170,6 +180,7 @@ impl Database {
         }
         writes.insert(&self.meta, APPLIED, batch.applied.clone());
 
+        // The lock keeps `close_memtables` from sealing a batch that its sync has not covered.
         let committing = self.committing.lock();
         writes.commit().map_err(|error| self.fail_with_error("commit a batch", &error))?;
         drop(committing);

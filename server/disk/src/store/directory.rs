@@ -52,18 +52,16 @@ impl Directory {
     pub fn recover_live_path(&self) -> Result<Option<PathBuf>, OpenError> {
         let current = self.read_current()?;
         let databases = self.databases()?;
-        match &current {
-            Some(name) if !databases.contains(name) => {
-                return Err(self.damaged(format!("{CURRENT} refers to {name}, which is missing")));
-            }
-            None => {
-                if let Some(name) = databases.iter().find(|name| !self.unfinished_marker(name).exists()) {
-                    return Err(
-                        self.damaged(format!("{CURRENT} is missing although the database {name} exists"))
-                    );
-                }
-            }
-            Some(_) => {}
+        if let Some(name) = &current
+            && !databases.contains(name)
+        {
+            return Err(self.damaged(format!("{CURRENT} refers to {name}, which is missing")));
+        }
+        // Without CURRENT, only a database whose creation was interrupted may exist.
+        if current.is_none()
+            && let Some(name) = databases.iter().find(|name| !self.unfinished_marker(name).exists())
+        {
+            return Err(self.damaged(format!("{CURRENT} is missing although the database {name} exists")));
         }
 
         // An earlier process may have replaced CURRENT without syncing. Sync first, so that a power

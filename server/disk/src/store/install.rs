@@ -71,6 +71,7 @@ impl Installer {
         }
 
         // Create the installer first, so that dropping it resets `installing` if the start fails.
+        // A store in memory keeps this target; one on disk replaces it below.
         let target = Target::Memory(Tables::default());
         let mut installer =
             Installer { thread: Arc::clone(&thread), target, last_record_id: None, last_key: None };
@@ -155,6 +156,7 @@ impl Sealed {
     pub fn switch(mut self) -> Result<(), InstallError> {
         let shared = Arc::clone(self.installer.thread.shared());
         let old = shared.engine();
+
         // A database was built by `seal`. A store in memory takes over the tables only now.
         let engine = match (&mut self.installer.target, self.database.take(), &*old) {
             (Target::Database(ingester), Some(engine), Engine::Database(_)) => {
@@ -327,8 +329,8 @@ fn activate(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
     drop((old, dropped));
 }
 
-/// Writes the records as sorted tables, bypassing the journal. Returns `None` if the sender
-/// was dropped before [`Message::End`].
+/// Writes the received records and metadata as sorted tables, bypassing the journal. Returns the
+/// sealed database, or `None` if the sender was dropped before [`Message::End`].
 fn ingest(database: Database, messages: &Receiver<Message>) -> Result<Option<Database>, InstallError> {
     let (records, meta) = database.keyspaces();
     let mut record_tables = records.start_ingestion().map_err(install_error("create the record tables"))?;
@@ -336,6 +338,7 @@ fn ingest(database: Database, messages: &Receiver<Message>) -> Result<Option<Dat
 
     loop {
         match messages.recv() {
+            // The install was abandoned.
             Err(_) => return Ok(None),
             Ok(Message::Items(items)) => {
                 for item in items {

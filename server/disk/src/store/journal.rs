@@ -117,7 +117,8 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     let mut batches = Batches { reader: BufReader::with_capacity(BUFFER_BYTES, &file), batch: Vec::new() };
     let synced = read_number(&dir.join(SYNCED_FILE))?;
 
-    // Find the end of the complete batches, and rewrite those that may not be durable.
+    // Find the end of the complete batches. Write those again that are not known to be synced:
+    // after a failed fsync they may be readable, but the sync below would skip their clean pages.
     let mut kept = 0;
     let mut last_seqno = None;
     while let Some(seqno) = batches.next()? {
@@ -130,9 +131,9 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
 
     // Non-zero bytes after the complete batches are a torn batch. Record it before truncating.
     let mut lost_from = read_number(&dir.join(CUT_FILE))?;
-    let mut torn = lost_from.is_some();
-    if !is_zero(&file, kept)? {
-        torn = true;
+    let has_unfinished_repair = lost_from.is_some();
+    let has_torn_batch = !is_zero(&file, kept)?;
+    if has_torn_batch {
         // The torn batch follows the last complete one. If there is none, use the torn batch's own
         // header, which was written atomically because it lies within the first page.
         let torn_seqno = match last_seqno {
@@ -150,7 +151,9 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     file.sync_all()?;
     sync_directory(dir)?;
     record_synced(dir, last_seqno);
-    Ok(torn.then_some(Cut { file: path, kept, lost_from }))
+
+    let is_cut = has_torn_batch || has_unfinished_repair;
+    Ok(is_cut.then_some(Cut { file: path, kept, lost_from }))
 }
 
 /// Deletes the marker file that [`repair`] left. Call this only if no synced batch was lost.
@@ -192,8 +195,9 @@ fn newest_journal(dir: &Path) -> io::Result<Option<PathBuf>> {
     let mut newest = None;
     for entry in entries {
         let path = entry?.path();
-        let name = path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_suffix(".jnl"));
-        if let Some(number) = name.and_then(|name| name.parse::<u64>().ok()) {
+        let file_name = path.file_name().and_then(|name| name.to_str());
+        let stem = file_name.and_then(|name| name.strip_suffix(".jnl"));
+        if let Some(number) = stem.and_then(|stem| stem.parse::<u64>().ok()) {
             newest = newest.max(Some((number, path)));
         }
     }
@@ -208,7 +212,8 @@ struct Batches<'a> {
 }
 
 impl Batches<'_> {
-    /// Reads the next batch and returns its sequence number, or `None` if it is incomplete.
+    /// Reads the next batch into `self.batch` and returns its sequence number. Returns `None` at
+    /// the end of the journal, and if the batch is incomplete or its checksum does not match.
     fn next(&mut self) -> io::Result<Option<u64>> {
         self.batch.clear();
         let has_header = self.read_bytes(START_BYTES)?;

@@ -167,6 +167,7 @@ impl Shared {
         // Overlay the pending changes on the committed pairs.
         let mut pairs = MetaScan::new(engine, &view, prefix).collect::<Result<Vec<_>, Fatal>>()?;
         for (key, value) in pending {
+            // A pending value of `None` is a deletion.
             let position = pairs.binary_search_by(|(other, _)| other.cmp(&key));
             match (position, value) {
                 (Ok(index), Some(value)) => pairs[index].1 = value,

@@ -135,7 +135,8 @@ fn run(shared: &Shared) {
     }
 }
 
-/// Waits for the next unit of work. Due syncs take precedence over commits.
+/// Waits for the next unit of work. Due syncs take precedence over commits. Once nothing is left to
+/// do, returns [`Work::Stop`] if the store is closing or runs on its callers' threads.
 fn next_work(shared: &Shared) -> Work {
     let mut state = shared.state.lock();
     loop {
@@ -159,8 +160,8 @@ fn next_work(shared: &Shared) -> Work {
                 }
                 let batches = state.backlog.oldest(COMMIT_BYTES_MAX);
                 if batches.is_empty() {
-                    // An install emptied the backlog in the meantime. Other work may have arrived
-                    // too.
+                    // `gather` releases the lock, so an install may have emptied the backlog, and
+                    // other work may have arrived.
                     continue;
                 }
                 return Work::Commit { engine: Arc::clone(&state.engine), batches };

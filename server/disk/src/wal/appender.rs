@@ -52,6 +52,7 @@ impl Appender {
     /// Writes a batch at `offset`, or stages it for a direct write. Call [`Appender::sync`] to make
     /// it durable. The remainder of the batch's last page may be overwritten with zeros.
     pub fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        // `start` and `end` are the batch's bounds, relative to the start of its first page.
         let start = (offset % PAGE as u64) as usize;
         let page_offset = offset - start as u64;
         let end = start + bytes.len();
@@ -75,7 +76,8 @@ impl Appender {
         Ok(())
     }
 
-    /// Makes the last written batch durable. Must not be retried after an error.
+    /// Makes the last written batch durable: a staged batch by a synchronous direct write, any
+    /// other by syncing the file. Must not be retried after an error.
     pub fn sync(&mut self) -> io::Result<()> {
         let staged = self.staged.take();
         if let Some(Staged { page_offset, start, end }) = staged

@@ -166,6 +166,7 @@ impl Span {
         let (_, length) = self.entry_header(&stream, last_offset, last)?;
         self.segment.read_stream(u64::from(last) + ENTRY_HEAD as u64, length, &mut stream)?;
 
+        // Split the stream into payloads that share its memory, and verify each entry's index.
         let stream = Bytes::from(stream);
         let mut entries = Vec::with_capacity(self.positions.len());
         for (index, &position) in (self.first..).zip(&self.positions) {

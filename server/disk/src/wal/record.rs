@@ -123,6 +123,7 @@ impl Batch {
     /// Encodes `checkpoint` into the reserved first sector, which is otherwise not written.
     pub fn set_checkpoint(&mut self, checkpoint: &Checkpoint) {
         let LogMetadata { vote, last, purged, committed } = checkpoint.metadata;
+        // Each optional field is a presence flag followed by its value, or by zeros if absent.
         let mut record = vec![CHECKPOINT, u8::from(vote.is_some())];
         record.extend(vote.map_or([0; 17], encode_vote));
         for id in [last, purged, committed] {

@@ -92,6 +92,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
     replay.apply_segments(&log)?;
     replay.check_missing(&log)?;
 
+    // A torn batch at the end is not overwritten; the writer continues in a new segment.
     let mut active = replay.active.take();
     let mut torn = None;
     if let Some(active) = &mut active {
@@ -99,19 +100,11 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
         active.torn = torn.is_some();
     }
 
-    // Keep one unlinked segment for the next writes if it is newer than the log and still unused.
-    let mut prepared = None;
-    for segment in unlinked {
-        let is_newer = active.as_ref().is_none_or(|active| segment.number > active.segment.number);
-        let torn_batch = if is_newer { replay.find_torn(&segment, FIRST_BATCH_SECTOR)? } else { None };
-        if is_newer && torn_batch.is_none() && prepared.is_none() {
-            prepared = Some(segment);
-            continue;
-        }
-        torn = torn.or(torn_batch);
-        strays.push(segment.path);
-    }
+    let unlinked = replay.classify_unlinked(unlinked, active.as_ref())?;
+    let prepared = unlinked.prepared;
+    let torn = torn.or(unlinked.torn);
 
+    strays.extend(unlinked.strays);
     for path in strays {
         disk.remove(&path).map_err(|source| OpenError::Io { attempt: "remove", path, source })?;
     }
@@ -184,13 +177,13 @@ fn read_checkpoint(segment: Segment) -> Result<SegmentFile, OpenError> {
 /// segments and the unlinked segments, each oldest first.
 fn link_segments(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segment>), OpenError> {
     let mut log = Vec::new();
-    let mut rest = Vec::new();
+    let mut unlinked = Vec::new();
     // The link of the oldest segment in `log` so far. The log's very first segment has none.
     let mut predecessor: Option<u64> = None;
 
     for SegmentFile { segment, checkpoint } in found.into_iter().rev() {
         let Some(checkpoint) = checkpoint else {
-            rest.push(segment);
+            unlinked.push(segment);
             continue;
         };
         match predecessor {
@@ -199,7 +192,7 @@ fn link_segments(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segmen
             Some(number) if number == segment.number => {}
             // Older than the oldest needed segment: its deletion did not reach the disk.
             Some(number) if number > segment.number => {
-                rest.push(segment);
+                unlinked.push(segment);
                 continue;
             }
             _ => {
@@ -212,8 +205,19 @@ fn link_segments(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segmen
     }
 
     log.reverse();
-    rest.reverse();
-    Ok((log, rest))
+    unlinked.reverse();
+    Ok((log, unlinked))
+}
+
+/// The segments that are not part of the log, by what recovery does with them.
+#[derive(Default)]
+struct UnlinkedSegments {
+    /// An unused segment to keep for the next writes.
+    prepared: Option<Segment>,
+    /// The remains of a first batch that was torn.
+    torn: Option<Torn>,
+    /// Files to delete.
+    strays: Vec<PathBuf>,
 }
 
 /// State of the log as read so far.
@@ -278,11 +282,7 @@ impl Replay {
 
             // Earlier segments were purged, so resume from this one's checkpoint.
             if self.batches == 0 && found.checkpoint.previous.is_some() {
-                self.next_batch = batch;
-                self.last_crc = prev;
-                self.metadata = found.checkpoint.metadata;
-                self.extent = Extent::resume(self.metadata.last, self.metadata.purged);
-                self.missing = self.metadata.last.map(|id| id.index);
+                self.resume_from(found.checkpoint.metadata, batch, prev);
             }
 
             if (batch, prev) != (self.next_batch, self.last_crc) {
@@ -307,6 +307,16 @@ impl Replay {
         Ok(())
     }
 
+    /// Starts the replay in the middle of the log, from a checkpoint's `metadata`. `batch` is the
+    /// number of the batch that holds the checkpoint, and `previous_crc` the CRC that precedes it.
+    fn resume_from(&mut self, metadata: LogMetadata, batch: u64, previous_crc: u32) {
+        self.next_batch = batch;
+        self.last_crc = previous_crc;
+        self.metadata = metadata;
+        self.extent = Extent::resume(metadata.last, metadata.purged);
+        self.missing = metadata.last.map(|id| id.index);
+    }
+
     /// Replays all records of the batch that starts at `sector_index`.
     fn apply_batch(&mut self, stream: &[u8], sector_index: u32) -> Result<(), &'static str> {
         let mut offset = 0;
@@ -325,37 +335,29 @@ impl Replay {
         sector_index: u32,
         is_first_in_batch: bool,
     ) -> Result<(), &'static str> {
-        let base = sector::position_of(sector_index) as u32;
+        let batch_position = sector::position_of(sector_index) as u32;
         match record {
             Record::Entry { id, offset } => {
                 let is_appended = self.extent.append(id);
                 if !is_appended {
                     return Err("an entry is out of sequence");
                 }
-                self.map.apply(Change::Appended { index: id.index, position: offset as u32 }, base);
+                self.map.apply(Change::Appended { index: id.index, position: offset as u32 }, batch_position);
             }
             Record::Vote(vote) => self.metadata.vote = Some(vote),
             Record::Truncate(last) => {
-                let index = |id: Option<LogId>| id.map(|id| id.index);
-                let removes_nothing = index(last) >= index(self.extent.last());
-                // The id is unknown if the entry was in a segment that no longer exists.
-                let known = last.and_then(|last| self.extent.id(last.index));
-                let conflicts = known.is_some() && known != last;
-                if removes_nothing || conflicts {
-                    return Err("a truncation does not match the preceding entries");
-                }
-
+                self.check_truncation(last)?;
                 self.extent.truncate(last);
                 // Truncated entries no longer count as missing.
                 self.missing = self.missing.min(last.map(|id| id.index));
-                self.map.apply(Change::Truncated(last), base);
+                self.map.apply(Change::Truncated(last), batch_position);
             }
             Record::Purge(upto) => {
                 let is_purged = self.extent.purge(upto);
                 if !is_purged {
                     return Err("a purge is out of sequence");
                 }
-                self.map.apply(Change::Purged(upto), base);
+                self.map.apply(Change::Purged(upto), batch_position);
             }
             Record::Committed(committed) => self.metadata.committed = committed,
             Record::Checkpoint(checkpoint) => {
@@ -369,6 +371,48 @@ impl Replay {
         self.metadata.last = self.extent.last();
         self.metadata.purged = self.extent.purged();
         Ok(())
+    }
+
+    /// Checks that a truncation after `last` removes at least one entry, and that `last` agrees
+    /// with the log's entry at that index. `None` truncates the whole log.
+    fn check_truncation(&self, last: Option<LogId>) -> Result<(), &'static str> {
+        let index = |id: Option<LogId>| id.map(|id| id.index);
+        let removes_nothing = index(last) >= index(self.extent.last());
+
+        // The id is unknown if the entry was in a segment that no longer exists.
+        let known = last.and_then(|last| self.extent.id(last.index));
+        let conflicts = known.is_some() && known != last;
+
+        if removes_nothing || conflicts {
+            return Err("a truncation does not match the preceding entries");
+        }
+        Ok(())
+    }
+
+    /// Chooses the first of the unlinked `segments` that is unused and newer than the `active` one
+    /// for the next writes, and lists all others for deletion.
+    fn classify_unlinked(
+        &self,
+        segments: Vec<Segment>,
+        active: Option<&Active>,
+    ) -> Result<UnlinkedSegments, OpenError> {
+        let mut unlinked = UnlinkedSegments::default();
+        for segment in segments {
+            let is_newer = active.is_none_or(|active| segment.number > active.segment.number);
+            if !is_newer {
+                unlinked.strays.push(segment.path);
+                continue;
+            }
+
+            let torn = self.find_torn(&segment, FIRST_BATCH_SECTOR)?;
+            if torn.is_none() && unlinked.prepared.is_none() {
+                unlinked.prepared = Some(segment);
+            } else {
+                unlinked.torn = unlinked.torn.or(torn);
+                unlinked.strays.push(segment.path);
+            }
+        }
+        Ok(unlinked)
     }
 
     /// Checks that all entries before the oldest segment were purged. Otherwise a file is missing.

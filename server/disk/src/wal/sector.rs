@@ -56,6 +56,8 @@ pub(super) fn verify(sector: &[u8], segment: u64, sector_index: u32) -> Option<H
         return None;
     }
 
+    // Layout: the CRC (4 bytes), the previous sector's CRC (4), the batch number (8), the number of
+    // sectors left in the batch (4). The CRC covers neither itself nor the mark in the last byte.
     let crc = u32_at(sector, 0);
     let is_valid = crc == checksum(&sector[4..SECTOR - 1], segment, sector_index);
     is_valid.then(|| Head {

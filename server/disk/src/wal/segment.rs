@@ -27,7 +27,7 @@ impl Segment {
         Segment::open_with(dir, number, |path| disk.open(path))
     }
 
-    /// Like [`Segment::open`], with the function that opens the file.
+    /// Opens the file of segment `number` by calling `open`, and validates its header.
     pub fn open_with(
         dir: &Path,
         number: u64,
@@ -158,13 +158,14 @@ impl Sectors<'_> {
         if !buffered.contains(&from) {
             self.buffer.resize(BUFFER_BYTES.min(self.size - from) as usize, 0);
             self.buffer_offset = from;
-            let read = self.segment.file.read_full_at(&mut self.buffer, from);
-            let read = read.map_err(|source| read_error(self.segment, source))?;
-            self.buffer.truncate(read);
+            let result = self.segment.file.read_full_at(&mut self.buffer, from);
+            let bytes_read = result.map_err(|source| read_error(self.segment, source))?;
+            self.buffer.truncate(bytes_read);
         }
 
-        let from = (from - self.buffer_offset) as usize;
-        Ok(&self.buffer[from..self.buffer.len().min(from + SECTOR)])
+        let start = (from - self.buffer_offset) as usize;
+        let end = self.buffer.len().min(start + SECTOR);
+        Ok(&self.buffer[start..end])
     }
 }
 

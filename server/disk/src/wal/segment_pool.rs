@@ -192,6 +192,7 @@ struct SegmentPreparer {
 const ZERO_CHUNK_BYTES: usize = 256 << 10;
 
 impl SegmentPreparer {
+    /// Moves the preparer to a background thread, which runs jobs until either channel is closed.
     fn spawn(mut self) -> io::Result<PoolWorker> {
         let (jobs, receiver) = channel();
         let (done, prepared) = channel();
@@ -271,19 +272,26 @@ impl SegmentPreparer {
         }
     }
 
+    /// Returns the segment if a spare is needed and its file can serve as one.
+    fn take_if_reusable(&self, segment: Arc<Segment>) -> io::Result<Option<Segment>> {
+        // Recycle the file only if no reader still holds it. A deleted file stays readable through
+        // open handles, whereas a recycled file is overwritten.
+        let Ok(segment) = Arc::try_unwrap(segment) else { return Ok(None) };
+
+        let needs_spare = self.spares.len() < self.spares_max;
+        let has_generation_left = segment.generation + 1 < sector::GENERATIONS;
+        if !needs_spare || !has_generation_left {
+            return Ok(None);
+        }
+
+        let is_large_enough = segment.file.size()? >= self.reused_bytes_min;
+        Ok(is_large_enough.then_some(segment))
+    }
+
     /// Keeps the segment's file as a spare if it can be reused, and deletes it otherwise.
     fn retire_one(&mut self, segment: Arc<Segment>) -> io::Result<()> {
         let path = segment.path.clone();
-        // Recycle the file only if no reader still holds it. A deleted file stays readable through
-        // open handles, whereas a recycled file is overwritten.
-        let needs_spare = self.spares.len() < self.spares_max;
-        let recycled = match Arc::try_unwrap(segment) {
-            Ok(segment) if needs_spare && segment.generation + 1 < sector::GENERATIONS => {
-                (segment.file.size()? >= self.reused_bytes_min).then_some(segment)
-            }
-            _ => None,
-        };
-        let Some(segment) = recycled else {
+        let Some(segment) = self.take_if_reusable(segment)? else {
             self.disk.remove(&path)?;
             return self.disk.sync_dir(&self.dir);
         };

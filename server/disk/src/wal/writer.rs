@@ -244,15 +244,20 @@ impl Writer {
         // In a new segment, the records follow the checkpoint's sector.
         let checkpoint_sectors = u32::from(new_segment.is_some());
         let position = sector::position_of(active.end + checkpoint_sectors) as u32;
+
+        // The batch is durable, so the next one continues from it.
         active.end += (bytes.len() / SECTOR) as u32;
         self.last_crc = last_crc;
         self.next_batch += 1;
         self.durable_metadata = self.metadata;
 
-        let bytes = bytes.len() as u64;
-        let write = written_at - started;
-        let sync = written_at.elapsed();
-        Ok(Written { new_segment, position, bytes, write, sync })
+        Ok(Written {
+            new_segment,
+            position,
+            bytes: bytes.len() as u64,
+            write: written_at - started,
+            sync: written_at.elapsed(),
+        })
     }
 
     /// Switches to a new segment, and adds the segment's opening checkpoint to the current batch.

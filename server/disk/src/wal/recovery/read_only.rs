@@ -30,8 +30,9 @@ impl ReadOnlyLog {
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment::parse_number(name)).collect();
         numbers.sort_unstable();
 
+        // Stop at the first segment that cannot be opened, but keep those before it.
         let mut segments = Vec::new();
-        let opened = numbers.into_iter().try_for_each(|number| {
+        let opened: Result<(), OpenError> = numbers.into_iter().try_for_each(|number| {
             let segment = Segment::open_with(dir, number, |path| Ok(Arc::new(File::open(path)?)))?;
             segments.push(read_checkpoint(segment)?);
             Ok(())
@@ -39,7 +40,8 @@ impl ReadOnlyLog {
 
         // Damage within the readable segments precedes the segment that could not be opened.
         let mut replay = Replay::default();
-        let damage = replay_segments(&mut replay, segments).and(opened).err();
+        let replayed = replay_segments(&mut replay, segments);
+        let damage = replayed.err().or(opened.err());
         Ok(ReadOnlyLog { replay, damage })
     }
 
