@@ -68,6 +68,21 @@ pub struct ClientBugs {
 /// Time after which [`ClientBugs::duplicate_puts`] proposes a put again.
 const DUPLICATE_DELAY: Duration = Duration::from_millis(300);
 
+impl LeaseState {
+    /// Returns whether the client moves on to a new lease after `reply`, because this one has ended
+    /// or is being abandoned.
+    fn is_finished_by(&self, reply: &Reply) -> bool {
+        match reply {
+            Reply::Renewed { ttl_s } => *ttl_s <= 0,
+            Reply::Revoked { .. } => true,
+            // These two refusals are temporary, and say nothing about the lease.
+            Reply::Refused(reason) => reason != "NoLeader" && reason != "Busy",
+            Reply::TimeToLive { granted_s, .. } => granted_s.is_none() || self.renewals == 0,
+            _ => false,
+        }
+    }
+}
+
 impl Client {
     pub fn new(number: usize, workload: Workload, rng: Rng, bugs: ClientBugs) -> Client {
         // Spreads the clients over the members. `tick` wraps the index around.
@@ -162,6 +177,7 @@ impl Client {
         self.next_ms = now_ms + 10 + self.rng.below(200);
     }
 
+    /// Chooses the workload's next request, and advances the workload's state.
     fn next_request(&mut self) -> ClientRequest {
         match self.workload.clone() {
             Workload::Worker => self.next_key_request(),
@@ -179,6 +195,7 @@ impl Client {
         }
     }
 
+    /// Returns a random operation on a random one of the plain keys.
     fn next_key_request(&mut self) -> ClientRequest {
         let mut key = PLAIN.to_vec();
         key.push(b'a' + self.rng.below(PLAIN_KEYS) as u8);
@@ -261,21 +278,12 @@ impl Client {
             Workload::Worker => {}
             Workload::Compactor => self.next_ms = now_ms + 500 + self.rng.below(1_500),
             Workload::Holder(state) => {
-                let is_done_with_lease = match reply {
-                    Reply::Granted { lease, ttl_s, .. } => {
-                        state.lease = Some(*lease);
-                        state.ttl_s = *ttl_s;
-                        false
-                    }
-                    Reply::Renewed { ttl_s } => *ttl_s <= 0,
-                    Reply::Revoked { .. } => true,
-                    // These two refusals are temporary, and say nothing about the lease.
-                    Reply::Refused(reason) => reason != "NoLeader" && reason != "Busy",
-                    Reply::TimeToLive { granted_s, .. } => granted_s.is_none() || state.renewals == 0,
-                    _ => false,
-                };
+                if let Reply::Granted { lease, ttl_s, .. } = reply {
+                    state.lease = Some(*lease);
+                    state.ttl_s = *ttl_s;
+                }
 
-                if is_done_with_lease {
+                if state.is_finished_by(reply) {
                     *state = LeaseState::default();
                 } else if state.keys == 0 && !failed {
                     // Renews after about a third of the TTL, with jitter.

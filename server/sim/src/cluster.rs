@@ -51,7 +51,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the members and waits until they serve. The first election is not recorded.
+    /// Starts the members and waits until they serve. `delay_ms` is the minimum and maximum delay
+    /// of every link. The first election is not recorded.
     ///
     /// # Errors
     /// A member did not begin to serve.
@@ -188,7 +189,8 @@ impl Cluster {
     }
 }
 
-/// Writes a key, reads it back and keeps a lease alive, repeatedly.
+/// Writes a key, reads it back and keeps a lease alive, repeatedly. Records each request's outcome
+/// in `observations`. Returns only if the lease is not granted.
 async fn run_client(handles: MemberHandles, number: usize, observations: Arc<Mutex<Observations>>) {
     let send = async |request: ClientRequest| {
         let description = format!("{request:?}");

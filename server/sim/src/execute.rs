@@ -43,6 +43,7 @@ pub async fn run(handles: &MemberHandles, request: ClientRequest) -> Reply {
     }
 }
 
+/// Executes a request on a member, and converts its response to the journal's form.
 async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, Error> {
     let MemberHandles { writer, reader, leases, .. } = handles;
 
@@ -81,14 +82,9 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
             Reply::Granted { revision: revision.0, lease: lease.0, ttl_s }
         }
         ClientRequest::Renew { lease } => {
-            let ids = [LeaseId(lease)];
-            let immediate_ttl_s = leases.renew(&ids).await?.completed.first().map(|(_, ttl_s)| *ttl_s);
-            let ttl_s = match immediate_ttl_s {
-                Some(ttl_s) => Some(ttl_s),
-                // The renewal could not complete immediately, so wait for its result.
-                None => leases.renew_waiting(&ids).await?.first().copied(),
-            };
-            Reply::Renewed { ttl_s: ttl_s.unwrap_or(-1) }
+            // A missing result is reported like an expired lease.
+            let ttl_s = renew(handles, LeaseId(lease)).await?.unwrap_or(-1);
+            Reply::Renewed { ttl_s }
         }
         ClientRequest::Revoke { lease } => {
             let revision = leases.revoke(Some(Author::default()), LeaseId(lease)).await?;
@@ -103,6 +99,16 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
             }
         }
     })
+}
+
+/// Renews a lease and returns its TTL in seconds. Waits if the renewal cannot complete immediately.
+async fn renew(handles: &MemberHandles, lease: LeaseId) -> Result<Option<i64>, Error> {
+    let ids = [lease];
+    let immediate_ttl_s = handles.leases.renew(&ids).await?.completed.first().map(|(_, ttl_s)| *ttl_s);
+    if immediate_ttl_s.is_some() {
+        return Ok(immediate_ttl_s);
+    }
+    Ok(handles.leases.renew_waiting(&ids).await?.first().copied())
 }
 
 fn command(operation: Operation) -> Command {

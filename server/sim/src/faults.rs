@@ -125,7 +125,8 @@ impl Faults {
         Some(fault)
     }
 
-    /// Repairs everything at once.
+    /// Heals the network and the disks, resumes suspended members, and restarts those that are
+    /// down. A member that is still shutting down is left to [`Faults::restart_due`].
     pub fn repair_all(&mut self, now_ms: u64, members: &mut [Member], network: &Network) {
         network.heal();
         self.active.clear();
@@ -169,10 +170,10 @@ impl Faults {
         // Differs from `member`, unless the cluster has only one.
         let other = (member + 1 + self.rng.below(count.max(2) - 1) as usize) % members.len();
         let ms = 200 + self.rng.below(3_500);
-        let single_member = members.len() == 1;
 
         // Only the first seven cases apply to a cluster of one member.
-        match self.rng.below(if single_member { 7 } else { 21 }) {
+        let case_count = if members.len() == 1 { 7 } else { 21 };
+        match self.rng.below(case_count) {
             0 | 1 => Fault::Crash {
                 member,
                 kind: CrashKind::PowerCut { seed: self.rng.next_u64() },
@@ -196,14 +197,17 @@ impl Faults {
             15 => Fault::Reset { one: member, other },
             16 | 17 => {
                 let majority = members.len() / 2 + 1;
-                let members = (0..majority).map(|next| (member + next) % members.len()).collect();
+                let targets = (0..majority).map(|offset| (member + offset) % members.len()).collect();
                 let down_ms = (0..majority).map(|_| 50 + self.rng.below(2_000)).collect();
-                Fault::KillMajority { members, down_ms }
+                Fault::KillMajority { members: targets, down_ms }
+            }
+            18 => {
+                Fault::TransferLeadership { times: 2 + self.rng.below(6), pause_ms: 5 + self.rng.below(200) }
             }
             19 => Fault::SlowDisk { member, max_ms: HUNG, ms },
-            20 => Fault::ClosePort { member, block: Block::ALL[self.rng.below(3) as usize], ms },
             _ => {
-                Fault::TransferLeadership { times: 2 + self.rng.below(6), pause_ms: 5 + self.rng.below(200) }
+                let block = Block::ALL[self.rng.below(Block::ALL.len() as u64) as usize];
+                Fault::ClosePort { member, block, ms }
             }
         }
     }

@@ -54,6 +54,7 @@ pub fn read_at_former_leaders(seed: u64, times: usize) -> Result<Reads, String> 
         let healthy_ms = 1_000 + cluster.rng.below(100);
         cluster.advance(healthy_ms);
 
+        // Delays the responses to the leader, and cuts its own messages so that it is replaced.
         let former = cluster.leader()?;
         let others = (0..MEMBERS).filter(|other| *other != former);
         for other in others.clone() {
@@ -67,8 +68,10 @@ pub fn read_at_former_leaders(seed: u64, times: usize) -> Result<Reads, String> 
         cluster.wait_for_new_leader(former)?;
         cluster.advance(READ_AFTER_MS);
 
+        // Reads at the former leader, and lets all delayed responses arrive in the meantime.
         cluster.spawn(former, |handles| read(handles, last_revision.clone(), reads.clone()))?;
-        cluster.advance(RESPONSE_DELAY_MS.1);
+        let (_, longest_delay_ms) = RESPONSE_DELAY_MS;
+        cluster.advance(longest_delay_ms);
 
         for other in others {
             cluster.network.repair(former, other);

@@ -130,6 +130,8 @@ pub enum CrashKind {
 }
 
 impl Member {
+    /// Creates a member that is not running, with an empty disk. `rate_ppm` is the speed of its
+    /// clock, in millionths of the simulated time.
     pub fn new(index: usize, config: ClusterConfig, network: &Network, rate_ppm: u64) -> Member {
         let disk = FakeDisk::default();
         disk.allow_direct_writes();
@@ -205,8 +207,10 @@ impl Member {
 
         let target = process.base + Duration::from_millis(until_ms);
         let missed_ms = until_ms - process.uptime_ms;
+        // The first step after a suspension resets `frozen_until_ms` to 0.
+        let was_frozen = process.frozen_until_ms > 0;
         process.runtime.block_on(async {
-            if process.frozen_until_ms > 0 {
+            if was_frozen {
                 // After a suspension, the clock has jumped.
                 tokio::time::advance(Duration::from_millis(missed_ms)).await;
             }

@@ -257,39 +257,56 @@ impl NetworkState {
         self.now_ms + 1 + min_ms + self.rng.below(max_ms - min_ms + 1)
     }
 
-    /// Completes connection attempts. Both directions of the link must be intact, and the host must
-    /// be up.
+    /// Completes the connection attempts that are due, and collects the tasks to wake.
     fn complete_dials(&mut self, network: &Network, wakers: &mut Vec<Waker>) {
-        let ready = |state: &NetworkState, dial: &Dial| {
-            let intact = !state.links[dial.from][dial.to].cut
-                && !state.links[dial.to][dial.from].cut
-                && state.links[dial.from][dial.to].block != Some(Block::Drop);
-            dial.outcome.is_none() && dial.due_ms <= state.now_ms && intact && state.hosts[dial.to].up
-        };
         let due: Vec<u64> =
-            self.dials.iter().filter(|(_, dial)| ready(self, dial)).map(|(id, _)| *id).collect();
+            self.dials.iter().filter(|(_, dial)| self.can_complete(dial)).map(|(id, _)| *id).collect();
 
         for id in due {
             let from = self.dials[&id].from;
             let to = self.dials[&id].to;
-            let block = self.links[from][to].block;
-            let outcome = if block == Some(Block::UnknownName) {
-                Err(io::ErrorKind::NotFound.into())
-            } else if block.is_none() && self.hosts[to].listener.is_some() {
-                let (caller, callee) = self.connect(network, from, to);
-                if let Some(listener) = &mut self.hosts[to].listener {
-                    listener.pending.push_back(callee);
-                    wakers.extend(listener.waker.take());
-                }
-                Ok(caller)
-            } else {
-                Err(io::ErrorKind::ConnectionRefused.into())
-            };
+            let outcome = self.answer_dial(network, from, to, wakers);
 
             let dial = self.dials.get_mut(&id).expect("the id was just read from the map");
             dial.outcome = Some(outcome);
             wakers.extend(dial.waker.take());
         }
+    }
+
+    /// Returns whether a pending connection attempt gets its answer now. It stays pending while the
+    /// host is down, the link is cut in either direction, or the caller's packets are dropped.
+    fn can_complete(&self, dial: &Dial) -> bool {
+        let outbound = self.links[dial.from][dial.to];
+        let inbound = self.links[dial.to][dial.from];
+        let is_link_intact = !outbound.cut && !inbound.cut && outbound.block != Some(Block::Drop);
+
+        let is_due = dial.outcome.is_none() && dial.due_ms <= self.now_ms;
+        is_due && is_link_intact && self.hosts[dial.to].up
+    }
+
+    /// Accepts or refuses a connection. If it is accepted, queues the callee's socket at its
+    /// listener, adds the listener's task to `wakers`, and returns the caller's socket.
+    fn answer_dial(
+        &mut self,
+        network: &Network,
+        from: usize,
+        to: usize,
+        wakers: &mut Vec<Waker>,
+    ) -> io::Result<Socket> {
+        let block = self.links[from][to].block;
+        if block == Some(Block::UnknownName) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        if block.is_some() || self.hosts[to].listener.is_none() {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+
+        let (caller, callee) = self.connect(network, from, to);
+        if let Some(listener) = &mut self.hosts[to].listener {
+            listener.pending.push_back(callee);
+            wakers.extend(listener.waker.take());
+        }
+        Ok(caller)
     }
 
     /// Creates a connection, and returns the sockets of the caller and the callee.
@@ -304,8 +321,10 @@ impl NetworkState {
         (socket(backward, forward), socket(forward, backward))
     }
 
-    /// Delivers the packets that are due on intact links, and collects the tasks to wake.
+    /// Delivers the packets that are due on intact links, and collects the tasks to wake. Also
+    /// removes the pipes that both ends have closed.
     fn deliver(&mut self, wakers: &mut Vec<Waker>) {
+        // Resets affect the opposite pipes, which cannot be changed during the iteration.
         let mut to_send_reset = Vec::new();
         let mut to_mark_reset = Vec::new();
         for (id, pipe) in &mut self.pipes {

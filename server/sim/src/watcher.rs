@@ -79,9 +79,10 @@ impl Watcher {
     /// Resumes the watch on a random serving member if the watch was cancelled or its member has
     /// stopped or restarted.
     pub fn tick(&mut self, now_ms: u64, members: &[Member]) {
-        let alive = |(member, run): (usize, u64)| members[member].serving() && members[member].runs == run;
+        let is_still_serving =
+            |(member, run): (usize, u64)| members[member].serving() && members[member].runs == run;
         let ended = self.current_segment().lock().ended.take();
-        if ended.is_none() && self.target.is_some_and(alive) {
+        if ended.is_none() && self.target.is_some_and(is_still_serving) {
             return;
         }
 
@@ -101,6 +102,7 @@ impl Watcher {
         let member = serving[self.rng.below(serving.len() as u64) as usize];
         let Some(handles) = member.handles() else { return };
         self.target = Some((member.index, member.runs));
+        // The planted bug affects one watch in four.
         let drops_event = self.drops_event && self.rng.below(4) == 0;
         member.spawn(run_watch(handles, self.prefix, self.current_segment().clone(), drops_event));
     }

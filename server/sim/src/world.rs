@@ -131,28 +131,34 @@ struct World {
     invariants: Vec<Box<dyn Invariant>>,
 }
 
+/// Creates the plan's members, with random clock rates and any planted bug of a clock or disk.
+fn create_members(plan: &Plan, network: &Network, mut clock_rng: Rng) -> Vec<Member> {
+    let config = ClusterConfig::new(plan.members);
+    let mut members = Vec::new();
+    for index in 0..plan.members {
+        // Rates differ by at most 0.5 %, which the grace period of leases compensates for.
+        let rate_ppm = match (index, plan.planted) {
+            (0, Some(Planted::FastClock)) => 1_600_000,
+            _ => 995_000 + clock_rng.below(10_001),
+        };
+
+        let member = Member::new(index, config.clone(), network, rate_ppm);
+        if plan.planted == Some(Planted::IgnoredFsync) {
+            member.disk.ignore_syncs();
+        }
+        members.push(member);
+    }
+    members
+}
+
 impl World {
+    /// Builds the plan's world without starting its members. Each part draws from its own random
+    /// generator, which is derived from the seed.
     fn new(plan: &Plan) -> World {
         let mut rng = Rng::seeded(plan.seed);
         let mut fork_rng = || Rng::seeded(rng.next_u64());
         let network = Network::new(plan.members, fork_rng());
-        let config = ClusterConfig::new(plan.members);
-
-        let mut clock_rng = fork_rng();
-        let members: Vec<Member> = (0..plan.members)
-            .map(|index| {
-                // Rates differ by at most 0.5 %, which the grace period of leases compensates for.
-                let rate_ppm = match (index, plan.planted) {
-                    (0, Some(Planted::FastClock)) => 1_600_000,
-                    _ => 995_000 + clock_rng.below(10_001),
-                };
-                let member = Member::new(index, config.clone(), &network, rate_ppm);
-                if plan.planted == Some(Planted::IgnoredFsync) {
-                    member.disk.ignore_syncs();
-                }
-                member
-            })
-            .collect();
+        let members = create_members(plan, &network, fork_rng());
 
         let bugs = ClientBugs {
             local_reads: plan.planted == Some(Planted::LocalReads),
@@ -220,7 +226,8 @@ impl World {
         self.finish()
     }
 
-    /// Continues until the condition holds. Returns an error if that takes longer than `timeout_ms`.
+    /// Advances the simulation, restarting members when due, until `condition` returns `Ok`. After
+    /// `timeout_ms`, reports a violation with `goal` and the condition's last error.
     fn run_until(
         &mut self,
         goal: &'static str,
@@ -282,11 +289,14 @@ impl World {
         let now = self.journal.moment();
         for probe in self.probes.iter().flatten() {
             // Consensus is expected to end while a member shuts down.
-            let stopping = self.members[probe.member].is_stopping();
-            if let Some(reason) = probe.handles.consensus.failure().filter(|_| !stopping) {
+            let is_stopping = self.members[probe.member].is_stopping();
+            if let Some(reason) = probe.handles.consensus.failure()
+                && !is_stopping
+            {
                 let message = format!("member {} failed: {reason}", probe.member + 1);
                 return Err(self.violation("no member fails", message));
             }
+
             let collected = self.history.collect(probe.member, probe.run, &probe.handles, now);
             if let Err(message) = collected {
                 return Err(self.violation("replicas agree", message));
@@ -296,6 +306,7 @@ impl World {
         self.check_invariants(now.ms, |invariant, context| invariant.check_step(context))
     }
 
+    /// Runs `check` on each invariant, and returns the first violation.
     fn check_invariants(
         &mut self,
         now_ms: u64,
@@ -396,6 +407,7 @@ impl World {
                 .count()
         });
 
+        // Include the history in the hash by which two runs of one seed are compared.
         let revisions: Vec<i64> = self.history.revisions().map(|(revision, _)| revision).collect();
         self.journal.hash_event(&format!("{revisions:?}"));
 

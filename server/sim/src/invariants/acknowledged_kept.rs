@@ -16,6 +16,7 @@ impl Invariant for AcknowledgedKept {
     }
 
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        // Clients write unique values, so a value identifies the request that put it.
         let mut puts: BTreeMap<Bytes, Vec<i64>> = BTreeMap::new();
         for (revision, commit) in context.history.revisions() {
             for event in commit.events.iter().filter(|event| !event.record_id.tombstone) {

@@ -19,6 +19,8 @@ impl Invariant for AppliedOnce {
         "each proposal is applied at most once"
     }
 
+    /// Checks that no new revision repeats the value of an earlier put. Clients write unique
+    /// values, so a repetition means that a request was applied twice.
     fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for revision in self.checked_revision + 1..=context.history.last() {
             let events = context.history.at(revision).map_or(&[][..], |commit| &commit.events);

@@ -21,6 +21,8 @@ impl Invariant for ElectionSafety {
         "log entries are ordered by leader"
     }
 
+    /// Records the current leaders, and checks the writer of each entry that a member has applied
+    /// since the last step.
     fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for probe in context.running() {
             let leadership = *probe.handles.consensus.leadership().borrow();

@@ -31,17 +31,23 @@ fn is_linearizable(exchange: &Exchange) -> bool {
     !matches!(exchange.request, ClientRequest::Get { serializable: true, .. })
 }
 
+/// The start or the end of an exchange.
+enum ExchangeEvent {
+    Sent,
+    Completed { revision: i64 },
+}
+
 /// Checks that no request returns a revision below one that any client had received before the
 /// request was sent.
 fn check_real_time_order(exchanges: &[Exchange]) -> Result<(), String> {
-    // Each exchange appears twice: without a revision when sent, and with one when completed.
+    // Order the requests and responses by time. `number` is an index into `exchanges`.
     let mut timeline = Vec::new();
     for (number, exchange) in exchanges.iter().enumerate().filter(|(_, exchange)| is_linearizable(exchange)) {
         if let Some((moment, reply)) = &exchange.reply
             && let Some(revision) = reply.revision()
         {
-            timeline.push((exchange.sent, number, None));
-            timeline.push((*moment, number, Some(revision)));
+            timeline.push((exchange.sent, number, ExchangeEvent::Sent));
+            timeline.push((*moment, number, ExchangeEvent::Completed { revision }));
         }
     }
     timeline.sort_unstable_by_key(|(moment, ..)| *moment);
@@ -49,8 +55,8 @@ fn check_real_time_order(exchanges: &[Exchange]) -> Result<(), String> {
     // A request's floor is the highest revision that any client had received when it was sent.
     let mut highest = 0;
     let mut floors = vec![0; exchanges.len()];
-    for (_, number, revision) in timeline {
-        let Some(revision) = revision else {
+    for (_, number, event) in timeline {
+        let ExchangeEvent::Completed { revision } = event else {
             floors[number] = highest;
             continue;
         };

@@ -23,6 +23,8 @@ impl Invariant for LogMatching {
         "logs match"
     }
 
+    /// Checks newly applied entries on every step, and compares the logs of all pairs of members
+    /// every [`INTERVAL_MS`].
     fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for probe in context.running() {
             self.compare_applied(probe)?;
@@ -69,16 +71,14 @@ impl LogMatching {
 
 /// Checks that two logs agree on every entry before the last one that they have in common.
 fn compare(one: &Wal, other: &Wal) -> Result<(), String> {
-    let bounds = |wal: &Wal| {
-        let state = wal.state();
-        (state.last_purged.map_or(0, |id| id.index), state.last.map_or(0, |id| id.index))
-    };
-    let (one_first, one_last) = bounds(one);
-    let (other_first, other_last) = bounds(other);
+    let last_purged_index = |wal: &Wal| wal.state().last_purged.map_or(0, |id| id.index);
+    let last_index = |wal: &Wal| wal.state().last.map_or(0, |id| id.index);
+    let overlap_start = last_purged_index(one).max(last_purged_index(other));
+    let overlap_end = last_index(one).min(last_index(other));
 
     // Scan backwards. The logs may differ at their ends, but not below the highest match.
     let mut matched = None;
-    for index in (one_first.max(other_first)..=one_last.min(other_last)).rev() {
+    for index in (overlap_start..=overlap_end).rev() {
         let (Some(id), Some(other_id)) = (one.id(index), other.id(index)) else { continue };
         if id == other_id {
             matched.get_or_insert(index);

@@ -13,6 +13,12 @@ pub struct MonotonicRevisions {
     reported: BTreeMap<usize, i64>,
 }
 
+/// The start or the end of an exchange.
+enum ExchangeEvent {
+    Sent,
+    Completed { revision: i64 },
+}
+
 impl Invariant for MonotonicRevisions {
     fn name(&self) -> &'static str {
         "revisions never decrease"
@@ -33,35 +39,36 @@ impl Invariant for MonotonicRevisions {
         Ok(())
     }
 
+    /// Checks that no response has a revision below one that the same member had reported before
+    /// the request was sent.
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        // Order the requests and responses by time. `number` is an index into `exchanges`.
         let exchanges = context.journal.exchanges();
-        // Order all requests and responses by time. Only a response can have a revision.
         let mut timeline = Vec::new();
         for (number, exchange) in exchanges.iter().enumerate() {
-            timeline.push((exchange.sent, number, None));
-            if let Some((moment, reply)) = &exchange.reply {
-                timeline.push((*moment, number, reply.revision()));
+            timeline.push((exchange.sent, number, ExchangeEvent::Sent));
+            if let Some((moment, reply)) = &exchange.reply
+                && let Some(revision) = reply.revision()
+            {
+                timeline.push((*moment, number, ExchangeEvent::Completed { revision }));
             }
         }
         timeline.sort_unstable_by_key(|(moment, ..)| *moment);
 
         // A request's floor is the highest revision that its member had reported when it was sent.
-        let mut floors = BTreeMap::new();
-        for (_, number, revision) in timeline {
+        let mut floors = vec![0; exchanges.len()];
+        for (_, number, event) in timeline {
             let exchange = &exchanges[number];
             let reported = self.reported.entry(exchange.member).or_insert(0);
-            match revision {
-                // Only the request sets the floor, not a later response without a revision.
-                None => {
-                    floors.entry(number).or_insert(*reported);
-                }
-                Some(revision) if revision < floors[&number] => {
+            match event {
+                ExchangeEvent::Sent => floors[number] = *reported,
+                ExchangeEvent::Completed { revision } if revision < floors[number] => {
                     return Err(format!(
                         "{exchange}; but the member had already reported revision {}",
-                        floors[&number]
+                        floors[number]
                     ));
                 }
-                Some(revision) => *reported = revision.max(*reported),
+                ExchangeEvent::Completed { revision } => *reported = revision.max(*reported),
             }
         }
         Ok(())

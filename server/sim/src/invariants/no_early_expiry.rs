@@ -32,6 +32,8 @@ impl Invariant for NoEarlyExpiry {
         "no lease expires early"
     }
 
+    /// Checks that each lease outlasted every confirmed TTL, counted from the time of the request,
+    /// unless a client tried to revoke it.
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         let ends = lease_end_times(context.history);
         context.journal.read(|exchanges| {

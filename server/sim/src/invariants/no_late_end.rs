@@ -18,13 +18,27 @@ const MAX_PAUSE_MS: u64 = 300;
 
 #[derive(Default)]
 pub struct NoLateEnd {
-    /// Time at which each leader was first seen, with its term and member.
-    leaders: Vec<(u64, (u64, usize))>,
+    leaders: Vec<SeenLeader>,
     /// Times at which not every member had complete records of renewals.
     incomplete_ms: Vec<u64>,
     /// Times at which a member was paused.
     paused_ms: Vec<u64>,
     checked_leases: usize,
+}
+
+/// A member that has led in a term.
+struct SeenLeader {
+    term: u64,
+    member: usize,
+    first_seen_ms: u64,
+}
+
+impl NoLateEnd {
+    /// Returns the time of the last election up to `until_ms`, or 0 if there was none.
+    fn last_election_ms(&self, until_ms: u64) -> u64 {
+        let elections_ms = self.leaders.iter().map(|leader| leader.first_seen_ms);
+        elections_ms.filter(|ms| *ms <= until_ms).max().unwrap_or(0)
+    }
 }
 
 impl Invariant for NoLateEnd {
@@ -37,9 +51,11 @@ impl Invariant for NoLateEnd {
     fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for probe in context.running() {
             let leadership = *probe.handles.consensus.leadership().borrow();
-            let leader = (leadership.term, probe.member);
-            if leadership.is_leader && !self.leaders.iter().any(|(_, other)| *other == leader) {
-                self.leaders.push((context.now_ms, leader));
+            let term = leadership.term;
+            let member = probe.member;
+            let is_known = self.leaders.iter().any(|seen| seen.term == term && seen.member == member);
+            if leadership.is_leader && !is_known {
+                self.leaders.push(SeenLeader { term, member, first_seen_ms: context.now_ms });
             }
         }
 
@@ -55,6 +71,8 @@ impl Invariant for NoLateEnd {
         Ok(())
     }
 
+    /// Checks that no abandoned lease outlived its deadline during a period of steady writes. Also
+    /// counts the checked leases for the run's report.
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         let write_times_ms: Vec<u64> =
             context.history.revisions().map(|(_, commit)| commit.applied_at.ms).collect();
@@ -71,8 +89,8 @@ impl Invariant for NoLateEnd {
             // A member that was paused counts the TTL from its return.
             let paused_ms = self.paused_ms.iter().rfind(|ms| since_last_use(ms)).copied();
             let due_ms = paused_ms.unwrap_or(used_ms) + ttl_s.unsigned_abs() * 1_000;
-            let elected_ms =
-                self.leaders.iter().map(|(ms, _)| *ms).filter(|ms| *ms <= end.ms).max().unwrap_or(0);
+
+            let elected_ms = self.last_election_ms(end.ms);
             // Only leases that outlived a change of leader count for the run's report.
             if elected_ms > used_ms {
                 self.checked_leases += 1;

@@ -33,7 +33,9 @@ fn check_segment(context: &CheckContext<'_>, watcher: &Watcher, segment: &Segmen
 
     // A watch that was never created has no start revision, and nothing to check.
     let Some(from) = segment.from else { return Ok(()) };
-    let last = segment.received.last().map_or(0, |(record_id, ..)| record_id.main).max(segment.progress);
+    let last_received = segment.received.last().map_or(0, |(record_id, ..)| record_id.main);
+    let last = last_received.max(segment.progress);
+
     let commits = context.history.revisions().filter(|(revision, _)| (from..=last).contains(revision));
     let mut expected: Vec<(RecordId, Bytes, Bytes)> = Vec::new();
     for (_, commit) in commits {
@@ -45,6 +47,7 @@ fn check_segment(context: &CheckContext<'_>, watcher: &Watcher, segment: &Segmen
         return Ok(());
     }
 
+    // Report the first event that differs, or that only one side has.
     let pairs = segment.received.iter().zip(&expected);
     let mismatch = pairs.take_while(|(received, expected)| received == expected).count();
     let received = segment.received.get(mismatch);
