@@ -146,6 +146,8 @@ pub fn services(
         credentials,
     };
 
+    // Applies the message size limits, and the wrapper if one is named. This is a macro because the
+    // generated server types share no trait for these settings.
     macro_rules! with_limits {
         ($server:ident, $service:expr $(, $wrapper:ident)?) => {
             ServiceEntry::new($($wrapper)?(

@@ -106,15 +106,15 @@ impl Authenticator {
             if let Some(audit) = audit {
                 audit.set_password_user(&name);
             }
-            let token = self.credentials.verify(name, password).await?;
-            return Ok(Caller::User(Arc::new(token.author)));
+            let payload = self.credentials.verify(name, password).await?;
+            return Ok(Caller::User(Arc::new(payload.author)));
         }
 
-        let Some(content) = self.verify_token(token).await.map_err(status::from_error)? else {
+        let Some(payload) = self.verify_token(token).await.map_err(status::from_error)? else {
             return Ok(Caller::InvalidToken);
         };
 
-        let author = Arc::new(content.author.clone());
+        let author = Arc::new(payload.author.clone());
         let until_ms = self.credentials.tokens.coarse_ms() + TOKEN_CACHE_MS;
         connection.cache_token(CachedToken { token: token.clone(), author: author.clone(), until_ms });
         Ok(Caller::User(author))
@@ -143,11 +143,14 @@ impl Authenticator {
         match last_use {
             LastUse::Recorded => {}
             LastUse::Unrecorded(lease) => self.token_leases.record_use(lease),
-            LastUse::Unknown(lease) if self.token_leases.exists(lease).await? => {
+            LastUse::Unknown(lease) => {
+                let has_lease = self.token_leases.exists(lease).await?;
+                if !has_lease {
+                    return Ok(None);
+                }
                 tokens.remember(text, token.clone());
                 self.token_leases.record_use(lease);
             }
-            LastUse::Unknown(_) => return Ok(None),
         }
 
         // The token may come from a member that is ahead of this one.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use futures::stream;
+use futures::{Stream, stream};
 use tenure_grpc::tenure_v1::elections_server::Elections as ElectionsApi;
 use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::internal::{Author, Claims};
@@ -100,15 +100,12 @@ impl ElectionsApi for ElectionsService {
     async fn stand(&self, request: Request<CampaignRequest>) -> Result<Response<StandResponse>, Status> {
         self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
-        let name = &request.get_ref().name;
-        let session = request.get_ref().session_id;
-        let elections = self.for_session(&author, name, session).await?;
-        self.store
-            .check_acquisition_id(request.get_ref().acquisition_id)
-            .await
-            .map_err(reason::from_failure)?;
+        let request = request.into_inner();
 
-        let response = elections.stand(request.get_ref()).await.map_err(reason::from_error)?;
+        let elections = self.for_session(&author, &request.name, request.session_id).await?;
+        self.store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
+
+        let response = elections.stand(&request).await.map_err(reason::from_error)?;
         Ok(Response::new(StandResponse { header: self.header(response.header), ..response }))
     }
 
@@ -247,22 +244,7 @@ impl ElectionsApi for ElectionsService {
         };
         let candidacy = candidacy.map_err(reason::from_error)?;
 
-        let headers = self.headers.clone();
-        let events = stream::unfold(Some(candidacy), move |candidacy| {
-            let headers = headers.clone();
-            async move {
-                let mut candidacy = candidacy?;
-                match candidacy.next().await {
-                    Ok(Some((revision, event))) => {
-                        let header = Some(headers.at(Revision(revision)));
-                        Some((Ok(CampaignEvent { header, event: Some(event) }), Some(candidacy)))
-                    }
-                    Ok(None) => None,
-                    Err(failure) => Some((Err(reason::from_error(failure)), None)),
-                }
-            }
-        });
-
+        let events = campaign_events(self.headers.clone(), candidacy);
         let events = claims::stream_while_permitted(&self.store, author, claims, events);
         Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, events)))
     }
@@ -278,21 +260,8 @@ impl ElectionsApi for ElectionsService {
         let claims = claims::to_read(ELECTION, &request.get_ref().name);
 
         let observation = self.elections.observe(request.get_ref()).await.map_err(reason::from_error)?;
-        let headers = self.headers.clone();
-        let events = stream::unfold(Some(observation), move |observation| {
-            let headers = headers.clone();
-            async move {
-                let mut observation = observation?;
-                match next_election_event(&mut observation).await {
-                    Ok((revision, event)) => {
-                        let header = Some(headers.at(Revision(revision)));
-                        Some((Ok(ElectionEvent { header, event: Some(event) }), Some(observation)))
-                    }
-                    Err(error) => Some((Err(reason::from_error(error)), None)),
-                }
-            }
-        });
 
+        let events = election_events(self.headers.clone(), observation);
         let events = claims::stream_while_permitted(&self.store, author, claims, events);
         Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, events)))
     }
@@ -315,24 +284,72 @@ impl ElectionsApi for ElectionsService {
         let elections = self.on_behalf(&author, claims).await?;
 
         let transfer = elections.transfer(request.get_ref()).await.map_err(reason::from_error)?;
-        let headers = self.headers.clone();
-        let events = stream::unfold(Some(transfer), move |transfer| {
-            let headers = headers.clone();
-            async move {
-                let mut transfer = transfer?;
-                match next_transfer_event(&mut transfer).await {
-                    Ok(Some(event)) => {
-                        let header = event.header.map(|header| headers.at(Revision(header.revision)));
-                        Some((Ok(TransferEvent { header, ..event }), Some(transfer)))
-                    }
-                    Ok(None) => None,
-                    Err(error) => Some((Err(reason::from_error(error)), None)),
-                }
-            }
-        });
 
+        let events = transfer_events(self.headers.clone(), transfer);
         Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, events)))
     }
+}
+
+/// Streams a candidate's events. The stream ends after the campaign's last event or an error.
+fn campaign_events(
+    headers: Headers,
+    candidacy: Candidacy,
+) -> impl Stream<Item = Result<CampaignEvent, Status>> + Send {
+    stream::unfold(Some(candidacy), move |candidacy| {
+        let headers = headers.clone();
+        async move {
+            let mut candidacy = candidacy?;
+            match candidacy.next().await {
+                Ok(Some((revision, event))) => {
+                    let header = Some(headers.at(Revision(revision)));
+                    Some((Ok(CampaignEvent { header, event: Some(event) }), Some(candidacy)))
+                }
+                Ok(None) => None,
+                Err(error) => Some((Err(reason::from_error(error)), None)),
+            }
+        }
+    })
+}
+
+/// Streams an observer's events. The stream ends only after an error.
+fn election_events(
+    headers: Headers,
+    observation: Observation<LocalStore>,
+) -> impl Stream<Item = Result<ElectionEvent, Status>> + Send {
+    stream::unfold(Some(observation), move |observation| {
+        let headers = headers.clone();
+        async move {
+            let mut observation = observation?;
+            match next_election_event(&mut observation).await {
+                Ok((revision, event)) => {
+                    let header = Some(headers.at(Revision(revision)));
+                    Some((Ok(ElectionEvent { header, event: Some(event) }), Some(observation)))
+                }
+                Err(error) => Some((Err(reason::from_error(error)), None)),
+            }
+        }
+    })
+}
+
+/// Streams the progress of a transfer. The stream ends after its last event or an error.
+fn transfer_events(
+    headers: Headers,
+    transfer: TransferProgress<LocalStore>,
+) -> impl Stream<Item = Result<TransferEvent, Status>> + Send {
+    stream::unfold(Some(transfer), move |transfer| {
+        let headers = headers.clone();
+        async move {
+            let mut transfer = transfer?;
+            match next_transfer_event(&mut transfer).await {
+                Ok(Some(event)) => {
+                    let header = event.header.map(|header| headers.at(Revision(header.revision)));
+                    Some((Ok(TransferEvent { header, ..event }), Some(transfer)))
+                }
+                Ok(None) => None,
+                Err(error) => Some((Err(reason::from_error(error)), None)),
+            }
+        }
+    })
 }
 
 /// Returns the next event for an observer, or a progress event after [`PROGRESS_INTERVAL`].

@@ -182,12 +182,12 @@ impl Kv for KvService {
 
         self.quota.check_space(txn::put_bytes(&request)).await.map_err(status::from_error)?;
         // Keep the client's transaction only if it had to be rewritten around reserved keys.
-        let (operation, original) = match reserved::exclude_from_txn(&request)? {
+        let (proposed, original) = match reserved::exclude_from_txn(&request)? {
             None => (request, None),
             Some(rewritten) => (rewritten, Some(request)),
         };
 
-        let command = new_command(author, Operation::Txn(operation), guards);
+        let command = new_command(author, Operation::Txn(proposed), guards);
         let Read { response, revision, reservation } = self.write_and_read(command).await?;
         let Outcome::Txn(mut response) = response else { return Err(unexpected_response(&response)) };
 
@@ -267,6 +267,7 @@ fn split_into_chunks(mut response: RangeResponse) -> Vec<RangeStreamResponse> {
     let mut bytes = 0;
 
     for kv in kvs {
+        // The first chunk is limited by its number of keys, and later ones by their size.
         let is_full = if chunks.is_empty() { chunk.len() >= FIRST_CHUNK_KEYS } else { bytes >= CHUNK_BYTES };
         if is_full {
             chunks.push(RangeResponse { kvs: std::mem::take(&mut chunk), ..RangeResponse::default() });

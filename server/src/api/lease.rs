@@ -89,9 +89,9 @@ impl Lease for LeaseService {
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let author = authentication::author(&request)?;
-        let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let lease = self.leases.time_to_live(Some(&author), LeaseId(id), keys).await;
-        let (lease, revision) = lease.map_err(status::from_error)?;
+        let LeaseTimeToLiveRequest { id, keys: with_keys } = request.into_inner();
+        let result = self.leases.time_to_live(Some(&author), LeaseId(id), with_keys).await;
+        let (lease, revision) = result.map_err(status::from_error)?;
 
         let header = Some(self.headers.at(revision));
         let response = match lease {

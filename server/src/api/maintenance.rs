@@ -166,6 +166,7 @@ impl Maintenance for MaintenanceService {
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
+    /// Streams a backup of this member's store. Waits while too many full scans are running.
     async fn snapshot(
         &self,
         _request: Request<SnapshotRequest>,
@@ -180,25 +181,11 @@ impl Maintenance for MaintenanceService {
         let total_bytes = self.view.machine().index().record_bytes();
         let head = self.encode_backup_head(&snapshot).map_err(status::from_error)?;
 
-        // A background thread encodes the backup, and holds the permit until it has finished.
-        let (sender, receiver) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
-        let write = move || {
-            let _permit = permit;
-            let send = |chunk| sender.blocking_send(Ok(chunk)).is_ok();
-            if let Err(fatal) = tenure_disk::backup::write(&snapshot, &head, send) {
-                // An error means that the receiver is gone.
-                let _ = sender.blocking_send(Err(status::from_error(fatal.into())));
-            }
-        };
-        tenure_disk::background::start("snapshot-save", write).map_err(|error| {
-            Status::unavailable(format!(
-                "tenure: cannot start the backup thread: {error}; raise the process's task limit"
-            ))
-        })?;
+        let chunks = encode_in_background(snapshot, head, permit)?;
 
         // `total_bytes` counts only records, so the remaining size is an estimate.
         let mut sent_bytes = 0u64;
-        let stream = until_stalled(receiver).map(move |chunk| {
+        let stream = until_stalled(chunks).map(move |chunk| {
             chunk.map(|blob: bytes::Bytes| {
                 sent_bytes += blob.len() as u64;
                 let version = ETCD_COMPATIBILITY_VERSION.into();
@@ -251,9 +238,9 @@ impl MaintenanceService {
     /// Encodes the header of a backup file: the source cluster and member, the applied index, the
     /// current time and the server version.
     fn encode_backup_head(&self, snapshot: &Snapshot) -> Result<Vec<u8>, Error> {
-        let applied = snapshot.applied().map(|bytes| Applied::decode(bytes.clone())).transpose();
+        let decoded = snapshot.applied().map(|bytes| Applied::decode(bytes.clone())).transpose();
         let applied =
-            applied.map_err(|error| Fatal(format!("cannot decode the store's applied index: {error}")))?;
+            decoded.map_err(|error| Fatal(format!("cannot decode the store's applied index: {error}")))?;
 
         let member = self.headers.member_id();
         let machine = self.view.machine();
@@ -267,6 +254,31 @@ impl MaintenanceService {
         };
         Ok(head.encode_to_vec())
     }
+}
+
+/// Starts a thread that encodes `snapshot` as a backup with the header `head`, and returns the
+/// receiver of its chunks. The thread holds `permit` until it has finished or the receiver is gone.
+fn encode_in_background(
+    snapshot: Snapshot,
+    head: Vec<u8>,
+    permit: impl Send + 'static,
+) -> Result<mpsc::Receiver<Result<bytes::Bytes, Status>>, Status> {
+    let (sender, receiver) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
+    let write = move || {
+        let _permit = permit;
+        let send = |chunk| sender.blocking_send(Ok(chunk)).is_ok();
+        if let Err(fatal) = tenure_disk::backup::write(&snapshot, &head, send) {
+            // An error means that the receiver is gone.
+            let _ = sender.blocking_send(Err(status::from_error(fatal.into())));
+        }
+    };
+
+    tenure_disk::background::start("snapshot-save", write).map_err(|error| {
+        Status::unavailable(format!(
+            "tenure: cannot start the backup thread: {error}; raise the process's task limit"
+        ))
+    })?;
+    Ok(receiver)
 }
 
 /// Forwards snapshot chunks to the client. If the client reads nothing for [`SNAPSHOT_STALL_MAX`],

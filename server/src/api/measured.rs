@@ -55,6 +55,8 @@ where
         self.service.poll_ready(context)
     }
 
+    /// Starts measuring the call, and counts the messages of a client stream as they are read.
+    /// Calls of unknown methods pass through unmeasured.
     fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
         let Some(method) = self.grpc.method(request.uri().path()) else {
             return ResponseFuture { future: self.service.call(request), call: None };
@@ -99,7 +101,9 @@ where
             return Poll::Ready(Ok(response));
         }
 
-        Poll::Ready(Ok(response.map(|body| Body::new(CountedBody::new(body, Direction::Out(Some(call)))))))
+        // A stream's status arrives in its trailers, so the body takes over the call.
+        let counted = response.map(|body| Body::new(CountedBody::new(body, Direction::Out(Some(call)))));
+        Poll::Ready(Ok(counted))
     }
 }
 

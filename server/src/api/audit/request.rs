@@ -91,7 +91,7 @@ impl Filter {
     fn message(&mut self, mut input: &[u8], descriptor: &MessageDescriptor, depth: usize) -> Vec<u8> {
         let mut output = Vec::new();
         while !input.is_empty() {
-            if depth > DEPTH_MAX || self.field(&mut input, descriptor, depth, &mut output).is_none() {
+            if depth > DEPTH_MAX || self.copy_field(&mut input, descriptor, depth, &mut output).is_none() {
                 self.is_truncated = true;
                 break;
             }
@@ -101,7 +101,7 @@ impl Filter {
 
     /// Moves one field from `input` to `output`, or drops it. Returns `None` if the field is
     /// malformed or the budget is spent.
-    fn field(
+    fn copy_field(
         &mut self,
         input: &mut &[u8],
         descriptor: &MessageDescriptor,
@@ -110,14 +110,7 @@ impl Filter {
     ) -> Option<()> {
         let start = *input;
         let (number, wire_type) = decode_key(input).ok()?;
-        // `length` counts the bytes after the head. A varint is consumed as part of the head.
-        let length = match wire_type {
-            WireType::Varint => decode_varint(input).ok().map(|_| 0)?,
-            WireType::ThirtyTwoBit => 4,
-            WireType::SixtyFourBit => 8,
-            WireType::LengthDelimited => usize::try_from(decode_varint(input).ok()?).ok()?,
-            WireType::StartGroup | WireType::EndGroup => return None,
-        };
+        let length = read_content_length(input, wire_type)?;
 
         // Dropped fields cost their head too, which bounds the number of fields that are visited.
         let head = &start[..start.len() - input.len()];
@@ -125,15 +118,13 @@ impl Filter {
         let (content, rest) = input.split_at(length.min(input.len()));
         *input = rest;
 
-        // Unknown fields are dropped.
+        // Unknown and secret fields are dropped.
         let Some(field) = descriptor.get_field(number) else { return Some(()) };
-        // The headers of health checks may hold credentials.
-        let is_header = descriptor.full_name() == "tenure.v1.HealthCheck" && field.name() == "headers";
-        if is_header || (SECRET_FIELDS.contains(&field.name()) && !descriptor.is_map_entry()) {
+        if is_secret(descriptor, field.name()) {
             return Some(());
         }
 
-        let content = match (wire_type, field.kind()) {
+        let shortened = match (wire_type, field.kind()) {
             (WireType::LengthDelimited, Kind::Message(nested)) => self.message(content, &nested, depth + 1),
             (WireType::LengthDelimited, Kind::Bytes) => self.take(content).to_vec(),
             (WireType::LengthDelimited, Kind::String) => {
@@ -148,9 +139,11 @@ impl Filter {
                 return Some(());
             }
         };
+
+        // The length may have changed, so the field needs a new head.
         encode_key(number, wire_type, output);
-        encode_varint(content.len() as u64, output);
-        output.extend(content);
+        encode_varint(shortened.len() as u64, output);
+        output.extend(shortened);
         Some(())
     }
 
@@ -161,6 +154,27 @@ impl Filter {
         self.is_truncated |= length < content.len();
         &content[..length]
     }
+}
+
+/// Consumes the rest of a field's head after its key, and returns the length of the content that
+/// follows. A varint value counts as part of the head. Returns `None` if the head is malformed or
+/// belongs to a group.
+fn read_content_length(input: &mut &[u8], wire_type: WireType) -> Option<usize> {
+    match wire_type {
+        WireType::Varint => decode_varint(input).ok().map(|_| 0),
+        WireType::ThirtyTwoBit => Some(4),
+        WireType::SixtyFourBit => Some(8),
+        WireType::LengthDelimited => usize::try_from(decode_varint(input).ok()?).ok(),
+        WireType::StartGroup | WireType::EndGroup => None,
+    }
+}
+
+/// Returns whether the field `name` of a message must never be logged.
+fn is_secret(message: &MessageDescriptor, name: &str) -> bool {
+    // The headers of health checks may hold credentials.
+    let is_header = message.full_name() == "tenure.v1.HealthCheck" && name == "headers";
+    // Every map entry has a field called `value`, which is not the value of a key.
+    is_header || (SECRET_FIELDS.contains(&name) && !message.is_map_entry())
 }
 
 /// Returns a message as JSON. Bytes are shown as text.
