@@ -155,21 +155,24 @@ impl Registry for RegistryService {
         Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, responses)))
     }
 
+    /// Lists the services whose names start with `prefix`. With a limit of 1, a caller who may not
+    /// list them can still read the service whose name equals `prefix`.
     async fn list_services(
         &self,
         request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
-        let name = request.get_ref().prefix.clone();
+        let prefix = request.get_ref().prefix.clone();
         let author = authentication::author(&request)?;
-        let list_claims = claims::to_list(SERVICE, &name);
+        let list_claims = claims::to_list(SERVICE, &prefix);
 
-        // A page of one is how clients read the policy of one service. Permission for it is enough.
-        let is_single = request.get_ref().limit == 1 && !name.is_empty();
-        let is_restricted = is_single && self.authorize(&author, &list_claims).await.is_err();
-        let claims = if is_restricted { claims::to_read(SERVICE, &name) } else { list_claims };
+        // Clients read the policy of one service as a page of one. Without permission to list, fall
+        // back to the permission for that service, and hide the others that share the prefix.
+        let is_single = request.get_ref().limit == 1 && !prefix.is_empty();
+        let needs_exact_match = is_single && self.authorize(&author, &list_claims).await.is_err();
+        let claims = if needs_exact_match { claims::to_read(SERVICE, &prefix) } else { list_claims };
         let mut response = call_recipe!(self, list_services, request, claims);
-        if is_restricted {
-            response.services.retain(|service| service.name == name);
+        if needs_exact_match {
+            response.services.retain(|service| service.name == prefix);
             response.more = false;
         }
 

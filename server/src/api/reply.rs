@@ -105,30 +105,31 @@ pub fn streaming<M: Divisible>(
     items: impl Stream<Item = Result<Item<M>, Status>> + Send + 'static,
 ) -> Response<Messages<M>> {
     let mut items = Box::pin(items.fuse());
-    let mut large_message: Option<Messages<Bytes>> = None;
+    // The frames of a large message, or an error, to send before the next item is polled.
+    let mut queued_frames: Option<Messages<Bytes>> = None;
 
     let body = stream::poll_fn(move |context| {
         // Small messages are batched. A large one is sent frame by frame, after the current batch.
         let mut batch = Vec::new();
         while batch.len() < BATCH_BYTES {
-            if let Some(frames) = &mut large_message {
+            if let Some(frames) = &mut queued_frames {
                 if !batch.is_empty() {
                     break;
                 }
                 if let Some(frame) = ready!(frames.poll_next_unpin(context)) {
                     return Poll::Ready(Some(frame));
                 }
-                large_message = None;
+                queued_frames = None;
             }
 
             match items.poll_next_unpin(context) {
                 Poll::Ready(Some(Ok(Item::Ready(message)))) => match encoded_len_if_cheap(&message) {
                     Some(bytes) if bytes <= FRAME_BYTES => parts::append(&message, bytes, &mut batch),
-                    _ => large_message = Some(encode_message(message, |_| Reservation::default())),
+                    _ => queued_frames = Some(encode_message(message, |_| Reservation::default())),
                 },
-                Poll::Ready(Some(Ok(Item::Encoded(frames)))) => large_message = Some(frames),
+                Poll::Ready(Some(Ok(Item::Encoded(frames)))) => queued_frames = Some(frames),
                 // Queue the error like a large message, so that the current batch is sent first.
-                Poll::Ready(Some(Err(status))) => large_message = Some(stream::iter([Err(status)]).boxed()),
+                Poll::Ready(Some(Err(status))) => queued_frames = Some(stream::iter([Err(status)]).boxed()),
                 Poll::Ready(None) | Poll::Pending if !batch.is_empty() => break,
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => return Poll::Pending,
@@ -172,7 +173,8 @@ fn encode_message<M: Divisible>(
 }
 
 /// Splits `whole` into messages and encodes them as a stream of frames. Calls `reserve` with the
-/// total encoded size to obtain the budget reservation.
+/// total encoded size to obtain the budget reservation. If `whole` has many elements, it is split
+/// on a blocking thread, even if the stream is never polled.
 fn encode_frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
     whole: W,
     split: fn(W) -> I,
@@ -206,14 +208,16 @@ fn send(reservation: Reservation, parts: Parts) -> Messages<Bytes> {
         drop(cancelled);
     });
 
-    let frames = stream::try_unfold((parts, reservation, 0), |(parts, reservation, sent)| async move {
+    let state = (parts, reservation, 0);
+    let frames = stream::try_unfold(state, |(parts, reservation, frames_sent)| async move {
         if parts.lock().as_ref().is_some_and(|parts| parts.length() == 0) {
             return Ok(None);
         }
 
         // Yield regularly to other tasks, but not before the first frame. This wait does not count
         // as a stall of the client.
-        if sent % FRAMES_PER_TURN == 1 {
+        let should_yield = frames_sent % FRAMES_PER_TURN == 1;
+        if should_yield {
             reservation.start_encoding();
             bulk::turn().await;
         }
@@ -221,7 +225,7 @@ fn send(reservation: Reservation, parts: Parts) -> Messages<Bytes> {
         let frame = parts.lock().as_mut().map(Parts::next_frame).ok_or_else(|| {
             Status::unavailable("tenure: the response was not read in time; retry, or use paging")
         })?;
-        Ok(Some((reservation.frame(frame), (parts, reservation, sent + 1))))
+        Ok(Some((reservation.frame(frame), (parts, reservation, frames_sent + 1))))
     });
     frames.boxed()
 }

@@ -26,6 +26,7 @@ impl RevisionsService {
 
 #[tonic::async_trait]
 impl Revisions for RevisionsService {
+    /// Raises the cluster's revision above `above`, and compacts the history if `compact` is set.
     async fn raise(
         &self,
         request: Request<RaiseRevisionRequest>,

@@ -147,7 +147,7 @@ impl Sessions for SessionService {
         let EndAcquisitionsRequest { session, acquisition_ids } = request.into_inner();
         self.check_may_acknowledge(&author, session).await?;
 
-        // One id is enough to check that the cluster supports acquisition ids.
+        // One id is enough to check that the cluster supports acquisition ids. 0 means no id.
         let any_id = acquisition_ids.first().copied().unwrap_or(0);
         self.store.check_acquisition_id(any_id).await.map_err(reason::from_failure)?;
 
@@ -225,15 +225,17 @@ impl Sessions for SessionService {
         let author = authentication::author(&request)?;
         let store = claims::on_behalf(&self.store, &author, claims::to_administer()).await?;
         let KillSessionRequest { session, reason, by, skip_delay } = request.into_inner();
-        let ended =
+        let end_record =
             Ended { session, reason, by, skip_delay, unix_ms: self.store.unix_ms(), ..Ended::default() };
 
         // Spawn a task, so that cancelling the call cannot leave the session half killed.
         let store = store.into_owned();
-        let kill =
-            async move { acquisitions::kill(&store, &Root::server(), store.next_lease_id(), &ended).await };
-        let killed = tokio::spawn(kill).await.map_err(|_| reason::stopping())?;
-        let killed = killed.map_err(reason::from_error)?;
+        let task = tokio::spawn(async move {
+            let end_record_lease = store.next_lease_id();
+            acquisitions::kill(&store, &Root::server(), end_record_lease, &end_record).await
+        });
+        let outcome = task.await.map_err(|_| reason::stopping())?;
+        let killed = outcome.map_err(reason::from_error)?;
 
         // Report how long the session's revoked grants may still block their successors.
         let max_wait_s = revocation::session_wait_s(&self.store, &Root::server(), session).await;
@@ -314,8 +316,11 @@ impl SessionService {
             return Err(reason::invalid(text));
         }
         // Reject duplicates, because a full report would be read for each one.
-        if request.report && request.sessions.iter().collect::<BTreeSet<_>>().len() < request.sessions.len() {
-            return Err(reason::invalid("`sessions` must not contain duplicates if `report` is set"));
+        if request.report {
+            let distinct: BTreeSet<_> = request.sessions.iter().collect();
+            if distinct.len() < request.sessions.len() {
+                return Err(reason::invalid("`sessions` must not contain duplicates if `report` is set"));
+            }
         }
         self.authorize(author, &request.sessions).await?;
 
@@ -323,7 +328,8 @@ impl SessionService {
         let header = self.header();
         let Renewed { completed, delayed } =
             self.store.renew(&request.sessions).await.map_err(reason::from_failure)?;
-        Ok((self.respond(header, completed, requested_reporting(request)).await?, delayed))
+        let response = self.respond(header, completed, requested_reporting(request)).await?;
+        Ok((response, delayed))
     }
 
     /// Renews sessions that could not be renewed immediately.
@@ -354,10 +360,13 @@ impl SessionService {
                 Some(self.store.for_reports(&sessions, known_revision).await.map_err(reason::from_failure)?);
         }
 
-        let beats =
+        let descriptions =
             stream::iter(renewed).map(|(id, ttl)| self.describe_renewal(id.0, ttl, report_store.as_ref()));
-        let beats =
-            beats.buffered(CONCURRENT_REPORTS_MAX).try_collect().await.map_err(reason::from_failure)?;
+        let beats = descriptions
+            .buffered(CONCURRENT_REPORTS_MAX)
+            .try_collect()
+            .await
+            .map_err(reason::from_failure)?;
         Ok(BeatResponse { header, beats, tracks_acquisitions: self.store.tracks_acquisitions() })
     }
 

@@ -10,6 +10,7 @@ use super::reason;
 use crate::node::{Error, Refused};
 use crate::raft::Unavailable;
 
+/// Converts an error of the node to etcd's status. Also logs the error if it is fatal.
 pub fn from_error(error: Error) -> Status {
     match error {
         Error::Refused(refusal) => from_refusal(&refusal),
@@ -45,23 +46,26 @@ pub fn from_renewal_error(error: Error) -> Status {
 /// their lock or leadership.
 pub fn from_failure(failure: Failure) -> Status {
     match failure {
-        Failure::Unavailable(outage) | Failure::Unknown(outage) => Status::new(
-            Code::Unavailable,
-            match outage.cause {
+        Failure::Unavailable(outage) | Failure::Unknown(outage) => {
+            let text = match outage.cause {
                 Cause::NoLeader => "etcdserver: no leader",
                 Cause::LeaderChanged => "etcdserver: leader changed",
                 Cause::NoQuorum => "etcdserver: request timed out",
                 Cause::Overloaded => "etcdserver: too many requests",
                 Cause::Stopping => "etcdserver: server stopped",
-            },
-        ),
+            };
+            Status::unavailable(text)
+        }
         Failure::LeaseUnknown => Status::unknown("etcdserver: requested lease not found"),
         Failure::LeaseExists => Status::unknown("etcdserver: lease already exists"),
         Failure::Exhausted(_) => Status::unknown("etcdserver: mvcc: database space exceeded"),
         Failure::Compacted { .. } => {
             Status::unknown("etcdserver: mvcc: required revision has been compacted")
         }
-        Failure::Denied(text) => needed_login(&text).map_or_else(|| Status::permission_denied(text), denied),
+        Failure::Denied(text) => match needed_login(&text) {
+            Some(refusal) => denied(refusal),
+            None => Status::permission_denied(text),
+        },
         Failure::Forbidden(text) | Failure::Invalid(text) => Status::unknown(text),
     }
 }
@@ -100,6 +104,7 @@ pub fn to_go_string(status: &Status) -> String {
     format!("rpc error: code = {code} desc = {}", status.message())
 }
 
+/// Converts a refusal by the state machine to a status, with etcd's text where etcd has one.
 pub fn from_refusal(refusal: &Refusal) -> Status {
     let (code, text) = match refusal {
         Refusal::KeyNotProvided => (Code::InvalidArgument, "etcdserver: key is not provided"),

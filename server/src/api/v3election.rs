@@ -22,6 +22,8 @@ pub struct ElectionService {
 
 #[tonic::async_trait]
 impl Election for ElectionService {
+    /// Joins the election and waits until the caller leads it. Cancelling the call withdraws the
+    /// candidacy, unless an earlier call created it.
     async fn campaign(
         &self,
         request: Request<CampaignRequest>,

@@ -126,7 +126,9 @@ impl Ledger {
         self.accounts.values().flat_map(|account| &account.shares).map(|share| share.waiters.len()).sum()
     }
 
-    /// Reserves memory, or returns a receiver for the grant. The ticket must be closed either way.
+    /// Requests `bytes` of memory for `client`. Returns a ticket, and a receiver for the grant if
+    /// the request has to wait. `None` means that the memory is already reserved. The ticket must
+    /// be closed either way.
     pub fn request(&mut self, client: Client, bytes: usize) -> (Ticket, Option<oneshot::Receiver<()>>) {
         let (ticket, class, share) = self.issue_ticket(client, bytes);
 

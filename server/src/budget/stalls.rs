@@ -86,11 +86,12 @@ impl Ledger {
         accounts.sort_unstable_by_key(|account| account.abandoned);
 
         // Keep the connections with the fewest buffered bytes.
+        let bytes_max = self.classes[0].capacity;
         let mut total = 0;
         let mut excess = Vec::new();
         for account in accounts {
             total += account.abandoned;
-            if total > self.classes[0].capacity {
+            if total > bytes_max {
                 excess.push(account.client.clone());
             }
         }
@@ -98,30 +99,40 @@ impl Ledger {
     }
 }
 
-impl Account {
-    /// Advances this connection's timers by one tick, and releases the memory of its stalled
-    /// responses. Counts them by class in `stalled`, and adds their callbacks to `outcome`.
-    fn cancel_stalled(&mut self, classes: &mut [Class], stalled: &mut [usize], outcome: &mut Outcome) {
-        let id = self.client.id();
-        let others_wait = |class: &Class| class.queue.values().any(|client| *client != id);
+/// Returns true if a connection other than `client_id` is queued for the memory of `class`.
+fn others_wait(class: &Class, client_id: usize) -> bool {
+    class.queue.values().any(|queued_id| *queued_id != client_id)
+}
 
+impl Account {
+    /// Advances this connection's idle time and deficit by one tick. Returns the number of its
+    /// responses that wait for the client.
+    fn advance_timers(&mut self, classes: &[Class]) -> usize {
         let mut awaiting_client = 0;
         let mut delays_others = false;
-        for (share, class) in self.shares.iter().zip(&*classes) {
+        for (share, class) in self.shares.iter().zip(classes) {
             let count = share.holders.values().filter(|holder| holder.awaits_client).count();
             awaiting_client += count;
-            delays_others |= count > 0 && others_wait(class);
+            delays_others |= count > 0 && others_wait(class, self.client.id());
         }
 
         // A connection falls behind while it reads nothing and, if it delays others, while it reads
         // below the minimum rate. `record_sent` resets the idle time and reduces the deficit.
         self.idle_ticks = if awaiting_client > 0 { self.idle_ticks + 1 } else { 0 };
         self.deficit = if delays_others { self.deficit + BYTES_PER_TICK_MIN } else { 0 };
+        awaiting_client
+    }
+
+    /// Advances this connection's timers by one tick, and releases the memory of its stalled
+    /// responses. Counts them by class in `stalled`, and adds their callbacks to `outcome`.
+    fn cancel_stalled(&mut self, classes: &mut [Class], stalled: &mut [usize], outcome: &mut Outcome) {
+        let client_id = self.client.id();
+        let awaiting_client = self.advance_timers(classes);
         let ticks_behind = self.idle_ticks.max(self.deficit / BYTES_PER_TICK_MIN);
         // Responses share the connection, so allow time to send one frame of each response.
         let round_ticks = awaiting_client * FRAME_BYTES / BYTES_PER_TICK_MIN;
 
-        for ((share, class), stalled) in self.shares.iter_mut().zip(classes).zip(stalled) {
+        for ((share, class), stalled_count) in self.shares.iter_mut().zip(classes).zip(stalled) {
             for holder in share.holders.values_mut().filter(|holder| holder.awaits_client) {
                 holder.idle_ticks += 1;
             }
@@ -129,7 +140,8 @@ impl Account {
             // A response stalls with its whole connection, or if only its own stream is not read.
             // The shorter timeout applies if the memory is needed: by another connection or, for a
             // single stream, also by this one.
-            let connection_timeout = if others_wait(class) { CONTENDED_TICKS } else { UNCONTENDED_TICKS };
+            let connection_timeout =
+                if others_wait(class, client_id) { CONTENDED_TICKS } else { UNCONTENDED_TICKS };
             let stream_timeout = if share.waiters.is_empty() { connection_timeout } else { CONTENDED_TICKS };
             let has_stalled = |_: &i64, holder: &mut Holder| {
                 holder.awaits_client
@@ -140,8 +152,10 @@ impl Account {
                 share.reserved -= holder.reserved;
                 class.reserved -= holder.reserved;
                 self.abandoned += holder.buffered;
-                *stalled += 1;
-                outcome.cancelled.extend(holder.cancel.map(|cancel| (self.client.clone(), cancel)));
+                *stalled_count += 1;
+                if let Some(cancel) = holder.cancel {
+                    outcome.cancelled.push((self.client.clone(), cancel));
+                }
             }
         }
     }

@@ -11,7 +11,9 @@ use parking_lot::MutexGuard;
 use tenure_grpc::internal::health_checks_client::HealthChecksClient;
 use tenure_proto::internal::{CheckRequest, CheckResult, CheckTarget};
 use tenure_proto::tenure::v1::service_range::Which;
-use tenure_proto::tenure::v1::{Health, Heartbeat, HeartbeatResult, ServiceRange, WatchInstancesRequest};
+use tenure_proto::tenure::v1::{
+    DeregisterRequest, Health, Heartbeat, HeartbeatResult, ServiceRange, WatchInstancesRequest,
+};
 use tenure_recipes::Failure;
 use tenure_recipes::registry::{CheckedServices, Follow, HEARTBEATS_MAX, Registry, Update, timeout_ms};
 use tokio::sync::{mpsc, watch};
@@ -173,8 +175,8 @@ impl<'a> LeaderState<'a> {
             let watch = self.leader.registry.follow(request);
             let watch = watch.map_err(|error| Failure::Invalid(error.to_string()))?;
 
-            let task = forward_updates(service.clone(), watch, self.updates.clone());
-            let task = self.watch_tasks.spawn(offload::run(offload::Lane::Bulk, task));
+            let forwarding = forward_updates(service.clone(), watch, self.updates.clone());
+            let task = self.watch_tasks.spawn(offload::run(offload::Lane::Bulk, forwarding));
             self.watched_services.insert(service, task);
         }
 
@@ -206,16 +208,18 @@ impl<'a> LeaderState<'a> {
         }
     }
 
-    /// Waits until a check, heartbeat or report is due and the batch interval has elapsed.
+    /// Waits until a check, heartbeat or report is due and the batch interval has elapsed. Never
+    /// completes if nothing is scheduled at the time of the call.
     fn wait_for_next_batch(&self) -> impl Future<Output = ()> + use<> {
         let now_ms = self.leader.clock.now_ms();
-        let next_ms = if self.reports.is_empty() { self.schedule().next_ms() } else { Some(now_ms) };
-        let next_ms = next_ms.map(|next_ms| next_ms.max(self.last_batch_ms + BATCH_INTERVAL_MS));
+        // Waiting reports are due at once.
+        let due_ms = if self.reports.is_empty() { self.schedule().next_ms() } else { Some(now_ms) };
+        let start_ms = due_ms.map(|due_ms| due_ms.max(self.last_batch_ms + BATCH_INTERVAL_MS));
 
         async move {
-            match next_ms {
-                Some(next_ms) => {
-                    tokio::time::sleep(Duration::from_millis(next_ms.saturating_sub(now_ms))).await
+            match start_ms {
+                Some(start_ms) => {
+                    tokio::time::sleep(Duration::from_millis(start_ms.saturating_sub(now_ms))).await
                 }
                 None => std::future::pending().await,
             }
@@ -330,25 +334,29 @@ impl<'a> LeaderState<'a> {
                     continue;
                 }
                 Next::Report(heartbeat) => self.reports.push(heartbeat),
-                Next::Remove(request) => {
-                    let leader = self.leader;
-                    tracing::info!(
-                        service = request.service,
-                        id = request.id,
-                        "removing an instance whose health check has been critical for too long"
-                    );
-                    self.running.push(Box::pin(async move {
-                        // Ignore errors: the removal is retried after the next failed check.
-                        let _ = leader.registry.deregister(request).await;
-                        Completion::Removed
-                    }));
-                }
+                Next::Remove(request) => self.start_removal(request),
                 Next::Nothing => {}
             }
             self.in_flight -= 1;
         }
 
         self.dispatch(rechecks);
+    }
+
+    /// Starts deregistering an instance whose health check has been critical for too long.
+    fn start_removal(&mut self, request: DeregisterRequest) {
+        tracing::info!(
+            service = request.service,
+            id = request.id,
+            "removing an instance whose health check has been critical for too long"
+        );
+
+        let leader = self.leader;
+        self.running.push(Box::pin(async move {
+            // Ignore errors: the removal is retried after the next failed check.
+            let _ = leader.registry.deregister(request).await;
+            Completion::Removed
+        }));
     }
 }
 

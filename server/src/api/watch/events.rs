@@ -56,7 +56,7 @@ pub fn respond(
         head,
         unmeasured: delivery.clone(),
         unsent: delivery,
-        bytes: 0,
+        measured_bytes: 0,
         is_sending: false,
     };
     Ok(Item::Encoded(stream::try_unfold(encoder, Encoder::next_frame).boxed()))
@@ -72,7 +72,8 @@ struct Encoder {
     unmeasured: Delivery,
     unsent: Delivery,
     /// Encoded size of the events that are measured and not sent.
-    bytes: usize,
+    measured_bytes: usize,
+    /// The current message is measured, and its head is sent.
     is_sending: bool,
 }
 
@@ -105,7 +106,7 @@ impl Encoder {
 
         self.encode_events(&mut frame)?;
         // Once all measured bytes are encoded, the next step measures the next message.
-        self.is_sending = self.bytes > 0;
+        self.is_sending = self.measured_bytes > 0;
         frame.shrink_to_fit();
         Ok(frame)
     }
@@ -117,7 +118,7 @@ impl Encoder {
     /// estimates for previous values that are on disk.
     fn measure(&mut self) -> Result<bool, Status> {
         let bytes_max = if self.unsent.may_split { Limits::default().fragment_bytes } else { usize::MAX };
-        let step_end = self.bytes + STEP_BYTES;
+        let step_end = self.measured_bytes + STEP_BYTES;
         let mut count = 0;
         let mut is_full = false;
 
@@ -125,11 +126,11 @@ impl Encoder {
             let encodable = event_to_proto(event, self.floors, self.view.store())?;
             let size = message::encoded_len(EVENTS_TAG, &encodable);
             // A fragment takes at least one event, however large.
-            is_full = self.bytes > 0 && self.bytes + size > bytes_max;
-            if is_full || self.bytes >= step_end {
+            is_full = self.measured_bytes > 0 && self.measured_bytes + size > bytes_max;
+            if is_full || self.measured_bytes >= step_end {
                 break;
             }
-            self.bytes += size;
+            self.measured_bytes += size;
             count += 1;
         }
 
@@ -141,7 +142,7 @@ impl Encoder {
 
     /// Appends gRPC's prefix and the fields before the events.
     fn encode_head(&self, frame: &mut Vec<u8>) -> Result<(), Status> {
-        let bytes = self.head.encoded_len() + self.bytes;
+        let bytes = self.head.encoded_len() + self.measured_bytes;
         let length = u32::try_from(bytes).map_err(|_| {
             Status::resource_exhausted(format!(
                 "tenure: a watch response of {bytes} bytes exceeds gRPC's limit of 4 GiB; set `fragment`"
@@ -154,28 +155,36 @@ impl Encoder {
         Ok(())
     }
 
-    /// Appends measured events until the frame has [`STEP_BYTES`] or the message is complete.
+    /// Appends measured events until the frame has [`STEP_BYTES`] or the message is complete. Fails
+    /// if their size has changed since they were measured.
     fn encode_events(&mut self, frame: &mut Vec<u8>) -> Result<(), Status> {
-        let measured = self.unsent.count() - self.unmeasured.count();
+        let measured_count = self.unsent.count() - self.unmeasured.count();
         let start = frame.len();
-        let mut count = 0;
-        for event in self.unsent.events().take(measured) {
-            message::encode(EVENTS_TAG, &event_to_proto(event, self.floors, self.view.store())?, frame);
-            count += 1;
+        let mut encoded_count = 0;
+        for event in self.unsent.events().take(measured_count) {
+            let encodable = event_to_proto(event, self.floors, self.view.store())?;
+            message::encode(EVENTS_TAG, &encodable, frame);
+            encoded_count += 1;
             if frame.len() >= STEP_BYTES {
                 break;
             }
         }
-        self.unsent.take_front(count);
+        self.unsent.take_front(encoded_count);
 
-        // The encoded size must match the measured size. A mismatch means that a compaction removed
-        // a previous value after it was measured.
-        let is_complete = count == measured;
-        let remaining = self.bytes.checked_sub(frame.len() - start);
-        let remaining = remaining.filter(|remaining| (*remaining == 0) == is_complete);
-        self.bytes = remaining.ok_or_else(|| {
-            Status::unavailable("tenure: previous values were compacted while being sent; recreate the watch")
-        })?;
+        // The measured bytes must run out exactly at the last event. A mismatch means that a
+        // compaction removed a previous value after it was measured.
+        let encoded_bytes = frame.len() - start;
+        let matches_measurement = if encoded_count == measured_count {
+            encoded_bytes == self.measured_bytes
+        } else {
+            encoded_bytes < self.measured_bytes
+        };
+        if !matches_measurement {
+            let text = "tenure: previous values were compacted while being sent; recreate the watch";
+            return Err(Status::unavailable(text));
+        }
+
+        self.measured_bytes -= encoded_bytes;
         Ok(())
     }
 }
