@@ -41,6 +41,7 @@ pub(super) fn parse_auth_flags(flags: &SecurityFlags, warnings: &mut Vec<String>
     Ok(auth)
 }
 
+/// Warns about authentication and audit flags that have no effect in this combination.
 fn warn_ineffective_settings(
     flags: &SecurityFlags,
     auth: &Auth,
@@ -52,28 +53,20 @@ fn warn_ineffective_settings(
         TokenKind::Simple { .. } | TokenKind::None => None,
     };
 
-    let ineffective = [
-        (
-            auth.audit_log.is_none() && auth.audited != AuditedCalls::None,
-            "--audit-log-calls has no effect without --audit-log; set --audit-log to a file path",
-        ),
-        (
-            jwt.is_none() && !token_options.is_empty(),
+    let mut warn = |text: &str| warnings.push(text.to_owned());
+    if auth.audit_log.is_none() && auth.audited != AuditedCalls::None {
+        warn("--audit-log-calls has no effect without --audit-log; set --audit-log to a file path");
+    }
+    if jwt.is_none() && !token_options.is_empty() {
+        warn(
             "the options of --auth-token have no effect without jwt; for simple tokens, set --auth-token-ttl",
-        ),
-        (
-            jwt.is_some() && flags.auth_token_ttl != TOKEN_TTL_DEFAULT_S,
-            "--auth-token-ttl has no effect on JSON Web Tokens; set ttl=DURATION in --auth-token",
-        ),
-        (
-            jwt.is_some_and(|jwt| jwt.method.starts_with("HS") && jwt.public_key.is_some()),
-            "pub-key in --auth-token has no effect with an HMAC sign-method; priv-key is the shared secret",
-        ),
-    ];
-    for (applies, text) in ineffective {
-        if applies {
-            warnings.push(text.to_owned());
-        }
+        );
+    }
+    if jwt.is_some() && flags.auth_token_ttl != TOKEN_TTL_DEFAULT_S {
+        warn("--auth-token-ttl has no effect on JSON Web Tokens; set ttl=DURATION in --auth-token");
+    }
+    if jwt.is_some_and(|jwt| jwt.method.starts_with("HS") && jwt.public_key.is_some()) {
+        warn("pub-key in --auth-token has no effect with an HMAC sign-method; priv-key is the shared secret");
     }
 }
 

@@ -68,18 +68,19 @@ const SECTIONS: &[(&str, &str, &str)] = &[
     ("discovery-config", "keepalive-timeout", "discovery-keepalive-timeout"),
 ];
 
-/// Parses the text of a file. `known` contains every flag that a file may set, with its kind.
+/// Parses the text of a file into its valid settings and all errors. `known` contains every flag
+/// that a file may set, with its kind.
 pub(super) fn read(text: &str, known: &BTreeMap<String, Kind>) -> (Vec<Entry>, Vec<ConfigError>) {
     let mut reader = Reader { known, entries: Vec::new(), errors: Vec::new() };
     match parse_document(text, DEPTH_MAX) {
         Ok(None) => {}
         Ok(Some(Node { content: Content::Mapping(pairs), .. })) => reader.read_root(pairs),
         Ok(Some(Node { line, .. })) => {
-            let text = format!(
+            let message = format!(
                 "the file is not a mapping; expected one key: value pair per line{}",
                 nbsp_hint(text)
             );
-            reader.add_error(line, text);
+            reader.add_error(line, message);
         }
         Err(SyntaxError { line, text: reason }) => reader.add_error(line, reason + &nbsp_hint(text)),
     }
@@ -159,7 +160,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Keeps the first pair for each key, and reports the others as errors.
+    /// Keeps the first pair for each key, and reports the others as errors. `section` is empty for
+    /// the top-level mapping.
     fn deduplicate(&mut self, pairs: Vec<Pair>, section: &str) -> Vec<Pair> {
         let mut unique: Vec<Pair> = Vec::new();
         for pair in pairs {
@@ -204,20 +206,25 @@ fn to_flag_value(content: Content, kind: Kind) -> Result<Option<String>, &'stati
         }
         Content::List(_) => Err("must be a single value, not a list"),
         Content::Scalar { text, plain: true } if is_null(&text) => Ok(None),
-        Content::Scalar { text, plain } => Ok(Some(match kind {
-            // As in etcd's configuration file, a duration without a unit is in nanoseconds.
-            Kind::Duration if plain => match tenure_units::normalize_integer(&text) {
-                Some(ns) if !ns.starts_with('-') => format!("{ns}ns"),
-                _ => text,
-            },
-            // Accept YAML 1.1 booleans even in quotes, because templates often quote them.
-            Kind::Boolean => match text.to_ascii_lowercase().as_str() {
-                "yes" | "on" | "y" => "true".to_owned(),
-                "no" | "off" | "n" => "false".to_owned(),
-                _ => text,
-            },
-            Kind::Duration | Kind::List | Kind::Number | Kind::Value => text,
-        })),
+        Content::Scalar { text, plain } => Ok(Some(scalar_to_flag_value(text, plain, kind))),
+    }
+}
+
+/// Converts a YAML scalar to command-line syntax. A plain scalar is one without quotes.
+fn scalar_to_flag_value(text: String, is_plain: bool, kind: Kind) -> String {
+    match kind {
+        // As in etcd's configuration file, a duration without a unit is in nanoseconds.
+        Kind::Duration if is_plain => match tenure_units::normalize_integer(&text) {
+            Some(ns) if !ns.starts_with('-') => format!("{ns}ns"),
+            _ => text,
+        },
+        // Accept YAML 1.1 booleans even in quotes, because templates often quote them.
+        Kind::Boolean => match text.to_ascii_lowercase().as_str() {
+            "yes" | "on" | "y" => "true".to_owned(),
+            "no" | "off" | "n" => "false".to_owned(),
+            _ => text,
+        },
+        Kind::Duration | Kind::List | Kind::Number | Kind::Value => text,
     }
 }
 

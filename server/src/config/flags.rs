@@ -516,25 +516,31 @@ fn parse_string(text: &str) -> Result<String, std::convert::Infallible> {
 
 /// Extracts the flag's name and a one-line reason from a clap error.
 fn convert_clap_error(error: &clap::Error) -> InvalidValue {
-    let context = |kind| match error.get(kind) {
+    // clap names the argument together with its value, as in `--name <NAME>` or `--name=<NAME>`.
+    let argument = match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::String(text)) => text.as_str(),
         _ => "",
     };
-    let flag = context(ContextKind::InvalidArg).split([' ', '=']).next().unwrap_or_default();
+    let flag = argument.split([' ', '=']).next().unwrap_or_default();
 
-    let choices = match error.get(ContextKind::ValidValue) {
-        Some(ContextValue::Strings(values)) if !values.is_empty() => {
-            Some(format!("expected {}", values.join(" or ")))
+    let name = flag.trim_start_matches('-').to_owned();
+    InvalidValue { name, reason: clap_error_reason(error).replace('\n', " ") }
+}
+
+/// Returns the most specific reason for a clap error: the valid choices, the error of the value's
+/// parser, or the kind of error.
+fn clap_error_reason(error: &clap::Error) -> String {
+    if let Some(ContextValue::Strings(choices)) = error.get(ContextKind::ValidValue)
+        && !choices.is_empty()
+    {
+        return format!("expected {}", choices.join(" or "));
+    }
+
+    match std::error::Error::source(error) {
+        Some(cause) if cause.is::<ParseIntError>() => {
+            "expected a whole number within the allowed range".to_owned()
         }
-        _ => None,
-    };
-    let cause = || {
-        std::error::Error::source(error).map(|cause| match cause.downcast_ref() {
-            Some(ParseIntError { .. }) => "expected a whole number within the allowed range".to_owned(),
-            None => cause.to_string(),
-        })
-    };
-
-    let reason = choices.or_else(cause).unwrap_or_else(|| error.kind().to_string());
-    InvalidValue { name: flag.trim_start_matches('-').to_owned(), reason: reason.replace('\n', " ") }
+        Some(cause) => cause.to_string(),
+        None => error.kind().to_string(),
+    }
 }

@@ -16,6 +16,7 @@ const PATH_FLAGS: [&str; 2] = ["data-dir", "wal-dir"];
 const IDENTITY_FLAGS: [&str; 2] = ["name", "initial-cluster-token"];
 
 /// Strips surrounding quotes and whitespace from a flag's value, and expands exponents in numbers.
+/// For a flag in [`IDENTITY_FLAGS`], only warns about the quotes or whitespace.
 ///
 /// # Errors
 /// The value contains control characters, or is a path surrounded by quotes or whitespace. The
@@ -49,7 +50,10 @@ pub(super) fn normalize_value(
         Kind::Number => tenure_units::normalize_integer(bare).unwrap_or_else(|| bare.to_owned()),
         Kind::Boolean | Kind::Duration | Kind::List | Kind::Value => bare.to_owned(),
     };
-    rejection.map_or(Ok(()), Err)
+    match rejection {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
 }
 
 /// Returns a value without surrounding whitespace, line ends and quotes.

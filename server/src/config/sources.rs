@@ -69,8 +69,11 @@ pub(super) enum Action {
     Check(Sources),
 }
 
-/// Collects all settings. `arguments` does not include the program's name. Of `environment`, only
-/// variables with the prefixes `TENURE_` and `ETCD_` are read.
+/// Determines the requested action, and collects the settings if the action needs them. Fails only
+/// for a malformed command line; other errors are returned in [`Sources::errors`].
+///
+/// `arguments` does not include the program's name. Only the variables in `environment` with the
+/// prefixes `TENURE_` and `ETCD_` are read.
 pub(super) fn gather(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -80,7 +83,8 @@ pub(super) fn gather(
     let arguments = utf8_arguments(arguments)?;
     let check = Check::parse(&arguments)?;
     // The flags follow the subcommand `config check [FILE]`, if there is one.
-    let flags = &arguments[check.as_ref().map_or(0, |check| check.argument_count)..];
+    let flags_start = check.as_ref().map_or(0, |check| check.argument_count);
+    let flags = &arguments[flags_start..];
     let pairs = go_syntax::split(flags, |name| known.get(name).copied()).map_err(convert_syntax_error)?;
 
     let is_set =
@@ -160,7 +164,8 @@ impl Check {
 
 impl Sources {
     /// Adds the settings from the configuration file at `path`. Warns about the flags and variables
-    /// in `ignored`, which have no effect when a file is used.
+    /// in `ignored`, which have no effect when a file is used. Adds an error to `self.errors` if
+    /// the file is unreadable, and one for each invalid entry.
     fn read_file(
         &mut self,
         known: &BTreeMap<String, Kind>,
@@ -178,9 +183,10 @@ impl Sources {
         let text = match read_text(path, files) {
             Ok(text) => text,
             Err(reason) => {
-                let text =
+                let message =
                     format!("cannot read the configuration file {path}: {reason}; check --config-file");
-                return self.errors.push(Error::check(text));
+                self.errors.push(Error::check(message));
+                return;
             }
         };
 
@@ -276,22 +282,23 @@ impl Sources {
     /// Strips surrounding quotes and whitespace from all values, and reports invalid values.
     fn normalize_values(&mut self, known: &BTreeMap<String, Kind>) {
         let Sources { settings, warnings, errors } = self;
-        // A value of only quotes or whitespace counts as not set.
-        settings
-            .retain(|_, setting| setting.value.is_empty() || !normalize::unquote(&setting.value).is_empty());
+        // A value of only quotes or whitespace counts as not set. An empty value is kept.
+        settings.retain(|_, setting| {
+            let is_only_padding = !setting.value.is_empty() && normalize::unquote(&setting.value).is_empty();
+            !is_only_padding
+        });
 
         for (flag, setting) in settings {
-            match known.get(flag) {
-                // Flags that only etcd implements are unquoted, but not validated.
-                Some(_) if foreign::names().any(|(name, _)| name == flag) => {
-                    setting.value = normalize::unquote(&setting.value).to_owned();
-                }
-                kind => {
-                    let kind = kind.copied().unwrap_or(Kind::Value);
-                    if let Err(error) = normalize::normalize_value(flag, kind, setting, warnings) {
-                        errors.push(error);
-                    }
-                }
+            // Flags that only etcd implements are unquoted, but not validated.
+            let is_foreign = known.contains_key(flag) && foreign::names().any(|(name, _)| name == flag);
+            if is_foreign {
+                setting.value = normalize::unquote(&setting.value).to_owned();
+                continue;
+            }
+
+            let kind = known.get(flag).copied().unwrap_or(Kind::Value);
+            if let Err(error) = normalize::normalize_value(flag, kind, setting, warnings) {
+                errors.push(error);
             }
         }
     }

@@ -125,8 +125,10 @@ pub(super) fn parse_tls_flags(
 /// Returns the TLS settings of the client port, or `None` if it has no certificate. Fails if a flag
 /// is set that could not take effect.
 fn client_tls(flags: &TlsFlags, protocol: &Protocol) -> Result<Option<Tls>, Error> {
-    let pair = parse_key_pair("", &flags.cert_file, &flags.key_file)?;
-    let identity = select_identity(pair, flags.auto_tls, flags.self_signed_cert_validity);
+    // Unlike the flags of the peer port, these have no common prefix.
+    let prefix = "";
+    let key_pair = parse_key_pair(prefix, &flags.cert_file, &flags.key_file)?;
+    let identity = select_identity(key_pair, flags.auto_tls, flags.self_signed_cert_validity);
     let trust = select_trust(&flags.trusted_ca_file, flags.client_cert_auth);
     let (allowed_names, allowed_hostnames) =
         parse_allowed_names("client", &flags.client_cert_allowed_cn, &flags.client_cert_allowed_hostname)?;
@@ -138,11 +140,11 @@ fn client_tls(flags: &TlsFlags, protocol: &Protocol) -> Result<Option<Tls>, Erro
         ("client-cert-allowed-cn", !allowed_names.is_empty()),
         ("client-cert-allowed-hostname", !allowed_hostnames.is_empty()),
     ];
-    refuse_unused_checks("", identity.as_ref(), &trust, &checks)?;
+    refuse_unused_checks(prefix, identity.as_ref(), &trust, &checks)?;
 
     let Some(identity) = identity else { return Ok(None) };
     Ok(Some(Tls {
-        prefix: "",
+        prefix,
         identity,
         client_key_pair: None,
         trust,
@@ -178,8 +180,11 @@ fn peer_tls(flags: &TlsFlags, protocol: &Protocol) -> Result<Option<Tls>, Error>
     refuse_unused_checks("peer-", verifiable, &trust, &checks)?;
 
     let Some(identity) = identity else {
-        let text = "--peer-client-cert-file has no effect without --peer-cert-file; set both, or neither";
-        return if client_key_pair.is_some() { Err(Error::check(text.to_owned())) } else { Ok(None) };
+        if client_key_pair.is_some() {
+            let text = "--peer-client-cert-file has no effect without --peer-cert-file; set both, or neither";
+            return Err(Error::check(text.to_owned()));
+        }
+        return Ok(None);
     };
     Ok(Some(Tls {
         prefix: "peer-",
@@ -256,8 +261,10 @@ fn require_certificate(kind: &str, urls: &[ListenUrl], tls: Option<&Tls>) -> Res
     )))
 }
 
-/// Refuses a certificate that no listener uses, unless it `has_other_use` or would protect nothing.
-/// Warns if callers can avoid the verification of their certificates.
+/// Checks that the listeners at `urls` use `tls`, and warns if they verify callers only weakly.
+///
+/// A certificate that no listener uses is an error. It causes only a warning if it `has_other_use`
+/// or would protect nothing. `kind` is `client` or `peer`, as in `--listen-client-urls`.
 fn check_listeners(
     kind: &str,
     urls: &[ListenUrl],
@@ -265,42 +272,53 @@ fn check_listeners(
     has_other_use: bool,
     warnings: &mut Vec<String>,
 ) -> Result<(), Error> {
-    let prefix = tls.prefix;
-    let mut urls = urls.iter().map(ListenUrl::url);
-    let is_local =
-        |url: &Url| url.host() == "localhost" || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-
-    if !urls.clone().any(is_secure) {
-        // On loopback, encryption without the verification of callers protects nothing.
-        let is_harmless = tls.trust == Trust::Anyone
-            && urls.clone().all(|url| url.scheme() != Scheme::Http || is_local(url));
-        let flag = if matches!(tls.identity, Identity::Files(_)) { "cert-file" } else { "auto-tls" };
-        let url = urls.next().map(ToString::to_string).unwrap_or_default();
-        let text = format!(
-            "--{prefix}{flag} and related flags are not used: --listen-{kind}-urls has no https:// URL \
-             (found {url})"
-        );
-        if !has_other_use && !is_harmless {
-            return Err(Error::check(format!("{text}; add one, or remove these flags")));
-        }
-        warnings.push(text);
+    if urls.iter().map(ListenUrl::url).any(is_secure) {
+        warn_weak_verification(kind, urls, tls, warnings);
         return Ok(());
     }
 
+    let prefix = tls.prefix;
+    let flag = if matches!(tls.identity, Identity::Files(_)) { "cert-file" } else { "auto-tls" };
+    let url = urls.first().map(|listener| listener.url().to_string()).unwrap_or_default();
+    let text = format!(
+        "--{prefix}{flag} and related flags are not used: --listen-{kind}-urls has no https:// URL \
+         (found {url})"
+    );
+
+    // On loopback, encryption without the verification of callers protects nothing.
+    let is_harmless = tls.trust == Trust::Anyone && !urls.iter().map(ListenUrl::url).any(is_exposed_http);
+    if !has_other_use && !is_harmless {
+        return Err(Error::check(format!("{text}; add one, or remove these flags")));
+    }
+    warnings.push(text);
+    Ok(())
+}
+
+/// Returns true if `url` is plain HTTP on an address other than loopback.
+fn is_exposed_http(url: &Url) -> bool {
+    let is_loopback =
+        url.host() == "localhost" || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    url.scheme() == Scheme::Http && !is_loopback
+}
+
+/// Warns if callers can avoid the verification of their certificates, or if every CA of the system
+/// can issue one.
+fn warn_weak_verification(kind: &str, urls: &[ListenUrl], tls: &Tls, warnings: &mut Vec<String>) {
     if tls.trust != Trust::Anyone
-        && let Some(url) = urls.find(|url| url.scheme() == Scheme::Http && !is_local(url))
+        && let Some(url) = urls.iter().map(ListenUrl::url).find(|url| is_exposed_http(url))
     {
         warnings.push(format!(
             "--listen-{kind}-urls contains {url}, which accepts connections without a certificate"
         ));
     }
+
     if tls.trust == Trust::System {
+        let prefix = tls.prefix;
         warnings.push(format!(
             "--{prefix}client-cert-auth without --{prefix}trusted-ca-file accepts certificates of every CA \
              that the system trusts"
         ));
     }
-    Ok(())
 }
 
 /// Selects the configured key pair, or else a self-signed certificate if `auto_tls` is set.

@@ -67,11 +67,11 @@ impl Jwt {
     /// Fails if the algorithm is unsupported, or if a key is missing, unreadable, of the wrong
     /// type or not the counterpart of the other key.
     pub fn new(settings: &JwtSettings) -> Result<Jwt, String> {
-        let JwtSettings { method, private_key, public_key, lifetime } = settings;
+        let JwtSettings { method, private_key: private_path, public_key: public_path, lifetime } = settings;
         let lifetime_s = lifetime.as_secs();
 
         if let Some((algorithm, hash)) = SHARED_ALGORITHMS.iter().find(|(name, _)| name == method) {
-            let path = private_key
+            let path = private_path
                 .as_deref()
                 .ok_or("sign-method HS256, HS384 or HS512 requires priv-key=FILE with the secret")?;
             let key = hmac::Key::new(*hash, &read_shared_secret(path)?);
@@ -89,8 +89,8 @@ impl Jwt {
             ));
         };
 
-        let private = private_key.as_deref().map(|path| read_signing_key(path, scheme)).transpose()?;
-        let public = match (public_key, &private) {
+        let signing_key = private_path.as_deref().map(|path| read_signing_key(path, scheme)).transpose()?;
+        let public = match (public_path, &signing_key) {
             (Some(path), _) => read_public_key(path, scheme)?,
             (None, Some(key)) => {
                 let public = key.public_key().ok_or("this key type also requires pub-key=FILE")?;
@@ -99,22 +99,25 @@ impl Jwt {
             (None, None) => return Err("priv-key=FILE or pub-key=FILE is required".to_owned()),
         };
 
-        let private = private.map(|key| (key, scheme));
+        let private = signing_key.map(|key| (key, scheme));
         let jwt = Jwt { algorithm, lifetime_s, keys: Keys::Pair { private, public, verification } };
 
         // With mismatched keys, every login would succeed and every token would be refused.
-        let keys_match =
-            || jwt.sign(b"probe").is_some_and(|signature| jwt.is_valid_signature(b"probe", &signature));
-        if let (Some(private_key), Some(public_key)) = (private_key, public_key)
-            && !keys_match()
+        if let (Some(private_path), Some(public_path)) = (private_path, public_path)
+            && !jwt.accepts_own_signature()
         {
             return Err(format!(
                 "pub-key={} does not belong to priv-key={}; replace it, or omit pub-key",
-                public_key.display(),
-                private_key.display()
+                public_path.display(),
+                private_path.display()
             ));
         }
         Ok(jwt)
+    }
+
+    /// Returns true if this member can sign, and the public key verifies the signature.
+    fn accepts_own_signature(&self) -> bool {
+        self.sign(b"probe").is_some_and(|signature| self.is_valid_signature(b"probe", &signature))
     }
 
     /// Returns a signed JWT whose lifetime starts at `unix_s`. Fails without a private key.
@@ -129,7 +132,8 @@ impl Jwt {
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// Returns the content of a valid token and its expiry time in Unix seconds.
+    /// Returns the content of a token and its expiry time in Unix seconds. Returns `None` if the
+    /// token is malformed, has the wrong algorithm or signature, or is not valid at `unix_s`.
     pub fn verify(&self, text: &[u8], unix_s: u64) -> Option<(Token, u64)> {
         let text = std::str::from_utf8(text).ok()?;
         let (signed, signature) = text.rsplit_once('.')?;

@@ -85,10 +85,8 @@ impl Passwords {
             return Ok(true);
         }
 
-        // Back off exponentially. The exponent is capped so that the shift cannot overflow.
         let failures = self.failures.get(user).unwrap_or(0);
-        if let Some(doublings) = failures.checked_sub(FAILURES_BEFORE_DELAY) {
-            let delay = INITIAL_DELAY.saturating_mul(1 << doublings.min(10)).min(DELAY_MAX);
+        if let Some(delay) = backoff_delay(failures) {
             tokio::time::sleep(delay).await;
         }
 
@@ -105,8 +103,9 @@ impl Passwords {
                 }
                 is_correct
             }
-            // Hash anyway, so that the timing does not reveal whether the user exists.
-            _ => {
+            // The user is unknown or has no usable hash. Hash anyway, so that the timing does not
+            // reveal this.
+            None | Some(Err(_)) => {
                 let _ = std::hint::black_box(bcrypt::hash_with_salt(password, cost, [0; 16]));
                 false
             }
@@ -147,6 +146,13 @@ impl Passwords {
         let result = threads[slot.index % threads.len()].run(work).await;
         result.map_err(|_| PasswordError::Busy)
     }
+}
+
+/// Returns the delay of a login after `failures` wrong passwords, or `None` if there were too few.
+fn backoff_delay(failures: u32) -> Option<Duration> {
+    let doublings = failures.checked_sub(FAILURES_BEFORE_DELAY)?;
+    // The exponent is capped so that the shift cannot overflow.
+    Some(INITIAL_DELAY.saturating_mul(1 << doublings.min(10)).min(DELAY_MAX))
 }
 
 /// Starts one thread for every two cores.

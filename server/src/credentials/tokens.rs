@@ -126,35 +126,7 @@ impl Tokens {
     /// `Unrecorded`, because later calls assume that it did.
     pub fn validate(&self, text: &[u8], key: &[u8]) -> Option<(Arc<Token>, LastUse)> {
         match &self.kind {
-            Kind::Native { lifetime_ms, used } => {
-                let unix_ms = self.clock.unix_ms();
-                let lease = || token_lease(text, key, *lifetime_ms);
-
-                // A cache hit resets the idle timer, so a token that is in use does not expire.
-                let entry = match used.get(text) {
-                    Some(entry) => entry,
-                    None => {
-                        let (token, issued_ms) = decode(text, key)?;
-                        let token = Arc::new(token);
-                        // Saturate, because clock skew can put the issue time in the future.
-                        if unix_ms.saturating_sub(issued_ms) >= *lifetime_ms {
-                            return Some((token, LastUse::Unknown(lease())));
-                        }
-
-                        let entry = Arc::new(UsedToken { token, recorded_ms: issued_ms.into() });
-                        used.insert(text.into(), entry.clone());
-                        entry
-                    }
-                };
-
-                // Ask the caller to record a use only a few times per lifetime.
-                let unrecorded_ms = unix_ms.abs_diff(entry.recorded_ms.load(Ordering::Relaxed));
-                if unrecorded_ms < lifetime_ms / RECORDS_PER_LIFETIME {
-                    return Some((entry.token.clone(), LastUse::Recorded));
-                }
-                entry.recorded_ms.store(unix_ms, Ordering::Relaxed);
-                Some((entry.token.clone(), LastUse::Unrecorded(lease())))
-            }
+            Kind::Native { lifetime_ms, used } => self.validate_native(text, key, *lifetime_ms, used),
             Kind::Jwt { jwt, verified } => {
                 let unix_s = self.clock.unix_ms() / 1000;
                 if let Some((token, expires_s)) = verified.get(text) {
@@ -168,6 +140,44 @@ impl Tokens {
             }
             Kind::None => None,
         }
+    }
+
+    /// Validates a token in this module's format, as [`Tokens::validate`] describes. Notes the use
+    /// in `used`, unless the token is older than its lifetime and unknown to this member.
+    fn validate_native(
+        &self,
+        text: &[u8],
+        key: &[u8],
+        lifetime_ms: u64,
+        used: &Cache<Box<[u8]>, Arc<UsedToken>>,
+    ) -> Option<(Arc<Token>, LastUse)> {
+        let unix_ms = self.clock.unix_ms();
+        let lease = || token_lease(text, key, lifetime_ms);
+
+        // A cache hit resets the idle timer, so a token that is in use does not expire.
+        let entry = match used.get(text) {
+            Some(entry) => entry,
+            None => {
+                let (token, issued_ms) = decode(text, key)?;
+                let token = Arc::new(token);
+                // Saturate, because clock skew can put the issue time in the future.
+                if unix_ms.saturating_sub(issued_ms) >= lifetime_ms {
+                    return Some((token, LastUse::Unknown(lease())));
+                }
+
+                let entry = Arc::new(UsedToken { token, recorded_ms: issued_ms.into() });
+                used.insert(text.into(), entry.clone());
+                entry
+            }
+        };
+
+        // Ask the caller to record a use only a few times per lifetime.
+        let unrecorded_ms = unix_ms.abs_diff(entry.recorded_ms.load(Ordering::Relaxed));
+        if unrecorded_ms < lifetime_ms / RECORDS_PER_LIFETIME {
+            return Some((entry.token.clone(), LastUse::Recorded));
+        }
+        entry.recorded_ms.store(unix_ms, Ordering::Relaxed);
+        Some((entry.token.clone(), LastUse::Unrecorded(lease())))
     }
 
     /// Remembers a token whose last use was [`LastUse::Unknown`], and whose lease exists.
