@@ -226,15 +226,19 @@ impl Dns {
         self.lost_since.lock().map_or(0, |since| self.clock.now_ms().saturating_sub(since) / 1_000)
     }
 
-    /// Records when this member lost its leader, and updates the staleness metric.
+    /// Records when this member lost its leader, and updates the staleness metric. Never returns.
     async fn track_leader_loss(&self) {
         const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
         let mut leadership = self.leadership.clone();
         loop {
             let is_lost = leadership.borrow_and_update().lost;
             {
-                let mut since = self.lost_since.lock();
-                *since = is_lost.then(|| since.unwrap_or_else(|| self.clock.now_ms()));
+                let mut lost_since = self.lost_since.lock();
+                if !is_lost {
+                    *lost_since = None;
+                } else if lost_since.is_none() {
+                    *lost_since = Some(self.clock.now_ms());
+                }
             }
             self.metrics.age.set(self.age_s() as f64);
 

@@ -235,8 +235,10 @@ async fn dispatch<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Requ
 /// requires a permission.
 async fn serve_page<S: GrpcRoutes>(pages: &Pages, service: S, head: &Parts) -> Response<Body> {
     let is_discovery = head.uri.path() == prometheus::PATH;
-    let failure = if is_discovery { prometheus::authorize(service, head).await.err() } else { None };
-    if let Some(status) = failure.as_ref().filter(|status| prometheus::is_auth_failure(status)) {
+    let check_error = if is_discovery { prometheus::authorize(service, head).await.err() } else { None };
+    if let Some(status) = &check_error
+        && prometheus::is_auth_failure(status)
+    {
         return prometheus::unauthorized(status);
     }
 
@@ -246,7 +248,7 @@ async fn serve_page<S: GrpcRoutes>(pages: &Pages, service: S, head: &Parts) -> R
     // in that case if authentication is enabled. The page's linearizable read has brought that
     // setting up to date.
     let reveals_data = matches!(page.status(), StatusCode::OK | StatusCode::NOT_FOUND);
-    match failure {
+    match check_error {
         Some(status) if reveals_data && pages.auth_enabled() => {
             let text = format!("cannot check permissions: {}; try another member\n", status.message());
             text_response(StatusCode::SERVICE_UNAVAILABLE, text)

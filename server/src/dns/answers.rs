@@ -34,7 +34,8 @@ impl Candidate {
     }
 }
 
-/// Returns the response that describes these targets.
+/// Builds the response with the records of the queried type. The targets start in an order that
+/// depends only on them and on `client`.
 pub fn choose(
     request: &Request,
     targets: Targets,
@@ -50,6 +51,7 @@ pub fn choose(
 
     let has_addresses = targets.iter().any(|target| !target.addresses.is_empty());
     match request.kind() {
+        // The client may be able to resolve a host name that this member cannot.
         RecordType::A | RecordType::AAAA | RecordType::CNAME if !has_addresses => {
             alias(request, &targets, rng)
         }
@@ -62,6 +64,7 @@ pub fn choose(
         RecordType::ANY if !targets.is_empty() => {
             Response::with_answers(vec![RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new()))], ttl_s)
         }
+        // The name exists, but has no records of this type.
         _ => Response::default(),
     }
 }

@@ -69,7 +69,7 @@ impl Directory {
     }
 
     /// Returns the targets of the name `LABELS.service`, or `None` if it does not exist. `endpoint`
-    /// is the second label of an SRV name.
+    /// is the second label of an SRV name. `labels` must not be empty.
     pub async fn service(
         &self,
         labels: &[String],
@@ -87,13 +87,16 @@ impl Directory {
             return self.patroni_nodes(&scope.name, Some(role)).await.map(Some);
         }
 
+        // The service's name may start at any label; the labels before it are a tag.
         if let Some(service) = self.find(Kind::Service, labels, 0..labels.len()).await? {
             return self.instances(&service, endpoint).await.map(Some);
         }
 
+        // A Patroni scope without a role stands for all of its nodes.
         if let Some(scope) = self.find(Kind::PatroniScope, labels, WITHOUT_TAG).await? {
+            let any_role = None;
             return match endpoint {
-                None | Some("tcp") => self.patroni_nodes(&scope.name, None).await.map(Some),
+                None | Some("tcp") => self.patroni_nodes(&scope.name, any_role).await.map(Some),
                 Some(_) => Ok(Some(Targets::none())),
             };
         }
@@ -204,11 +207,15 @@ impl Directory {
         self.catalogs.get(kind, load).await
     }
 
-    /// Lists the names of one kind, including hidden ones.
+    /// Lists the names of one kind, including hidden ones, from at most [`CATALOG_KEYS_MAX`] keys.
     async fn list(&self, kind: Kind) -> Result<Vec<String>, Failure> {
+        let root_of = |segment: &str| {
+            let (prefix, _end) = Root::server().below(&[segment]);
+            Root::at(prefix)
+        };
         let root = match (kind, &self.namespace) {
-            (Kind::Service, _) => Root::at(Root::server().below(&["services"]).0),
-            (Kind::Election, _) => Root::at(Root::server().below(&["elections"]).0),
+            (Kind::Service, _) => root_of("services"),
+            (Kind::Election, _) => root_of("elections"),
             (Kind::PatroniScope, Some(namespace)) => Root::at(namespace.as_str()),
             (Kind::PatroniScope, None) => return Ok(Vec::new()),
         };

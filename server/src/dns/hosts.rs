@@ -145,7 +145,10 @@ pub fn system_lookup(name: &str) -> Option<Vec<IpAddr>> {
         Ok(addresses) => Some(addresses.filter(is_usable).collect()),
         Err(error) => {
             tracing::debug!(name, "cannot resolve a host name for a DNS response: {error}");
-            matches!(error.kind(), LookupErrorKind::NoName | LookupErrorKind::NoData).then(Vec::new)
+            match error.kind() {
+                LookupErrorKind::NoName | LookupErrorKind::NoData => Some(Vec::new()),
+                _ => None,
+            }
         }
     }
 }

@@ -93,16 +93,7 @@ impl Request {
             && counts.additionals <= ADDITIONALS_MAX;
         let message = if has_valid_counts { Message::from_vec(packet).ok() } else { None };
         let Some(mut message) = message else {
-            let is_query = metadata.op_code == OpCode::Query;
-            let code = if is_query { ResponseCode::FormErr } else { ResponseCode::NotImp };
-
-            let mut response = Message::error_msg(metadata.id, metadata.op_code, code);
-            if counts.queries == 1 {
-                response.queries.extend(Query::read(&mut decoder).ok());
-            }
-            // Without an OPT record, the client would conclude that EDNS is not supported.
-            response.edns = (counts.additionals > 0).then(|| response_edns(&Edns::new()));
-            return Err(response.to_vec().ok());
+            return Err(encode_rejection(&metadata, &counts, &mut decoder));
         };
 
         let bytes_max = match transport {
@@ -116,6 +107,7 @@ impl Request {
             bytes_max: if message.edns.is_some() { bytes_max - OPT_BYTES } else { bytes_max },
         };
 
+        // Only version 0 of EDNS is defined.
         if message.version() > 0 {
             return Err(request.encode(&Response::empty(ResponseCode::BADVERS)));
         }
@@ -180,31 +172,18 @@ impl Request {
 
         // Remember where each SRV target is written, so that its address records can point to it.
         let mut target_offsets = BTreeMap::new();
+        // The owner of the answers is the question's name, which directly follows the header.
+        let question_offset = Some(HEADER_BYTES);
         for data in &response.answers {
             if let RData::SRV(srv) = data {
                 let offset = encoder.offset() + RECORD_HEADER_BYTES + SRV_NUMBERS_BYTES;
                 target_offsets.entry(&srv.target).or_insert(offset);
             }
-            emit_record(encoder, self.name(), Some(HEADER_BYTES), response.ttl_s, data)?;
+            emit_record(encoder, self.name(), question_offset, response.ttl_s, data)?;
         }
         let authorities = encoder.emit_all(response.authority.iter())?;
 
-        let mut additionals = 0;
-        for (owner, addresses) in &response.additional {
-            let start = encoder.offset();
-            let offset = target_offsets.get(owner).copied();
-            let emit = |address: &IpAddr| {
-                emit_record(encoder, owner, offset, response.ttl_s, &RData::from(*address))
-            };
-            let emitted = addresses.iter().try_for_each(emit);
-            if emitted.is_err() {
-                // Additional records are optional, so omit a set that does not fit.
-                encoder.set_offset(start);
-                encoder.trim();
-                break;
-            }
-            additionals += addresses.len();
-        }
+        let mut additionals = emit_target_addresses(encoder, response, &target_offsets);
 
         // `bytes_max` excludes the OPT record, so that it always fits.
         if let Some(mut edns) = self.edns.clone() {
@@ -230,6 +209,25 @@ impl Request {
     }
 }
 
+/// Encodes the error response to a packet that is not a well-formed query. `decoder` must be at the
+/// end of the packet's header. Returns `None` if encoding fails.
+fn encode_rejection(
+    metadata: &Metadata,
+    counts: &HeaderCounts,
+    decoder: &mut BinDecoder<'_>,
+) -> Option<Vec<u8>> {
+    let is_query = metadata.op_code == OpCode::Query;
+    let code = if is_query { ResponseCode::FormErr } else { ResponseCode::NotImp };
+
+    let mut response = Message::error_msg(metadata.id, metadata.op_code, code);
+    if counts.queries == 1 {
+        response.queries.extend(Query::read(decoder).ok());
+    }
+    // Without an OPT record, the client would conclude that EDNS is not supported.
+    response.edns = (counts.additionals > 0).then(|| response_edns(&Edns::new()));
+    response.to_vec().ok()
+}
+
 /// Returns the OPT record that responds to a client's. Unknown options and flags are ignored.
 fn response_edns(received: &Edns) -> Edns {
     let mut edns = Edns::new();
@@ -240,6 +238,31 @@ fn response_edns(received: &Edns) -> Edns {
 /// Returns the size without compression. A value that cannot be encoded is too large for any message.
 fn encoded_len(value: &impl BinEncodable) -> usize {
     value.to_bytes().map_or(usize::from(u16::MAX), |bytes| bytes.len())
+}
+
+/// Writes the address sets of the additional section until one does not fit, and returns the number
+/// of records written. `target_offsets` has the position of each SRV target in the message.
+fn emit_target_addresses(
+    encoder: &mut BinEncoder<'_>,
+    response: &Response,
+    target_offsets: &BTreeMap<&Name, usize>,
+) -> usize {
+    let mut count = 0;
+    for (owner, addresses) in &response.additional {
+        let start = encoder.offset();
+        let offset = target_offsets.get(owner).copied();
+        let emit =
+            |address: &IpAddr| emit_record(encoder, owner, offset, response.ttl_s, &RData::from(*address));
+        let emitted = addresses.iter().try_for_each(emit);
+        if emitted.is_err() {
+            // Additional records are optional, so omit a set that does not fit.
+            encoder.set_offset(start);
+            encoder.trim();
+            break;
+        }
+        count += addresses.len();
+    }
+    count
 }
 
 /// Writes a record. `owner_offset` is where the message already contains the owner's name.

@@ -62,7 +62,8 @@ fn parse_relative(labels: &[&str]) -> Subject {
         [first, parents @ .., endpoint, "service"] | [first, parents @ .., endpoint]
             if first.starts_with('_') && endpoint.starts_with('_') =>
         {
-            let labels = to_owned(&[&[&first[1..]], parents].concat());
+            let service = &first[1..];
+            let labels = to_owned(&[&[service], parents].concat());
             Subject::Service { labels, endpoint: Some(endpoint[1..].to_owned()) }
         }
         // The parent of a name such as `_api.shop._tcp`.

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use tenure_proto::tenure::v1::Instance;
+use tenure_proto::tenure::v1::{Instance, Registration};
 
 use super::LEADER_TTL_S;
 
@@ -69,6 +69,7 @@ impl Target {
 
     /// Returns the target for the endpoint whose name or protocol is `selector`. Falls back to the
     /// first endpoint if `selector` is absent, is `tcp` or `udp`, or is one of the instance's tags.
+    /// Returns `None` if no endpoint matches.
     pub fn of_instance(instance: &Instance, selector: Option<&str>) -> Option<Target> {
         let registration = instance.registration.as_ref()?;
         let first = registration.endpoints.first();
@@ -84,20 +85,13 @@ impl Target {
             }
         };
 
-        // The TXT record lists the non-empty attributes, then the labels.
-        let attributes =
-            [("id", &registration.id), ("version", &registration.version), ("zone", &registration.zone)];
-        let labels = registration.labels.iter().map(|(name, value)| (name.as_str(), value));
-        let attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty());
-        let labels = labels.filter(|(name, value)| !may_be_secret(name, value));
-        let texts = attributes.chain(labels).map(|(name, value)| format!("{name}={value}")).collect();
-
         let port = u16::try_from(endpoint.port).unwrap_or_default();
         let weight = u16::try_from(instance.weight).unwrap_or(u16::MAX);
-        Some(Target::new(Host::parse(&endpoint.host), port, weight, texts))
+        Some(Target::new(Host::parse(&endpoint.host), port, weight, txt_strings(registration)))
     }
 
-    /// Parses `10.0.0.1:5432`, a host alone, or a URL. Keeps nothing but the host and the port.
+    /// Parses `10.0.0.1:5432`, a host alone, or a URL. Keeps nothing but the host and the port,
+    /// which is 0 if absent. Returns `None` if either is invalid.
     pub fn of_address(value: &str) -> Option<Target> {
         let rest = value.split_once("://").map_or(value, |(_, rest)| rest);
         let (authority, path) = rest.split_once(['/', '?', '#']).unwrap_or((rest, ""));
@@ -122,6 +116,18 @@ impl Target {
         let weight = 1;
         Some(Target::new(host, port, weight, vec![address.to_owned()]))
     }
+}
+
+/// Returns the strings of an instance's TXT record: its non-empty attributes, then the labels that
+/// do not look like secrets.
+fn txt_strings(registration: &Registration) -> Vec<String> {
+    let attributes =
+        [("id", &registration.id), ("version", &registration.version), ("zone", &registration.zone)];
+    let set_attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty());
+
+    let labels = registration.labels.iter().map(|(name, value)| (name.as_str(), value));
+    let public_labels = labels.filter(|(name, value)| !may_be_secret(name, value));
+    set_attributes.chain(public_labels).map(|(name, value)| format!("{name}={value}")).collect()
 }
 
 /// Returns whether `tag` is an instance's version, its zone, or the name of a label that is not

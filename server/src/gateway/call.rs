@@ -181,13 +181,17 @@ async fn next_object(body: &mut BodyStream<Body>, splitter: &mut Splitter) -> Re
     }
 }
 
-/// Reads the encoded message from a unary gRPC response.
+/// Returns the gRPC status in the headers or trailers of a response, unless it is absent or `Ok`.
+pub fn error_status(headers: &HeaderMap) -> Option<Status> {
+    Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)
+}
+
+/// Reads the encoded message from a unary gRPC response. A response without a message yields the
+/// empty message.
 ///
 /// # Errors
 /// Returns the gRPC status if the call failed.
 pub async fn read_message(response: Response<Body>) -> Result<Bytes, Status> {
-    let error_status =
-        |headers: &HeaderMap| Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
     if let Some(status) = error_status(response.headers()) {
         return Err(status);
     }

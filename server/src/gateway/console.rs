@@ -168,13 +168,11 @@ fn serve_file(shared: &Shared, path: &str, request_headers: &HeaderMap) -> Respo
     };
 
     let is_cached = request_headers.get(IF_NONE_MATCH) == Some(&*FILES_ETAG);
-    let mut response = Response::new(if is_cached {
-        Body::empty()
-    } else {
-        Body::new(http_body_util::Full::from(*content))
-    });
+    let mut response = Response::new(Body::empty());
     if is_cached {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
+    } else {
+        *response.body_mut() = Body::new(http_body_util::Full::from(*content));
     }
 
     let content_type = match name.rsplit_once('.') {

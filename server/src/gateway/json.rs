@@ -29,19 +29,21 @@ pub fn read(json: &[u8], descriptor: &MessageDescriptor) -> Result<Decoded, Stri
         return Ok(Decoded::default());
     }
 
-    let mut unknown = Vec::new();
     let mut reader = serde_json::Deserializer::from_slice(json);
-    let mut parsed = DynamicMessage::deserialize(descriptor.clone(), &mut reader)
-        .and_then(|message| reader.end().map(|()| message));
-    if parsed.is_err() {
-        // Retry with normalized JSON. prost-reflect's option to ignore unknown fields would also
-        // ignore unknown enum names, which must be rejected.
-        let mut value: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-        normalize(&mut value, descriptor, &mut unknown);
-        parsed = DynamicMessage::deserialize(descriptor.clone(), value);
+    let strictly_parsed = DynamicMessage::deserialize(descriptor.clone(), &mut reader);
+    if let Ok(message) = strictly_parsed
+        && reader.end().is_ok()
+    {
+        return Ok(Decoded { bytes: message.encode_to_vec(), unknown: Vec::new() });
     }
 
-    let message = parsed.map_err(|error| error.to_string())?;
+    // Retry with normalized JSON. prost-reflect's option to ignore unknown fields would also ignore
+    // unknown enum names, which must be rejected.
+    let mut value: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    let mut unknown = Vec::new();
+    normalize(&mut value, descriptor, &mut unknown);
+    let message =
+        DynamicMessage::deserialize(descriptor.clone(), value).map_err(|error| error.to_string())?;
     Ok(Decoded { bytes: message.encode_to_vec(), unknown })
 }
 

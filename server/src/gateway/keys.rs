@@ -229,24 +229,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
 
     /// Serves a GET. With `wait`, first waits for the key to differ from the caller's version.
     async fn read(&self, request: &KeyRequest, budget: &Budget) -> Result<Response<Body>, Status> {
-        let mut range: RangeResponse = self.unary(RANGE, &request.range()).await?;
-        if let Some(wait) = request.wait
-            && !is_modified(request, &range)
-        {
-            let next_revision = range.header.as_ref().map_or(0, |header| header.revision) + 1;
-            // Keep only the revision during the wait, to save memory. The client already has the
-            // value.
-            let revision_only =
-                |kv: &KeyValue| KeyValue { mod_revision: kv.mod_revision, ..KeyValue::default() };
-            range.kvs = range.kvs.iter().map(revision_only).collect();
-
-            // After a timeout, the first response is still current.
-            let waited = tokio::time::timeout(wait, self.next_change(request, next_revision)).await;
-            if let Ok(changed) = waited {
-                changed?;
-                range = self.unary(RANGE, &request.range()).await?;
-            }
-        }
+        let range = self.range_after_wait(request).await?;
 
         let Some(record) = range.kvs.first() else { return Ok(not_found()) };
         if let Some(expected) = request.if_match
@@ -270,28 +253,47 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         Ok(with_etag(response, record.mod_revision))
     }
 
+    /// Reads the key. If the caller has its current version and has set `wait`, waits up to that
+    /// long for a change. After a timeout, the returned record has only its `mod_revision`.
+    async fn range_after_wait(&self, request: &KeyRequest) -> Result<RangeResponse, Status> {
+        let mut range: RangeResponse = self.unary(RANGE, &request.range()).await?;
+        let Some(wait) = request.wait else { return Ok(range) };
+        if is_modified(request, &range) {
+            return Ok(range);
+        }
+
+        // Keep only the revision during the wait, to save memory. The client already has the value.
+        let revision_only = |kv: &KeyValue| KeyValue { mod_revision: kv.mod_revision, ..KeyValue::default() };
+        range.kvs = range.kvs.iter().map(revision_only).collect();
+
+        let next_revision = range.header.as_ref().map_or(0, |header| header.revision) + 1;
+        let waited = tokio::time::timeout(wait, self.next_change(request, next_revision)).await;
+        // After a timeout, the first response is still current.
+        let Ok(changed) = waited else { return Ok(range) };
+        changed?;
+        self.unary(RANGE, &request.range()).await
+    }
+
     /// Waits until the key is changed at this revision or later. Fails if the watch is cancelled or
     /// the member stops.
     async fn next_change(&self, request: &KeyRequest, start_revision: i64) -> Result<(), Status> {
         let key = request.key.clone().into();
         let create = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };
-        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let first = http_body::Frame::data(frame(&create.encode_to_vec()));
+        let watch_request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let first = http_body::Frame::data(frame(&watch_request.encode_to_vec()));
         // Keep the request stream open for as long as the watch is needed.
         let requests = stream::iter([Ok::<_, Status>(first)]).chain(stream::pending());
         let message = Body::new(StreamBody::new(Box::pin(requests)));
 
         let response = call::send(self.service.clone(), call::grpc_request(WATCH, self.head, message)).await;
-        if let Some(status) =
-            Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
-        {
+        if let Some(status) = call::error_status(response.headers()) {
             return Err(status);
         }
 
         let mut body = BodyStream::new(response.into_body());
         let mut messages = Unframer::default();
         while let Some(chunk) = body.next().await {
-            messages.push(chunk?.data_ref().map_or(&[][..], |chunk| chunk));
+            messages.push(&chunk?.into_data().unwrap_or_default());
             while let Some(message) = messages.next() {
                 let update =
                     WatchResponse::decode(message).map_err(|error| Status::internal(error.to_string()))?;
@@ -318,18 +320,19 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
                 let grant = LeaseGrantRequest { ttl, ..LeaseGrantRequest::default() };
                 self.unary::<LeaseGrantResponse>(GRANT, &grant).await?.id
             }
+            // The lease ID 0 means no lease.
             None => 0,
         };
 
         let put = PutRequest { key: request.key.clone().into(), value, lease, ..PutRequest::default() };
-        let written = self.conditional_txn(request, Operation::RequestPut(put)).await;
-        if lease != 0 && was_rejected(&written) {
+        let outcome = self.conditional_txn(request, Operation::RequestPut(put)).await;
+        if lease != 0 && was_rejected(&outcome) {
             // Revoke the unused lease. Errors can be ignored, because the lease expires anyway.
             let revoke = LeaseRevokeRequest { id: lease };
             let _ = self.unary::<LeaseRevokeResponse>(REVOKE, &revoke).await;
         }
 
-        let written = written?;
+        let written = outcome?;
         if !written.succeeded {
             return Ok(condition_failed(&written));
         }

@@ -205,9 +205,10 @@ impl Calls {
 
         let (abort, registration) = AbortHandle::new_pair();
         entry.insert(abort);
-        let call = Abortable::new((self.dispatch)(unary).then(call::read_message), registration);
-        let call = call.map(move |result| {
-            response(id, result.unwrap_or_else(|_| Err(Status::cancelled("the client cancelled the call"))))
+        let reply = (self.dispatch)(unary).then(call::read_message);
+        let call = Abortable::new(reply, registration).map(move |outcome| match outcome {
+            Ok(result) => response(id, result),
+            Err(_aborted) => response(id, Err(Status::cancelled("the client cancelled the call"))),
         });
         self.running.push(call.boxed());
         Ok(None)

@@ -128,37 +128,50 @@ impl Pages {
                 Some(page) => typed_response(StatusCode::OK, CONTENT_TYPE, page),
                 None => text_response(StatusCode::SERVICE_UNAVAILABLE, "this member is stopping\n"),
             },
-            // Only paths that start with `/livez` or `/readyz` remain.
-            _ => match path.strip_prefix("/livez") {
-                Some(rest) => self.run_checks("livez", LIVENESS_CHECKS, rest, query).await,
-                None => {
-                    self.run_checks("readyz", READINESS_CHECKS, path.trim_start_matches("/readyz"), query)
-                        .await
-                }
-            },
+            _ => self.probe(path, query).await,
         }
+    }
+
+    /// Serves a `path` that starts with `/livez` or `/readyz`.
+    async fn probe(&self, path: &str, query: &str) -> Response<Body> {
+        if let Some(subpath) = path.strip_prefix("/livez") {
+            return self.run_checks("livez", LIVENESS_CHECKS, subpath, query).await;
+        }
+
+        let subpath = path.trim_start_matches("/readyz");
+        self.run_checks("readyz", READINESS_CHECKS, subpath, query).await
     }
 
     /// Serves `/health` with etcd's parameters, reasons and body.
     async fn health(&self, query: &str) -> Response<Body> {
-        let excluded = query_values(query, "exclude");
+        match self.unhealthy_reason(query).await {
+            None => {
+                self.healthy.increment(1);
+                let body = json!({ "health": "true", "reason": "" });
+                text_response(StatusCode::OK, body.to_string())
+            }
+            Some(reason) => {
+                self.unhealthy.increment(1);
+                let body = json!({ "health": "false", "reason": reason });
+                text_response(StatusCode::SERVICE_UNAVAILABLE, body.to_string())
+            }
+        }
+    }
+
+    /// Returns etcd's reason for a failure of `/health`, or `None` if this member is healthy.
+    async fn unhealthy_reason(&self, query: &str) -> Option<String> {
+        let excluded: Vec<&str> = query_values(query, "exclude").collect();
+        if let Some(alarm) = self.first_active_alarm(&excluded) {
+            return Some(format!("ALARM {alarm}"));
+        }
+
         let serializable = query_values(query, "serializable").any(|value| value == "true");
-        let reason = match self.first_active_alarm(&excluded.collect::<Vec<_>>()) {
-            Some(alarm) => format!("ALARM {alarm}"),
-            None if !serializable && self.problem() == Some(Problem::NoLeader) => "RAFT NO LEADER".to_owned(),
-            None => match self.first_failure(serializable).await {
-                Some(error) => format!("RANGE ERROR:{error}"),
-                None => String::new(),
-            },
-        };
+        if !serializable && self.problem() == Some(Problem::NoLeader) {
+            return Some("RAFT NO LEADER".to_owned());
+        }
 
-        let healthy = reason.is_empty();
-        let counter = if healthy { &self.healthy } else { &self.unhealthy };
-        counter.increment(1);
-
-        let status = if healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        let body = json!({ "health": if healthy { "true" } else { "false" }, "reason": reason });
-        text_response(status, body.to_string())
+        let error = self.first_failure(serializable).await?;
+        Some(format!("RANGE ERROR:{error}"))
     }
 
     /// Runs the `/health` checks and returns the first error. With `serializable`, checks only

@@ -74,15 +74,10 @@ impl Discovery {
     async fn targets(self, query: Query) -> Response<Body> {
         match self.instances(&query).await {
             Ok(Some(instances)) => {
-                let groups = instances
-                    .iter()
-                    .filter_map(|instance| to_target_group(instance, query.endpoint.as_deref()));
-                let groups: Vec<_> = groups.collect();
-                typed_response(
-                    StatusCode::OK,
-                    "application/json",
-                    serde_json::Value::Array(groups).to_string(),
-                )
+                let to_group = |instance| to_target_group(instance, query.endpoint.as_deref());
+                let groups: Vec<_> = instances.iter().filter_map(to_group).collect();
+                let body = serde_json::Value::Array(groups).to_string();
+                typed_response(StatusCode::OK, "application/json", body)
             }
             Ok(None) => {
                 let line = |service| format!("service {service:?} has no instances and no policy\n");
@@ -106,8 +101,9 @@ impl Discovery {
             let mut request = LookupRequest { services: Some(range), selector, ..LookupRequest::default() };
             loop {
                 let page = self.registry.lookup(request.clone()).await?;
-                instances
-                    .extend(page.instances.into_iter().filter(|instance| instance.health() != Health::Lost));
+                let not_lost =
+                    page.instances.into_iter().filter(|instance| instance.health() != Health::Lost);
+                instances.extend(not_lost);
                 request.after = page.next;
                 if request.after.is_none() {
                     break;
@@ -148,9 +144,7 @@ pub async fn authorize<S: GrpcRoutes>(service: S, head: &Parts) -> Result<(), St
         let message = Body::new(Full::from(frame(&lookup.encode_to_vec())));
         let response = call::send(service.clone(), call::grpc_request(LOOKUP, head, message)).await;
 
-        if let Some(status) =
-            Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
-        {
+        if let Some(status) = call::error_status(response.headers()) {
             return Err(status);
         }
     }
@@ -175,6 +169,7 @@ pub fn unauthorized(status: &Status) -> Response<Body> {
 }
 
 impl Query {
+    /// Parses the query string of a request. The error is a message for the client.
     fn parse(query: &str) -> Result<Query, String> {
         let mut parsed = Query::default();
         for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
@@ -232,10 +227,10 @@ impl Query {
 
 /// Converts an instance to a Prometheus target group. Returns `None` if the instance lacks the
 /// requested endpoint.
-fn to_target_group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_json::Value> {
+fn to_target_group(instance: &Instance, endpoint_name: Option<&str>) -> Option<serde_json::Value> {
     let registration = instance.registration.as_ref()?;
     let find_endpoint = |name: &str| registration.endpoints.iter().find(|endpoint| endpoint.name == name);
-    let endpoint = match endpoint {
+    let endpoint = match endpoint_name {
         Some(name) => find_endpoint(name)?,
         None => find_endpoint(DEFAULT_ENDPOINT).or(registration.endpoints.first())?,
     };
@@ -255,17 +250,17 @@ fn to_target_group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_
         ("stale", instance.stale.to_string()),
     ];
 
-    let attributes =
-        attributes.into_iter().map(|(name, value)| (format!("{LABEL_PREFIX}{name}"), value.into()));
-    let labels = registration.labels.iter();
-    let labels = labels.map(|(name, value)| {
-        (format!("{LABEL_PREFIX}label_{}", sanitize_label(name)), value.as_str().into())
-    });
-    let mut labels: serde_json::Map<String, serde_json::Value> = attributes.chain(labels).collect();
+    let mut labels = serde_json::Map::new();
+    for (name, value) in attributes {
+        labels.insert(format!("{LABEL_PREFIX}{name}"), value.into());
+    }
+    for (name, value) in &registration.labels {
+        labels.insert(format!("{LABEL_PREFIX}label_{}", sanitize_label(name)), value.as_str().into());
+    }
 
     // Prometheus drops labels with empty values, so list their names as Consul lists tags.
-    let tags = registration.labels.iter().filter(|(_, value)| value.is_empty());
-    let tags: Vec<&str> = tags.map(|(name, _)| name.as_str()).collect();
+    let empty_labels = registration.labels.iter().filter(|(_, value)| value.is_empty());
+    let tags: Vec<&str> = empty_labels.map(|(name, _)| name.as_str()).collect();
     if !tags.is_empty() {
         labels.insert(format!("{LABEL_PREFIX}tags"), format!(",{},", tags.join(",")).into());
     }

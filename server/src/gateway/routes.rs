@@ -41,13 +41,13 @@ impl Routes {
     /// Builds a route for each RPC that has an HTTP rule in the embedded descriptors.
     pub fn new() -> Routes {
         let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
-        let rule =
+        let http_option =
             pool.get_extension_by_name("google.api.http").expect("the descriptors include google.api.http");
 
         let mut table = Routes { routes: Vec::new(), paths: HashMap::new() };
         for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
             let options = method.options();
-            if !options.has_extension(&rule) {
+            if !options.has_extension(&http_option) {
                 continue;
             }
 
@@ -59,7 +59,7 @@ impl Routes {
                 client_streaming: method.is_client_streaming(),
                 server_streaming: method.is_server_streaming(),
             });
-            if let Value::Message(rule) = &*options.get_extension(&rule) {
+            if let Value::Message(rule) = &*options.get_extension(&http_option) {
                 table.add_paths(rule, index);
             }
         }

@@ -102,10 +102,10 @@ impl Text {
             self.unread = frame.into_data().unwrap_or_default();
         }
 
-        Ok(Some(match self.unread.len() {
-            ..=FRAME_BYTES => std::mem::take(&mut self.unread),
-            _ => self.unread.split_to(FRAME_BYTES),
-        }))
+        if self.unread.len() > FRAME_BYTES {
+            return Ok(Some(self.unread.split_to(FRAME_BYTES)));
+        }
+        Ok(Some(std::mem::take(&mut self.unread)))
     }
 
     /// Streams `first`, then the remaining chunks. An error between two messages is sent as a final

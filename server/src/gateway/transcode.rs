@@ -213,9 +213,11 @@ fn begin_value(
 
 /// Writes a varint as JSON: 64-bit integers as strings, and known enum values by name.
 fn write_number(kind: &Kind, value: u64, text: &mut Vec<u8>) -> serde_json::Result<()> {
-    let quote = matches!(kind, Kind::Int64 | Kind::Uint64).then_some(b'"');
+    let is_quoted = matches!(kind, Kind::Int64 | Kind::Uint64);
+    if is_quoted {
+        text.push(b'"');
+    }
 
-    text.extend(quote);
     match kind {
         Kind::Bool => serde_json::to_writer(&mut *text, &(value != 0)),
         Kind::Uint32 | Kind::Uint64 => serde_json::to_writer(&mut *text, &value),
@@ -224,7 +226,9 @@ fn write_number(kind: &Kind, value: u64, text: &mut Vec<u8>) -> serde_json::Resu
         }
         _ => serde_json::to_writer(&mut *text, &value.cast_signed()),
     }?;
-    text.extend(quote);
 
+    if is_quoted {
+        text.push(b'"');
+    }
     Ok(())
 }

@@ -52,6 +52,7 @@ impl Changes {
         tokio::task::spawn_blocking(move || counters.count(&change));
     }
 
+    /// Counts the puts and deletions of a change, and the [`KeyEvent`]s among them.
     fn count(&self, change: &Change) {
         let mut deletions = 0;
         for event in &change.events {

@@ -101,6 +101,19 @@ impl Grpc {
     }
 }
 
+/// Returns the counter that etcd has for the requests of this method, or a no-op if it has none.
+fn etcd_request_counter(registry: &Registry, service: &str, method: &str) -> Counter {
+    let counter = |name, help| registry.counter((name, help), &[]);
+    match (service, method) {
+        ("etcdserverpb.KV", "Range") => counter(
+            "etcd_mvcc_range_total",
+            "Range requests received by this member, excluding those in transactions.",
+        ),
+        ("etcdserverpb.KV", "Txn") => counter("etcd_mvcc_txn_total", "Transactions received by this member."),
+        _ => Counter::noop(),
+    }
+}
+
 impl Method {
     fn new(
         registry: &Registry,
@@ -116,8 +129,9 @@ impl Method {
             [("grpc_type", kind.label()), ("grpc_service", service.as_str()), ("grpc_method", method.name())];
         let counter = |name, help| registry.counter((name, help), &labels);
         let handled = |code| {
-            let labels = [labels[0], labels[1], labels[2], ("grpc_code", code)];
-            registry.counter(("grpc_server_handled_total", "RPCs completed, by status code."), &labels)
+            let [type_label, service_label, method_label] = labels;
+            let with_code = [type_label, service_label, method_label, ("grpc_code", code)];
+            registry.counter(("grpc_server_handled_total", "RPCs completed, by status code."), &with_code)
         };
         let warns_if_slow = kind.is_unary() && package == ETCD_PACKAGE;
 
@@ -133,19 +147,7 @@ impl Method {
                 ("grpc_server_handling_seconds", "Duration of RPCs; for streams, until the stream ends."),
                 &labels,
             ),
-            etcd_counter: match (service.as_str(), method.name()) {
-                ("etcdserverpb.KV", "Range") => registry.counter(
-                    (
-                        "etcd_mvcc_range_total",
-                        "Range requests received by this member, excluding those in transactions.",
-                    ),
-                    &[],
-                ),
-                ("etcdserverpb.KV", "Txn") => {
-                    registry.counter(("etcd_mvcc_txn_total", "Transactions received by this member."), &[])
-                }
-                _ => Counter::noop(),
-            },
+            etcd_counter: etcd_request_counter(registry, &service, method.name()),
         }
     }
 
@@ -157,6 +159,8 @@ impl Method {
         self.sent.increment(messages);
     }
 
+    /// Logs a rate-limited warning if a call was slow and the method has a slow log. `code` is the
+    /// number of the call's gRPC status code.
     fn warn_if_slow(&self, elapsed: Duration, code: usize) {
         if let Some(slow) = &self.slow
             && slow.is_slow(elapsed)

@@ -34,6 +34,7 @@ impl Process {
         }
     }
 
+    /// Samples the CPU time, memory and open files. Without `/proc`, reports 0 open files.
     pub fn update(&self) {
         let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
         self.cpu.set(cpu_time.tv_sec as f64 + cpu_time.tv_nsec as f64 / 1e9);

@@ -118,6 +118,7 @@ impl Registry {
     }
 }
 
+/// Appends one series to `page` in the Prometheus text format.
 fn write_series(page: &mut String, name: &str, labels: &LabelSet, value: &Value) {
     const NO_EXTRA_LABEL: Option<(&str, &str)> = None;
     match value {

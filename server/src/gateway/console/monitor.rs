@@ -99,6 +99,7 @@ impl Monitor {
         }
     }
 
+    /// Samples the requests and the size of the data every [`SAMPLE_INTERVAL_MS`]. Never returns.
     async fn record_samples(&self) {
         let mut previous = self.grpc.prompt_calls();
         loop {
