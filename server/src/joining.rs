@@ -96,7 +96,8 @@ pub enum Error {
     NoMatch { local: String, cluster: String },
 }
 
-/// Decides the identity of a member without data. `timeout` bounds each call to a peer.
+/// Decides the identity of a member without data by querying the other members. To join an existing
+/// cluster, makes up to `ATTEMPTS_MAX` attempts. `timeout` bounds each call to a peer.
 pub async fn resolve_identity(
     bootstrap: &Bootstrap,
     state: ClusterState,
@@ -104,20 +105,20 @@ pub async fn resolve_identity(
     timeout: Duration,
 ) -> Result<Identity, Error> {
     let others = bootstrap.members.iter().filter(|(other, _)| **other != bootstrap.name);
-    let others: Vec<Vec<String>> = others.map(|(_, urls)| url_strings(urls)).collect();
+    let peer_urls: Vec<Vec<String>> = others.map(|(_, urls)| url_strings(urls)).collect();
 
     if state == ClusterState::New {
-        let responses = describe_all(&others, net, timeout).await;
+        let responses = describe_all(&peer_urls, net, timeout).await;
         return founder_or_assigned_identity(bootstrap, &responses);
     }
 
-    if others.is_empty() {
+    if peer_urls.is_empty() {
         return Err(Error::NoPeers);
     }
 
     let mut attempts = 1;
     loop {
-        let responses = describe_all(&others, net, timeout).await;
+        let responses = describe_all(&peer_urls, net, timeout).await;
         match assigned_identity(bootstrap, &responses) {
             // The peers may still be starting, or may not have applied this member's addition.
             Err(Error::NoResponse { .. } | Error::CountUnequal { .. } | Error::NoMatch { .. })
@@ -245,7 +246,11 @@ fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) ->
         first_members,
     };
 
-    responses.iter().try_for_each(|response| check_first_start(&identity, None, response))?;
+    // This member has no incarnation yet, so any that a peer knows is from an earlier start.
+    let incarnation = None;
+    for response in responses {
+        check_first_start(&identity, incarnation, response)?;
+    }
     Ok(identity)
 }
 

@@ -66,9 +66,10 @@ impl<'a> Admission<'a> {
 
             // The slowest member to start may be the only one with data. Before bootstrapping a
             // cluster, wait up to one election timeout for all members to respond.
-            let may_proceed = self.missing_peer_urls(&responses).is_empty()
-                || responses.values().any(|response| !response.voters.is_empty())
-                || self.clock.now_ms() >= grace_ends_ms;
+            let have_all_responded = self.missing_peer_urls(&responses).is_empty();
+            let is_cluster_running = responses.values().any(|response| !response.voters.is_empty());
+            let may_proceed =
+                have_all_responded || is_cluster_running || self.clock.now_ms() >= grace_ends_ms;
             if may_proceed && self.is_quorum(&responses) {
                 if let Some(claim) = claim.take() {
                     claim()?;
@@ -127,24 +128,29 @@ impl<'a> Admission<'a> {
     /// Asks the members in `responded` to store this member's incarnation, and returns the
     /// responses that confirm it. Versions without incarnations count as confirming, because they
     /// recognize a member by its published name instead.
+    ///
+    /// Also merges the incarnations that the peers know into the local table. Fails if a peer knows
+    /// another incarnation of this member.
     async fn register(&self, responded: &Responses) -> Result<Responses, Error> {
         let incarnations = self.peers.incarnations();
         incarnations.set_stage(Stage::Registering);
 
-        let mut responses =
-            self.send(registration_request(self.peers), |id| responded.contains_key(&id)).await?;
-        responses.retain(|id, response| {
+        let responses = self.send(registration_request(self.peers), |id| responded.contains_key(&id)).await?;
+        let mut confirmations = Responses::new();
+        for (id, response) in responses {
             let is_stored = response.incarnations.contains_key(&self.identity.member.0);
-            let is_merged = incarnations.merge(MemberId(*id), &response.incarnations).is_ok();
-            is_earlier_version(response) || (is_stored && is_merged)
-        });
+            let is_merged = incarnations.merge(MemberId(id), &response.incarnations).is_ok();
+            if is_earlier_version(&response) || (is_stored && is_merged) {
+                confirmations.insert(id, response);
+            }
+        }
 
         incarnations.flushed().await;
         // Merging sets this stage if a peer knows another incarnation of this member.
         if incarnations.stage() == Stage::Refused {
             return Err(Error::AlreadyBootstrapped(self.identity.member));
         }
-        Ok(responses)
+        Ok(confirmations)
     }
 
     /// Sends `request` to the selected peers concurrently. Fails if a response shows that this

@@ -39,7 +39,7 @@ pub async fn open_incarnations(
     // A new log next to existing data means that the previous log was lost.
     let has_incarnation = table.contains_key(&local_id.0);
     let is_used = wal.state().last.is_some() || wal.vote().is_some_and(|vote| vote.term > 0);
-    // An earlier start leaves a vote for this member, even if it never used the log; see below.
+    // An earlier start leaves a vote for this member, even if it never used the log (`mark_log`).
     let is_new_log = !is_used && wal.vote().is_none_or(|vote| vote.node != local_id.0);
     let had_log = store.applied().is_some() || (claimed && has_incarnation);
     if is_new_log && had_log {
@@ -51,11 +51,7 @@ pub async fn open_incarnations(
         incarnations::save(&*disk, dir, peers.cluster(), local_id, &table).map_err(storage_error)?;
     }
     if is_new_log {
-        // Raft ignores a vote of term 0. It lets the next start tell an unused log from a lost one.
-        let (done, saved) = oneshot::channel();
-        let vote = Vote { term: 0, node: local_id.0, committed: false };
-        wal.save_vote(vote, move |outcome| drop(done.send(outcome)));
-        saved.await.map_err(io::Error::other).flatten().map_err(storage_error)?;
+        mark_log(wal, local_id.0).await.map_err(storage_error)?;
     }
 
     let stage = if is_used { Stage::Admitted } else { Stage::Unregistered };
@@ -72,6 +68,15 @@ pub async fn open_incarnations(
             }
         }
     })
+}
+
+/// Saves a vote for `member` in term 0, and waits until it is durable. Raft ignores such a vote,
+/// but it lets the next start tell an unused log from a lost one.
+async fn mark_log(wal: &Wal, member: u64) -> io::Result<()> {
+    let (done, saved) = oneshot::channel();
+    let vote = Vote { term: 0, node: member, committed: false };
+    wal.save_vote(vote, move |outcome| drop(done.send(outcome)));
+    saved.await.map_err(io::Error::other).flatten()
 }
 
 /// Writes the known incarnations on a blocking thread, and then marks them as durable.

@@ -81,6 +81,7 @@ impl Compactor {
                 continue;
             }
 
+            // Compact only once per `SAMPLES` samples, at the revision of a `period` ago.
             let oldest = samples.pop_front().expect("a sample was just pushed");
             if samples_since_compaction >= SAMPLES {
                 samples_since_compaction = 0;
@@ -109,12 +110,12 @@ impl Compactor {
                 samples.pop_front();
             }
 
-            let (bytes, level) = {
+            let (history_bytes, level) = {
                 let machine = self.view.machine();
                 (machine.index().internal_history_bytes(), machine.level())
             };
             let is_leader = self.consensus.leadership().borrow().is_leader;
-            if !is_leader || level < INTERNAL_HISTORY || bytes <= bytes_max {
+            if !is_leader || level < INTERNAL_HISTORY || history_bytes <= bytes_max {
                 continue;
             }
 
@@ -128,7 +129,9 @@ impl Compactor {
             let request = CompactInternal { revision: revision.0 };
             let written = self.writer.write_internal(command(Operation::CompactInternal(request))).await;
             match written {
-                Ok(_) => tracing::debug!(%revision, bytes, "compacted the history of internal keys"),
+                Ok(_) => {
+                    tracing::debug!(%revision, bytes = history_bytes, "compacted the history of internal keys")
+                }
                 Err(error) => {
                     tracing::debug!(?error, "cannot compact the history of internal keys; retrying")
                 }

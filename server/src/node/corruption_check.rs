@@ -197,17 +197,21 @@ impl CorruptionCheck {
                 "history differs between members ({basis}): raising the CORRUPT alarm; take a backup from a healthy member, \
                  remove the corrupt member and add it again, then run etcdctl alarm disarm"
             );
-
-            let alarm = AlarmRequest {
-                action: AlarmAction::Activate as i32,
-                member_id: member,
-                alarm: AlarmType::Corrupt as i32,
-            };
-            if let Err(error) = self.writer.write_internal(command(Operation::Alarm(alarm))).await {
-                tracing::error!(?error, "cannot raise the CORRUPT alarm; retrying at the next check");
-            }
+            self.activate_alarm(member).await;
         }
         Ok(())
+    }
+
+    /// Proposes the CORRUPT alarm for `member`. A failure is only logged.
+    async fn activate_alarm(&self, member: u64) {
+        let alarm = AlarmRequest {
+            action: AlarmAction::Activate as i32,
+            member_id: member,
+            alarm: AlarmType::Corrupt as i32,
+        };
+        if let Err(error) = self.writer.write_internal(command(Operation::Alarm(alarm))).await {
+            tracing::error!(?error, "cannot raise the CORRUPT alarm; retrying at the next check");
+        }
     }
 
     /// Returns the checksums of this member and of those `members` that respond, all over the same
@@ -240,6 +244,7 @@ impl CorruptionCheck {
                     }
                     Some(Outcome::Compacted(floor)) if floor > window.upto => return Ok(None),
                     Some(Outcome::Compacted(floor)) => {
+                        // The checksums so far cover another window, so start over.
                         window.floor = window.floor.max(floor);
                         continue 'window;
                     }

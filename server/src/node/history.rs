@@ -90,15 +90,14 @@ async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, 
 /// [`ReadResult::Large`] if the first revision alone is too large.
 fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) -> Result<ReadResult, Fatal> {
     let mut scan = view.store().scanner(RecordId::first_of(from), RecordId::first_of(upto.next()))?;
-    let mut records = Vec::new();
+    let mut records: Vec<(RecordId, Bytes)> = Vec::new();
     // Read chunks until the records include at least one whole revision.
     let last_revision = loop {
         let chunk = scan.chunk(RECORDS_PER_STEP, BYTES_PER_STEP)?;
         records.extend(chunk.records);
         let Some(next) = chunk.next else { break upto };
 
-        let first_revision =
-            records.first().map_or(next.main, |(record_id, _): &(RecordId, Bytes)| record_id.main);
+        let first_revision = records.first().map_or(next.main, |(record_id, _)| record_id.main);
         if first_revision < next.main {
             // Leave out the revision that continues in the next chunk.
             records.retain(|(record_id, _)| record_id.main < next.main);
@@ -109,19 +108,29 @@ fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) 
         }
     };
 
-    // Decode the records into one change per revision.
+    let changes = decode_changes(view, interval, &records)?;
+    Ok(ReadResult::Small(changes, last_revision))
+}
+
+/// Decodes `records`, which are ordered by revision, into one change per revision. Omits the
+/// revisions without an event in `interval`.
+fn decode_changes(
+    view: &View,
+    interval: &Interval,
+    records: &[(RecordId, Bytes)],
+) -> Result<Vec<IndexedChange>, Fatal> {
     let mut changes = Vec::new();
     for revision_records in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
-        let mut events = Vec::new();
+        let mut events: Vec<Event> = Vec::new();
         for (record_id, record) in revision_records {
             events.extend(decode_event(view, interval, *record_id, record)?);
         }
-        if !events.is_empty() {
-            let revision = Revision(revision_records[0].0.main);
+        if let Some(first) = events.first() {
+            let revision = Revision(first.record_id.main);
             changes.push(IndexedChange::new(Arc::new(Change { revision, events: events.into() })));
         }
     }
-    Ok(ReadResult::Small(changes, last_revision))
+    Ok(changes)
 }
 
 /// Decodes a record into an event. Returns `None` if its key is outside `interval`, or if it is

@@ -274,7 +274,8 @@ impl Leases {
         tokio::time::timeout(self.timeout, promoted).await.unwrap_or(Err(Unavailable::TimedOut.into()))
     }
 
-    /// Returns the remaining time of a lease, or `None` if it does not exist.
+    /// Returns the remaining time of a lease (`None` if it does not exist) and the revision of the
+    /// read. The time comes from the leader. Fails if `author` may not read the lease.
     pub async fn time_to_live(
         &self,
         author: Option<&Author>,
@@ -284,19 +285,7 @@ impl Leases {
         let mut attempts = self.attempts();
         self.read_index.confirm().await?;
 
-        let remaining = loop {
-            let leader = attempts.select_leader();
-            let request = async {
-                match leader {
-                    Leader::Local => self.remaining_as_leader(id).await,
-                    Leader::Remote(leader) => self.remote.remaining(leader, id).await.map_err(Error::from),
-                    Leader::Unknown => Err(Unavailable::NoLeader.into()),
-                }
-            };
-            if let Some(remaining) = attempts.attempt(request).await? {
-                break remaining;
-            }
-        };
+        let remaining = self.fetch_remaining(&mut attempts, id).await?;
 
         let author = author.cloned();
         let describe = move |view: &View| {
@@ -328,6 +317,24 @@ impl Leases {
         self.view.inspect(describe).await?
     }
 
+    /// Fetches the remaining seconds of a lease from the leader, retrying within `attempts`.
+    /// Returns `None` if the lease does not exist.
+    async fn fetch_remaining(&self, attempts: &mut Attempts, id: LeaseId) -> Result<Option<i64>, Error> {
+        loop {
+            let leader = attempts.select_leader();
+            let request = async {
+                match leader {
+                    Leader::Local => self.remaining_as_leader(id).await,
+                    Leader::Remote(leader) => self.remote.remaining(leader, id).await.map_err(Error::from),
+                    Leader::Unknown => Err(Unavailable::NoLeader.into()),
+                }
+            };
+            if let Some(remaining) = attempts.attempt(request).await? {
+                return Ok(remaining);
+            }
+        }
+    }
+
     /// Returns the remaining seconds of a lease as the leader, or `None` if it does not exist.
     pub(super) async fn remaining_as_leader(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         self.confirm_as_leader().await?;
@@ -343,7 +350,8 @@ impl Leases {
         Ok(remaining.map(|ttl| ttl.remaining_s))
     }
 
-    /// Returns all leases, the earliest deadline first.
+    /// Returns all leases, the earliest deadline first, and the current revision. The order comes
+    /// from the leader. Fails if `author` may not list them.
     pub async fn list(&self, author: Option<&Author>) -> Result<(Vec<LeaseId>, Revision), Error> {
         let mut attempts = self.attempts();
         self.read_index.confirm().await?;

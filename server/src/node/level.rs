@@ -119,8 +119,11 @@ impl Gate {
         // Catch up and check again, in case this member has not applied the raise yet. Boxed, to
         // keep the future of every write small.
         Box::pin(self.read_index.confirm()).await?;
+        if is_reached() {
+            return Ok(());
+        }
+
         match required {
-            _ if is_reached() => Ok(()),
             AUTH => Err(Refusal::AuthUnsupported.into()),
             _ => Err(Refusal::UnknownCommand.into()),
         }
@@ -152,7 +155,9 @@ impl Raiser {
                 for (member, support) in &reported {
                     // A member that is silent in the first rounds is probably starting.
                     let is_due = support.is_some() || backoff >= BACKOFF_MAX;
-                    if is_due && logged.insert((member.id, *support)) {
+                    let key = (member.id, *support);
+                    if is_due && !logged.contains(&key) {
+                        logged.insert(key);
                         self.log_member_level(member, *support);
                     }
                 }
@@ -175,8 +180,10 @@ impl Raiser {
 
         let voters = self.consensus.voters();
         let mut members: Vec<Member> = self.view.machine().members().iter().cloned().collect();
-        // A member has no name until it has started.
-        members.retain(|member| !is_at_limit || member.name.is_empty() || !voters.contains(&member.id));
+        if is_at_limit {
+            // A member has no name until it has started.
+            members.retain(|member| member.name.is_empty() || !voters.contains(&member.id));
+        }
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
         let levels = join_all(ids.iter().map(|id| self.levels.fetch(*id))).await;
 
@@ -264,7 +271,8 @@ pub async fn fetch_support(peers: &Peers, member: u64) -> Option<Support> {
             Some(Support { allowed, supported: supported.unwrap_or(allowed) })
         }
         // Versions from before feature levels lack this service.
-        Err(status) => (status.code() == Code::Unimplemented).then_some(Support { allowed: 0, supported: 0 }),
+        Err(status) if status.code() == Code::Unimplemented => Some(Support { allowed: 0, supported: 0 }),
+        Err(_) => None,
     }
 }
 

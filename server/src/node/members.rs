@@ -118,7 +118,8 @@ impl Members {
         self.change(Operation::Promote(id)).await
     }
 
-    /// Transfers leadership to a voter. Fails unless this member leads.
+    /// Transfers leadership to the voter `to`, and waits until it leads. Fails if this member does
+    /// not lead, if another member is elected, or on a timeout.
     pub async fn transfer_leadership(&self, to: u64) -> Result<(), Error> {
         let Members { membership, consensus, .. } = self;
         let mut leadership = consensus.leadership();
@@ -188,9 +189,6 @@ impl Members {
             followers.retain(|id, _| others.contains(id));
             let last_index = consensus.progress().last;
             let waited = Duration::from_millis(clock.now_ms() - started_ms);
-            let is_caught_up = |follower: &Follower| {
-                is_connected(follower, waited) && follower.matched + TRANSFER_LAG >= last_index
-            };
 
             // A preferred voter may be further away than the one that responds first.
             if waited < PREFERRED_VOTER_TIMEOUT {
@@ -199,7 +197,7 @@ impl Members {
                 followers.retain(|_, follower| Some(follower.priority) == highest);
             }
 
-            let ready = followers.iter().filter(|(_, follower)| is_caught_up(follower));
+            let ready = followers.iter().filter(|(_, follower)| can_take_over(follower, waited, last_index));
             if let Some((id, _)) = ready.min_by_key(|(_, follower)| Reverse(follower.priority)) {
                 return Some(*id);
             }
@@ -347,6 +345,8 @@ impl Members {
     }
 
     /// Validates and commits a membership change as the leader. A change may take several steps.
+    /// Waits up to one election timeout for silent members before it judges the cluster's health.
+    /// Returns the log index of the resulting membership, and its members.
     async fn change_as_leader(&self, change: &MembershipChange) -> Result<ChangeResult, Error> {
         let Some(operation) = &change.operation else { return Err(Refused::NotFound.into()) };
         let Members { consensus, clock, settings: ChangeSettings { rules, election_timeout, .. }, .. } = self;
@@ -446,7 +446,7 @@ impl Members {
             let follower = followers.get(&to).ok_or(Error::BadTransferee)?;
             let last_index = consensus.progress().last;
             let waited = Duration::from_millis(clock.now_ms() - started_ms);
-            if is_connected(follower, waited) && follower.matched + TRANSFER_LAG >= last_index {
+            if can_take_over(follower, waited, last_index) {
                 return Ok(());
             }
 
@@ -466,6 +466,12 @@ impl Members {
 
 fn is_connected(follower: &Follower, max_silence: Duration) -> bool {
     follower.last_contact.is_some_and(|ago| ago < max_silence)
+}
+
+/// Returns true if `follower` has responded within `max_silence`, and its log is at most
+/// [`TRANSFER_LAG`] entries behind `last_index`.
+fn can_take_over(follower: &Follower, max_silence: Duration, last_index: u64) -> bool {
+    is_connected(follower, max_silence) && follower.matched + TRANSFER_LAG >= last_index
 }
 
 /// Checks peer URLs from a client. Returns them sorted and without duplicates.

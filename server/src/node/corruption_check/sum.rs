@@ -80,6 +80,9 @@ impl Outcome {
 }
 
 /// Computes the checksum of a window. Reads the store in steps, concurrently with other work.
+///
+/// Returns `Behind` if this member has not reached the window's end or has another revision of
+/// users and roles, and `Compacted` if history that the checksum needs is gone.
 pub async fn compute(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal> {
     let (current, auth_bytes) = {
         let machine = view.machine();

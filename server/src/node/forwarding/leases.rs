@@ -117,8 +117,11 @@ impl RemoteLeases {
         ids: Vec<i64>,
         stream: &mut LeaderStream<RenewRequest, RenewResponse>,
     ) -> Result<Vec<i64>, Unavailable> {
-        let leader =
-            current.leader_term().filter(|_| !current.is_leader).ok_or(Unavailable::LeaderChanged)?;
+        if current.is_leader {
+            return Err(Unavailable::LeaderChanged);
+        }
+        let leader = current.leader_term().ok_or(Unavailable::LeaderChanged)?;
+
         if !stream.is_open_to(leader) {
             let (requests, receiver) = request_channel();
             let request = self.peers.request_to(leader.member, receiver);

@@ -94,11 +94,13 @@ impl Slot {
 }
 
 impl PendingProposals {
-    /// Creates an empty table. `first` seeds the proposal numbers and must be random, so that they
-    /// do not collide with the numbers used before a restart.
-    pub fn new(member: u64, first: u64, deduplicated: bool, timeout_ms: u64) -> PendingProposals {
-        // Halved, so that the numbers cannot overflow.
-        let first = (first >> 1).max(1);
+    /// Creates an empty table. `seed` must be random, so that the proposal numbers do not collide
+    /// with those used before a restart. `deduplicated` is true if the feature level requires a run
+    /// ID in each proposal.
+    pub fn new(member: u64, seed: u64, deduplicated: bool, timeout_ms: u64) -> PendingProposals {
+        // Halve the seed, so that the numbers cannot overflow. The first number is also the run ID,
+        // which must not be 0.
+        let first = (seed >> 1).max(1);
         let table = Table {
             deduplicated,
             first,
@@ -134,7 +136,7 @@ impl PendingProposals {
         let (responder, receiver) = oneshot::channel();
         let waker = {
             let mut table = self.table.lock();
-            let number = table.first + table.slots.len() as u64;
+            let number = table.next_number();
             ProposalTrailer::append_id(self.id(&table, number), &mut proposal);
 
             let proposal = proposal.into();
@@ -324,7 +326,7 @@ impl PendingProposals {
         let mut expired = Vec::new();
         {
             let mut table = self.table.lock();
-            let next_number = table.first + table.slots.len() as u64;
+            let next_number = table.next_number();
             table.age_samples.push_back((now_ms, next_number));
 
             // Proposals numbered below a sample are older than it, so they expire with it.
@@ -349,6 +351,11 @@ impl PendingProposals {
 }
 
 impl Table {
+    /// Returns the number that the next proposal will get.
+    fn next_number(&self) -> u64 {
+        self.first + self.slots.len() as u64
+    }
+
     fn slot(&mut self, number: u64) -> Option<&mut Slot> {
         let offset = usize::try_from(number.checked_sub(self.first)?).ok()?;
         self.slots.get_mut(offset)?.as_mut()
@@ -381,13 +388,14 @@ impl Table {
             return batch;
         }
 
-        let end = self.first + self.slots.len() as u64;
+        let end = self.next_number();
         while bytes < BATCH_BYTES {
             let number = match self.retries.pop_front() {
                 Some(number) => number,
                 None if self.unsent < end => {
+                    let number = self.unsent;
                     self.unsent += 1;
-                    self.unsent - 1
+                    number
                 }
                 None => break,
             };
@@ -399,12 +407,13 @@ impl Table {
                 continue;
             }
 
-            let is_first = slot.sent.replace(leader_term).is_none();
+            let is_first_copy = slot.sent.is_none();
+            slot.sent = Some(leader_term);
             let has_run = slot.has_run;
             bytes += slot.proposal.len();
             batch.push(Outgoing { proposal: slot.proposal.clone(), deferrable: slot.deferrable });
             // Fault injection for tests: send the proposal a second time.
-            if is_first && has_run && (planted::is(Bug::SendTwice) || planted::is(Bug::ApplyTwice)) {
+            if is_first_copy && has_run && (planted::is(Bug::SendTwice) || planted::is(Bug::ApplyTwice)) {
                 self.retries.push_back(number);
             }
         }

@@ -90,6 +90,7 @@ impl Sender {
     ///
     /// Renewals and reads use a second connection, which is monitored with an idle stream. The
     /// leader can therefore take an open proposal stream to mean that both connections work.
+    /// `is_retry` is true if an earlier attempt with this leader has failed.
     async fn stay_connected(&self, leader_term: LeaderTerm, is_retry: bool) -> Result<Infallible, Status> {
         // No request is ever sent. Holding `_open` keeps the idle stream open.
         let (_open, requests) = request_channel();
@@ -122,7 +123,8 @@ impl Sender {
             .ok_or_else(|| Status::unavailable("the leader's address is unknown"))
     }
 
-    /// Sends proposals to a leader on another member until that fails.
+    /// Sends proposals to a leader on another member until that fails. Also resends those that were
+    /// lost on an earlier stream to the same leader.
     async fn forward(&self, leader_term: LeaderTerm) -> Result<Infallible, Status> {
         let mut client = self.client(leader_term, Lane::Bulk)?;
         let unconfirmed = self.pending.sent_to(leader_term);
@@ -139,8 +141,9 @@ impl Sender {
 
         // The first message says where the entries from earlier streams end in the leader's log.
         let handshake = refusals.message().await?.filter(|first| first.term == leader_term.term);
-        let end = handshake.and_then(|first| first.earlier_end);
-        let end = end.ok_or_else(|| Status::unavailable("the leader is in a different term"))?;
+        let Some(earlier_end) = handshake.and_then(|first| first.earlier_end) else {
+            return Err(Status::unavailable("the leader is in a different term"));
+        };
         // While this guard lives, the health monitor counts the leader as reachable.
         let _link = self.consensus.link(leader_term.member);
 
@@ -156,7 +159,7 @@ impl Sender {
         tokio::select! {
             biased;
             failure = receive_refusals => failure,
-            never = self.resend_lost(unconfirmed, leader_term, end) => match never {},
+            never = self.resend_lost(unconfirmed, leader_term, earlier_end) => match never {},
         }
     }
 
@@ -204,23 +207,9 @@ impl Sender {
         let proposing = async {
             loop {
                 let batch = poll_fn(|context| self.pending.poll_batch(leader_term, context)).await;
-                for Outgoing { proposal, .. } in batch {
-                    let Some(trailer) = ProposalTrailer::decode(&proposal) else { continue };
-                    // `PendingProposals` already holds the reserved capacity.
-                    let reservation = Box::new(());
-                    let number = trailer.number;
-                    let proposed = self.consensus.propose_for(
-                        leader_term,
-                        Proposal(proposal),
-                        number,
-                        &refusal_sender,
-                        reservation,
-                    );
-                    match proposed {
-                        Ok(()) => {}
-                        Err(Unavailable::Stopped) => return,
-                        Err(_) => self.pending.refuse(number, leader_term, Refusal::Busy),
-                    }
+                let proposed = self.propose_batch(batch, leader_term, &refusal_sender);
+                if proposed.is_err() {
+                    return;
                 }
             }
         };
@@ -236,6 +225,35 @@ impl Sender {
             never = self.resend_lost(unconfirmed, leader_term, end) => match never {},
             () = proposing => {}
         }
+    }
+
+    /// Submits a batch to the local Raft node, and fails the proposals that it does not accept.
+    /// Raft reports later refusals to `refusal_sender`. Returns an error only if Raft has stopped.
+    fn propose_batch(
+        &self,
+        batch: Vec<Outgoing>,
+        leader_term: LeaderTerm,
+        refusal_sender: &mpsc::Sender<u64>,
+    ) -> Result<(), Unavailable> {
+        for Outgoing { proposal, .. } in batch {
+            let Some(trailer) = ProposalTrailer::decode(&proposal) else { continue };
+            // `PendingProposals` already holds the reserved capacity.
+            let reservation = Box::new(());
+            let number = trailer.number;
+            let proposed = self.consensus.propose_for(
+                leader_term,
+                Proposal(proposal),
+                number,
+                refusal_sender,
+                reservation,
+            );
+            match proposed {
+                Ok(()) => {}
+                Err(Unavailable::Stopped) => return Err(Unavailable::Stopped),
+                Err(_) => self.pending.refuse(number, leader_term, Refusal::Busy),
+            }
+        }
+        Ok(())
     }
 }
 

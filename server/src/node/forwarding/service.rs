@@ -101,7 +101,7 @@ impl Forwarding for Service {
 
         // With the first message, the follower can find out which of its proposals were lost.
         let handshake = RefusedProposals { earlier_end: Some(end), term, ..RefusedProposals::default() };
-        let refusals = stream::unfold(Some(proposals), |proposals| async move {
+        let responses = stream::unfold(Some(proposals), |proposals| async move {
             let mut proposals = proposals?;
             match proposals.next().await {
                 Ok(Some(refused)) => {
@@ -112,11 +112,12 @@ impl Forwarding for Service {
                 Err(status) => Some((Err(status), None)),
             }
         });
-        Ok(Response::new(Box::pin(stream::iter([Ok(handshake)]).chain(refusals))))
+        Ok(Response::new(Box::pin(stream::iter([Ok(handshake)]).chain(responses))))
     }
 
     type ReadIndexStream = ResponseStream<ReadIndexResponse>;
 
+    /// Responds to each request on the stream with a read index, after confirming leadership.
     async fn read_index(
         &self,
         request: Request<Streaming<ReadIndexRequest>>,
@@ -137,6 +138,7 @@ impl Forwarding for Service {
 
     type RenewStream = ResponseStream<RenewResponse>;
 
+    /// Renews each batch of leases on the stream, and responds with their TTLs in the same order.
     async fn renew(
         &self,
         request: Request<Streaming<RenewRequest>>,
@@ -261,8 +263,9 @@ impl ProposalStream {
                 reservation,
             );
             match proposed {
+                Ok(()) => {}
                 Err(Unavailable::Busy) => busy.push(number),
-                proposed => proposed.map_err(unavailable_status)?,
+                Err(unavailable) => return Err(unavailable_status(unavailable)),
             }
         }
         Ok(busy)

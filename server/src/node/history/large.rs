@@ -68,23 +68,38 @@ impl LargeChanges {
         revision: Revision,
         load: impl Future<Output = Result<Arc<Change>, Fatal>>,
     ) -> Result<IndexedChange, Fatal> {
-        // Check again after acquiring the permit: its previous holder may have loaded this change.
-        let mut permit = None;
-        let entry = loop {
-            if let Some(entry) = self.entries.lock().get_mut(&revision) {
-                entry.recently_used = true;
-                break entry.clone();
-            }
-            if permit.is_some() {
-                let entry = Entry::new(load.await?);
-                self.insert(entry.clone());
-                break entry;
-            }
-            permit = Some(self.loading.acquire().await);
+        let entry = match self.touch(revision) {
+            Some(entry) => entry,
+            None => self.load_entry(revision, load).await?,
         };
-        drop(permit);
 
+        // Indexing visits every event, so it runs on a blocking thread, once per entry.
         step(move || Ok(entry.indexed.get_or_init(|| IndexedChange::new(entry.change)).clone())).await
+    }
+
+    /// Returns the entry of a revision if it is in memory, and marks it as recently used.
+    fn touch(&self, revision: Revision) -> Option<Entry> {
+        let mut entries = self.entries.lock();
+        let entry = entries.get_mut(&revision)?;
+        entry.recently_used = true;
+        Some(entry.clone())
+    }
+
+    /// Waits until no other load runs, then awaits `load` and caches its result.
+    async fn load_entry(
+        &self,
+        revision: Revision,
+        load: impl Future<Output = Result<Arc<Change>, Fatal>>,
+    ) -> Result<Entry, Fatal> {
+        let _permit = self.loading.acquire().await;
+        // The permit's previous holder may have loaded this change.
+        if let Some(entry) = self.touch(revision) {
+            return Ok(entry);
+        }
+
+        let entry = Entry::new(load.await?);
+        self.insert(entry.clone());
+        Ok(entry)
     }
 
     /// Frees the changes that are no longer used. Never returns.

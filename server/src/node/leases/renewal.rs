@@ -92,6 +92,7 @@ impl Leases {
             lessor.term().ok_or(Unavailable::LeaderChanged)?
         };
 
+        // Fault injection for tests: the planted bug skips both confirmations.
         let mut read_index = 0;
         if !planted::is(Bug::RenewUnproven) {
             (read_index, ()) =

@@ -98,7 +98,8 @@ impl RenewalBroadcast {
     }
 
     /// Copies one batch of deadlines from the lease timers to the local replica. Returns the lease
-    /// to continue after, or `None` if the sync is finished or obsolete.
+    /// to continue after, or `None` if the sync is finished or obsolete. It is obsolete once the
+    /// leadership differs from `leader`, or the replica's reset count from `resets`.
     fn sync_local_batch(&self, leader: LeaderTerm, resets: u64, after: Option<LeaseId>) -> Option<LeaseId> {
         let applied = *self.consensus.applied().borrow();
         let mut lessor = self.shared_lessor.lessor.lock();
@@ -262,6 +263,7 @@ impl Broadcaster {
     }
 
     /// Starts a request with these renewals and the next part of the voter's sync, if there is one.
+    /// `round` is the number of the renewals' round, or `None` for a request without renewals.
     fn send_to(&mut self, mut voter: Voter, renewed: Vec<i64>, round: Option<u64>) {
         let sync = voter.next_sync(&self.broadcast);
         let request = WitnessRequest { term: voter.leader.term, renewed, sync };

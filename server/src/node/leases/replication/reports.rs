@@ -70,13 +70,18 @@ pub async fn collect_reports(
         "collected lease deadlines from the voters"
     );
 
-    // Apply the reports in batches, so that the lessor is never locked for long.
     let quorum_report = QuorumReport { others: reports, majority };
+    apply_in_batches(shared_lessor, term, &quorum_report).await;
+}
+
+/// Shortens the lease timers of `term` to the reported deadlines. Works in batches, so that the
+/// lessor is never locked for long.
+async fn apply_in_batches(shared_lessor: &SharedLessor, term: u64, quorum_report: &QuorumReport) {
     let mut after = None;
     loop {
         after = shared_lessor.lessor.lock().apply_report(
             term,
-            &quorum_report,
+            quorum_report,
             after,
             LEASES_PER_MESSAGE,
             shared_lessor.now(),

@@ -1,6 +1,7 @@
 //! The voter's side: records what the leader sends, and reports the records to a new leader.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -85,6 +86,36 @@ impl Service {
         Ok(WitnessResponse { resets: status.resets, complete: status.complete, applied })
     }
 
+    /// Waits up to one election timeout until this member has applied the log up to `index`.
+    async fn wait_until_applied(&self, index: u64) -> Result<(), Status> {
+        let mut applied = self.consensus.applied();
+        let reached = applied.wait_for(|applied_index| *applied_index >= index);
+        let outcome = tokio::time::timeout(self.peers.response_timeout(), reached).await;
+        if matches!(outcome, Ok(Ok(_))) {
+            return Ok(());
+        }
+        Err(Status::unavailable(format!("tenure: this member has not applied log index {index} yet")))
+    }
+
+    /// Returns the page at `cursor` and the cursor that follows it, or `None` at the end. An empty
+    /// page or an error is the last item.
+    fn next_page(
+        &self,
+        leader: LeaderTerm,
+        cursor: Cursor,
+    ) -> Option<(Result<RecallResponse, Status>, Cursor)> {
+        let after = match cursor {
+            Cursor::Start => None,
+            Cursor::After(id) => Some(id),
+            Cursor::End => return None,
+        };
+
+        let page = self.report(leader, after);
+        let last_lease = page.as_ref().ok().and_then(|page| page.leases.last());
+        let next = last_lease.map_or(Cursor::End, |last| Cursor::After(LeaseId(last.id)));
+        Some((page, next))
+    }
+
     /// Returns the next page of the lease deadlines stored here. An empty page marks the end.
     fn report(&self, leader: LeaderTerm, after: Option<LeaseId>) -> Result<RecallResponse, Status> {
         let leases =
@@ -147,33 +178,10 @@ impl Witness for Service {
         // Reject the wrong leader before waiting. Each page checks the vote again.
         drop(self.lock_for_leader(leader)?);
 
-        let mut applied = self.consensus.applied();
-        let reached = tokio::time::timeout(
-            self.peers.response_timeout(),
-            applied.wait_for(|applied_index| *applied_index >= index),
-        )
-        .await;
-        if !matches!(reached, Ok(Ok(_))) {
-            return Err(Status::unavailable(format!(
-                "tenure: this member has not applied log index {index} yet"
-            )));
-        }
+        self.wait_until_applied(index).await?;
 
         let service = self.clone();
-        let responses = stream::unfold(Cursor::Start, move |cursor| {
-            let response = match cursor {
-                Cursor::Start => Some(service.report(leader, None)),
-                Cursor::After(id) => Some(service.report(leader, Some(id))),
-                Cursor::End => None,
-            };
-            let next = match &response {
-                Some(Ok(page)) => {
-                    page.leases.last().map_or(Cursor::End, |last| Cursor::After(LeaseId(last.id)))
-                }
-                Some(Err(_)) | None => Cursor::End,
-            };
-            async move { response.map(|response| (response, next)) }
-        });
+        let responses = stream::unfold(Cursor::Start, move |cursor| ready(service.next_page(leader, cursor)));
         Ok(Response::new(Box::pin(responses)))
     }
 }
