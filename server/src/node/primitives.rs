@@ -193,6 +193,8 @@ impl LocalStore {
     /// Checks the claims and returns a store that writes as `author`. Writes name their author even
     /// while authentication is disabled, because it may be enabled before they are applied. Below
     /// feature level `AUTH`, returns this store unchanged.
+    ///
+    /// With `owns_leases`, the leases that the store grants belong to `author`.
     async fn with_caller(
         &self,
         author: &Author,

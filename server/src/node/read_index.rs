@@ -37,13 +37,14 @@ pub struct ReadIndex {
 struct Rounds {
     readers: Vec<Reader>,
     /// Requests of other members, which take this one for the leader.
-    index_requests: Vec<oneshot::Sender<Result<u64, Unavailable>>>,
+    index_requests: Vec<IndexRequest>,
     in_flight: bool,
     /// Client for a leader on another member. The round in progress takes it out.
     remote: Option<RemoteReadIndex>,
 }
 
 type Reader = oneshot::Sender<Result<(), Unavailable>>;
+type IndexRequest = oneshot::Sender<Result<u64, Unavailable>>;
 
 /// Readers that joined the same round, and their common deadline for retries.
 struct ReaderBatch {
@@ -126,15 +127,7 @@ impl ReadIndex {
 
     /// Waits until this member has applied the log up to `index`.
     pub async fn wait_applied(&self, index: u64) -> Result<(), Unavailable> {
-        let mut applied = self.applied.clone();
-        let reached =
-            tokio::time::timeout(self.timeout, applied.wait_for(|applied_index| *applied_index >= index))
-                .await;
-        match reached {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(Unavailable::Stopped),
-            Err(_) => Err(Unavailable::TimedOut),
-        }
+        wait_for_index(self.applied.clone(), index, self.timeout).await
     }
 
     /// Returns whether this member is the only voter and has confirmed its leadership as such. If
@@ -185,29 +178,40 @@ impl ReadIndex {
                 });
             }
 
-            let current = *self.leadership.borrow_and_update();
-            let sole_period = self.consensus.sole_voter();
-            let outcome = self.run_round(current, &mut remote).await;
-
-            // After one confirmation, a sole voter that has caught up needs no further rounds.
-            if let (Ok(index), Some(period)) = (outcome, sole_period)
-                && current.is_leader
-                && *self.applied.borrow() >= index
-            {
-                self.confirmed_sole_period.store(period, Ordering::Release);
-            }
-
-            // These callers want this member's leadership confirmed, not another leader's index.
-            let leader_outcome = if current.is_leader { outcome } else { Err(Unavailable::NoLeader) };
-            for sender in index_requests {
-                // The receiver may be gone.
-                let _ = sender.send(leader_outcome);
-            }
+            let outcome = self.serve_round(index_requests, &mut remote).await;
             match outcome {
                 Ok(index) => self.release(index, std::mem::take(&mut batches)),
                 Err(unavailable) => self.prepare_retry(unavailable, &mut batches).await,
             }
         }
+    }
+
+    /// Runs one round, responds to `index_requests`, and returns the read index for local readers.
+    /// Also records that a sole voter has confirmed its leadership.
+    async fn serve_round(
+        &mut self,
+        index_requests: Vec<IndexRequest>,
+        remote: &mut RemoteReadIndex,
+    ) -> Result<u64, Unavailable> {
+        let current = *self.leadership.borrow_and_update();
+        let sole_period = self.consensus.sole_voter();
+        let outcome = self.run_round(current, remote).await;
+
+        // After one confirmation, a sole voter that has caught up needs no further rounds.
+        if let (Ok(index), Some(period)) = (outcome, sole_period)
+            && current.is_leader
+            && *self.applied.borrow() >= index
+        {
+            self.confirmed_sole_period.store(period, Ordering::Release);
+        }
+
+        // These callers want this member's leadership confirmed, not another leader's index.
+        let leader_outcome = if current.is_leader { outcome } else { Err(Unavailable::NoLeader) };
+        for sender in index_requests {
+            // The receiver may be gone.
+            let _ = sender.send(leader_outcome);
+        }
+        outcome
     }
 
     /// Gets one read index from the current leader, which may be this member.
@@ -242,14 +246,9 @@ impl ReadIndex {
 
         // Wait in a separate task, so that the next round can start.
         let remaining = Duration::from_millis(oldest.deadline_ms.saturating_sub(self.clock.now_ms()));
-        let mut applied = self.applied.clone();
+        let applied = self.applied.clone();
         tokio::spawn(async move {
-            let reached = applied.wait_for(|applied_index| *applied_index >= index);
-            let outcome = match tokio::time::timeout(remaining, reached).await {
-                Ok(Ok(_)) => Ok(()),
-                Ok(Err(_)) => Err(Unavailable::Stopped),
-                Err(_) => Err(Unavailable::TimedOut),
-            };
+            let outcome = wait_for_index(applied, index, remaining).await;
             complete_all(batches, outcome);
         });
     }
@@ -273,6 +272,21 @@ impl ReadIndex {
                 complete_all(std::mem::take(batches), Err(Unavailable::Stopped));
             }
         }
+    }
+}
+
+/// Waits up to `timeout` for the applied index to reach `index`.
+async fn wait_for_index(
+    mut applied: watch::Receiver<u64>,
+    index: u64,
+    timeout: Duration,
+) -> Result<(), Unavailable> {
+    let reached =
+        tokio::time::timeout(timeout, applied.wait_for(|applied_index| *applied_index >= index)).await;
+    match reached {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(_closed)) => Err(Unavailable::Stopped),
+        Err(_elapsed) => Err(Unavailable::TimedOut),
     }
 }
 

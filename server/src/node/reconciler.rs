@@ -230,21 +230,23 @@ impl Reconciler {
         Some((recipe.kind, (recipe.item_for_key)(key)?))
     }
 
-    /// Reconciles `item`, and returns the item with a success flag. After a failure, sleeps for
-    /// [`RETRY_DELAY`] first, to pace retries.
+    /// Reconciles `item`, and returns it with `true` if it is done or `false` if it needs a retry.
+    /// After a failure, sleeps for [`RETRY_DELAY`] first, to pace retries.
     fn reconcile(&self, item: WorkItem) -> impl Future<Output = (WorkItem, bool)> + Send + 'static + use<> {
-        let reconcile =
-            self.recipes.iter().find(|recipe| recipe.kind == item.0).map(|recipe| recipe.reconcile);
+        let (kind, _) = item;
+        let reconcile = self.recipes.iter().find(|recipe| recipe.kind == kind).map(|recipe| recipe.reconcile);
         let store = self.store.clone();
 
         async move {
             // An item of an unknown kind needs no work, so it counts as done.
             let Some(reconcile) = reconcile else { return (item, true) };
-            let result = offload::run(Lane::Bulk, reconcile(store, item.1.clone())).await;
+
+            let (_, name) = &item;
+            let result = offload::run(Lane::Bulk, reconcile(store, name.clone())).await;
             match result {
                 Ok(()) => (item, true),
                 Err(failure) => {
-                    tracing::debug!(kind = item.0, name = item.1, %failure, "reconciliation failed; retrying");
+                    tracing::debug!(kind, name, %failure, "reconciliation failed; retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
                     (item, false)
                 }

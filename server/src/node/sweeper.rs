@@ -124,14 +124,16 @@ async fn run(
     let mut hashed_upto = Revision(0);
     let mut swept_floor = None;
     loop {
-        let SweepTarget { floors, hash } = *targets.borrow_and_update();
+        let SweepTarget { floors, hash: last_request } = *targets.borrow_and_update();
         // A request stays in the target after it was served, so skip one that is done.
-        let hash = hash.filter(|hash| hash.at > hashed_upto);
-        hashed_upto = hash.map_or(hashed_upto, |hash| hash.at);
+        let new_request = last_request.filter(|request| request.at > hashed_upto);
+        if let Some(request) = new_request {
+            hashed_upto = request.at;
+        }
 
         // If the general floor has not moved, only internal keys have history to remove.
         let all_keys = swept_floor != Some(floors.all);
-        if let Err(fatal) = compact(&view, pace, floors, all_keys, hash, &hashes).await {
+        if let Err(fatal) = compact(&view, pace, floors, all_keys, new_request, &hashes).await {
             tracing::error!(%fatal, "cannot remove compacted history; check the disk, then restart this member");
             return;
         }

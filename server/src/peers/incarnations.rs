@@ -130,21 +130,7 @@ impl Incarnations {
     /// about a member. A disagreement about the local member also sets the stage to
     /// [`Stage::Refused`]. Entries beyond `ENTRIES_MAX` are ignored.
     pub fn merge(&self, peer: MemberId, peer_table: &Table) -> Result<(), Refusal> {
-        let mut conflicts = Vec::new();
-        // Check and extend the table under one lock. Subscribers are notified only if it grew.
-        self.known.send_if_modified(|known| {
-            let differs = |member: &u64| known.get(member).is_some_and(|ours| *ours != peer_table[member]);
-            conflicts.extend(peer_table.keys().copied().filter(differs));
-
-            let before = known.len();
-            if conflicts.is_empty() {
-                let unknown: Vec<_> =
-                    peer_table.iter().filter(|(member, _)| !known.contains_key(member)).collect();
-                known.extend(unknown.into_iter().take(ENTRIES_MAX.saturating_sub(before)));
-            }
-            known.len() > before
-        });
-
+        let conflicts = self.add_unless_conflicting(peer_table);
         if conflicts.contains(&self.local_id.0) {
             self.set_stage(Stage::Refused);
             return Err(Refusal::Conflict(self.local_id));
@@ -163,6 +149,28 @@ impl Incarnations {
             );
         }
         Err(Refusal::Conflict(MemberId(member)))
+    }
+
+    /// Returns the members about which `peer_table` disagrees with the local table. If there are
+    /// none, adds its new entries, up to a total of `ENTRIES_MAX`.
+    fn add_unless_conflicting(&self, peer_table: &Table) -> Vec<u64> {
+        let mut conflicts = Vec::new();
+        // Check and extend the table under one lock. Subscribers are notified only if it grew.
+        self.known.send_if_modified(|known| {
+            let differs = |member: &u64| known.get(member).is_some_and(|ours| *ours != peer_table[member]);
+            conflicts.extend(peer_table.keys().copied().filter(differs));
+            if !conflicts.is_empty() {
+                return false;
+            }
+
+            let len_before = known.len();
+            let room = ENTRIES_MAX.saturating_sub(len_before);
+            let new_entries: Vec<_> =
+                peer_table.iter().filter(|(member, _)| !known.contains_key(member)).collect();
+            known.extend(new_entries.into_iter().take(room));
+            known.len() > len_before
+        });
+        conflicts
     }
 
     /// Drops the entries of removed members once the table is large.

@@ -102,11 +102,9 @@ impl StateMachine {
     ) -> io::Result<StateMachine> {
         let (applied, membership) = match view.store().applied() {
             Some(bytes) => {
-                let applied = internal::Applied::decode(bytes).map_err(io::Error::other)?;
-                (
-                    applied.position.as_ref().map(codec::decode_log_id),
-                    codec::decode_stored_membership(&applied)?,
-                )
+                let stored = internal::Applied::decode(bytes).map_err(io::Error::other)?;
+                let log_id = stored.position.as_ref().map(codec::decode_log_id);
+                (log_id, codec::decode_stored_membership(&stored)?)
             }
             None => (None, StoredMembership::default()),
         };

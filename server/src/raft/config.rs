@@ -26,17 +26,19 @@ const UNAPPLIED_COMMITS_MAX: u64 = 1 << 20;
 /// quarter of that timeout as jitter.
 pub fn config(options: &Options) -> Result<Arc<openraft::Config>, StartError> {
     // A heartbeat may be late by up to a quarter of its interval.
-    let heartbeat_gap = options.heartbeat_ms * 5 / 4;
-    let earliest = options.election_ms + heartbeat_gap;
-    let spread = options.election_ms / 4;
-    let timeout_min = ((earliest - spread) / 2).max(heartbeat_gap + 1);
+    let heartbeat_gap_ms = options.heartbeat_ms * 5 / 4;
+    let earliest_election_ms = options.election_ms + heartbeat_gap_ms;
+    let jitter_ms = options.election_ms / 4;
+    // The earliest election is at `max + min`, which is `2 * min + jitter`. The minimum must also
+    // outlast the gap between two heartbeats.
+    let timeout_min_ms = ((earliest_election_ms - jitter_ms) / 2).max(heartbeat_gap_ms + 1);
 
     let config = openraft::Config {
         cluster_name: "tenure".into(),
         heartbeat_interval: options.heartbeat_ms,
         heartbeat_min_interval: None,
-        election_timeout_min: timeout_min,
-        election_timeout_max: timeout_min + spread,
+        election_timeout_min: timeout_min_ms,
+        election_timeout_max: timeout_min_ms + jitter_ms,
         enable_pre_vote: Some(options.pre_vote),
         // A restarted leader must be elected again: the state that it had applied was not yet
         // durable in the store.

@@ -87,8 +87,9 @@ impl DurabilityRecorder {
         }
     }
 
-    /// Registers a truncation of the entries after `last`. Returns a callback to invoke with
-    /// whether the truncation was made durable.
+    /// Registers a truncation of the entries after `last`, and immediately lowers the durable index
+    /// to at most `last`. Returns a callback to invoke with whether the truncation was made
+    /// durable. The truncation is pending until then, and a failure marks the log as broken.
     pub fn truncated(&self, last: u64) -> impl FnOnce(bool) + Send + 'static {
         self.pending_truncations.send_modify(|count| *count += 1);
 

@@ -7,10 +7,11 @@ use std::sync::Weak;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
 use tenure_data::ids::MemberId;
 use tokio::sync::watch;
 
-use super::types::LeaderTerm;
+use super::types::{LeaderTerm, TypeConfig};
 use super::{Health, Raft, View};
 use crate::metrics::Leaders;
 use crate::peers::Peers;
@@ -69,36 +70,27 @@ pub fn track(
     tokio::spawn(async move {
         let mut updates = raft.server_metrics();
         let mut checks_without_leader = 0;
-        // After a change, the health still describes the previous leader.
-        let mut just_changed = false;
-        let mut last_seen = None;
+        // Right after a change in openraft, the health still describes the previous leader.
+        let mut is_health_current = true;
+        let mut last_counted_leader = None;
         loop {
             let metrics = updates.borrow_watched().clone();
-            let nodes = metrics.membership_config.membership().nodes();
-            for (id, peer) in nodes.filter(|(id, _)| **id != metrics.id) {
-                peers.set_addresses(*id, &peer.peer_urls);
-            }
+            copy_addresses(&metrics, &peers);
 
             let Health { silent, left_behind, unsaved_leader, .. } = *health.borrow_and_update();
-            let saved_vote =
-                LeaderTerm { term: metrics.vote.leader_id.term, member: metrics.vote.leader_id.node_id };
-
-            // While the log is stalled, openraft cannot save its vote and so reports no new leader.
-            // Member 0 means that no leader has made contact yet.
-            let unsaved = unsaved_leader.filter(|unsaved| unsaved.member != 0 && *unsaved >= saved_vote);
-            let leader = unsaved.map(|unsaved| unsaved.member).or(metrics.current_leader);
-            let is_leader_missing = leader.is_none() || (silent && !just_changed);
-            let lost = is_leader_missing || (left_behind && !just_changed);
+            let (term, leader) = latest_term_and_leader(&metrics, unsaved_leader);
+            let is_leader_missing = leader.is_none() || (is_health_current && silent);
+            let lost = is_leader_missing || (is_health_current && left_behind);
             let current = Leadership {
-                term: unsaved.unwrap_or(saved_vote).term,
+                term,
                 leader,
                 is_leader: metrics.state == ServerState::Leader && leader == Some(metrics.id),
                 lost,
                 long_lost: lost && checks_without_leader >= LONG_LOSS_TIMEOUTS * CHECKS_PER_TIMEOUT,
             };
 
-            if current.leader.is_some() && current.leader_term() != last_seen {
-                last_seen = current.leader_term();
+            if current.leader.is_some() && current.leader_term() != last_counted_leader {
+                last_counted_leader = current.leader_term();
                 leaders.changes_seen.increment(1);
             }
             sender.send_if_modified(|previous| std::mem::replace(previous, current) != current);
@@ -106,19 +98,19 @@ pub fn track(
                 checks_without_leader = 0;
             }
 
-            // The monitor logs why a member is left behind.
+            // Report only a missing leader as lost. The monitor logs why a member is left behind.
+            let reported = Leadership { lost: is_leader_missing, ..current };
             let is_overdue = checks_without_leader >= reporter.checks_before_warning();
-            if let Some(event) =
-                reporter.next_event(Leadership { lost: is_leader_missing, ..current }, is_overdue)
-            {
+            let event = reporter.next_event(reported, is_overdue);
+            if let Some(event) = event {
                 event.log(&view);
             }
 
-            just_changed = false;
+            is_health_current = true;
             tokio::select! {
                 biased;
                 changed = updates.changed() => match changed {
-                    Ok(()) => just_changed = true,
+                    Ok(()) => is_health_current = false,
                     Err(_) => return,
                 },
                 Ok(()) = health.changed() => {}
@@ -127,6 +119,30 @@ pub fn track(
         }
     });
     leadership
+}
+
+/// Copies the other members' addresses from the current membership into the peer table.
+fn copy_addresses(metrics: &RaftServerMetrics<TypeConfig>, peers: &Peers) {
+    let nodes = metrics.membership_config.membership().nodes();
+    for (id, peer) in nodes.filter(|(id, _)| **id != metrics.id) {
+        peers.set_addresses(*id, &peer.peer_urls);
+    }
+}
+
+/// Returns the latest known term and its leader, if there is one.
+///
+/// While the log is stalled, openraft cannot save its vote and so reports no new leader.
+/// `unsaved_leader` then takes precedence, unless it is older than the saved vote.
+fn latest_term_and_leader(
+    metrics: &RaftServerMetrics<TypeConfig>,
+    unsaved_leader: Option<LeaderTerm>,
+) -> (u64, Option<u64>) {
+    let saved_vote = LeaderTerm { term: metrics.vote.leader_id.term, member: metrics.vote.leader_id.node_id };
+    match unsaved_leader {
+        // Member 0 means that no leader has made contact yet.
+        Some(unsaved) if unsaved.member != 0 && unsaved >= saved_vote => (unsaved.term, Some(unsaved.member)),
+        Some(_) | None => (saved_vote.term, metrics.current_leader),
+    }
 }
 
 /// A leadership event that is written to the log.

@@ -117,10 +117,12 @@ impl RaftLogReader<TypeConfig> for Log {
                 tokio::task::yield_now().await;
             }
 
-            let batch = next..end.min(next.saturating_add(APPLY_ENTRIES_MAX));
-            let entries = log.read(batch, READ_BYTES_MAX).await?;
-            let next = entries.last().map(|last| last.log_id.index + 1);
-            Ok(next.map(|next| (stream::iter(entries.into_iter().map(Ok)), next)))
+            let batch_end = end.min(next.saturating_add(APPLY_ENTRIES_MAX));
+            let entries = log.read(next..batch_end, READ_BYTES_MAX).await?;
+            // The byte limit may end a batch early, so continue after the last entry that was read.
+            let Some(last) = entries.last() else { return Ok(None) };
+            let resume_at = last.log_id.index + 1;
+            Ok(Some((stream::iter(entries.into_iter().map(Ok)), resume_at)))
         });
         batches.try_flatten()
     }

@@ -113,30 +113,33 @@ impl Consensus {
     /// Returns all other members as the leader sees them, or `None` if this member does not lead.
     pub fn followers(&self) -> Option<BTreeMap<u64, Follower>> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let matched = metrics.replication?;
+        let replication = metrics.replication?;
         let heartbeats = metrics.heartbeat?;
         let election_ms = self.peers.response_timeout().as_millis() as u64;
 
-        let follower = |(id, matched): (u64, Option<LogId>)| {
+        let mut followers = BTreeMap::new();
+        for (id, matched) in replication.into_iter().filter(|(id, _)| *id != metrics.id) {
             let mut table = self.contacts.lock();
             let contact = table.member(id);
             let disks = contact.response.and_then(|response| response.disks).unwrap_or_default();
 
-            // A stalled member still responds to heartbeats, but must not count as connected.
+            // A stalled member still responds to heartbeats, but must not count as connected. Its
+            // last contact is therefore dated back to the start of the stall.
             let stalled_ms = Disk::stalled(&disks, election_ms).map_or(0, |disk| disk.wait_ms(&disks));
-            let last_contact = heartbeats.get(&id).copied().flatten();
+            let last_heartbeat = heartbeats.get(&id).copied().flatten();
             let last_contact =
-                last_contact.map(|sent_at| sent_at.elapsed().max(Duration::from_millis(stalled_ms)));
+                last_heartbeat.map(|sent_at| sent_at.elapsed().max(Duration::from_millis(stalled_ms)));
+
             let follower = Follower {
-                matched: matched.map_or(0, |id| id.index),
+                matched: matched.map_or(0, |log_id| log_id.index),
                 last_contact,
                 stored: disks.stored,
                 is_linked: contact.links > 0,
                 priority: contact.priority,
             };
-            (id, follower)
-        };
-        Some(matched.into_iter().filter(|(id, _)| *id != metrics.id).map(follower).collect())
+            followers.insert(id, follower);
+        }
+        Some(followers)
     }
 
     /// Returns this member's `--leader-priority`.

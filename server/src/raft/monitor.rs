@@ -107,6 +107,14 @@ pub fn start(parts: Parts, wal: Inspector, view: Weak<View>) -> watch::Receiver<
     receiver
 }
 
+/// Returns whether a leader that has had no quorum for `silent_ticks` suspends its heartbeats. From
+/// [`SILENT_TICKS`] on, it does so in every other period of [`MUTED_TICKS`], so that the followers
+/// that still receive them can elect another leader.
+fn is_muted_period(silent_ticks: u64) -> bool {
+    let Some(overdue_ticks) = silent_ticks.checked_sub(SILENT_TICKS) else { return false };
+    (overdue_ticks / MUTED_TICKS).is_multiple_of(2)
+}
+
 impl Monitor {
     /// Ticks until the log guard reports a failure, then shuts Raft down.
     async fn run(mut self) {
@@ -146,12 +154,8 @@ impl Monitor {
         let is_leader = metrics.state == ServerState::Leader && table.leader <= local;
         self.advance_timers(&mut table, &metrics, is_leader);
 
-        // A leader without a quorum suspends its heartbeats in every other period, so that the
-        // followers that still receive them can elect another.
         let silent_ticks = table.silent_ms / self.tick_ms;
-        let overdue_ticks = silent_ticks.checked_sub(SILENT_TICKS);
-        let is_muted =
-            is_leader && overdue_ticks.is_some_and(|ticks| (ticks / MUTED_TICKS).is_multiple_of(2));
+        let is_muted = is_leader && is_muted_period(silent_ticks);
         table.muted_term = is_muted.then_some(local.term);
 
         // A member with a stalled disk would be a poor leader, so it campaigns only as a last resort.
@@ -166,21 +170,38 @@ impl Monitor {
         let unreachable = cluster_problem == Some(Problem::LeaderUnreachable);
         self.parts.meters.unreachable.set(u8::from(unreachable));
 
-        // A stall matters to clients if it lasts, or if the other members are getting ahead.
         let committed = table.leader_committed.max(metrics.cluster_committed.map_or(0, |id| id.index));
         let is_behind = committed > applied;
-        let hung_disk = Disk::hung(&disks, self.election_ms);
-        let disk_problem = Disk::stalled(&disks, LONG_STALL_FACTOR * self.election_ms)
-            .or(self.stalled.filter(|disk| *disk == Disk::Log && is_behind))
-            .map(Problem::DiskStalled);
-        let health = Health {
-            problem: disk_problem.or(overdue_ticks.map(|_| Problem::NoLeader)).or(cluster_problem),
-            hung_disk,
-            silent: overdue_ticks.is_some(),
-            left_behind: unreachable || (hung_disk.is_some() && is_behind),
-            unsaved_leader: (self.stalled == Some(Disk::Log)).then_some(table.leader),
-        };
+        let health = self.assess_health(&table, cluster_problem, is_behind);
         self.health.send_if_modified(|previous| std::mem::replace(previous, health) != health);
+    }
+
+    /// Derives this member's health. A stalled disk takes precedence over a silent leader, and that
+    /// over `cluster_problem`. `is_behind` means that some committed entries are not applied here.
+    fn assess_health(
+        &self,
+        table: &ContactTable,
+        cluster_problem: Option<Problem>,
+        is_behind: bool,
+    ) -> Health {
+        // A stall matters to clients if it lasts, or if the other members are getting ahead.
+        let long_stall = Disk::stalled(&table.disks, LONG_STALL_FACTOR * self.election_ms);
+        let is_log_stalled = self.stalled == Some(Disk::Log);
+        let blocking_stall = (is_log_stalled && is_behind).then_some(Disk::Log);
+        let disk_problem = long_stall.or(blocking_stall).map(Problem::DiskStalled);
+
+        let silent = table.silent_ms / self.tick_ms >= SILENT_TICKS;
+        let leader_problem = silent.then_some(Problem::NoLeader);
+
+        let hung_disk = Disk::hung(&table.disks, self.election_ms);
+        let is_leader_unreachable = cluster_problem == Some(Problem::LeaderUnreachable);
+        Health {
+            problem: disk_problem.or(leader_problem).or(cluster_problem),
+            hung_disk,
+            silent,
+            left_behind: is_leader_unreachable || (hung_disk.is_some() && is_behind),
+            unsaved_leader: is_log_stalled.then_some(table.leader),
+        }
     }
 
     /// Updates the disk metrics and `self.stalled`, and logs when a stall begins or ends.

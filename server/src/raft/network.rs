@@ -36,7 +36,7 @@ use openraft::raft::{
 use tenure_data::ids::MemberId;
 use tenure_disk::store::Snapshot as StoreSnapshot;
 use tenure_grpc::internal::replication_client::ReplicationClient;
-use tenure_proto::internal::SnapshotPiece;
+use tenure_proto::internal::{AppendResponse, SnapshotPiece};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -142,6 +142,43 @@ struct Silence {
     loss_logged: bool,
 }
 
+/// Records the acknowledgements on one stream of entries to the peer `target`.
+struct AckRecorder {
+    target: u64,
+    term: u64,
+    in_flight: Arc<EntriesInFlight>,
+    contacts: Contacts,
+}
+
+impl AckRecorder {
+    /// Decodes a response and records the index that it reports as durable. Fails if the stream has
+    /// failed, if the response is malformed, or if the peer has lost entries that it acknowledged.
+    fn decode_and_record(
+        &self,
+        received: Result<AppendResponse, tonic::Status>,
+    ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let target = self.target;
+        let response = received.map_err(|status| stream_error(target, status.message()))?;
+        let result =
+            message::decode_append_response(response).map_err(|error| stream_error(target, error))?;
+
+        match &result {
+            Ok(Some(durable)) => {
+                self.in_flight.record_durable(durable.index);
+                self.contacts.lock().acknowledge(target, self.term, durable.index);
+            }
+            // Report an error, or openraft would retry this conflict forever without backoff.
+            Err(StreamAppendError::Conflict(log_id))
+                if self.contacts.lock().has_acknowledged(target, self.term, log_id.index) =>
+            {
+                return Err(stream_error(target, "the member has lost acknowledged entries"));
+            }
+            _ => {}
+        }
+        Ok(result)
+    }
+}
+
 impl Connection {
     fn client(&self, lane: Lane) -> Result<ReplicationClient<Channel>, Unreachable<TypeConfig>> {
         let channel = self
@@ -216,28 +253,12 @@ impl Connection {
             Err(_) => return Err(self.unreachable("the request timed out").into()),
         };
 
-        let target = self.target;
         let contacts = self.heartbeats.contacts.clone();
+        let recorder = AckRecorder { target: self.target, term, in_flight, contacts };
         let responses = responses.map(move |response| {
             // Moves the guard into the closure, so that it is dropped with the responses.
             let _guard = &abort;
-            let response = response.map_err(|status| stream_error(target, status.message()))?;
-            let response =
-                message::decode_append_response(response).map_err(|error| stream_error(target, error))?;
-            match &response {
-                Ok(Some(durable)) => {
-                    in_flight.record_durable(durable.index);
-                    contacts.lock().acknowledge(target, term, durable.index);
-                }
-                // Report an error, or openraft would retry this conflict forever without backoff.
-                Err(StreamAppendError::Conflict(log_id))
-                    if contacts.lock().has_acknowledged(target, term, log_id.index) =>
-                {
-                    return Err(stream_error(target, "the member has lost acknowledged entries"));
-                }
-                _ => {}
-            }
-            Ok(response)
+            recorder.decode_and_record(response)
         });
         Ok(responses.boxed())
     }

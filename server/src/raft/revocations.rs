@@ -48,13 +48,14 @@ impl Revocations {
             // A leader's first entry is blank.
             EntryPayload::Blank => self.first.store(index, Ordering::Release),
             EntryPayload::Membership(_) => {}
-            // Decoding errors are ignored here; they are reported when the entry is applied.
             EntryPayload::Normal(proposal) => {
-                match proposal.clone().command(index).map(|(command, _)| command.operation) {
-                    Ok(Some(Operation::LeaseRevoke(revoke))) => {
+                // Decoding errors are ignored here; they are reported when the entry is applied.
+                let Ok((command, _)) = proposal.clone().command(index) else { return };
+                match command.operation {
+                    Some(Operation::LeaseRevoke(revoke)) => {
                         self.slot(revoke.id).store(index, Ordering::Release)
                     }
-                    Ok(Some(Operation::Txn(txn))) => self.record_notices(&txn, index),
+                    Some(Operation::Txn(txn)) => self.record_notices(&txn, index),
                     _ => {}
                 }
             }

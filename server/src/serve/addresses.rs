@@ -17,12 +17,13 @@ pub fn addresses(urls: &[ListenUrl]) -> Vec<(&ListenAddress, Schemes)> {
     let mut addresses = BTreeMap::new();
     for url in urls {
         // If both wildcards are listed with one port, `[::]` shares the socket of `0.0.0.0`.
-        let is_covering = |other: &&ListenUrl| {
-            other.tcp_address().zip(url.tcp_address()).is_some_and(|(other, address)| covers(other, address))
+        let covers_url = |other: &&ListenUrl| match (other.tcp_address(), url.tcp_address()) {
+            (Some(other), Some(address)) => covers(other, address),
+            _ => false,
         };
-        let address = urls.iter().find(is_covering).unwrap_or(url).address();
+        let bound_url = urls.iter().find(covers_url).unwrap_or(url);
 
-        let schemes = addresses.entry(address).or_insert(Schemes { plain: false, tls: false });
+        let schemes = addresses.entry(bound_url.address()).or_insert(Schemes { plain: false, tls: false });
         match url.url().scheme() {
             Scheme::Http | Scheme::Unix => schemes.plain = true,
             Scheme::Https | Scheme::Unixs => schemes.tls = true,

@@ -36,12 +36,19 @@ pub async fn set_up_root(
     identity: &Identity,
 ) -> Result<(), Error> {
     node.ready(identity.member).await?;
+    apply_initial_auth(config, security, node, identity).await?;
+    recover_root(config, security, node).await
+}
+
+/// Creates the user `root` and enables authentication if `--initial-auth` asks for it and this
+/// member founded a cluster that has no data yet. Warns if the flag leaves authentication disabled.
+async fn apply_initial_auth(
+    config: &Config,
+    security: &Security,
+    node: &Node,
+    identity: &Identity,
+) -> Result<(), Error> {
     let auth = &config.auth;
-    let audit = |flag: &str, method: &str| {
-        if let Some(log) = &security.audit_log {
-            log_startup_change(log, &config.name, flag, method);
-        }
-    };
 
     // A cluster still counts as new if a restart interrupted the setup below. A cluster with data
     // does not, because enabling authentication would lock out its clients.
@@ -56,7 +63,7 @@ pub async fn set_up_root(
         for change in [Change::UserAdd(root), grant_root_role(), Change::Enable(AuthEnable { signing_key })] {
             propose(node, change).await?;
         }
-        audit("--initial-auth", "AuthEnable");
+        audit(config, security, "--initial-auth", "AuthEnable");
         tracing::info!(
             "authentication is enabled; administer the cluster with the client certificate of root"
         );
@@ -67,17 +74,28 @@ pub async fn set_up_root(
              `tenure user add root --no-password --role root` and `tenure auth enable`"
         );
     }
-
-    if let (Some(path), Some(password)) = (&auth.recover_root, &security.root_password) {
-        reset_root_password(password, auth.bcrypt_cost, node).await?;
-        audit("--recover-root", "UserChangePassword");
-        tracing::warn!("reset the password of the user root from --recover-root");
-
-        // A file that stays would reset the password again at the next start.
-        let removed = rustix::fs::unlink(path);
-        removed.map_err(|error| Error::Recovery(format!("cannot remove {}: {error}", path.display())))?;
-    }
     Ok(())
+}
+
+/// Resets the password of `root` if the file of `--recover-root` exists, and removes the file.
+async fn recover_root(config: &Config, security: &Security, node: &Node) -> Result<(), Error> {
+    let Some(path) = &config.auth.recover_root else { return Ok(()) };
+    let Some(password) = &security.root_password else { return Ok(()) };
+
+    reset_root_password(password, config.auth.bcrypt_cost, node).await?;
+    audit(config, security, "--recover-root", "UserChangePassword");
+    tracing::warn!("reset the password of the user root from --recover-root");
+
+    // A file that stays would reset the password again at the next start.
+    let removed = rustix::fs::unlink(path);
+    removed.map_err(|error| Error::Recovery(format!("cannot remove {}: {error}", path.display())))
+}
+
+/// Records in the audit log, if there is one, that `flag` had the effect of a call to `method`.
+fn audit(config: &Config, security: &Security, flag: &str, method: &str) {
+    if let Some(log) = &security.audit_log {
+        log_startup_change(log, &config.name, flag, method);
+    }
 }
 
 /// Sets the password of `root`, and adds the user and its role if they are missing.

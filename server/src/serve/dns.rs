@@ -37,15 +37,18 @@ pub fn serve(
         if config.dns.patroni.is_some() {
             tracing::warn!("--dns-patroni has no effect without --listen-dns");
         }
-    } else {
-        log_start(config, node);
-        let dns = Arc::new(Dns::new(&config.dns, node, ready_receiver, registry));
-        let stopping = stopped(stopping.clone());
-        servers.spawn(async move {
-            tokio::select! { () = dns.serve(listeners) => (), () = stopping => () }
-        });
+        return ready_sender;
     }
 
+    log_start(config, node);
+    let dns = Arc::new(Dns::new(&config.dns, node, ready_receiver, registry));
+    let stopping = stopped(stopping.clone());
+    servers.spawn(async move {
+        tokio::select! {
+            () = dns.serve(listeners) => {}
+            () = stopping => {}
+        }
+    });
     ready_sender
 }
 

@@ -15,7 +15,7 @@ use super::Error;
 use crate::config::Config;
 
 /// Removes all other members if `--force-new-cluster` is set. A marker file keeps the flag from
-/// taking effect again on the following starts.
+/// taking effect again on the following starts. A start without the flag removes the marker.
 pub fn force(
     config: &Config,
     disk: &dyn Disk,
@@ -43,20 +43,22 @@ pub fn force(
     data_dir.set_marker(disk, Marker::RaiseAfterForce, has_data)?;
 
     let membership = stopped::make_sole_member(identity.member.0, wal, store)?;
-    match membership {
-        None => {
-            tracing::warn!("--force-new-cluster found no other member to remove; remove the flag")
-        }
-        Some(SoleMembership { removed_members, dropped_entries }) => {
-            let removed: Vec<String> = removed_members.iter().map(|id| MemberId(*id).to_string()).collect();
-            tracing::warn!(
-                member = %identity.member, forgotten = removed.join(","), dropped_entries,
-            "--force-new-cluster made this member the only member of its cluster; acknowledged writes that \
-             it had not received are lost. Never start the other members with their old data: add new \
-             members with `tenure member add`, and remove the flag"
-            );
-        }
-    }
-
+    log_outcome(identity.member, membership);
     Ok(data_dir.create_marker(disk, Marker::Forced)?)
+}
+
+/// Logs what `--force-new-cluster` did. `membership` is `None` if there was no other member.
+fn log_outcome(member: MemberId, membership: Option<SoleMembership>) {
+    let Some(SoleMembership { removed_members, dropped_entries }) = membership else {
+        tracing::warn!("--force-new-cluster found no other member to remove; remove the flag");
+        return;
+    };
+
+    let removed: Vec<String> = removed_members.iter().map(|id| MemberId(*id).to_string()).collect();
+    tracing::warn!(
+        %member, forgotten = removed.join(","), dropped_entries,
+        "--force-new-cluster made this member the only member of its cluster; acknowledged writes that \
+         it had not received are lost. Never start the other members with their old data: add new \
+         members with `tenure member add`, and remove the flag"
+    );
 }

@@ -36,32 +36,9 @@ pub async fn start(
     meters: Arc<Meters>,
 ) -> Result<Node, Error> {
     let caches = CacheSizes::with_values(config.value_cache_bytes);
-    let log_meters = meters.clone();
+    let wal = open_log(config, disk, data_dir, identity, &caches, meters.clone())?;
+
     let store_meters = meters.clone();
-
-    let log_dir = config.wal_dir.clone().unwrap_or_else(|| data_dir.log_dir());
-    let log_options = WalOptions {
-        segment_bytes: config.raft.log_segment_bytes,
-        tail_bytes_max: caches.log_entries,
-        observer: wal::Observer::new(move |event| report_log_event(event, &log_meters.disk)),
-        ..WalOptions::default()
-    };
-    #[cfg(feature = "planted")]
-    let disk = {
-        drop(disk);
-        crate::planted::disk()
-    };
-    let wal = Wal::open(disk, &log_dir, log_options)?;
-    if let Some(torn) = &wal.recovery().torn {
-        tracing::info!(file = %torn.file.display(), offset = torn.offset, bytes = torn.bytes,
-            "discarded an incomplete, unacknowledged write at the end of the log");
-    }
-
-    // A separate --wal-dir can outlive the data directory of a member that was replaced.
-    if identity.origin == Origin::Joined && !data_dir.was_claimed() && wal.state().last.is_some() {
-        return Err(joining::Error::ForeignLog { member: identity.member, dir: log_dir }.into());
-    }
-
     let store_options = StoreOptions {
         cache_bytes: caches.blocks,
         read_cache_bytes: caches.records,
@@ -124,6 +101,41 @@ pub async fn wait_until_ready(
         Ok(recovery::finish(&Files, data_dir)?)
     };
     tokio::try_join!(recovered, administrator::set_up_root(config, security, node, identity)).map(drop)
+}
+
+/// Opens the log, and reports an incomplete write that its recovery discarded. Fails if a member
+/// that is joining for the first time finds entries in it.
+fn open_log(
+    config: &Config,
+    disk: Arc<Files>,
+    data_dir: &DataDir,
+    identity: &Identity,
+    caches: &CacheSizes,
+    meters: Arc<Meters>,
+) -> Result<Wal, Error> {
+    let log_dir = config.wal_dir.clone().unwrap_or_else(|| data_dir.log_dir());
+    let log_options = WalOptions {
+        segment_bytes: config.raft.log_segment_bytes,
+        tail_bytes_max: caches.log_entries,
+        observer: wal::Observer::new(move |event| report_log_event(event, &meters.disk)),
+        ..WalOptions::default()
+    };
+    #[cfg(feature = "planted")]
+    let disk = {
+        drop(disk);
+        crate::planted::disk()
+    };
+    let wal = Wal::open(disk, &log_dir, log_options)?;
+    if let Some(torn) = &wal.recovery().torn {
+        tracing::info!(file = %torn.file.display(), offset = torn.offset, bytes = torn.bytes,
+            "discarded an incomplete, unacknowledged write at the end of the log");
+    }
+
+    // A separate --wal-dir can outlive the data directory of a member that was replaced.
+    if identity.origin == Origin::Joined && !data_dir.was_claimed() && wal.state().last.is_some() {
+        return Err(joining::Error::ForeignLog { member: identity.member, dir: log_dir }.into());
+    }
+    Ok(wal)
 }
 
 /// Opens the store. A damaged store is replaced by an empty one if the log still has all entries

@@ -231,7 +231,8 @@ impl HeaderRewriter {
 
     /// Buffers a frame header and, once it is complete, selects the parser state for the payload.
     fn read_frame_header(&mut self, input: &[u8], out: &mut Vec<u8>) -> Step {
-        let consumed = (self.frame_start + FRAME_HEADER_BYTES - self.buffered.len()).min(input.len());
+        let missing = self.frame_start + FRAME_HEADER_BYTES - self.buffered.len();
+        let consumed = missing.min(input.len());
         self.buffered.extend_from_slice(&input[..consumed]);
         // The pattern matches only once all nine bytes of the header have arrived.
         let &[high, middle, low, kind, _, _, _, _, _] = &self.buffered[self.frame_start..] else {
@@ -242,23 +243,26 @@ impl HeaderRewriter {
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
         let is_inside_block = self.frame_start > 0;
         let expected = if is_inside_block { CONTINUATION } else { HEADERS };
-        if kind == expected {
-            // Stop rewriting rather than buffer an oversized block.
-            if self.buffered.len() + length > BLOCK_BYTES_MAX {
+        if kind != expected {
+            // No other frame may occur between the frames of a block.
+            if is_inside_block {
                 return Step::Done(consumed);
             }
-            self.state = ParserState::HeaderPayload(length);
-            // An empty frame has no more input to wait for.
-            if length == 0 { self.finish_frame(consumed, out) } else { Step::Consumed(consumed) }
-        } else if !is_inside_block {
+
+            // The frame carries no headers, so it passes through unchanged.
             out.append(&mut self.buffered);
             self.state =
                 if length == 0 { ParserState::FrameHeader } else { ParserState::OtherPayload(length) };
-            Step::Consumed(consumed)
-        } else {
-            // No other frame may occur between the frames of a block.
-            Step::Done(consumed)
+            return Step::Consumed(consumed);
         }
+
+        // Stop rewriting rather than buffer an oversized block.
+        if self.buffered.len() + length > BLOCK_BYTES_MAX {
+            return Step::Done(consumed);
+        }
+        self.state = ParserState::HeaderPayload(length);
+        // An empty frame has no more input to wait for.
+        if length == 0 { self.finish_frame(consumed, out) } else { Step::Consumed(consumed) }
     }
 
     fn read_header_payload(&mut self, length: usize, input: &[u8], out: &mut Vec<u8>) -> Step {

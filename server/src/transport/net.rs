@@ -165,11 +165,15 @@ fn bind_dual_stack<T>(address: SocketAddr, bind: impl Fn(SocketAddr) -> io::Resu
         return bind(address);
     }
 
-    // There is no fallback if `[::]` was requested explicitly and its port is in use.
     let error = match bind((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
-        Err(error) if address.is_ipv4() || error.kind() != io::ErrorKind::AddrInUse => error,
-        outcome => return outcome,
+        Ok(socket) => return Ok(socket),
+        Err(error) => error,
     };
+    // There is no fallback if `[::]` was requested explicitly and its port is in use.
+    if address.is_ipv6() && error.kind() == io::ErrorKind::AddrInUse {
+        return Err(error);
+    }
+
     let socket = bind((Ipv4Addr::UNSPECIFIED, address.port()).into())?;
     tracing::info!(%address, %error, "cannot listen on IPv6; this wildcard address accepts IPv4 only");
     Ok(socket)

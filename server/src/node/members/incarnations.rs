@@ -22,18 +22,22 @@ impl Members {
         incarnations.reached(Stage::Admitted).await;
 
         let mut known = incarnations.known();
+        // The table that each member has last confirmed.
         let mut delivered = BTreeMap::new();
         loop {
             let table = known.borrow_and_update().clone();
             // A changed table must be sent to every member again.
             delivered.retain(|_, sent| *sent == table);
 
-            let mut due = self.list();
-            due.retain(|member| {
+            let mut recipients = self.list();
+            recipients.retain(|member| {
                 member.id != self.membership.local_id.0 && !delivered.contains_key(&member.id)
             });
-            let confirmed = join_all(due.into_iter().map(|member| self.exchange(member.id))).await;
-            delivered.extend(confirmed.into_iter().flatten().map(|member| (member, table.clone())));
+            let exchanges = recipients.into_iter().map(|member| self.exchange(member.id));
+            let outcomes = join_all(exchanges).await;
+            for confirmed_id in outcomes.into_iter().flatten() {
+                delivered.insert(confirmed_id, table.clone());
+            }
 
             // Wake up periodically too, for new members and those that did not respond.
             let _ = tokio::time::timeout(RETRY_DELAY, known.changed()).await;

@@ -117,22 +117,31 @@ impl Probation {
 
         let priority = |id: &u64| sample.preferred[id].priority;
         let highest = self.streaks.keys().map(priority).max()?;
-        let has_passed = |(id, streak): &(&u64, &Streak)| {
-            // A better voter may be about to pass. Waiting a little for it saves a second transfer.
-            let periods = (1 << self.doublings(**id, streak)) + u64::from(priority(id) < highest);
-            let has_waited =
-                sample.now_ms - streak.start_ms >= periods * PROBATION_TIMEOUTS * self.election_ms;
-
-            // A voter that is still applying a backlog could not serve as the leader.
-            has_waited && sample.preferred[*id].stored >= streak.start_index
-        };
-        let passed = self.streaks.iter().filter(has_passed);
+        let passed =
+            self.streaks.iter().filter(|(id, streak)| self.has_passed(**id, streak, sample, highest));
         let (&id, streak) = passed.max_by_key(|(id, _)| priority(id))?;
 
         let attempt = Attempt { at_ms: sample.now_ms, doublings: self.doublings(id, streak) };
         self.attempts.insert(id, attempt);
         self.streaks.clear();
         Some(id)
+    }
+
+    /// Returns whether voter `id` has kept up for its whole probation and is ready to lead.
+    /// `highest_priority` is the highest among the voters that are keeping up.
+    fn has_passed(&self, id: u64, streak: &Streak, sample: &Sample, highest_priority: u32) -> bool {
+        let voter = &sample.preferred[&id];
+
+        let mut periods: u64 = 1 << self.doublings(id, streak);
+        if voter.priority < highest_priority {
+            // A better voter may be about to pass. Waiting a little for it saves a second transfer.
+            periods += 1;
+        }
+        let probation_ms = periods * PROBATION_TIMEOUTS * self.election_ms;
+        let has_waited = sample.now_ms - streak.start_ms >= probation_ms;
+
+        // A voter that is still applying a backlog could not serve as the leader.
+        has_waited && voter.stored >= streak.start_index
     }
 
     /// Starts or continues the streak of each voter that has the entries of the previous sample, and

@@ -102,6 +102,8 @@ impl ClusterStatus {
         self.members.iter().find(ready).map(|member| member.id)
     }
 
+    /// Returns the next step of adding a member. A `repeated` request is done if the member exists
+    /// with the requested peer URLs. A new voter joins as a learner and is promoted later.
     fn add(&self, rules: Rules, add: &AddMember, repeated: bool) -> Result<Step, Refused> {
         let existing = self.get(add.id);
         if repeated && existing.is_some_and(|member| member.peer_urls == add.peer_urls) {
@@ -135,7 +137,8 @@ impl ClusterStatus {
         }))
     }
 
-    /// Returns the next step of a removal, which may be the promotion of another member.
+    /// Returns the next step of a removal, which may be the promotion of another member. A
+    /// `repeated` request is done if the member has been removed.
     fn remove(&self, rules: Rules, id: u64, repeated: bool) -> Result<Step, Refused> {
         let Some(member) = self.get(id) else {
             let done = repeated && self.removed.contains(&id);
@@ -156,7 +159,9 @@ impl ClusterStatus {
         }
 
         // This is the only active voter, so promote a pending voter before removing it.
-        self.ready_to_vote(0).map(|id| Step::First(Change::Promote { id })).ok_or(Refused::Unhealthy)
+        let lag_max = 0;
+        let successor = self.ready_to_vote(lag_max).ok_or(Refused::Unhealthy)?;
+        Ok(Step::First(Change::Promote { id: successor }))
     }
 
     /// Checks that both the started and the connected voters remain a quorum without this member.
@@ -194,6 +199,8 @@ impl ClusterStatus {
         Ok(Step::Last(Change::Move { id: update.id, peer_urls: update.peer_urls.clone() }))
     }
 
+    /// Returns the next step of promoting a learner, which must be connected and caught up. A
+    /// `repeated` request is done if the member is no longer a learner.
     fn promote(&self, rules: Rules, id: u64, repeated: bool) -> Result<Step, Refused> {
         let member = self.get(id).ok_or(Refused::NotFound)?;
         if !member.learner {

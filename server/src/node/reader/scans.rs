@@ -68,19 +68,31 @@ impl Scans {
         self.select(None).await?;
 
         // A cheap load runs in place, which saves a thread switch.
-        let mut ranges = if cost <= Effort::STEP.0 { self.load()? } else { None };
-        loop {
-            if let Some(ranges) = ranges {
-                return Ok((ranges, reservation));
-            }
+        if cost <= Effort::STEP.0
+            && let Some(ranges) = self.load()?
+        {
+            return Ok((ranges, reservation));
+        }
 
-            // Small internal reads, such as those of renewals, bypass the queue of bulk jobs.
+        // Small internal reads, such as those of renewals, bypass the queue of bulk jobs.
+        let bypasses_queue = budget.is_none() && cost <= LOAD_STEP.0;
+        let ranges = self.load_on_blocking_threads(bypasses_queue).await?;
+        Ok((ranges, reservation))
+    }
+
+    /// Loads the remaining records, one batch per blocking call, and returns the responses. Each
+    /// batch waits in the queue of bulk jobs unless `bypasses_queue` is set.
+    async fn load_on_blocking_threads(mut self, bypasses_queue: bool) -> Result<Vec<RangeResponse>, Error> {
+        loop {
+            // The closure takes the scans to the other thread, and returns them for the next batch.
             let load = move || self.load().map(|ranges| (self, ranges));
-            let loaded = match budget {
-                None if cost <= LOAD_STEP.0 => simulation::blocking(load).await,
-                _ => bulk::run(load).await,
-            };
-            (self, ranges) = loaded.map_err(|_| Unavailable::Stopped)??;
+            let loaded =
+                if bypasses_queue { simulation::blocking(load).await } else { bulk::run(load).await };
+            let (scans, ranges) = loaded.map_err(|_| Unavailable::Stopped)??;
+            match ranges {
+                Some(ranges) => return Ok(ranges),
+                None => self = scans,
+            }
         }
     }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tenure_proto::internal::Author;
 use tenure_state::{
-    AuthRefusal, CreateError, Created, Delivery, Event, Fatal, HistoryRequest, Previous, Pull, StreamId,
-    WatchId, WatchSpec,
+    AuthRefusal, CreateError, Created, Delivery, Event, Fatal, HistoryRequest, Interval, Previous, Pull,
+    StreamId, WatchId, WatchSpec,
 };
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -39,8 +39,7 @@ pub struct WatchStream {
 struct State {
     /// Number of changes of users and roles after which the watchers were last checked.
     checked_auth_changes: u64,
-    /// That number for a check in progress, and the last watcher that it has covered.
-    permission_check: Option<(u64, WatchId)>,
+    permission_check: Option<PermissionCheck>,
     /// Watchers that were cancelled by such a check and are not reported yet.
     denied: Vec<(WatchId, AuthRefusal)>,
     /// The read of history in progress. One at a time, which bounds the stream's memory.
@@ -49,6 +48,14 @@ struct State {
     held: Option<Delivery>,
     /// Work since the stream last waited.
     work: usize,
+}
+
+/// Progress of a check of the watchers' permissions that takes several steps.
+#[derive(Clone, Copy)]
+struct PermissionCheck {
+    /// Number of changes of users and roles when the check began.
+    auth_changes: u64,
+    last_checked: WatchId,
 }
 
 impl WatchStream {
@@ -79,14 +86,30 @@ impl WatchStream {
         // Resume the check in progress, or start one for the current users and roles.
         let in_progress = self.state.lock().permission_check;
         let (auth_changes, after) = match in_progress {
-            Some((auth_changes, last_checked)) => (auth_changes, Some(last_checked)),
+            Some(check) => (check.auth_changes, Some(check.last_checked)),
             None => (*self.watches.auth_changes.borrow(), None),
         };
         let intervals: Vec<_> =
             self.watches.hub.lock().watchers.intervals(self.id, after).take(CHECKS_PER_STEP).collect();
         // If the batch was full, the next call resumes after the last watcher in it.
-        let resume_at = intervals.get(CHECKS_PER_STEP - 1).map(|(last, _)| (auth_changes, *last));
+        let resume_at = intervals
+            .get(CHECKS_PER_STEP - 1)
+            .map(|(watch_id, _)| PermissionCheck { auth_changes, last_checked: *watch_id });
+        let denied = self.cancel_denied(intervals);
 
+        let mut state = self.state.lock();
+        state.denied.extend(denied);
+        state.permission_check = resume_at;
+        match resume_at {
+            // Charge a whole turn, so that the stream yields before the next step.
+            Some(_) => state.work += WORK_PER_TURN,
+            None => state.checked_auth_changes = auth_changes,
+        }
+    }
+
+    /// Cancels the watchers whose intervals the user may not read. Returns them with the reasons,
+    /// except those that no longer existed.
+    fn cancel_denied(&self, intervals: Vec<(WatchId, Interval)>) -> Vec<(WatchId, AuthRefusal)> {
         let mut denied = Vec::new();
         {
             let machine = self.watches.view.machine();
@@ -98,19 +121,9 @@ impl WatchStream {
             }
         }
 
-        // Cancel the denied watchers, and report only those that still existed.
         let mut hub = self.watches.hub.lock();
         denied.retain(|(watch_id, _)| hub.watchers.cancel(self.id, *watch_id));
-        drop(hub);
-
-        let mut state = self.state.lock();
-        state.denied.extend(denied);
-        state.permission_check = resume_at;
-        match resume_at {
-            // Charge a whole turn, so that the stream yields before the next step.
-            Some(_) => state.work += WORK_PER_TURN,
-            None => state.checked_auth_changes = auth_changes,
-        }
+        denied
     }
 
     /// Cancels a watcher. Returns false if it does not exist.

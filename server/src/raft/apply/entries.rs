@@ -198,26 +198,37 @@ impl StateMachine {
     /// Passes an entry's effects to the listener, and then its response to the proposer. Announces
     /// a new leader first if this is its first entry.
     fn report(&mut self, Applied { origin, result }: Applied) {
-        self.enter_leader_term(&origin.log_id);
-        let reply = result.map(|Outcome { result, revision, effects, deferred: reads }| {
-            if !effects.is_empty() {
-                self.listener.on_applied(to_position(&origin.log_id), effects);
+        let Origin { log_id, proposal, responder } = origin;
+        self.enter_leader_term(&log_id);
+        // A proposal that was made for another member has no caller here.
+        let local_proposal = proposal.filter(|id| id.member == self.sole_voter.member);
+
+        let Outcome { result, revision, effects, deferred: reads } = match result {
+            Ok(outcome) => outcome,
+            Err(reason) => {
+                if let Some(id) = local_proposal {
+                    self.listener.on_skipped(id.number, reason);
+                }
+                return;
             }
+        };
+        if !effects.is_empty() {
+            self.listener.on_applied(to_position(&log_id), effects);
+        }
 
-            // Retain the history that deferred reads need. It is still intact, because the sweeper
-            // has not yet been notified of any later compaction in this batch.
-            let deferred = (!reads.scans.is_empty())
-                .then(|| Box::new(Deferred { reads, history: self.view.retain_history() }));
-            Reply { result, revision, index: origin.log_id.index, deferred }
-        });
+        // Retain the history that deferred reads need. It is still intact, because the sweeper has
+        // not yet been notified of any later compaction in this batch.
+        let deferred = (!reads.scans.is_empty())
+            .then(|| Box::new(Deferred { reads, history: self.view.retain_history() }));
+        let reply = Reply { result, revision, index: log_id.index, deferred };
 
-        match (origin.proposal, reply, origin.responder) {
-            // The proposal was made for another member, so no caller waits for it here.
-            (Some(id), ..) if id.member != self.sole_voter.member => {}
-            (Some(id), Ok(reply), _) => self.listener.on_reply(id.number, reply),
-            (Some(id), Err(reason), _) => self.listener.on_skipped(id.number, reason),
-            (None, Ok(reply), Some(responder)) => responder.send(reply),
-            (None, ..) => {}
+        // A proposal with an ID gets its reply through the listener, any other through openraft.
+        if let Some(id) = local_proposal {
+            self.listener.on_reply(id.number, reply);
+        } else if proposal.is_none()
+            && let Some(responder) = responder
+        {
+            responder.send(reply);
         }
     }
 

@@ -69,38 +69,38 @@ impl SnapshotSplitter {
     /// Returns the next chunk, or `None` after the last one. The order is: the header, the records,
     /// the metadata pairs, and a summary with their counts and checksum.
     pub fn next_chunk(&mut self) -> io::Result<Option<SnapshotPiece>> {
-        // The next phase is `Records`, unless an arm sets another.
-        let chunk = match std::mem::replace(&mut self.phase, Phase::Records) {
-            Phase::Head(head) => Piece::Head(head),
+        let piece = match &mut self.phase {
+            Phase::Head(head) => {
+                let head = std::mem::take(head);
+                self.phase = Phase::Records;
+                Piece::Head(head)
+            }
             Phase::Records => {
-                let records = self.read_records()?;
-                if records.records.is_empty() {
+                let batch = self.read_records()?;
+                if batch.records.is_empty() {
                     self.phase = Phase::Pairs;
                     return self.next_chunk();
                 }
-                Piece::Records(records)
+                Piece::Records(batch)
             }
             Phase::Pairs => {
-                let pairs = self.read_pairs()?;
-                if pairs.pairs.is_empty() {
+                let batch = self.read_pairs()?;
+                if batch.pairs.is_empty() {
                     self.phase = Phase::Done;
                     let ContentSummary { records, pairs, checksum } = self.summary;
-                    return Ok(Some(SnapshotPiece {
-                        piece: Some(Piece::End(SnapshotEnd { records, pairs, checksum })),
-                    }));
+                    Piece::End(SnapshotEnd { records, pairs, checksum })
+                } else {
+                    Piece::Pairs(batch)
                 }
-                self.phase = Phase::Pairs;
-                Piece::Pairs(pairs)
             }
-            Phase::Done => {
-                self.phase = Phase::Done;
-                return Ok(None);
-            }
+            Phase::Done => return Ok(None),
         };
 
-        Ok(Some(SnapshotPiece { piece: Some(chunk) }))
+        Ok(Some(SnapshotPiece { piece: Some(piece) }))
     }
 
+    /// Reads about [`CHUNK_BYTES`] of records and adds them to the summary. Returns an empty batch
+    /// once all have been read.
     fn read_records(&mut self) -> io::Result<SnapshotRecords> {
         let mut records = Vec::new();
         let mut bytes = 0;
@@ -118,6 +118,8 @@ impl SnapshotSplitter {
         Ok(SnapshotRecords { records })
     }
 
+    /// Reads about [`CHUNK_BYTES`] of metadata pairs and adds them to the summary. Returns an empty
+    /// batch once all have been read.
     fn read_pairs(&mut self) -> io::Result<SnapshotPairs> {
         let mut pairs = Vec::new();
         let mut bytes = 0;

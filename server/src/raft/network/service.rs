@@ -257,17 +257,18 @@ async fn receive_chunks(
     background: &Background,
 ) -> Result<Box<ReceivedState>, Status> {
     loop {
-        let chunk = match chunks.message().await {
-            Ok(Some(chunk)) => chunk,
-            result => {
-                // The stream failed or ended early. Dropping a partial snapshot may block on the disk.
-                run_in_background(background, move || {
+        let ended_early = || invalid_argument(malformed("the stream ended before the last chunk"));
+        let next_chunk = chunks.message().await.and_then(|chunk| chunk.ok_or_else(ended_early));
+        let chunk = match next_chunk {
+            Ok(chunk) => chunk,
+            Err(status) => {
+                // Dropping a partial snapshot may block on the disk.
+                let discard = move || {
                     drop(assembler);
                     Ok(())
-                })
-                .await?;
-                result?;
-                return Err(invalid_argument(malformed("the stream ended before the last chunk")));
+                };
+                run_in_background(background, discard).await?;
+                return Err(status);
             }
         };
 
@@ -340,28 +341,33 @@ fn decode_request_stream(
 ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + use<> {
     let state = (requests, window, service.clone(), service.detector.watch_stream());
     futures::stream::unfold(state, move |(mut requests, window, service, guard)| async move {
-        let decoded = match requests.message().await {
-            Ok(Some(message)) => {
-                let silent = message.silent;
-                decode_request(message, caller).and_then(|(request, bytes)| {
-                    service.inbound.check_request(&request).map_err(|error| service.stopped(error))?;
-                    Ok(Some((request, bytes, silent)))
-                })
+        let received = receive_request(&mut requests, caller, &window, &service).await;
+        match received {
+            Ok(Some(request)) => Some((request, (requests, window, service, guard))),
+            Ok(None) => None,
+            Err(status) => {
+                *window.error.lock() = Some(status);
+                None
             }
-            Ok(None) => Ok(None),
-            Err(status) => Err(status),
-        };
-
-        match decoded {
-            Ok(Some((request, bytes, silent))) => {
-                window.acquire(bytes, silent).await;
-                return Some((request, (requests, window, service, guard)));
-            }
-            Ok(None) => {}
-            Err(status) => *window.error.lock() = Some(status),
         }
-        None
     })
+}
+
+/// Receives and validates the next append request, then waits until `window` has room for it.
+/// Returns `None` at the end of the stream.
+async fn receive_request(
+    requests: &mut Streaming<AppendRequest>,
+    caller: MemberId,
+    window: &AppendWindow,
+    service: &Service,
+) -> Result<Option<AppendEntriesRequest<TypeConfig>>, Status> {
+    let Some(message) = requests.message().await? else { return Ok(None) };
+    let silent = message.silent;
+    let (request, bytes) = decode_request(message, caller)?;
+    service.inbound.check_request(&request).map_err(|error| service.stopped(error))?;
+
+    window.acquire(bytes, silent).await;
+    Ok(Some(request))
 }
 
 /// Decodes and validates a request of `caller`. Returns it with the size of its payloads in bytes.

@@ -22,8 +22,9 @@ pub async fn allows_address(certificate: &CertificateDer<'_>, address: IpAddr) -
     }
 
     for hostname in hostnames {
-        let resolved = tokio::net::lookup_host((hostname, 0)).await;
-        if resolved.is_ok_and(|mut addresses| addresses.any(|resolved| resolved.ip() == address)) {
+        // The lookup requires a port, but its value is irrelevant.
+        let Ok(mut resolved) = tokio::net::lookup_host((hostname, 0)).await else { continue };
+        if resolved.any(|candidate| candidate.ip() == address) {
             return true;
         }
     }

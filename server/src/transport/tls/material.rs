@@ -161,18 +161,14 @@ pub fn inspect(tls: &Tls) -> Result<Vec<String>, Vec<Error>> {
         Identity::Files(pair) => Some(pair),
         Identity::SelfSigned { .. } => None,
     };
-    // Only the flags of the peer port have a prefix, and only that port makes calls itself.
-    let is_peer = !tls.prefix.is_empty();
-    let client_pair = tls.client_key_pair.as_ref().or(server_pair).filter(|_| is_peer);
-
-    let pairs = server_pair.into_iter().chain(&tls.client_key_pair);
-    let mut errors: Vec<Error> = pairs.filter_map(|pair| load_key(pair).err()).collect();
-    errors.extend(load_trust(tls, &tls.trust).err());
-    errors.extend(load_revocations(tls).err());
-    errors.extend(allowed_names(tls).err());
+    let errors = load_errors(tls, server_pair);
     if !errors.is_empty() {
         return Err(errors);
     }
+
+    // Only the flags of the peer port have a prefix, and only that port makes calls itself.
+    let is_peer = !tls.prefix.is_empty();
+    let client_pair = if is_peer { tls.client_key_pair.as_ref().or(server_pair) } else { None };
 
     let mut warnings = Vec::new();
     for (pair, usage) in [(server_pair, Usage::Server), (client_pair, Usage::Client)] {
@@ -180,9 +176,22 @@ pub fn inspect(tls: &Tls) -> Result<Vec<String>, Vec<Error>> {
         let material = Material::load(tls, pair, &tls.trust).map_err(|error| vec![error])?;
         warnings.extend(material.warnings(is_peer.then_some(usage)));
     }
+
+    // Both usages may share their files, and thus their warnings.
     warnings.sort();
     warnings.dedup();
     Ok(warnings)
+}
+
+/// Loads a port's keys, CAs, CRLs and allowed names, and returns an error for each that fails.
+/// `server_pair` is `None` for a self-signed certificate.
+fn load_errors(tls: &Tls, server_pair: Option<&KeyPair>) -> Vec<Error> {
+    let pairs = server_pair.into_iter().chain(&tls.client_key_pair);
+    let mut errors: Vec<Error> = pairs.filter_map(|pair| load_key(pair).err()).collect();
+    errors.extend(load_trust(tls, &tls.trust).err());
+    errors.extend(load_revocations(tls).err());
+    errors.extend(allowed_names(tls).err());
+    errors
 }
 
 type Build<C> = Box<dyn Fn(&Material) -> Result<C, Error> + Send + Sync>;
