@@ -35,6 +35,11 @@ struct OlderChange {
 }
 
 impl OlderChange {
+    fn of(change: &Newest) -> OlderChange {
+        let sub_and_tombstone = change.sub << 1 | u32::from(change.is_tombstone());
+        OlderChange { main: change.main, sub_and_tombstone, size: change.size }
+    }
+
     fn record_id(self) -> RecordId {
         RecordId {
             main: self.main,
@@ -224,16 +229,8 @@ impl Index {
     pub fn push(&mut self, key: &[u8], mut newest: Newest, record: Bytes) -> (Key, Option<Newest>) {
         let record_id = newest.record_id();
         let tombstone = record_id.tombstone;
-        let size = u64::from(newest.size) + RECORD_ID_BYTES;
-
-        self.record_bytes += size;
         let internal = is_internal(key);
-        if !tombstone {
-            self.live_bytes += size;
-            self.live_keys += 1;
-        } else if internal {
-            self.internal_history_bytes += size;
-        }
+        self.count_added(&newest, internal);
 
         // A key without a history gets a new entry.
         let Some((shared, history)) = self.keys.get_mut(key) else {
@@ -257,19 +254,36 @@ impl Index {
         if previous.is_tombstone() != tombstone {
             self.counts.toggled(key, record_id);
         }
-        if !previous.is_tombstone() {
-            self.live_keys -= 1;
-            let size = u64::from(previous.size) + RECORD_ID_BYTES;
-            self.live_bytes -= size;
-            if internal {
-                self.internal_history_bytes += size;
-            }
+        history.older.push(OlderChange::of(&previous));
+        let shared = shared.clone();
+        self.count_superseded(&previous, internal);
+        (shared, Some(previous))
+    }
+
+    /// Adds a new change to the totals. A deletion is history from the start.
+    fn count_added(&mut self, change: &Newest, is_internal_key: bool) {
+        let size = u64::from(change.size) + RECORD_ID_BYTES;
+        self.record_bytes += size;
+        if !change.is_tombstone() {
+            self.live_bytes += size;
+            self.live_keys += 1;
+        } else if is_internal_key {
+            self.internal_history_bytes += size;
+        }
+    }
+
+    /// Moves a superseded value from the live totals to history. A deletion was never live.
+    fn count_superseded(&mut self, change: &Newest, is_internal_key: bool) {
+        if change.is_tombstone() {
+            return;
         }
 
-        // The lowest bit holds the tombstone flag.
-        let sub_and_tombstone = previous.sub << 1 | u32::from(previous.is_tombstone());
-        history.older.push(OlderChange { main: previous.main, sub_and_tombstone, size: previous.size });
-        (shared.clone(), Some(previous))
+        let size = u64::from(change.size) + RECORD_ID_BYTES;
+        self.live_keys -= 1;
+        self.live_bytes -= size;
+        if is_internal_key {
+            self.internal_history_bytes += size;
+        }
     }
 
     /// Removes compacted records from the index, visiting up to `keys_max` keys of `interval`

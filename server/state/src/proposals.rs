@@ -7,6 +7,7 @@
 //! it, because a number that directly follows the floor raises it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use prost::Message;
@@ -64,7 +65,7 @@ struct MemberProposals {
     floor: u64,
     /// Applied numbers above the floor, as ascending half-open ranges. No range touches another or
     /// the floor.
-    ranges: Vec<(u64, u64)>,
+    ranges: Vec<Range<u64>>,
     earlier_runs: Vec<u64>,
 }
 
@@ -144,7 +145,7 @@ impl MemberProposals {
         }
 
         self.floor = floor;
-        let below = self.ranges.partition_point(|(_, end)| *end < floor);
+        let below = self.ranges.partition_point(|range| range.end < floor);
         self.ranges.drain(..below);
         self.merge_into_floor();
     }
@@ -155,28 +156,29 @@ impl MemberProposals {
             return false;
         }
 
-        let index = self.ranges.partition_point(|(start, _)| *start <= number);
-        let previous_end = index.checked_sub(1).map(|previous| self.ranges[previous].1);
+        // The number lies before the range at `next`, and in or after the range that precedes it.
+        let next = self.ranges.partition_point(|range| range.start <= number);
+        let previous_end = self.ranges[..next].last().map(|range| range.end);
         if previous_end.is_some_and(|end| number < end) {
             return false;
         }
 
-        // Extend or join the neighbouring ranges, whose ends are exclusive.
-        let joins_before = previous_end == Some(number);
-        let joins_after = self.ranges.get(index).is_some_and(|(start, _)| *start == number + 1);
-        match (joins_before, joins_after) {
+        // Extend or join the neighbouring ranges.
+        let joins_previous = previous_end == Some(number);
+        let joins_next = self.ranges.get(next).is_some_and(|range| range.start == number + 1);
+        match (joins_previous, joins_next) {
             (true, true) => {
-                let (_, end) = self.ranges.remove(index);
-                self.ranges[index - 1].1 = end;
+                let absorbed = self.ranges.remove(next);
+                self.ranges[next - 1].end = absorbed.end;
             }
-            (true, false) => self.ranges[index - 1].1 = number + 1,
-            (false, true) => self.ranges[index].0 = number,
-            (false, false) => self.ranges.insert(index, (number, number + 1)),
+            (true, false) => self.ranges[next - 1].end = number + 1,
+            (false, true) => self.ranges[next].start = number,
+            (false, false) => self.ranges.insert(next, number..number + 1),
         }
 
         // With too many ranges, the lowest gap counts as applied.
         if self.ranges.len() > RANGES_MAX {
-            self.floor = self.ranges[0].0;
+            self.floor = self.ranges[0].start;
         }
         self.merge_into_floor();
         true
@@ -184,10 +186,10 @@ impl MemberProposals {
 
     /// Advances the floor past the first range of applied numbers if there is no gap between them.
     fn merge_into_floor(&mut self) {
-        if let Some((start, end)) = self.ranges.first().copied()
-            && start <= self.floor
+        if let Some(first) = self.ranges.first()
+            && first.start <= self.floor
         {
-            self.floor = self.floor.max(end);
+            self.floor = self.floor.max(first.end);
             self.ranges.remove(0);
         }
     }
@@ -196,7 +198,7 @@ impl MemberProposals {
     fn to_stored(&self) -> AppliedProposals {
         let mut previous_end = self.floor;
         let mut ranges = Vec::with_capacity(2 * self.ranges.len());
-        for (start, end) in &self.ranges {
+        for Range { start, end } in &self.ranges {
             ranges.extend([start - previous_end, end - start]);
             previous_end = *end;
         }
@@ -216,7 +218,7 @@ impl MemberProposals {
             let &[gap, length] = pair else { return Err(damaged()) };
             let start = end.checked_add(gap).ok_or_else(damaged)?;
             end = start.checked_add(length).ok_or_else(damaged)?;
-            ranges.push((start, end));
+            ranges.push(start..end);
         }
 
         Ok(MemberProposals { run, floor, ranges, earlier_runs })

@@ -16,7 +16,7 @@ use tenure_proto::mvccpb::KeyValue;
 
 use crate::change::Key;
 use crate::effort::{self, Effort};
-use crate::index::{History, Index};
+use crate::index::{History, Index, Newest};
 use crate::internal;
 use crate::interval::{Interval, Span};
 use crate::machine::Machine;
@@ -144,20 +144,8 @@ impl Scan {
         };
 
         while let Some(span) = spans.pop_if(|_| !effort.is_spent()) {
-            if self.is_response_full() {
-                // The remaining keys only add to the count.
-                let (count, rest) = index.count(&span, self.until, effort);
-                self.selection.count += count;
-                spans.extend(rest);
-            } else if self.order.walks_backward {
-                let next = self.walk(index.span(&span).rev(), effort);
-                // The end is exclusive, so append a zero byte to include the next key.
-                let end = next.map(|key| Bytes::from([&key, &[0][..]].concat()));
-                spans.extend(end.and_then(|end| Span::new(span.start, Some(end))));
-            } else {
-                let next = self.walk(index.span(&span), effort);
-                spans.extend(next.and_then(|key| Span::new(key.to_vec().into(), span.end)));
-            }
+            let rest = self.select_span(index, span, effort);
+            spans.extend(rest);
         }
 
         let is_done = spans.is_empty();
@@ -167,6 +155,27 @@ impl Scan {
         }
         self.selection.spans = Some(spans);
         is_done
+    }
+
+    /// Processes `span` until the effort is spent or the response becomes full. Returns the part of
+    /// the span that remains, if any.
+    fn select_span(&mut self, index: &Index, span: Span, effort: &mut Effort) -> Option<Span> {
+        if self.is_response_full() {
+            // The remaining keys only add to the count.
+            let (count, rest) = index.count(&span, self.until, effort);
+            self.selection.count += count;
+            return rest;
+        }
+
+        if self.order.walks_backward {
+            let next_key = self.walk(index.span(&span).rev(), effort)?;
+            // The end is exclusive, so append a zero byte to include the next key.
+            let end = Bytes::from([&next_key[..], &[0][..]].concat());
+            Span::new(span.start, Some(end))
+        } else {
+            let next_key = self.walk(index.span(&span), effort)?;
+            Span::new(next_key.to_vec().into(), span.end)
+        }
     }
 
     /// Returns the key ranges to scan. For a single-key request, selects the key directly and
@@ -220,26 +229,42 @@ impl Scan {
 
         // For a superseded value, the index has `mod_revision` but not `create_revision`.
         let newest = Some(history.newest()).filter(|newest| newest.record_id() == record_id);
-        let passes_filters =
-            order::passes_filters(&self.request, record_id.main, newest.map(|newest| newest.create));
+        let create_revision = newest.map(|newest| newest.create);
+        // `None` means that only the record itself can tell, so `load` decides.
+        let passes_filters = order::passes_filters(&self.request, record_id.main, create_revision);
         if self.request.count_only || passes_filters == Some(false) {
             return;
         }
 
         // Only a key that is known to pass the filters may outrank others.
-        let selection = &mut self.selection;
-        let rank = passes_filters.and_then(|_| self.order.rank(record_id, newest));
-        let is_outranked = rank.is_some_and(|rank| !selection.ranking.try_insert(rank, self.order.wanted));
-        if is_outranked {
-            return;
+        let is_known_to_pass = passes_filters == Some(true);
+        let rank = if is_known_to_pass { self.order.rank(record_id, newest) } else { None };
+        if let Some(rank) = rank {
+            let is_within_limit = self.selection.ranking.try_insert(rank, self.order.wanted);
+            if !is_within_limit {
+                return;
+            }
         }
 
-        selection.passed += usize::from(passes_filters.is_some());
-        if self.order.is_by_key() && selection.passed == self.order.wanted {
+        self.selection.passed += usize::from(is_known_to_pass);
+        if self.order.is_by_key() && self.selection.passed == self.order.wanted {
             // This key is beyond the limit. It only sets `more`, so it need not be loaded.
             return;
         }
+        self.add_candidate(key, record_id, size, rank, newest);
+    }
 
+    /// Adds a record to the measured size of the response, and keeps it as a candidate if there is
+    /// room. `newest` is the record's entry in the index, unless the record was superseded.
+    fn add_candidate(
+        &mut self,
+        key: &[u8],
+        record_id: RecordId,
+        size: u32,
+        rank: Option<i64>,
+        newest: Option<&Newest>,
+    ) {
+        let selection = &mut self.selection;
         let bytes = if self.order.needs_values { size as usize } else { key.len() };
         selection.measured += 1;
         selection.bytes += bytes;
@@ -310,17 +335,9 @@ impl Scan {
             self.plan_read_ahead();
         }
 
-        // First fetch the records that `plan_read_ahead` has put into storage order.
-        while let Some(index) = self.read_ahead.pop_if(|_| !effort.is_spent()) {
-            let candidate = &mut self.selection.candidates[index as usize];
-            effort.spend(candidate.cost());
+        self.fetch_read_ahead(records, effort, on_fetch)?;
 
-            let record = require_record(records, candidate.record_id)?;
-            candidate.record = Some(record.clone());
-            on_fetch(Fetched { key: decode(record.clone())?.key, record_id: candidate.record_id, record });
-        }
-
-        // Then decode the candidates in scan order, and apply the filters that the index could not.
+        // Decode the candidates in scan order, and apply the filters that the index could not.
         while let Some(candidate) = self.selection.candidates.pop_front_if(|_| !effort.is_spent()) {
             effort.spend(candidate.cost());
             let kv = match candidate.record {
@@ -328,7 +345,9 @@ impl Scan {
                 None => self.fetch(candidate.record_id, records, on_fetch)?,
             };
 
-            if order::passes_filters(&self.request, kv.mod_revision, Some(kv.create_revision)) == Some(true) {
+            let passes_filters =
+                order::passes_filters(&self.request, kv.mod_revision, Some(kv.create_revision));
+            if passes_filters == Some(true) {
                 self.loaded.push(kv);
             }
             // Bound the memory by dropping the records that sort beyond the limit.
@@ -354,6 +373,25 @@ impl Scan {
         self.read_ahead = missing.map(|(index, _)| index).collect();
         // In descending order, because `load` pops from the back.
         self.read_ahead.sort_unstable_by_key(|index| Reverse(candidates[*index as usize].record_id));
+    }
+
+    /// Fetches the records that [`Scan::plan_read_ahead`] has put into storage order, until the
+    /// effort is spent. Stores each in its candidate and passes it to `on_fetch`.
+    fn fetch_read_ahead(
+        &mut self,
+        records: &dyn Records,
+        effort: &mut Effort,
+        on_fetch: &mut dyn FnMut(Fetched),
+    ) -> Result<(), Fatal> {
+        while let Some(index) = self.read_ahead.pop_if(|_| !effort.is_spent()) {
+            let candidate = &mut self.selection.candidates[index as usize];
+            effort.spend(candidate.cost());
+
+            let record = require_record(records, candidate.record_id)?;
+            candidate.record = Some(record.clone());
+            on_fetch(Fetched { key: decode(record.clone())?.key, record_id: candidate.record_id, record });
+        }
+        Ok(())
     }
 
     /// Reads a record from the store, and drops its value if the scan does not need it.

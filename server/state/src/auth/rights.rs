@@ -71,6 +71,19 @@ impl Span {
         };
         Some(Span { start: key.to_vec(), end })
     }
+
+    /// Returns whether the span is unbounded, or ends at or after `key`.
+    fn reaches(&self, key: &[u8]) -> bool {
+        self.end.as_deref().is_none_or(|end| end >= key)
+    }
+
+    /// Moves the span's end to `new_end` if that is later. `None` is later than any key.
+    fn extend_to(&mut self, new_end: Option<Vec<u8>>) {
+        let Some(end) = &self.end else { return };
+        if new_end.as_ref().is_none_or(|new_end| new_end > end) {
+            self.end = new_end;
+        }
+    }
 }
 
 /// Sorted intervals, none of which touches the next.
@@ -85,13 +98,7 @@ impl Spans {
         let mut merged: Vec<Span> = Vec::with_capacity(spans.len());
         for span in spans {
             match merged.last_mut() {
-                Some(last) if last.end.as_ref().is_none_or(|end| *end >= span.start) => {
-                    // An end of `None` is unbounded: it extends any span, and cannot be extended.
-                    let extends = span.end.as_ref().is_none_or(|end| Some(end) > last.end.as_ref());
-                    if last.end.is_some() && extends {
-                        last.end = span.end;
-                    }
-                }
+                Some(last) if last.reaches(&span.start) => last.extend_to(span.end),
                 _ => merged.push(span),
             }
         }

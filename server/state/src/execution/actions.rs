@@ -140,14 +140,7 @@ impl Actions {
             None => Deletion::default(),
         };
 
-        let keys = if delete.range_end.is_empty() {
-            machine.index().entry(&delete.key).map(|(key, _)| key.clone()).into_iter().collect()
-        } else {
-            let interval = Interval::new(&delete.key, &delete.range_end);
-            let after = deletion.after.take();
-            let remaining = machine.index().range_after(&interval, after.as_ref()).map(|(key, _)| key);
-            deletion.next_batch(remaining, *effort)
-        };
+        let keys = deletion.next_batch_of_request(delete, machine, *effort);
         for key in &keys {
             let existed = self.draft.delete(key, machine, effort);
             deletion.deleted += i64::from(existed);
@@ -193,6 +186,25 @@ impl Actions {
 }
 
 impl Deletion {
+    /// Returns the next keys that `delete` covers, as many as can be deleted within `effort`. Sets
+    /// `self.after` if more remain. The keys may include some that are already deleted.
+    fn next_batch_of_request(
+        &mut self,
+        delete: &DeleteRangeRequest,
+        machine: &Machine,
+        effort: Effort,
+    ) -> Vec<Key> {
+        // An empty range end means a single key.
+        if delete.range_end.is_empty() {
+            return machine.index().entry(&delete.key).map(|(key, _)| key.clone()).into_iter().collect();
+        }
+
+        let interval = Interval::new(&delete.key, &delete.range_end);
+        let after = self.after.take();
+        let remaining = machine.index().range_after(&interval, after.as_ref()).map(|(key, _)| key);
+        self.next_batch(remaining, effort)
+    }
+
     /// Returns as many keys as can be deleted within `effort`. If more remain, stores the last
     /// returned key in `self.after`.
     fn next_batch<'a>(&mut self, keys: impl Iterator<Item = &'a Key>, mut effort: Effort) -> Vec<Key> {

@@ -161,18 +161,7 @@ impl Draft {
         let record = changed_by::encode_record(kv, &self.user);
         effort.spend(effort::CHANGE + effort::of_bytes(record.len()));
 
-        let previous = match before {
-            // This revision already changed the key. Watchers get the state before the revision.
-            Some(newest) if newest.main == record_id.main => {
-                let creates = kv.version == 1;
-                machine.previous(&kv.key, record_id.main, creates)
-            }
-            Some(newest) if !newest.is_tombstone() => {
-                newest.record.get().cloned().map_or(Previous::At(newest.record_id()), Previous::Record)
-            }
-            _ => Previous::Nothing,
-        };
-
+        let previous = state_before_revision(kv, before, record_id.main, machine);
         let newest = Newest {
             main: record_id.main,
             create: kv.create_revision,
@@ -183,7 +172,10 @@ impl Draft {
             record: CachedRecord::default(),
         };
         let (key, _) = machine.index_mut().push(&kv.key, newest, record.clone());
-        self.move_key(&key, LeaseId(before.map_or(0, |newest| newest.lease)), LeaseId(kv.lease), machine);
+
+        // The id 0 means "no lease".
+        let previous_lease = LeaseId(before.map_or(0, |before| before.lease));
+        self.move_key(&key, previous_lease, LeaseId(kv.lease), machine);
 
         if self.events.len() == CHUNK_EVENTS {
             let full_chunk = std::mem::replace(&mut self.events, Vec::with_capacity(CHUNK_EVENTS));
@@ -250,5 +242,29 @@ impl Records for DraftRecords<'_> {
         let sub = record_id.sub as usize;
         let chunk = self.draft.full_chunks.get(sub / CHUNK_EVENTS).unwrap_or(&self.draft.events);
         Ok(chunk.get(sub % CHUNK_EVENTS).map(|event| event.record.clone()))
+    }
+}
+
+/// Returns the state that watchers see as preceding the change `kv` in `revision`. `before` is the
+/// key's previous change, if any.
+fn state_before_revision(
+    kv: &KeyValue,
+    before: Option<&Newest>,
+    revision: i64,
+    machine: &Machine,
+) -> Previous {
+    let Some(before) = before else { return Previous::Nothing };
+    // This revision already changed the key. Watchers get the state before the revision.
+    if before.main == revision {
+        let creates = kv.version == 1;
+        return machine.previous(&kv.key, revision, creates);
+    }
+    if before.is_tombstone() {
+        return Previous::Nothing;
+    }
+
+    match before.record.get() {
+        Some(cached) => Previous::Record(cached.clone()),
+        None => Previous::At(before.record_id()),
     }
 }

@@ -9,7 +9,8 @@ use crate::change::LeaseId;
 /// `spread_ms_max`.
 pub(super) fn spread(leases: &mut [(LeaseId, Countdown)], limits: &LessorLimits) {
     let spread_s_max = (limits.spread_ms_max / 1_000).max(1) as usize;
-    let rate = (limits.expiries_per_second as usize).max(leases.len().div_ceil(spread_s_max)).max(1);
+    let rate_needed = leases.len().div_ceil(spread_s_max);
+    let rate = (limits.expiries_per_second as usize).max(rate_needed).max(1);
     if leases.len() <= rate {
         return;
     }
@@ -17,8 +18,9 @@ pub(super) fn spread(leases: &mut [(LeaseId, Countdown)], limits: &LessorLimits)
     // Each lease expires at least one second after the lease `rate` positions before it.
     leases.sort_unstable_by_key(|(id, lease)| (lease.deadline, *id));
     for index in rate..leases.len() {
-        let earliest: Millis = leases[index - rate].1.deadline.plus(1_000);
-        let lease = &mut leases[index].1;
+        let (_, predecessor) = &leases[index - rate];
+        let earliest: Millis = predecessor.deadline.plus(1_000);
+        let (_, lease) = &mut leases[index];
         lease.deadline = lease.deadline.max(earliest);
     }
 }

@@ -23,14 +23,16 @@ pub(super) struct Order {
 }
 
 impl Order {
+    /// Derives the order of a request. A limit of 0 or below means no limit.
     pub fn of(request: &RangeRequest) -> Order {
         let target = request.sort_target();
         let is_descending = request.sort_order() == SortOrder::Descend;
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
 
-        // As in etcd, a sort target without an order sorts only after the limit was applied.
         let has_filters =
             has_create_filter(request) || request.min_mod_revision != 0 || request.max_mod_revision != 0;
+        // As in etcd, a request with neither a sort order nor filters is limited first, and only
+        // then sorted by its target.
         let limits_first = request.sort_order() == SortOrder::None && !has_filters;
 
         Order {

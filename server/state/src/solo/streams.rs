@@ -63,25 +63,12 @@ impl Streams {
         self.responses.remove(&id);
     }
 
-    /// Handles a client's request.
+    /// Handles a client's request, and queues any direct response for the next [`Streams::pull`].
     pub fn handle_request(&mut self, id: StreamId, request: &WatchRequest) {
         let current = self.watchers.current();
         let reply = match &request.request_union {
             None => None,
-            Some(RequestUnion::CreateRequest(create)) => {
-                Some(match self.watchers.create(id, &WatchSpec::from(create)) {
-                    Ok(created) => {
-                        WatchResponse { created: true, ..response(created.watch_id, created.revision) }
-                    }
-                    // As in etcd, a refused watcher is reported as both created and cancelled.
-                    Err(error) => WatchResponse {
-                        created: true,
-                        canceled: true,
-                        cancel_reason: error.to_string(),
-                        ..response(WatchId::ALL, current)
-                    },
-                })
-            }
+            Some(RequestUnion::CreateRequest(create)) => Some(self.create(id, &WatchSpec::from(create))),
             Some(RequestUnion::CancelRequest(cancel)) => {
                 let watch_id = WatchId(cancel.watch_id);
                 let existed = self.watchers.cancel(id, watch_id);
@@ -94,6 +81,20 @@ impl Streams {
         };
 
         self.responses.entry(id).or_default().extend(reply);
+    }
+
+    /// Creates a watcher and returns the response to the request.
+    fn create(&mut self, id: StreamId, spec: &WatchSpec) -> WatchResponse {
+        match self.watchers.create(id, spec) {
+            Ok(created) => WatchResponse { created: true, ..response(created.watch_id, created.revision) },
+            // As in etcd, a refused watcher is reported as both created and cancelled.
+            Err(error) => WatchResponse {
+                created: true,
+                canceled: true,
+                cancel_reason: error.to_string(),
+                ..response(WatchId::ALL, self.watchers.current())
+            },
+        }
     }
 
     /// Triggers the regular progress reports.
@@ -126,22 +127,21 @@ impl Streams {
 
     /// Serves a watcher's request for history from the stored records.
     fn read_history(&mut self, request: &HistoryRequest, machine: &Machine, memory: &Memory) {
-        let mut changes: Vec<Arc<Change>> = Vec::new();
-        let records: Vec<(RecordId, &bytes::Bytes)> = memory
-            .records()
-            .filter(|(record_id, _)| (request.from..=request.upto).contains(&record_id.revision()))
-            .collect();
+        let requested = request.from..=request.upto;
+        let records: Vec<(RecordId, &bytes::Bytes)> =
+            memory.records().filter(|(record_id, _)| requested.contains(&record_id.revision())).collect();
 
-        for group in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
-            let events: Vec<Event> = group
+        // Each revision with events in the watcher's interval becomes one change.
+        let mut changes: Vec<Arc<Change>> = Vec::new();
+        for revision_records in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
+            let events: Vec<Event> = revision_records
                 .iter()
                 .map(|(record_id, record)| past_event(*record_id, record, machine))
                 .filter(|event| request.interval.contains(&event.key))
                 .collect();
-            if !events.is_empty() {
-                let revision = group[0].0.revision();
-                changes.push(Arc::new(Change { revision, events: events.into_boxed_slice() }));
-            }
+            let Some(first) = events.first() else { continue };
+            let revision = first.record_id.revision();
+            changes.push(Arc::new(Change { revision, events: events.into_boxed_slice() }));
         }
 
         self.watchers.receive_history(request, request.upto, &changes);

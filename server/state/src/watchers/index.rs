@@ -93,7 +93,17 @@ impl Index {
             return None;
         }
 
-        // Look each key up among the watched keys, prefixes and other ranges.
+        self.collect_matched_groups(change);
+
+        let groups = self.matched.iter().filter_map(|(group, _)| self.groups.get(group.0));
+        let watchers: usize = groups.map(|members| members.watchers.len()).sum();
+        *cost += lookups + watchers.min(cost_max);
+        (watchers <= cost_max).then_some(Matches { groups: &self.groups, list: &self.matched })
+    }
+
+    /// Replaces `self.matched` with the groups whose key, prefix or other range contains a key of
+    /// `change`.
+    fn collect_matched_groups(&mut self, change: &Change) {
         self.matched.clear();
         for event in &change.events {
             let key: &[u8] = &event.key;
@@ -118,11 +128,6 @@ impl Index {
                 }
             }
         }
-
-        let groups = self.matched.iter().filter_map(|(group, _)| self.groups.get(group.0));
-        let watchers: usize = groups.map(|members| members.watchers.len()).sum();
-        *cost += lookups + watchers.min(cost_max);
-        (watchers <= cost_max).then_some(Matches { groups: &self.groups, list: &self.matched })
     }
 
     fn find(&self, interval: &Interval) -> Option<Group> {

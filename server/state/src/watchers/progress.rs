@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use super::publish::schedule;
 use super::watcher::State;
-use super::{Pull, StreamId, Turn, WatchId, Watchers};
+use super::{Pull, Stream, StreamId, Turn, WatchId, Watchers};
 use crate::revision::Revision;
 
 impl Watchers {
@@ -16,17 +16,33 @@ impl Watchers {
     /// As in etcd, the request is ignored if the stream has no active watchers, or if any of them
     /// is unsynced or starts at a future revision.
     pub fn progress_request(&mut self, id: StreamId) -> bool {
+        let open_stream = self.streams.get(id.slot).filter(|stream| stream.id == id);
+        let is_accepted = open_stream.is_some_and(|stream| self.can_report_progress(stream));
+        if !is_accepted {
+            return false;
+        }
+
+        let stream = self.streams.get_mut(id.slot).expect("the stream is open");
+        // One queue entry serves all outstanding requests.
+        if stream.progress_requests == 0 {
+            stream.send_queue.push_back(Turn::Progress);
+        }
+        stream.progress_requests = stream.progress_requests.saturating_add(1);
+        stream.progress_from = self.current;
+        true
+    }
+
+    /// Returns whether the stream has active watchers, all of which are synced and have started.
+    fn can_report_progress(&self, stream: &Stream) -> bool {
         let current = self.current;
         let ring_first = self.ring.first();
-        let Some(stream) = self.streams.get_mut(id.slot).filter(|stream| stream.id == id) else {
-            return false;
-        };
-        let live = |slot: &u32| self.watchers.get(*slot).filter(|watcher| watcher.state != State::Ended);
-        let live_watchers = || stream.watchers.values().filter_map(live);
+        let active_watcher =
+            |slot: &u32| self.watchers.get(*slot).filter(|watcher| watcher.state != State::Ended);
+        let active_watchers = || stream.watchers.values().filter_map(active_watcher);
 
         // An unsynced watcher is either queued or reading history, so idle ones can be skipped.
         let mut queued = stream.send_queue.iter().filter_map(|entry| match entry {
-            Turn::Watcher(slot) => live(slot),
+            Turn::Watcher(slot) => active_watcher(slot),
             Turn::Progress => None,
         });
         if stream.history_reads > 0 || queued.any(|watcher| !watcher.is_synced(ring_first)) {
@@ -35,21 +51,8 @@ impl Watchers {
 
         // `latest_start` usually rules this out without a visit to every watcher.
         let starts_in_future =
-            stream.latest_start > current && live_watchers().any(|watcher| watcher.start > current);
-        if starts_in_future {
-            return false;
-        }
-
-        let has_watchers = live_watchers().next().is_some();
-        if has_watchers {
-            // One queue entry serves all outstanding requests.
-            if stream.progress_requests == 0 {
-                stream.send_queue.push_back(Turn::Progress);
-            }
-            stream.progress_requests = stream.progress_requests.saturating_add(1);
-            stream.progress_from = current;
-        }
-        has_watchers
+            stream.latest_start > current && active_watchers().any(|watcher| watcher.start > current);
+        !starts_in_future && active_watchers().next().is_some()
     }
 
     /// Queues a periodic progress notification for each `progress_notify` watcher of the stream
