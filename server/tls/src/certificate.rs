@@ -161,9 +161,14 @@ impl<'a> Certificate<'a> {
 
         // Version 1 has no extensions, so such a certificate is a CA if the operator trusts it.
         let constraints = self.0.basic_constraints().map_err(malformed)?.map(|extension| extension.value);
-        if !constraints.map_or(self.0.version() == X509Version::V1, |constraints| constraints.ca) {
+        let is_ca = match constraints {
+            Some(constraints) => constraints.ca,
+            None => self.0.version() == X509Version::V1,
+        };
+        if !is_ca {
             return refuse("is not a CA: it lacks basicConstraints CA:TRUE");
         }
+
         let key_usage = self.0.key_usage().map_err(malformed)?;
         // A key usage without any flag restricts nothing.
         if key_usage.is_some_and(|key_usage| key_usage.value.flags != 0 && !key_usage.value.key_cert_sign()) {
@@ -178,7 +183,10 @@ impl<'a> Certificate<'a> {
             return refuse("has an extended key usage that lacks the required serverAuth or clientAuth");
         }
 
-        self.date_problem(now).map_or(Ok(()), |problem| Err(refusal(format!("in its chain, {problem}"))))
+        if let Some(problem) = self.date_problem(now) {
+            return Err(refusal(format!("in its chain, {problem}")));
+        }
+        Ok(())
     }
 
     /// Refuses extensions that are repeated, or critical and unknown.

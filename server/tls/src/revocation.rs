@@ -13,6 +13,8 @@ use x509_parser::x509::X509Name;
 use crate::certificate::Certificate;
 use crate::trust::TrustStore;
 
+const NO_CRL: &str = "no complete CRL found; the file must be in PEM, DER or base64 format";
+
 /// The revoked serial numbers of all lists in a file.
 #[derive(Debug, Default)]
 pub struct Revocations {
@@ -23,31 +25,12 @@ pub struct Revocations {
 impl Revocations {
     /// Parses any number of lists in PEM or DER, or one in base64, as `cfssl gencrl` writes it.
     pub fn parse(file: &[u8]) -> Result<Revocations, String> {
-        const INVALID: &str = "no complete CRL found; the file must be in PEM, DER or base64 format";
-
-        let sections: Vec<_> = CertificateRevocationListDer::pem_slice_iter(file)
-            .collect::<Result<_, _>>()
-            .map_err(|_| INVALID)?;
-        // The PEM parser would silently skip a list that was appended without a line break.
-        if String::from_utf8_lossy(file).matches("-----BEGIN X509 CRL").count() != sections.len() {
-            return Err("a PEM section does not begin on a line of its own".to_owned());
-        }
-
-        // Convert the file to concatenated DER. Without PEM sections, it is base64 or DER already.
-        let der = if sections.is_empty() {
-            let text: Vec<u8> = file.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
-            STANDARD.decode(text).unwrap_or_else(|_| file.to_vec())
-        } else if str::from_utf8(file).is_ok() {
-            sections.iter().flat_map(|section| section.iter().copied()).collect()
-        } else {
-            // The PEM parser would silently skip a list in DER.
-            return Err("the file mixes PEM with binary data; convert all CRLs to PEM".to_owned());
-        };
+        let der = to_der(file)?;
 
         let mut revocations = Revocations::default();
         let mut rest = der.as_slice();
         loop {
-            let (after, list) = parse_x509_crl(rest).map_err(|_| INVALID)?;
+            let (after, list) = parse_x509_crl(rest).map_err(|_| NO_CRL)?;
             let issuer = normalize(list.issuer());
             for entry in list.iter_revoked_certificates() {
                 revocations.issuers.entry(entry.serial().to_bytes_be()).or_default().insert(issuer.clone());
@@ -89,4 +72,27 @@ fn normalize(name: &X509Name<'_>) -> String {
         format!("{}={:?}", attribute.attr_type(), value.trim().to_lowercase())
     });
     attributes.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Converts a CRL file to concatenated DER. Fails rather than lose a list in the conversion.
+fn to_der(file: &[u8]) -> Result<Vec<u8>, String> {
+    let sections: Vec<_> =
+        CertificateRevocationListDer::pem_slice_iter(file).collect::<Result<_, _>>().map_err(|_| NO_CRL)?;
+    // The PEM parser would silently skip a list that was appended without a line break.
+    let section_starts = String::from_utf8_lossy(file).matches("-----BEGIN X509 CRL").count();
+    if section_starts != sections.len() {
+        return Err("a PEM section does not begin on a line of its own".to_owned());
+    }
+
+    // Without PEM sections, the file is base64 or DER already.
+    if sections.is_empty() {
+        let text: Vec<u8> = file.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+        return Ok(STANDARD.decode(text).unwrap_or_else(|_| file.to_vec()));
+    }
+
+    // The PEM parser would silently skip a list in DER.
+    if str::from_utf8(file).is_err() {
+        return Err("the file mixes PEM with binary data; convert all CRLs to PEM".to_owned());
+    }
+    Ok(sections.iter().flat_map(|section| section.iter().copied()).collect())
 }

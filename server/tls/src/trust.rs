@@ -28,6 +28,13 @@ pub struct TrustStore {
 /// The issuers of a verified certificate, from its own up to the trusted one.
 pub(crate) type Issuers = Vec<CertificateDer<'static>>;
 
+/// Reason why a certificate has no acceptable path to a trusted CA.
+enum PathError {
+    /// A path exists, but one of its CAs breaks the rules in `certificate`.
+    IssuerRefused(Error),
+    Webpki(webpki::Error),
+}
+
 impl TrustStore {
     pub fn from_pem(pem: &[u8]) -> Result<TrustStore, String> {
         let mut store = TrustStore::default();
@@ -91,6 +98,33 @@ impl TrustStore {
             return Ok(Vec::new());
         }
 
+        match self.find_path(der, intermediates, usage, now) {
+            Ok(issuers) => Ok(issuers),
+            Err(PathError::IssuerRefused(error)) => Err(error),
+            // webpki rejects some certificates that etcd accepts, so verify those without it.
+            Err(PathError::Webpki(
+                webpki::Error::UnsupportedCertVersion
+                | webpki::Error::CaUsedAsEndEntity
+                | webpki::Error::UnsupportedCriticalExtension,
+            )) => {
+                let has_intermediates = !intermediates.is_empty();
+                self.verify_directly(&leaf, has_intermediates, usage, now)
+            }
+            Err(PathError::Webpki(error)) => Err(convert(error)),
+        }
+    }
+
+    /// Searches with webpki for a path from `der` to a trusted CA in which every CA passes
+    /// [`check_issuers`]. Returns the CAs of that path.
+    fn find_path(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        usage: Usage,
+        now: UnixTime,
+    ) -> Result<Issuers, PathError> {
+        let certificate = EndEntityCert::try_from(der).map_err(PathError::Webpki)?;
+
         // webpki's callback can only return webpki's errors, so the reason is kept here.
         let refused_path = Cell::new(None);
         let check_path = |path: &VerifiedPath<'_>| {
@@ -99,30 +133,23 @@ impl TrustStore {
                 webpki::Error::UnknownIssuer
             })
         };
-        let result = EndEntityCert::try_from(der).and_then(|certificate| {
-            let path = certificate.verify_for_usage(
-                &signatures::ALGORITHMS,
-                &self.anchors,
-                intermediates,
-                now,
-                AnyUsage,
-                None,
-                Some(&check_path),
-            )?;
-            Ok(self.issuers(&path))
-        });
+        // `Verifier` checks revocations itself.
+        let revocations = None;
+        let result = certificate.verify_for_usage(
+            &signatures::ALGORITHMS,
+            &self.anchors,
+            intermediates,
+            now,
+            AnyUsage,
+            revocations,
+            Some(&check_path),
+        );
 
-        // webpki rejects some certificates that etcd accepts, so verify those without it.
-        result.or_else(|error| match (refused_path.take(), error) {
-            (Some(error), _) => Err(error),
-            (
-                None,
-                webpki::Error::UnsupportedCertVersion
-                | webpki::Error::CaUsedAsEndEntity
-                | webpki::Error::UnsupportedCriticalExtension,
-            ) => self.verify_directly(&leaf, !intermediates.is_empty(), usage, now),
-            (None, error) => Err(convert(error)),
-        })
+        match (result, refused_path.take()) {
+            (Ok(path), _) => Ok(self.issuers(&path)),
+            (Err(_), Some(error)) => Err(PathError::IssuerRefused(error)),
+            (Err(error), None) => Err(PathError::Webpki(error)),
+        }
     }
 
     /// Returns the CAs of a path: its intermediates, then the trusted certificate.
@@ -154,7 +181,7 @@ impl TrustStore {
             ))
         };
         // Several trusted CAs may have the issuer's name. Try each, and report the last failure.
-        let mut error =
+        let mut last_error =
             if has_intermediates { unsupported() } else { CertificateError::UnknownIssuer.into() };
 
         for (der, anchor) in self.certificates.iter().zip(&self.anchors) {
@@ -163,18 +190,22 @@ impl TrustStore {
                 continue;
             }
 
-            error = if !signatures::is_signed_by(leaf, &issuer) {
-                CertificateError::BadSignature.into()
-            } else if anchor.name_constraints.is_some() {
-                unsupported()
-            } else {
-                match issuer.check_as_issuer(0, usage, now) {
-                    Ok(()) => return Ok(vec![der.clone()]),
-                    Err(error) => error,
-                }
-            };
+            if !signatures::is_signed_by(leaf, &issuer) {
+                last_error = CertificateError::BadSignature.into();
+                continue;
+            }
+            if anchor.name_constraints.is_some() {
+                last_error = unsupported();
+                continue;
+            }
+
+            let cas_below = 0;
+            match issuer.check_as_issuer(cas_below, usage, now) {
+                Ok(()) => return Ok(vec![der.clone()]),
+                Err(error) => last_error = error,
+            }
         }
-        Err(error)
+        Err(last_error)
     }
 }
 

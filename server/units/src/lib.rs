@@ -89,37 +89,49 @@ pub fn normalize_integer(text: &str) -> Option<String> {
         Some(rest) => ("-", rest),
         None => ("", text.strip_prefix('+').unwrap_or(text)),
     };
-    let digits = unsigned.replace('_', "");
     let is_well_formed = unsigned.starts_with(|c: char| c.is_ascii_digit()) && !unsigned.ends_with('_');
-
-    for (prefix, radix) in [("0x", 16), ("0o", 8), ("0b", 2)] {
-        if let Some(rest) = digits.to_ascii_lowercase().strip_prefix(prefix) {
-            return u64::from_str_radix(rest, radix)
-                .ok()
-                .filter(|_| is_well_formed)
-                .map(|n| format!("{sign}{n}"));
-        }
-    }
-
-    let (mantissa, exponent) = match digits.split_once(['e', 'E']) {
-        Some((mantissa, exponent)) => (mantissa, exponent.parse::<i32>().ok()?),
-        None => (digits.as_str(), 0),
-    };
-    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let all_digits = format!("{whole}{fraction}");
-    if !is_well_formed || all_digits.is_empty() || !all_digits.bytes().all(|byte| byte.is_ascii_digit()) {
+    if !is_well_formed {
         return None;
     }
 
-    // Position of the decimal point after applying the exponent. Only zeros may follow it.
-    let point = i32::try_from(whole.len()).ok()?.checked_add(exponent)?;
-    let point = usize::try_from(point).ok().filter(|point| *point <= DIGITS_MAX)?;
-    let padded = format!("{all_digits:0<point$}");
-    let (number, rest) = padded.split_at(point);
+    let digits = unsigned.replace('_', "");
+    for (prefix, radix) in [("0x", 16), ("0o", 8), ("0b", 2)] {
+        if let Some(rest) = digits.to_ascii_lowercase().strip_prefix(prefix) {
+            let number = u64::from_str_radix(rest, radix).ok()?;
+            return Some(format!("{sign}{number}"));
+        }
+    }
 
-    let number = number.trim_start_matches('0');
-    let number = if number.is_empty() { "0" } else { number };
-    rest.bytes().all(|byte| byte == b'0').then(|| format!("{sign}{number}"))
+    let number = expand_decimal(&digits)?;
+    Some(format!("{sign}{number}"))
+}
+
+/// Rewrites an unsigned decimal number with an optional fraction and exponent, such as `2.5e3`, as
+/// plain digits. Returns `None` if it is malformed, not whole, or longer than [`DIGITS_MAX`].
+fn expand_decimal(text: &str) -> Option<String> {
+    let (mantissa, exponent) = match text.split_once(['e', 'E']) {
+        Some((mantissa, exponent)) => (mantissa, exponent.parse::<i32>().ok()?),
+        None => (text, 0),
+    };
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = format!("{whole}{fraction}");
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+
+    // Move the decimal point by the exponent, and append zeros if it passes the last digit.
+    let shifted_point = i32::try_from(whole.len()).ok()?.checked_add(exponent)?;
+    let point = usize::try_from(shifted_point).ok().filter(|point| *point <= DIGITS_MAX)?;
+    let padded = format!("{digits:0<point$}");
+    let (before_point, after_point) = padded.split_at(point);
+    if after_point.bytes().any(|byte| byte != b'0') {
+        return None;
+    }
+
+    match before_point.trim_start_matches('0') {
+        "" => Some("0".to_owned()),
+        number => Some(number.to_owned()),
+    }
 }
 
 /// Parses a boolean in the spellings that Go's flag package accepts.
@@ -166,18 +178,19 @@ fn number_len(text: &str) -> usize {
 /// Multiplies a decimal number by a unit and rounds down. Returns `None` if the text is not a
 /// number or the result does not fit.
 fn parse_scaled(number: &str, unit: u64) -> Option<u64> {
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.len() + fraction.len() == 0 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
+    let (whole_digits, fraction_digits) = number.split_once('.').unwrap_or((number, ""));
+    let has_no_digits = whole_digits.is_empty() && fraction_digits.is_empty();
+    if has_no_digits || !fraction_digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
 
-    let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
+    let whole: u64 = if whole_digits.is_empty() { 0 } else { whole_digits.parse().ok()? };
     // Nine decimal places keep the calculation from overflowing; further ones are ignored.
-    let fraction = &fraction[..fraction.len().min(9)];
-    let denominator = 10_u128.pow(fraction.len() as u32);
-    let fraction: u128 = if fraction.is_empty() { 0 } else { fraction.parse().ok()? };
+    let decimals = &fraction_digits[..fraction_digits.len().min(9)];
+    let numerator: u128 = if decimals.is_empty() { 0 } else { decimals.parse().ok()? };
+    let denominator = 10_u128.pow(decimals.len() as u32);
 
-    let scaled_fraction = u64::try_from(fraction * u128::from(unit) / denominator).ok()?;
+    let scaled_fraction = u64::try_from(numerator * u128::from(unit) / denominator).ok()?;
     whole.checked_mul(unit)?.checked_add(scaled_fraction)
 }
 

@@ -88,35 +88,40 @@ impl<'a> Events<'a> {
             Event::Scalar(text, style, ..) => {
                 Content::Scalar { text: text.into_owned(), plain: style == ScalarStyle::Plain }
             }
-            Event::SequenceStart(..) => {
-                let mut items = Vec::new();
-                loop {
-                    match self.next()? {
-                        (Event::SequenceEnd, _) => break Content::List(items),
-                        (item, line) => items.push(self.parse_node(item, line, depth_left - 1)?),
-                    }
-                }
-            }
-            Event::MappingStart(..) => {
-                let mut pairs = Vec::new();
-                loop {
-                    match self.next()? {
-                        (Event::MappingEnd, _) => break Content::Mapping(pairs),
-                        (Event::Scalar(key, ..), line) => {
-                            let (value, value_line) = self.next()?;
-                            let value = self.parse_node(value, value_line, depth_left - 1)?;
-                            pairs.push(Pair { key: key.into_owned(), line, value });
-                        }
-                        (_, line) => {
-                            return Err(SyntaxError { line, text: "a key must be a scalar".to_owned() });
-                        }
-                    }
-                }
-            }
+            Event::SequenceStart(..) => Content::List(self.parse_items(depth_left - 1)?),
+            Event::MappingStart(..) => Content::Mapping(self.parse_pairs(depth_left - 1)?),
             Event::Alias(_) => return reject("aliases (*) are not supported; repeat the value"),
             _ => return reject("unexpected end of document; expected a value"),
         };
         Ok(Node { line, content })
+    }
+
+    /// Parses the items of a sequence that has begun, and consumes its end.
+    fn parse_items(&mut self, depth_left: usize) -> Result<Vec<Node>, SyntaxError> {
+        let mut items = Vec::new();
+        loop {
+            match self.next()? {
+                (Event::SequenceEnd, _) => return Ok(items),
+                (start_event, line) => items.push(self.parse_node(start_event, line, depth_left)?),
+            }
+        }
+    }
+
+    /// Parses the pairs of a mapping that has begun, and consumes its end. Keys must be scalars.
+    fn parse_pairs(&mut self, depth_left: usize) -> Result<Vec<Pair>, SyntaxError> {
+        let mut pairs = Vec::new();
+        loop {
+            let (key_event, line) = self.next()?;
+            let key = match key_event {
+                Event::MappingEnd => return Ok(pairs),
+                Event::Scalar(key, ..) => key.into_owned(),
+                _ => return Err(SyntaxError { line, text: "a key must be a scalar".to_owned() }),
+            };
+
+            let (value_event, value_line) = self.next()?;
+            let value = self.parse_node(value_event, value_line, depth_left)?;
+            pairs.push(Pair { key, line, value });
+        }
     }
 }
 
