@@ -11,7 +11,7 @@ use tenure_proto::tenure::v1::{
     ElectionPolicyRequest, ElectionPolicyResponse, ElectionTerm, ListElectionsRequest, ListElectionsResponse,
 };
 
-use super::keys::Timer;
+use super::keys::{Keys, Timer};
 use super::state::{self, State};
 use super::validate;
 use super::{Elections, UNKNOWN_MAX, header, ops};
