@@ -25,7 +25,8 @@ build_release() {
   mkdir "$work/$commit"
   git archive "$commit" | tar --extract --touch --directory="$work/$commit"
   cargo build --locked --manifest-path "$work/$commit/Cargo.toml" --target-dir "$work/target" \
-    --config 'profile.dev.debug=false' --bin tenured --bin tenure
+    --config 'profile.dev.debug=false' --config 'profile.dev.package."*".opt-level=0' \
+    --bin tenured --bin tenure
 
   # A folder that an interrupted run has half filled must not count as complete.
   install -D --target-directory="$cache/tenure-$commit.new" "$work/target/debug/tenured" "$work/target/debug/tenure"
