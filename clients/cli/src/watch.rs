@@ -24,8 +24,9 @@ use crate::running::warn;
 use crate::show::inspect_lock;
 
 const EXAMPLES: &str = "\
-Runs until Ctrl-C or until standard output is closed, as by `| head -n 1`. No events are lost when
-members fail.
+Runs until Ctrl-C or until standard output is closed, as by `| head -n 1`. A watch of keys
+loses no events when members fail. Other watches continue from the current state after a reconnect,
+and may miss changes in between.
 
 Examples:
   tenure watch jobs/ --prefix

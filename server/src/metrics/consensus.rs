@@ -56,7 +56,7 @@ impl Apply {
             duration: registry.histogram(
                 (
                     "tenure_apply_duration_seconds",
-                    "Time to apply a batch of entries, including effects and responses.",
+                    "Time to apply a batch of entries, including notifications and responses.",
                 ),
                 &[],
             ),

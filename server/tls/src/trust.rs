@@ -110,7 +110,7 @@ impl TrustStore {
                 let has_intermediates = !intermediates.is_empty();
                 self.verify_directly(&leaf, has_intermediates, usage, now)
             }
-            Err(PathError::Webpki(error)) => Err(convert(error)),
+            Err(PathError::Webpki(error)) => Err(convert_path_error(error)),
         }
     }
 
@@ -227,7 +227,7 @@ impl ExtendedKeyUsageValidator for AnyUsage {
 }
 
 /// Converts webpki's reason for finding no path. The leaf's own dates were checked before.
-fn convert(error: webpki::Error) -> Error {
+fn convert_path_error(error: webpki::Error) -> Error {
     use webpki::Error::*;
 
     refusal(match error {
