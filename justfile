@@ -79,10 +79,10 @@ cluster *flags:
 
 # Measures the server against an etcd, in turn; docs/performance.md says how to read the output.
 bench etcd="etcd" *flags:
-    cargo build --profile dist --workspace --bins
-    target/dist/tenure-bench compare --rounds 4 --duration 5s \
+    cargo build --release
+    target/release/tenure-bench compare --rounds 5 --duration 1500ms \
         --a '{{ etcd }} --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
-        --b 'target/dist/tenured --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
+        --b 'target/release/tenured --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
         {{ flags }}
 
 # Compares locks with etcd, ZooKeeper and Redis through their Go libraries, on one and three members; see bench/README.md.
