@@ -69,11 +69,13 @@ stop() {
 }
 tenure() { inside tenure --endpoints "127.0.0.1:$port" "$@"; }
 
-say "an earlier version, with data"
+say "the previous release's binaries, with data"
 "${as_root[@]}" cp "dist/tenure_${version}_amd64.deb" "$root/new.deb"
 mkdir "$home/former"
 dpkg-deb --raw-extract "dist/tenure_${version}_amd64.deb" "$home/former"
-sed -i 's/^Version: .*/Version: 0.0.1/' "$home/former/DEBIAN/control"
+previous="$(.ci/earlier-releases.sh | tail -n 1)"
+cp "$previous/tenured" "$previous/tenure" "$home/former/usr/bin"
+sed -i 's/^Version: .*/Version: 0.1.0/' "$home/former/DEBIAN/control"
 dpkg-deb --root-owner-group -Znone --build "$home/former" "$home/former.deb" > /dev/null
 "${as_root[@]}" cp "$home/former.deb" "$root/former.deb"
 inside dpkg --install /former.deb | grep -q "systemctl enable --now tenured"
@@ -90,6 +92,7 @@ say "the upgrade keeps data and settings"
 inside dpkg --install /new.deb > /dev/null
 start
 [ "$(tenure get colour)" = blue ]
+tenure lock jobs/nightly -- true
 stop
 inside sh -c 'test -f /usr/share/man/man1/tenure-lock.1.gz && test -f /usr/share/man/man8/tenured.8.gz && test -f /usr/lib/systemd/system/tenured.service'
 inside grep -q '^ExecStart=/usr/bin/tenure ' /usr/lib/systemd/system/tenure-backup.service
@@ -118,7 +121,7 @@ grep -q '/usr/local/bin/tenured' "$home/bundle/config.json"
 
 say "the chart"
 # Installs what judges manifests.
-server="$home/former/usr/bin/tenured"
+server="$home/bundle/rootfs/usr/local/bin/tenured"
 .ci/deploy.sh "$server" > /dev/null
 helm="$cache/packages-2/bin/helm"
 "$helm" template tenure "dist/tenure-$version.tgz" > "$home/chart.yaml"
