@@ -308,8 +308,8 @@ fn users_and_roles_survive_a_restart() {
 fn empty_auth_changes_do_not_panic() {
     let empty = [
         Change::Enable(Default::default()),
-        Change::Disable(false),
         Change::SigningKey(Default::default()),
+        Change::Disable(false),
         Change::UserAdd(Default::default()),
         Change::UserDelete(String::new()),
         Change::PasswordChange(Default::default()),
