@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use tenure_data::ids::MemberId;
@@ -49,6 +50,8 @@ pub enum Stage {
 pub struct Incarnations {
     local_id: MemberId,
     stage: watch::Sender<Stage>,
+    /// Set for good once this member may take part in Raft, even if it is refused later.
+    was_admitted: Arc<AtomicBool>,
     known: watch::Sender<Table>,
     durable: watch::Sender<Table>,
     /// Members about which a conflict was logged.
@@ -61,6 +64,7 @@ impl Incarnations {
         Incarnations {
             local_id,
             stage: watch::Sender::new(Stage::Admitted),
+            was_admitted: Arc::default(),
             known: watch::Sender::default(),
             durable: watch::Sender::default(),
             reported: Arc::default(),
@@ -82,6 +86,7 @@ impl Incarnations {
     pub fn set_stage(&self, next: Stage) {
         self.stage.send_modify(|stage| {
             if *stage != Stage::Refused {
+                self.was_admitted.fetch_or(next == Stage::Admitted, Ordering::SeqCst);
                 *stage = next;
             }
         });
@@ -99,10 +104,18 @@ impl Incarnations {
     }
 
     /// Returns the table to send to peers. Omits this member's own incarnation before registration
-    /// and after a refusal, so that peers do not record a start on the wrong data directory.
+    /// and after a failed one, so that peers do not record a start on the wrong data directory.
     pub fn table_for_peers(&self) -> Table {
+        let hides_own = match self.stage() {
+            Stage::Unregistered => true,
+            Stage::Registering | Stage::Admitted => false,
+            // Raft runs until the member has stopped. Without the conflicting incarnation, peers
+            // would accept its entries.
+            Stage::Refused => !self.was_admitted.load(Ordering::SeqCst),
+        };
+
         let mut table = self.known.borrow().clone();
-        if matches!(self.stage(), Stage::Unregistered | Stage::Refused) {
+        if hides_own {
             table.remove(&self.local_id.0);
         }
         table
@@ -228,6 +241,15 @@ mod tests {
         assert_eq!(member.check_call(PEER, Some(b"1=f;")), Err(Refusal::Conflict(MemberId(1))));
         member.set_stage(Stage::Admitted);
         assert_eq!(member.check_call(PEER, None), Err(Refusal::Conflict(MemberId(1))));
+    }
+
+    #[test]
+    fn refused_member_hides_its_incarnation_only_if_it_was_never_admitted() {
+        for (stage, header) in [(Stage::Registering, "2=b;"), (Stage::Admitted, "1=a;2=b;")] {
+            let member = member_one(stage);
+            assert_eq!(member.check_call(PEER, Some(b"1=f;")), Err(Refusal::Conflict(MemberId(1))));
+            assert_eq!(member.header(), header, "{stage:?}");
+        }
     }
 
     #[test]
