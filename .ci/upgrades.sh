@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
-# Runs the upgrade and rollback tests against each earlier release.
+# Runs the upgrade and rollback tests against the earlier releases.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 folders="$(.ci/earlier-releases.sh)"
-while IFS= read -r folder; do
-  TENURE_EARLIER="$folder/tenured" cargo test --locked --workspace earlier_release -- --ignored < /dev/null
-done <<< "$folders"
+
+TENURE_EARLIER="$(tail -n 1 <<< "$folders")/tenured" cargo test --locked --workspace earlier_release -- --ignored
+
+# Only the rolling upgrade: the first release lacks `tenure secure`, and hashes some histories differently.
+TENURE_EARLIER="$(head -n 1 <<< "$folders")/tenured" cargo test --locked --workspace --test cluster \
+  rolling_upgrade_from_earlier_release -- --ignored
