@@ -129,7 +129,7 @@ groups:
           summary: 'The 99th percentile of commits to the store is {{ $value }} s on {{ $labels.instance }}.'
           runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureDatabaseQuotaLowSpace
-        expr: '100 * etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} / etcd_server_quota_backend_bytes{job=~".*(tenure|etcd).*"} > 95'
+        expr: '100 * etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} / (etcd_server_quota_backend_bytes{job=~".*(tenure|etcd).*"} > 0) > 95'
         for: 10m
         labels:
           severity: critical
@@ -137,7 +137,7 @@ groups:
           summary: '{{ $value }} % of the quota is used: compact, delete, or raise --quota-backend-bytes.'
           runbook_url: 'docs/troubleshooting.md#the-quota-is-running-out'
       - alert: TenureExcessiveDatabaseGrowth
-        expr: 'predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"}[4h], 4 * 60 * 60) > etcd_server_quota_backend_bytes{job=~".*(tenure|etcd).*"}'
+        expr: 'predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"}[4h], 4 * 60 * 60) > (etcd_server_quota_backend_bytes{job=~".*(tenure|etcd).*"} > 0)'
         for: 10m
         labels:
           severity: warning
