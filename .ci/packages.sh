@@ -121,7 +121,8 @@ grep -q '/usr/local/bin/tenured' "$home/bundle/config.json"
 
 say "the chart"
 # Installs what judges manifests.
-server="$home/bundle/rootfs/usr/local/bin/tenured"
+dpkg-deb --extract "dist/tenure_${version}_amd64.deb" "$home/current"
+server="$home/current/usr/bin/tenured"
 .ci/deploy.sh "$server" > /dev/null
 helm="$cache/packages-2/bin/helm"
 "$helm" template tenure "dist/tenure-$version.tgz" > "$home/chart.yaml"
