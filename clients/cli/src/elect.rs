@@ -26,7 +26,7 @@ command was not run.
 
 Examples:
   tenure elect db/main --value 10.0.0.1:5432 -- ./serve.sh
-  while tenure elect db/main --id $(hostname) --priority 5 -- ./serve.sh; do :; done";
+  while sleep 1; do tenure elect db/main --id $(hostname) --priority 5 -- ./serve.sh; done";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
