@@ -43,8 +43,8 @@ enum Verdict {
 
 const CERTIFICATES: &[(&str, Verdict)] = &[
     ("ordinary", Accepted),
-    ("expired", Refused("certificate expired")),
-    ("future", Refused("not valid yet")),
+    ("expired", Refused("certificate expired on Jan")),
+    ("future", Refused("not valid yet: it is valid from Jan")),
     ("client-usage", CallerOnly("extended key usage")),
     ("server-usage", ServerOnly("extended key usage")),
     ("any-usage", Accepted),

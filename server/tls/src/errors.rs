@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::{fmt, io};
 
+use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
+use x509_parser::time::ASN1Time;
 
 /// A reason for refusing a certificate for which rustls has no variant.
 struct Refusal(String);
@@ -33,6 +35,13 @@ pub fn explain(error: &Error) -> String {
         Error::InvalidCertificate(CertificateError::Other(reason)) => {
             return format!("invalid peer certificate: {reason}");
         }
+        // rustls prints these times as seconds since 1970.
+        Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after }) => {
+            return validity_error("expired on", *not_after, *time);
+        }
+        Error::InvalidCertificate(CertificateError::NotValidYetContext { time, not_before }) => {
+            return validity_error("not valid yet: it is valid from", *not_before, *time);
+        }
         Error::InvalidCertificate(error) => certificate_cause(error),
         Error::AlertReceived(alert) => alert_cause(*alert),
         _ => None,
@@ -46,6 +55,19 @@ pub fn explain_io(error: io::Error) -> io::Error {
         Some(tls_error) => io::Error::new(error.kind(), explain(tls_error)),
         None => error,
     }
+}
+
+/// Describes a certificate outside its validity period. Includes `now`, which reveals a wrong clock.
+fn validity_error(problem: &str, limit: UnixTime, now: UnixTime) -> String {
+    let limit = format_date(limit);
+    let now = format_date(now);
+    format!("invalid peer certificate: certificate {problem} {limit} (the current time is {now})")
+}
+
+fn format_date(time: UnixTime) -> String {
+    let seconds = time.as_secs();
+    let date = i64::try_from(seconds).ok().and_then(|seconds| ASN1Time::from_timestamp(seconds).ok());
+    date.map_or_else(|| format!("Unix time {seconds}"), |date| date.to_string())
 }
 
 fn certificate_cause(error: &CertificateError) -> Option<&'static str> {
