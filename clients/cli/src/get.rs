@@ -39,6 +39,8 @@ const PAGE_BYTES: i64 = 1 << 20;
 /// the earlier pages.
 const LAG_RETRIES: u32 = 100;
 const LAG_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time limit for finding the oldest available revision, which only improves an error message.
+const OLDEST_REVISION_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
@@ -127,7 +129,10 @@ impl Get {
             get = get.serializable();
         }
 
-        let response = get.await?;
+        let response = match get.await {
+            Err(Error::Compacted { .. }) => return Err(compaction_failure(client, key, &[], self.rev).await),
+            response => response?,
+        };
         let Some(pair) = response.first() else {
             return Err(Failure::failed(format!("key {} not found", output::escape_bytes(key))));
         };
@@ -198,9 +203,22 @@ impl Get {
                     retries -= 1;
                     tokio::time::sleep(LAG_RETRY_INTERVAL).await;
                 }
+                Err(Error::Compacted { .. }) => {
+                    return Err(compaction_failure(client, from, end, revision).await);
+                }
                 response => return Ok(response?),
             }
         }
+    }
+}
+
+/// Returns the failure for a read at a compacted `revision`. The read's error omits the oldest
+/// available revision, so this opens a watch, whose error includes it.
+async fn compaction_failure(client: &Client, key: &[u8], end: &[u8], revision: i64) -> Failure {
+    let first_change = async { client.watch(key).to(end).from(revision).await?.next().await };
+    match tokio::time::timeout(OLDEST_REVISION_TIMEOUT, first_change).await {
+        Ok(Err(error @ Error::Compacted { .. })) => error.into(),
+        _ => Error::Compacted { at: 0 }.into(),
     }
 }
 

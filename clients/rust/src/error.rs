@@ -24,7 +24,7 @@ pub enum Error {
     /// The requested revision has been compacted. `at` is the first revision that is still
     /// available, or 0 if the server does not report it. Read the current state and continue from
     /// there.
-    #[error("the requested revision has been compacted; read the current state and continue from there")]
+    #[error("the requested revision has been compacted{}", compaction_advice(*.at))]
     Compacted { at: i64 },
     /// The guard no longer holds, so another client may be the holder. Nothing was written. Stop
     /// the work that the guard protected.
@@ -43,6 +43,14 @@ pub enum Error {
     /// The client was closed. A call that was in progress may have been executed.
     #[error("the client is closed")]
     Closed,
+}
+
+fn compaction_advice(oldest_revision: i64) -> String {
+    const ADVICE: &str = "read the current state and continue from there";
+    match oldest_revision {
+        0 => format!("; {ADVICE}"),
+        revision => format!(" (the oldest available revision is {revision}); {ADVICE}"),
+    }
 }
 
 impl Error {

@@ -33,7 +33,12 @@ fn maintenance_subcommands_work_on_three_members() {
     let newest = (revision.parse::<i64>().unwrap() + 1).to_string();
     assert_eq!(run(&["get", "a", "--rev", revision]), "1\n");
     run(&["compact", &newest, "--physical"]);
-    assert!(run_err(&["get", "a", "--rev", revision, "--endpoints", &endpoint]).1.contains("compacted"));
+    let explanation = format!("has been compacted (the oldest available revision is {newest})");
+    for command in [&["get", "a", "--rev"][..], &["get", "a", "--prefix", "--rev"], &["watch", "a", "--from"]]
+    {
+        let (code, stderr) = run_err(&[command, &[revision, "--endpoints", &endpoint]].concat());
+        assert!(code == 1 && stderr.contains(&explanation), "{command:?}: {stderr}");
+    }
     let (code, stderr) = run_err(&["compact", revision, "--endpoints", &endpoint]);
     assert!(code == 1 && stderr.contains("compacted"), "{stderr}");
 
