@@ -192,7 +192,7 @@ fn describe_status(member: &MemberStatus, metadata: &MetadataMap) -> (Vec<String
         status.raft_applied_index.to_string(),
         text("tenure-version").unwrap_or_else(|| "-".into()),
         text("tenure-feature-level").unwrap_or_else(|| "-".into()),
-        status.errors.join("; "),
+        describe_errors(&status.errors.join("; ")),
     ];
 
     let json = json!({
@@ -213,6 +213,17 @@ fn describe_status(member: &MemberStatus, metadata: &MetadataMap) -> (Vec<String
         "leaderPriority": number("tenure-leader-priority"),
     });
     (row, json)
+}
+
+/// Rewrites the alarms in a list of errors for a table. Members report them as etcd does, in the
+/// form `memberID:26 alarm:NOSPACE`, but all subcommands show and take member IDs in hexadecimal.
+fn describe_errors(errors: &str) -> String {
+    let describe_alarm = |error: &str| {
+        let (member_id, alarm) = error.trim().strip_prefix("memberID:")?.split_once(" alarm:")?;
+        Some(format!("alarm {alarm} on member {:x}", member_id.parse::<u64>().ok()?))
+    };
+    let described = errors.split("; ").map(|error| describe_alarm(error).unwrap_or_else(|| error.to_owned()));
+    described.collect::<Vec<_>>().join("; ")
 }
 
 /// The result of one member's health check.
@@ -253,7 +264,8 @@ impl Health<'_> {
     fn table_row(&self) -> Vec<String> {
         let healthy = if self.error.is_none() { "yes" } else { "no" };
         let elapsed = format!("{:.1} ms", self.elapsed.as_secs_f64() * 1e3);
-        vec![self.address.to_owned(), healthy.into(), elapsed, self.error.clone().unwrap_or_default()]
+        let error = self.error.as_deref().map(describe_errors).unwrap_or_default();
+        vec![self.address.to_owned(), healthy.into(), elapsed, error]
     }
 
     fn json(&self) -> Value {

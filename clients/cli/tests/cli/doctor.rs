@@ -131,6 +131,16 @@ async fn doctor_finds_low_space_and_alarms() {
     Client::connect(endpoint.trim_start_matches("http://")).maintenance.alarm(alarm).await.unwrap();
     let findings = expect_findings(&endpoint, &[], &["no-space", "corrupt", "low-space"]);
     assert!(findings.contains("tenure member replace m0"), "{findings}");
+
+    // Tables name the member in hexadecimal, like `member ls`. JSON keeps etcd's text.
+    for subcommand in ["status", "health"] {
+        let stdout = |format| {
+            let output = tenure(&["endpoint", subcommand, "-o", format, "--endpoints", &endpoint]);
+            String::from_utf8(output.stdout).unwrap()
+        };
+        assert!(stdout("table").contains(&format!("alarm CORRUPT on member {member_id:x}")));
+        assert!(stdout("json").contains(&format!("memberID:{member_id} alarm:CORRUPT")));
+    }
 }
 
 #[test]
