@@ -26,12 +26,6 @@ static TARGET: OnceLock<(String, Option<TlsFiles>)> = OnceLock::new();
 
 const UNREACHABLE: &str = "no member is reachable";
 
-/// The end of a server's message, and what to do about it.
-const ADVICE: &[(&str, &str)] = &[
-    ("etcdserver: permission denied", "`tenure whoami` shows this user's permissions"),
-    ("etcdserver: user name is empty", "authentication is enabled: pass --user, or --cert and --key"),
-];
-
 /// Connection flags.
 #[derive(Args)]
 pub struct Endpoints {
@@ -212,11 +206,11 @@ impl Endpoints {
     }
 }
 
-/// Adds a hint to a failure: how to authenticate, why TLS failed, or how many members are reachable.
+/// Adds a hint to a failure: why TLS failed, or how many members are reachable.
 pub async fn add_hint(result: Result<u8, Failure>) -> Result<u8, Failure> {
     let failure = match result {
         Ok(code) => return Ok(code),
-        Err(failure) => add_advice(failure),
+        Err(failure) => failure,
     };
 
     let explanation = match explain_tls_failure(&failure).await {
@@ -226,15 +220,6 @@ pub async fn add_hint(result: Result<u8, Failure>) -> Result<u8, Failure> {
     match explanation {
         Some(text) => Err(failure.with_message(text)),
         None => Err(failure),
-    }
-}
-
-/// Appends the [`ADVICE`] for the server's message, if there is any.
-fn add_advice(failure: Failure) -> Failure {
-    let text = failure.to_string();
-    match ADVICE.iter().find(|(suffix, _)| text.ends_with(suffix)) {
-        Some((_, advice)) => failure.with_message(format!("{text}; {advice}")),
-        None => failure,
     }
 }
 

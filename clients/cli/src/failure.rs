@@ -33,7 +33,9 @@ enum Kind {
 
 /// Server errors that do not say what to do, each with its remedy. The server keeps etcd's texts,
 /// because clients match them.
-const REMEDIES: [(&str, &str); 3] = [
+const REMEDIES: [(&str, &str); 5] = [
+    ("etcdserver: permission denied", "`tenure whoami` shows this user's permissions"),
+    ("etcdserver: user name is empty", "authentication is enabled: pass --user, or --cert and --key"),
     ("database space exceeded", "delete keys and run `tenure compact`, or raise --quota-backend-bytes"),
     (
         "etcdserver: unhealthy cluster",
@@ -159,10 +161,12 @@ impl Failure {
 
     /// Returns the text for the user, with a remedy if it contains a server error that has none.
     pub fn message(&self) -> String {
-        let has_advice = self.text.contains("; ");
-        match REMEDIES.iter().find(|(symptom, _)| self.text.contains(symptom)) {
-            Some((_, remedy)) if !has_advice => format!("{}; {remedy}", self.text),
-            _ => self.text.clone(),
+        let unexplained = REMEDIES
+            .iter()
+            .find(|(symptom, _)| self.text.split_once(symptom).is_some_and(|(_, rest)| !rest.contains("; ")));
+        match unexplained {
+            Some((_, remedy)) => format!("{}; {remedy}", self.text),
+            None => self.text.clone(),
         }
     }
 
