@@ -133,7 +133,7 @@ pub struct DataDir {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("cannot {attempt} {}: {source}; check the path and its permissions", path.display())]
+    #[error("cannot {attempt} {}: {source}; {}", absolute(path).display(), io_remedy(path, source))]
     Io { attempt: &'static str, path: PathBuf, source: io::Error },
     #[error("data directory {} is in use by another process; stop that process, or choose another --data-dir", .0.display())]
     InUse(PathBuf),
@@ -158,6 +158,22 @@ pub enum Error {
         path.display()
     )]
     AnotherCluster { path: PathBuf, found: String, requested: String },
+}
+
+/// Resolves `path` against the working directory, which the reader of a service's log may not know.
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
+}
+
+/// Returns the remedy for an I/O error. If an existing directory denies access, the cause may be a
+/// file in it that another user created.
+fn io_remedy(path: &Path, error: &io::Error) -> &'static str {
+    if error.kind() == io::ErrorKind::PermissionDenied && path.is_dir() {
+        "the directory and all files in it must belong to the user that runs this process: run it as \
+         their owner, or change the owner with `chown -R`"
+    } else {
+        "check the path and its permissions"
+    }
 }
 
 impl DataDir {
@@ -428,5 +444,20 @@ mod tests {
         }
         assert!(parse_identity(path, &valid.replace("joined", "guessed")).is_err());
         assert!(parse_identity(path, &(valid + "something else\n")).is_err());
+    }
+
+    #[test]
+    fn permission_error_names_absolute_path_and_remedy() {
+        let denied = |path: &Path| {
+            let source = io::Error::from(io::ErrorKind::PermissionDenied);
+            Error::Io { attempt: "use", path: path.to_owned(), source }.to_string()
+        };
+
+        let missing = denied(Path::new("missing.etcd"));
+        assert!(missing.starts_with("cannot use /") && missing.contains("check the path"), "{missing}");
+
+        let temp_dir = tempfile::tempdir().unwrap();
+        let existing = denied(temp_dir.path());
+        assert!(existing.contains("chown -R"), "{existing}");
     }
 }
