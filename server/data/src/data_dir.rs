@@ -138,8 +138,11 @@ pub enum Error {
     #[error("data directory {} is in use by another process; stop that process, or choose another --data-dir", .0.display())]
     InUse(PathBuf),
     #[error(
-        "data directory {} belongs to etcd, whose files Tenure cannot read; choose an empty --data-dir",
-        .0.display()
+        "data directory {} belongs to etcd, whose files Tenure cannot read; to keep etcd's data, start with \
+         an empty --data-dir and run `tenure migrate --from-snapshot {}`; to recover from a Tenure backup, \
+         run `tenure snapshot restore FILE --data-dir NEW_DIR`",
+        .0.display(),
+        .0.join("member/snap/db").display()
     )]
     Etcd(PathBuf),
     #[error("data directory {} has format {found}, but this version supports format {FORMAT}; start the version that wrote it", path.display())]

@@ -169,7 +169,8 @@ fn etcd_data_dir_is_rejected_and_left_unchanged() {
     std::fs::create_dir_all(&snapshots).unwrap();
     std::fs::write(snapshots.join("db"), "somebody's data").unwrap();
 
-    assert_fails_with(&run(&launch), &[launch.data_dir.to_str().unwrap(), "etcd"]);
+    let migrate = format!("tenure migrate --from-snapshot {}", snapshots.join("db").display());
+    assert_fails_with(&run(&launch), &["belongs to etcd", &migrate, "tenure snapshot restore"]);
     assert_eq!(entries(&launch.data_dir), ["member"]);
     assert_eq!(std::fs::read_to_string(snapshots.join("db")).unwrap(), "somebody's data");
 }
