@@ -10,6 +10,7 @@ use tenure_client::proto::etcdserverpb::Member as MemberInfo;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Format, print_line};
+use crate::running::warn;
 
 #[derive(Subcommand)]
 pub enum Member {
@@ -84,6 +85,10 @@ impl Member {
                 let peer_urls = add.peer_urls.join(",");
                 let (added, members) =
                     add.endpoints.client()?.members().add(add.peer_urls, add.learner).await?;
+                if let Some(warning) = name_conflict(&members, added, &add.name) {
+                    warn(&warning);
+                }
+
                 let cluster = initial_cluster(&members, added, &add.name);
                 print_line(&format!(
                     "member {added:x} added; start it with this command, adding --listen-client-urls and \
@@ -153,13 +158,28 @@ pub fn display_name(member: &MemberInfo) -> String {
     if member.name.is_empty() { format!("{:x}", member.id) } else { output::escape(&member.name) }
 }
 
-/// Returns the `--initial-cluster` value for the new member `added`. Other members that have not
-/// started yet have no name and are listed by ID; the server validates only the URLs.
+/// Returns a warning if another member already has the name of the new member `added`.
+fn name_conflict(members: &[MemberInfo], added: u64, name: &str) -> Option<String> {
+    let owner =
+        members.iter().find(|member| member.id != added && !name.is_empty() && member.name == name)?.id;
+    Some(format!(
+        "the name {name} is in use by member {owner:x}; choose another one in --name and --initial-cluster, \
+         or, to replace that member, run `tenure member remove {added:x}` and then `tenure member replace \
+         {owner:x}`"
+    ))
+}
+
+/// Returns the `--initial-cluster` value for the new member `added`. Other members are listed by ID
+/// if they have not started yet or share a name, because entries with the same name describe one
+/// member. The server validates only the URLs.
 fn initial_cluster(members: &[MemberInfo], added: u64, name: &str) -> String {
+    let shares_name = |member: &MemberInfo| {
+        member.name == name || members.iter().any(|other| other.id != member.id && other.name == member.name)
+    };
     let name_of = |member: &MemberInfo| {
         if member.id == added {
             name.to_owned()
-        } else if member.name.is_empty() {
+        } else if member.name.is_empty() || shares_name(member) {
             format!("{:x}", member.id)
         } else {
             member.name.clone()
@@ -212,9 +232,9 @@ mod tests {
     }
 
     /// The printed list must be valid as a flag, even if two members were added before either was
-    /// started.
+    /// started, or a name is used twice.
     #[test]
-    fn initial_cluster_names_unstarted_members() {
+    fn initial_cluster_gives_each_member_a_distinct_name() {
         let member = |id, name: &str, port| MemberInfo {
             id,
             name: name.to_owned(),
@@ -225,5 +245,14 @@ mod tests {
 
         let expected = "a=http://127.0.0.1:1,1f=http://127.0.0.1:2,n5=http://127.0.0.1:3";
         assert_eq!(initial_cluster(&members, 3, "n5"), expected);
+        assert_eq!(name_conflict(&members, 3, "n5"), None);
+
+        let expected = "1=http://127.0.0.1:1,1f=http://127.0.0.1:2,a=http://127.0.0.1:3";
+        assert_eq!(initial_cluster(&members, 3, "a"), expected);
+        assert!(name_conflict(&members, 3, "a").unwrap().contains("`tenure member replace 1`"));
+
+        let twins = [member(1, "a", 1), member(2, "a", 2), member(3, "", 3)];
+        let expected = "1=http://127.0.0.1:1,2=http://127.0.0.1:2,b=http://127.0.0.1:3";
+        assert_eq!(initial_cluster(&twins, 3, "b"), expected);
     }
 }
