@@ -244,23 +244,26 @@ async fn explain_outage(failure: &Failure) -> Option<String> {
         return None;
     }
 
-    let availability = client.availability().await;
-    let reachable = availability.answering;
-    if reachable == 0 {
+    let Some(availability) = client.try_availability().await else {
         return Some(unreachable_message(&failure.to_string()));
-    }
+    };
     if availability.leader {
         return None;
     }
 
-    let members = availability.members;
-    let quorum = members / 2 + 1;
+    let reachable = availability.answering;
+    if reachable == 0 {
+        return Some(format!("no leader: only learners are reachable; start the voting members ({failure})"));
+    }
+
+    let voters = availability.members;
+    let quorum = voters / 2 + 1;
     let hint = if reachable < quorum {
         format!("a quorum needs {quorum}: start the other members")
     } else {
         "an election is in progress: retry".into()
     };
-    Some(format!("no leader: {reachable} of {members} members reachable, {hint} ({failure})"))
+    Some(format!("no leader: {reachable} of {voters} voters reachable, {hint} ({failure})"))
 }
 
 /// Adds advice to the connection errors of all endpoints.

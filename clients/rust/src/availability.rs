@@ -13,40 +13,54 @@ use crate::login::Channel;
 /// Time limit for each response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The number of members that respond, and whether they have a leader.
+/// The number of voting members that respond, and whether there is a leader. Learners are not
+/// counted, because they are not part of a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Availability {
-    /// Number of members in the cluster. If none responds, the number of addresses that the client
-    /// was given.
+    /// Number of voting members in the cluster. If no member responds, the number of addresses that
+    /// the client was given.
     pub members: usize,
+    /// Number of voting members that respond.
     pub answering: usize,
     /// At least one member that responds knows a leader.
     pub leader: bool,
 }
 
 impl Client {
-    /// Counts the members that respond and checks whether there is a leader. Also queries members
-    /// that are not among the configured endpoints. Takes at most three seconds.
+    /// Counts the voting members that respond and checks whether there is a leader. Also queries
+    /// members that are not among the configured endpoints. Takes at most three seconds.
     pub async fn availability(&self) -> Availability {
+        let unreachable = Availability { members: self.channels().len(), answering: 0, leader: false };
+        self.try_availability().await.unwrap_or(unreachable)
+    }
+
+    /// Returns the same as [`Client::availability`], or `None` if no endpoint responds. This tells
+    /// an unreachable cluster from one in which only learners respond.
+    pub async fn try_availability(&self) -> Option<Availability> {
         let channels = self.channels();
         let responses =
             futures::future::join_all(channels.iter().map(|channel| fetch_status(channel.clone()))).await;
-        let Some(first_responder) = responses.iter().position(Option::is_some) else {
-            return Availability { members: channels.len(), answering: 0, leader: false };
-        };
+
+        // Prefer a voter, because a learner may refuse to list the members.
+        let voter =
+            responses.iter().position(|response| response.as_ref().is_some_and(|status| !status.is_learner));
+        let responder = voter.or_else(|| responses.iter().position(Option::is_some))?;
 
         // Query the members that are not among the configured endpoints too.
         let responding_ids: BTreeSet<u64> = responses.iter().flatten().map(member_id).collect();
-        let members = fetch_members(channels[first_responder].clone()).await;
+        let members = fetch_members(channels[responder].clone()).await;
         let other_members = members.iter().filter(|member| !responding_ids.contains(&member.id));
         let other_responses =
             futures::future::join_all(other_members.map(|member| self.member_status(member))).await;
 
         // Several endpoints may lead to the same member, so count distinct ids.
         let statuses: Vec<&StatusResponse> = responses.iter().chain(&other_responses).flatten().collect();
-        let answering = statuses.iter().map(|status| member_id(status)).collect::<BTreeSet<_>>().len();
+        let voter_statuses = statuses.iter().filter(|status| !status.is_learner);
+        let answering = voter_statuses.map(|status| member_id(status)).collect::<BTreeSet<_>>().len();
+
+        let voters = members.iter().filter(|member| !member.is_learner).count();
         let leader = statuses.iter().any(|status| status.leader != 0);
-        Availability { members: members.len().max(answering), answering, leader }
+        Some(Availability { members: voters.max(answering), answering, leader })
     }
 
     /// Asks a member for its status, at the first client URL that it advertises.

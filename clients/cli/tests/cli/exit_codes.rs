@@ -43,16 +43,22 @@ fn run_rejected(endpoints: &str, command: &str) -> Vec<(i32, String)> {
 fn lost_quorum_exits_77_and_reports_reachable_members() {
     let home = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_ready(home.path(), 3, free_ports(3));
+
+    // A learner does not count towards the quorum.
+    let peer_url = format!("http://127.0.0.1:{}", free_ports(1));
+    let add =
+        ["member", "add", "l", "--learner", "--peer-urls", &peer_url, "--endpoints", &cluster.endpoint(0)];
+    until("the learner is added", || tenure(&add).status.success());
     cluster.kill(1);
     cluster.kill(2);
 
     // One address is enough to find the other members.
     for (code, stderr) in run_rejected(&cluster.endpoint(0), "true") {
-        assert!(code == 77 && stderr.contains("no leader: 1 of 3 members reachable"), "{code}: {stderr}");
+        assert!(code == 77 && stderr.contains("no leader: 1 of 3 voters reachable"), "{code}: {stderr}");
     }
 
     let (_, stderr) = run_err(&["get", "k", "--endpoints", &cluster.endpoint(0)]);
-    assert!(stderr.contains("no leader: 1 of 3 members reachable"), "{stderr}");
+    assert!(stderr.contains("no leader: 1 of 3 voters reachable, a quorum needs 2"), "{stderr}");
     cluster.stop();
 }
 
