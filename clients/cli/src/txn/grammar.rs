@@ -8,6 +8,12 @@ use tenure_client::when::{self, Is};
 use super::quotes::{self, quote};
 use crate::output;
 
+/// The properties of a key that a condition can compare with an operator.
+const TARGETS: [&str; 9] = ["value", "val", "version", "ver", "created", "create", "changed", "mod", "lease"];
+
+/// Operators of other languages, which would parse as a valid one and a value that starts with `=`.
+const UNSUPPORTED_OPERATORS: [&str; 4] = [">=", "<=", "==", "!=="];
+
 /// One operation of a transaction.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Operation {
@@ -33,11 +39,16 @@ pub fn parse_compare(text: &[u8]) -> Result<Compare, String> {
     let rest = &text[open + 1..];
 
     let is_existence_check = matches!(target, b"absent" | b"present");
+    if !is_existence_check && !TARGETS.iter().any(|name| name.as_bytes() == target) {
+        return Err(invalid());
+    }
+
     let (key, rest) = split_key(text, rest, is_existence_check)?;
     if is_existence_check {
         return Ok(if target == b"absent" { when::absent(key) } else { when::present(key) });
     }
 
+    reject_unsupported_operator(text, rest)?;
     let (operator, value) = parse_operator(rest).ok_or_else(invalid)?;
     let operand = || {
         let value = value.trim_ascii();
@@ -49,7 +60,7 @@ pub fn parse_compare(text: &[u8]) -> Result<Compare, String> {
     Ok(match target {
         b"value" | b"val" => match value.strip_prefix(b"=") {
             None => when::value(key, operator, parse_word(text, "the value", value)?),
-            // For example `value(KEY)==TEXT`.
+            // For example `value(KEY) = =TEXT`.
             Some(remainder) => return Err(ambiguity_error(text, "the value", value, remainder.trim_ascii())),
         },
         b"version" | b"ver" => when::version(key, operator, integer()?),
@@ -62,6 +73,20 @@ pub fn parse_compare(text: &[u8]) -> Result<Compare, String> {
 
 fn invalid_condition(compare: &[u8]) -> String {
     format!("invalid condition `{}`; see `tenure txn --help`", output::escape_bytes(compare))
+}
+
+/// Fails if `rest`, the part of the condition `text` after the key, starts with an operator that
+/// transactions do not have.
+fn reject_unsupported_operator(text: &[u8], rest: &[u8]) -> Result<(), String> {
+    let rest = rest.trim_ascii_start();
+    match UNSUPPORTED_OPERATORS.iter().find(|sign| rest.starts_with(sign.as_bytes())) {
+        Some(sign) => Err(format!(
+            "invalid condition `{}`: the operator {sign} is not supported; use =, !=, < or >, and quote a \
+             value that starts with \"=\"",
+            output::escape_bytes(text)
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Splits `rest`, which has the form `KEY)REMAINDER`, into the key and the remainder. `text` is the
@@ -83,6 +108,10 @@ fn split_key<'a>(
     let is_key_end = |index: usize| rest[index] == b')' && ends_key(&rest[index + 1..], is_existence_check);
     let possible_ends: Vec<usize> = (0..rest.len()).filter(|index| is_key_end(*index)).collect();
     match possible_ends[..] {
+        [] if !is_existence_check && rest.contains(&b')') => Err(format!(
+            "invalid condition `{}`: the operator is missing; write =, !=, < or > after the parenthesis",
+            output::escape_bytes(text)
+        )),
         [] => Err(invalid_condition(text)),
         [index] => Ok((parse_word(text, "the key", &rest[..index])?, &rest[index + 1..])),
         [first, second, ..] => Err(ambiguity_error(text, "the key", &rest[..first], &rest[..second])),
@@ -264,6 +293,7 @@ mod tests {
             (r#"value("a") = "x y""#, when::value("a", Is::Equal, "x y")),
             (r#"value(a)={"f":"g()"}"#, when::value("a", Is::Equal, r#"{"f":"g()"}"#)),
             (r#"value("a)=b")=c)=d"#, when::value("a)=b", Is::Equal, "c)=d")),
+            (r#"value(a)>"=b""#, when::value("a", Is::Greater, "=b")),
             ("value(a)=", when::value("a", Is::Equal, "")),
             ("version(a)!=3", when::version("a", Is::NotEqual, 3)),
             (r#"version("a") > "3""#, when::version("a", Is::Greater, 3)),
@@ -275,6 +305,17 @@ mod tests {
 
         for text in ["", "a", "value(a)", "version(a)=x", "other(a)=1", "absent(a)=1", "value(a)~1"] {
             assert!(parse_compare(text.as_bytes()).unwrap_err().contains("invalid condition"), "{text}");
+        }
+
+        for (text, reason) in [
+            ("value(a)>=b", ">= is not supported"),
+            (r#"value(a)=="b""#, "== is not supported"),
+            ("version(a) <= 1", "<= is not supported"),
+            (r#"create("a") "1""#, "the operator is missing"),
+            ("exists(a)", "see `tenure txn --help`"),
+        ] {
+            let error = parse_compare(text.as_bytes()).unwrap_err();
+            assert!(error.contains(reason), "{error}");
         }
     }
 
@@ -328,7 +369,7 @@ mod tests {
             (r#"absent("a"b)"#, r#""\"a\"b""#, r#""ab""#),
             ("value(a)=b ", r#""b ""#, r#""b""#),
             ("value(a)= b", r#"" b""#, r#""b""#),
-            ("value(a)==b", r#""=b""#, r#""b""#),
+            ("value(a) = =b", r#""=b""#, r#""b""#),
             ("value(a)=b)=c", r#""a""#, r#""a)=b""#),
         ] {
             let error = parse_compare(text.as_bytes()).unwrap_err();
