@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use rustix::process::{Pid, getppid, setsid};
 
 use crate::failure::Failure;
+use crate::runnable;
 
 /// Hidden subcommand by which `tenure` starts itself for this step.
 pub const SUBCOMMAND: &str = "__leash";
@@ -46,7 +47,7 @@ impl Exec {
 
         let (program, arguments) = self.command.split_first().expect("clap requires at least one argument");
         let error = std::process::Command::new(program).args(arguments).exec();
-        Failure::from_exec_error(&program.to_string_lossy(), &error)
+        Failure::from_exec_error(&program.to_string_lossy(), &runnable::explain(program, error))
     }
 }
 

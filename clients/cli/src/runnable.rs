@@ -1,5 +1,6 @@
 //! Checks whether a command can be started, without starting it. A job does this before it records
-//! its start, so that a host with a missing script leaves the period to the other hosts.
+//! its start, so that a host with a missing script leaves the period to the other hosts. The same
+//! check explains why a start has failed.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -19,6 +20,20 @@ const SHEBANG_BYTES_MAX: u64 = 256;
 
 /// Fails with the exit code that `exec` would cause if `program` is missing or not executable.
 pub fn check(program: &OsStr) -> Result<(), Failure> {
+    search(program).map_err(|cause| Failure::from_exec_error(&program.to_string_lossy(), &cause))
+}
+
+/// Adds the likely cause to the `error` from starting `program`. Keeps the error's kind, which
+/// determines the exit code.
+pub fn explain(program: &OsStr, error: Error) -> Error {
+    match search(program) {
+        Err(cause) if cause.kind() == error.kind() => cause,
+        _ => error,
+    }
+}
+
+/// Searches for a file that can be run as `program`.
+fn search(program: &OsStr) -> Result<(), Error> {
     let candidates: Vec<PathBuf> = if program.is_empty() || program.as_bytes().contains(&b'/') {
         vec![program.into()]
     } else {
@@ -27,7 +42,7 @@ pub fn check(program: &OsStr) -> Result<(), Failure> {
     };
 
     // As in `execvp`, the search continues after a file that cannot be run.
-    let mut cause = Error::from(Errno::NOENT);
+    let mut cause = not_found(program);
     for candidate in candidates {
         match check_file(&candidate).and_then(|()| check_interpreter(&candidate)) {
             Ok(()) => return Ok(()),
@@ -35,7 +50,18 @@ pub fn check(program: &OsStr) -> Result<(), Failure> {
             Err(_) => {}
         }
     }
-    Err(Failure::from_exec_error(&program.to_string_lossy(), &cause))
+    Err(cause)
+}
+
+/// Returns the error for a missing program. A name with whitespace is probably a shell command.
+fn not_found(program: &OsStr) -> Error {
+    let error = Error::from(Errno::NOENT);
+    if !program.as_bytes().iter().any(u8::is_ascii_whitespace) {
+        return error;
+    }
+
+    let hint = "no shell is used: pass the program and its arguments as separate words, or use sh -c '...'";
+    Error::new(error.kind(), format!("{error}; {hint}"))
 }
 
 fn check_file(path: &Path) -> Result<(), Error> {
@@ -57,6 +83,12 @@ fn check_interpreter(path: &Path) -> Result<(), Error> {
     };
 
     let interpreter = Path::new(OsStr::from_bytes(word));
-    check_file(interpreter)
-        .map_err(|error| Error::new(error.kind(), format!("interpreter {}: {error}", interpreter.display())))
+    let hint = if word.ends_with(b"\r") {
+        "; the script has Windows line endings (CRLF): convert them to LF"
+    } else {
+        ""
+    };
+    check_file(interpreter).map_err(|error| {
+        Error::new(error.kind(), format!("interpreter {}: {error}{hint}", interpreter.display()))
+    })
 }

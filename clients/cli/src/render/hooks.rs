@@ -11,6 +11,7 @@ use tokio::process::{Child, Command};
 use super::target::Target;
 use crate::duration::format_duration;
 use crate::failure::Failure;
+use crate::runnable;
 use crate::running::warn;
 
 /// Time after which a command without a timeout is reported as still running.
@@ -52,13 +53,15 @@ impl Hooks {
     /// Runs a command to its end, or kills it with its children after the timeout. Without a
     /// timeout, only warns about a slow command. Fails unless the command exits successfully.
     async fn run(&self, mut command: Command, name: &str) -> Result<(), Failure> {
-        let cannot_run = |error| Failure::failed(format!("cannot run {name}: {error}"));
+        let cannot_run = |error: std::io::Error| Failure::failed(format!("cannot run {name}: {error}"));
 
         // Without a timeout the command stays in our process group, where Ctrl-C reaches it.
         if self.timeout.is_some() {
             command.process_group(0);
         }
-        let mut child = command.kill_on_drop(true).spawn().map_err(cannot_run)?;
+        let spawned = command.kill_on_drop(true).spawn();
+        let program = command.as_std().get_program();
+        let mut child = spawned.map_err(|error| cannot_run(runnable::explain(program, error)))?;
 
         let limit = self.timeout.unwrap_or(SLOW_COMMAND);
         let is_overdue = tokio::time::timeout(limit, child.wait()).await.is_err();

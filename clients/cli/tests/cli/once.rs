@@ -94,6 +94,9 @@ fn invalid_arguments_and_unrunnable_commands_do_not_consume_the_slot() {
         ("--slot 2200-01-01 -- true", 77, "ahead of the server's clock"),
         ("--once-per 1h -- no-such-program-anywhere", 127, "cannot run"),
         (&format!("--once-per 1h -- {dir}/windows.sh"), 127, "interpreter /bin/sh\\r"),
+        (&format!("-- {dir}/windows.sh"), 127, "Windows line endings"),
+        ("--once-per 1h -- 'echo ran'", 127, "no shell is used"),
+        ("-- 'echo ran'", 127, "no shell is used"),
         (&format!("--once-per 1h -- {dir}/plain"), 126, "cannot run"),
         (&format!("--once-per 1h -- {dir}"), 126, "cannot run"),
     ] {
