@@ -208,6 +208,28 @@ pub async fn grant_permission(users: &Users, role: &str, permission: KeyPermissi
 
 impl Role {
     pub async fn run(self) -> Result<(), Failure> {
+        let is_root = self.existing_role() == Some("root");
+        self.execute().await.map_err(|failure| {
+            if !is_root || !failure.to_string().ends_with("role name not found") {
+                return failure;
+            }
+            let text = format!("{failure}; the role root is built in and always has all permissions");
+            failure.with_message(text)
+        })
+    }
+
+    /// Returns the name of the role that must exist for the subcommand to succeed.
+    fn existing_role(&self) -> Option<&str> {
+        match self {
+            Role::Ls(_) | Role::Add(_) => None,
+            Role::Show(Show { role, .. })
+            | Role::Remove(RoleArgs { role, .. })
+            | Role::Grant(Keys { role, .. })
+            | Role::Revoke(RevokeArgs { role, .. }) => Some(role.as_str()),
+        }
+    }
+
+    async fn execute(self) -> Result<(), Failure> {
         match self {
             Role::Ls(ls) => {
                 let roles = ls.endpoints.client()?.users().roles(AuthRoleListRequest {}).await?.roles;

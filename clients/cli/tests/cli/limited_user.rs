@@ -8,6 +8,7 @@ use tempfile::TempDir;
 use tenure_harness::{Launch, Server};
 
 use crate::fixture::running::{Running, until};
+use crate::fixture::single::Single;
 use crate::fixture::{run_err, run_ok};
 
 const ROOT: &str = "--user=root:password-of-root";
@@ -142,4 +143,21 @@ fn password_can_be_set_for_a_certificate_only_user() {
 
     run_ok(&member.arguments(ROOT, "user password other --new-password password-of-other"));
     assert!(run_ok(&member.arguments("--user=other:password-of-other", "whoami")).starts_with("other:"));
+}
+
+#[test]
+fn errors_about_root_have_remedies() {
+    let member = Single::start(&[]);
+    let assert_fails = |line: &str, remedy: &str| {
+        let (code, error) = member.err(line);
+        assert!(code == 1 && error.contains(remedy), "{line}: {code}: {error}");
+    };
+
+    assert_fails("auth enable", "`tenure user add root --role root`");
+    member.ok("user add root");
+    assert_fails("auth enable", "`tenure user grant root root`");
+    member.ok("user grant root root");
+
+    assert_fails("role show root", "built in");
+    assert!(!member.err("role show other").1.contains("built in"));
 }
