@@ -33,11 +33,16 @@ enum Kind {
 
 /// Server errors that do not say what to do, each with its remedy. The server keeps etcd's texts,
 /// because clients match them.
-const REMEDIES: [(&str, &str); 7] = [
+const REMEDIES: [(&str, &str); 9] = [
     ("etcdserver: permission denied", "`tenure whoami` shows this user's permissions"),
     ("etcdserver: user name is empty", "authentication is enabled: pass --user, or --cert and --key"),
     ("etcdserver: root user does not exist", "create it with `tenure user add root --role root`"),
     ("etcdserver: root user does not have root role", "grant it with `tenure user grant root root`"),
+    (
+        "required revision has been compacted",
+        "the history is already compacted to that revision or a later one",
+    ),
+    ("required revision is a future revision", "`tenure endpoint status` shows the current revision"),
     ("database space exceeded", "delete keys and run `tenure compact`, or raise --quota-backend-bytes"),
     (
         "etcdserver: unhealthy cluster",

@@ -40,7 +40,11 @@ fn maintenance_subcommands_work_on_three_members() {
         assert!(code == 1 && stderr.contains(&explanation), "{command:?}: {stderr}");
     }
     let (code, stderr) = run_err(&["compact", revision, "--endpoints", &endpoint]);
-    assert!(code == 1 && stderr.contains("compacted"), "{stderr}");
+    assert!(code == 1 && stderr.contains("already compacted"), "{stderr}");
+    for command in [&["compact"][..], &["get", "a", "--rev"]] {
+        let (code, stderr) = run_err(&[command, &["999999", "--endpoints", &endpoint]].concat());
+        assert!(code == 1 && stderr.contains("shows the current revision"), "{command:?}: {stderr}");
+    }
 
     assert_eq!(run(&["defrag", "--cluster"]).lines().count(), 3);
     assert_eq!(run(&["-o", "json", "alarm", "list"]), "[]\n");
