@@ -13,6 +13,7 @@ use tonic::metadata::MetadataMap;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Format};
+use crate::running::warn;
 
 const HEALTH: &str = "\
 A member is healthy if it can serve a linearizable read and no alarm is active. A learner cannot
@@ -74,9 +75,24 @@ impl EndpointArgs {
         if self.cluster { cluster_client(&client, &self.endpoints).await } else { Ok(client) }
     }
 
+    /// Fetches the status of each member, and warns if they belong to different clusters.
+    async fn statuses(&self) -> Result<Vec<MemberStatus>, Failure> {
+        let statuses = self.client().await?.status().await;
+
+        let cluster_ids = statuses.iter().filter_map(|member| {
+            let header = member.status.as_ref().ok()?.header.as_ref()?;
+            Some((member.address.as_str(), header.cluster_id))
+        });
+        let cluster_ids: Vec<(&str, u64)> = cluster_ids.collect();
+        if let Some(warning) = mixed_clusters_warning(&cluster_ids) {
+            warn(&warning);
+        }
+        Ok(statuses)
+    }
+
     /// Prints the status of each member. Fails if any member is unreachable.
     async fn print_status(&self) -> Result<(), Failure> {
-        let statuses = self.client().await?.status().await;
+        let statuses = self.statuses().await?;
         let unreachable = statuses.iter().filter(|member| member.status.is_err());
         let unreachable: Vec<&str> = unreachable.map(|member| member.address.as_str()).collect();
 
@@ -113,7 +129,7 @@ impl EndpointArgs {
     /// Checks all members concurrently and prints the results. Fails if any member is unreachable
     /// or unhealthy.
     async fn check_health(&self) -> Result<(), Failure> {
-        let statuses = self.client().await?.status().await;
+        let statuses = self.statuses().await?;
         // Each member gets its own client, so that a check cannot fail over to another member.
         let client_for =
             |member: &MemberStatus| self.endpoints.client_with_timeout(&member.address, HEALTH_TIMEOUT);
@@ -139,6 +155,22 @@ impl EndpointArgs {
         }
         Ok(())
     }
+}
+
+/// Returns a warning unless all endpoints, given as address and cluster ID, belong to one cluster.
+fn mixed_clusters_warning(endpoints: &[(&str, u64)]) -> Option<String> {
+    let (_, first_id) = endpoints.first()?;
+    if endpoints.iter().all(|(_, id)| id == first_id) {
+        return None;
+    }
+
+    let described: Vec<String> =
+        endpoints.iter().map(|(address, id)| format!("{address} in cluster {id:x}")).collect();
+    Some(format!(
+        "the endpoints belong to different clusters ({}), so clients that use them can hold the same lock \
+         twice; run `tenure doctor` and correct the list of endpoints",
+        described.join(", ")
+    ))
 }
 
 /// Returns an error if any member did not respond.

@@ -87,6 +87,15 @@ async fn endpoint_health_sets_the_exit_code() {
     let table = String::from_utf8(output.stdout).unwrap();
     assert!(table.contains("yes") && table.contains("no "), "{table}");
 
+    // Endpoints of different clusters cause only a warning.
+    let other = tenure_harness::Server::start();
+    let mixed = format!("{endpoint},{}", other.endpoint());
+    for subcommand in ["health", "status"] {
+        let output = tenure(&["endpoint", subcommand, "--endpoints", &mixed]);
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.success() && stderr.matches(" in cluster ").count() == 2, "{stderr}");
+    }
+
     let mut client = Client::connect(&endpoint);
     let status = client.maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     let member_id = status.header.unwrap().member_id;
