@@ -133,11 +133,15 @@ pub struct Connection {
     meter: metrics::Peer,
 }
 
+/// Maximum number of different errors that are logged during one outage of a peer.
+const LOGGED_ERRORS_MAX: usize = 8;
+
 /// Tracks how long a peer has not responded to heartbeats.
 #[derive(Default)]
 struct Silence {
     since: Option<Instant>,
-    logged: bool,
+    /// The errors that have been logged, at most [`LOGGED_ERRORS_MAX`].
+    logged_errors: Vec<String>,
     /// The loss of acknowledged entries has been logged.
     loss_logged: bool,
 }
@@ -266,11 +270,12 @@ impl Connection {
 
 impl Connection {
     /// Counts a failed heartbeat. Logs once when heartbeats have failed for an election timeout,
-    /// and once when they succeed again. `failure` is `None` after a successful heartbeat.
+    /// once for each different error after that, and once when they succeed again. `failure` is
+    /// `None` after a successful heartbeat.
     fn log_connectivity(&mut self, failure: Option<&RPCError<TypeConfig>>) {
         let Some(error) = failure else {
             let silence = std::mem::take(&mut self.silence);
-            if silence.logged {
+            if !silence.logged_errors.is_empty() {
                 tracing::info!(member = %MemberId(self.target), "the connection to a member is restored");
             }
             return;
@@ -278,11 +283,24 @@ impl Connection {
 
         self.meter.record_failure();
         let since = *self.silence.since.get_or_insert_with(Instant::now);
-        if !self.silence.logged && since.elapsed() >= self.peers.response_timeout() {
-            self.silence.logged = true;
-            let address = self.peers.urls(self.target);
-            tracing::warn!(member = %MemberId(self.target), address, why = %error, "lost the connection to a member");
+        if since.elapsed() < self.peers.response_timeout() {
+            return;
         }
+
+        let why = error.to_string();
+        let logged_errors = &mut self.silence.logged_errors;
+        if logged_errors.contains(&why) || logged_errors.len() == LOGGED_ERRORS_MAX {
+            return;
+        }
+
+        let member = MemberId(self.target);
+        let address = self.peers.urls(self.target);
+        if logged_errors.is_empty() {
+            tracing::warn!(%member, address, %why, "lost the connection to a member");
+        } else {
+            tracing::warn!(%member, address, %why, "the connection to a member fails with a different error");
+        }
+        logged_errors.push(why);
     }
 }
 
