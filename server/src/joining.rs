@@ -10,6 +10,7 @@
 //! is not enough to take part in Raft: see [`Admission`].
 
 mod admission;
+mod split_brain;
 mod storage;
 
 use std::path::PathBuf;
@@ -28,6 +29,7 @@ use crate::config::ClusterState;
 use crate::peers;
 use crate::transport::net::Net;
 pub use admission::{Admission, registration_request};
+pub use split_brain::check_old_cluster_is_down;
 pub use storage::open_incarnations;
 
 /// Maximum number of attempts of a joining member. The member that acknowledged `member add`
@@ -49,8 +51,8 @@ pub enum Error {
     )]
     NoPeers,
     #[error(
-        "member {0} has already been bootstrapped: its data directory has lost its data; restore the \
-         directory, or run `tenure member replace {0}` (or etcdctl member remove and member add), then \
+        "member {0} has already been bootstrapped: its data directory has lost its data; check \
+         --data-dir and its mount, or run `tenure member replace {0}` (or etcdctl member remove and member add), then \
          start it with an empty --data-dir and --initial-cluster-state=existing. If a majority lost its \
          data, first start a member that still has its data with --force-new-cluster"
     )]
@@ -94,6 +96,13 @@ pub enum Error {
          correct --initial-advertise-peer-urls, or first add this member (tenure member add)"
     )]
     NoMatch { local: String, cluster: String },
+    #[error(
+        "cannot start a recovered cluster: cluster {cluster} still has a quorum at {urls}, and both would \
+         grant the same locks; to repair only this member, run `tenure member replace {member}` and start \
+         it with an empty --data-dir and without --force-new-cluster; to replace the whole cluster, stop \
+         its members first"
+    )]
+    OldClusterRunning { cluster: ClusterId, member: MemberId, urls: String },
 }
 
 /// Decides the identity of a member without data by querying the other members. To join an existing

@@ -22,8 +22,7 @@ pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Re
     // The first start after a restore turns `Restored` into `RaiseAfterRestore`. If the log has
     // grown since the restore, an earlier release has already served clients from this directory.
     // Do not raise the revision then, because that would compact their history.
-    let is_unused = wal.state().last.is_none_or(|last| last.index <= RESTORED_LOG_ID.index);
-    if data_dir.has_marker(Marker::Restored) && is_unused {
+    if data_dir.has_marker(Marker::Restored) && is_unused(wal) {
         data_dir.create_marker(disk, Marker::RaiseAfterRestore)?;
     }
     data_dir.remove_marker(disk, Marker::Restored)?;
@@ -32,6 +31,11 @@ pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Re
         return Ok(Some(Recovery::ForcedNewCluster));
     }
     Ok(data_dir.has_marker(Marker::RaiseAfterRestore).then_some(Recovery::Restore))
+}
+
+/// Returns whether the log has no more entries than a restore writes.
+pub fn is_unused(wal: &Wal) -> bool {
+    wal.state().last.is_none_or(|last| last.index <= RESTORED_LOG_ID.index)
 }
 
 /// Removes the markers of a pending recovery. Call this before the first client is served.

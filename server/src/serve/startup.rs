@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use tenure_data::data_dir::{DataDir, Identity, Origin};
+use tenure_data::data_dir::{DataDir, Identity, Marker, Origin};
 use tenure_data::recovery::{self, Recovery};
+use tenure_data::urls::Url;
 use tenure_disk::Files;
 use tenure_disk::store::{OpenError, Store, StoreEvent, StoreOptions};
 use tenure_disk::wal::{self, Wal, WalOptions};
@@ -37,6 +38,7 @@ pub async fn start(
 ) -> Result<Node, Error> {
     let caches = CacheSizes::with_values(config.value_cache_bytes);
     let wal = open_log(config, disk, data_dir, identity, &caches, meters.clone())?;
+    check_recovery(config, data_dir, identity, &wal, &net).await?;
 
     let store_meters = meters.clone();
     let store_options = StoreOptions {
@@ -74,6 +76,31 @@ pub async fn start(
     let recovery = recovery::begin(&Files, data_dir, &wal)?;
     let settings = node_settings(config, identity, caches, recovery, meters);
     Ok(Node::start(settings, clock, peers, wal, store).await?)
+}
+
+/// Fails if this is the first start after a restore or with `--force-new-cluster`, and the old
+/// cluster still has a quorum.
+async fn check_recovery(
+    config: &Config,
+    data_dir: &DataDir,
+    identity: &Identity,
+    wal: &Wal,
+    net: &Arc<dyn Net>,
+) -> Result<(), joining::Error> {
+    // A member with data starts even if its `--initial-*` flags are invalid.
+    let Ok(bootstrap) = config.initial_members() else { return Ok(()) };
+
+    let is_forced = config.force_new_cluster && !data_dir.has_marker(Marker::Forced);
+    // A restore with `--bump-revision` leaves no marker.
+    let is_restored = identity.origin == Origin::Founded && recovery::is_unused(wal);
+    if !data_dir.was_claimed() || !(is_forced || is_restored) {
+        return Ok(());
+    }
+
+    let parse = |urls: &Vec<String>| urls.iter().filter_map(|url| Url::parse_peer(url).ok()).collect();
+    let recovered: Vec<Vec<Url>> =
+        if is_forced { Vec::new() } else { identity.first_members.values().map(parse).collect() };
+    joining::check_old_cluster_is_down(&bootstrap, &recovered, net, config.raft.election_timeout).await
 }
 
 /// Stores the identity in the data directory, unless one is stored already. Call it as late as

@@ -19,13 +19,15 @@ const EXAMPLES: &str = "\
 Run this on each member of the new cluster with the same file and flags, changing only --name,
 --initial-advertise-peer-urls and --data-dir. Then start all members with those flags. Leases
 restart with their full TTL; alarms and the old membership are not restored. Stop all members of the
-old cluster first, or make them unreachable for clients.
+old cluster first. To repair one member of a running cluster, use `tenure member replace` instead.
 
 Examples:
   tenure snapshot restore backup.db --data-dir /var/lib/tenure
   tenure snapshot restore backup.db --name a --data-dir /var/lib/tenure \\
       --initial-cluster a=http://10.0.1.1:2380,b=http://10.0.1.2:2380,c=http://10.0.1.3:2380 \\
       --initial-advertise-peer-urls http://10.0.1.1:2380";
+
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -43,7 +45,7 @@ pub struct Restore {
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
     /// This member's peer URLs, as listed in --initial-cluster
-    #[arg(long, value_name = "URL,...", default_value = "http://localhost:2380")]
+    #[arg(long, value_name = "URL,...", default_value = DEFAULT_PEER_URL)]
     initial_advertise_peer_urls: String,
     /// Data directory to create; must be empty or absent [default: NAME.etcd]
     #[arg(long, value_name = "DIR")]
@@ -144,10 +146,21 @@ fn print_summary(
         warn("the first start raises the revision to the current time; check the members' clocks");
     }
 
+    warn(
+        "stop the old cluster first; to repair one member of a running cluster, use `tenure member replace`",
+    );
+
     let hint = if members == 1 {
         ""
     } else {
         "; restore all members from the same file before starting any of them"
     };
-    output::print_line(&format!("start it with --name {} --data-dir {}{hint}", args.name, data_dir.display()))
+    let mut flags = format!("--name {} --data-dir {}", args.name, data_dir.display());
+    if let Some(wal_dir) = args.wal_dir.as_ref().filter(|dir| !dir.as_os_str().is_empty()) {
+        flags += &format!(" --wal-dir {}", wal_dir.display());
+    }
+    if args.initial_advertise_peer_urls != DEFAULT_PEER_URL {
+        flags += &format!("; its peer URLs are {}", args.initial_advertise_peer_urls);
+    }
+    output::print_line(&format!("start it with {flags}{hint}"))
 }

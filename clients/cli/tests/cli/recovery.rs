@@ -1,12 +1,12 @@
 //! Fencing tokens rise across restores, `--force-new-cluster` and migrations, and a watch cannot
-//! resume from a revision of the lost history.
+//! resume from a revision of the lost history. A recovered cluster does not serve beside the old one.
 
 use tempfile::TempPath;
-use tenure_harness::{Cluster, Launch, Server};
+use tenure_harness::{Cluster, Launch, Server, eventually};
 use tenure_proto::etcdserverpb::HashKvRequest;
 
 use crate::fixture;
-use crate::fixture::{Client, run_ok};
+use crate::fixture::{Client, TIMEOUT, run_ok};
 
 const FORCE: &str = "--force-new-cluster";
 
@@ -36,12 +36,8 @@ fn save(server: &Server) -> TempPath {
 /// Restores all members of a new cluster without starting them.
 fn restore(backup: &TempPath, size: usize, flags: &[&str]) -> Cluster {
     let cluster = Cluster::prepared(size, &[]);
-    for Server { launch, .. } in &cluster.members {
-        let command = ["snapshot", "restore", backup.to_str().unwrap(), "--name", &launch.name];
-        let data_dir = ["--data-dir", launch.data_dir.to_str().unwrap()];
-        let members = ["--initial-cluster", launch.initial_cluster.as_ref().unwrap()];
-        let peer_urls = ["--initial-advertise-peer-urls", &launch.peer_url()];
-        run_ok(&[&command[..], &data_dir, &members, &peer_urls, flags].concat());
+    for member in &cluster.members {
+        restore_member(member, backup, member.launch.initial_cluster.as_ref().unwrap(), flags);
     }
     cluster
 }
@@ -114,6 +110,79 @@ async fn tokens_rise_after_force_new_cluster_on_lagging_member() {
             assert_eq!(history(&survivor).await, before);
         }
     }
+}
+
+/// Replaces the data of a stopped member. `initial_cluster` lists the restored cluster's members.
+fn restore_member(member: &Server, backup: &TempPath, initial_cluster: &str, flags: &[&str]) {
+    let launch = &member.launch;
+    if launch.data_dir.exists() {
+        std::fs::remove_dir_all(&launch.data_dir).unwrap();
+    }
+
+    let command = ["snapshot", "restore", backup.to_str().unwrap(), "--name", &launch.name];
+    let data_dir = ["--data-dir", launch.data_dir.to_str().unwrap()];
+    let peers = ["--initial-cluster", initial_cluster, "--initial-advertise-peer-urls", &launch.peer_url()];
+    run_ok(&[&command[..], &data_dir, &peers, flags].concat());
+}
+
+fn assert_start_is_refused(member: &mut Server) {
+    member.spawn();
+    assert_eq!(member.wait_for_exit(), Some(1));
+
+    let log = member.latest_log();
+    assert!(log.contains("still has a quorum") && log.contains("tenure member replace"), "{log}");
+}
+
+#[tokio::test]
+async fn recovered_member_starts_only_once_the_old_cluster_has_no_quorum() {
+    let mut cluster = Cluster::start(3);
+    let backup = save(&cluster.members[0]);
+    let mut member = cluster.members.remove((cluster.leader().await + 1) % 3);
+    member.kill();
+
+    // The refusal changes nothing, so the member can return to its cluster.
+    member.launch.extra_flags = vec![FORCE.to_owned()];
+    assert_start_is_refused(&mut member);
+    restart_with(&mut member, &[]);
+    assert_eq!(run_ok(&["member", "ls", "--endpoints", &member.endpoint()]).matches("voter").count(), 3);
+    member.kill();
+
+    let alone = format!("{}={}", member.launch.name, member.launch.peer_url());
+    for flags in [&["--bump-revision=5"][..], &[]] {
+        restore_member(&member, &backup, &alone, flags);
+        assert_start_is_refused(&mut member);
+    }
+
+    let previous = token(&cluster.members[0]);
+    cluster.members[0].kill();
+    member.restart();
+    token_after(&member, previous).await;
+}
+
+#[tokio::test]
+async fn members_can_be_restored_one_by_one() {
+    let mut cluster = Cluster::start(3);
+    let backup = save(&cluster.members[0]);
+    let initial_cluster = cluster.members[0].launch.initial_cluster.clone().unwrap();
+    let first = (cluster.leader().await + 1) % 3;
+    let second = (first + 1) % 3;
+    let is_logged = |cluster: &Cluster, text: &str| {
+        cluster.members.iter().any(|member| member.log().contains(text)).then_some(())
+    };
+
+    // The old leader reports the restored member, although it has already reported its outage.
+    cluster.members[first].kill();
+    eventually("the outage is logged", TIMEOUT, || is_logged(&cluster, "Connection refused"));
+    restore_member(&cluster.members[first], &backup, &initial_cluster, &[]);
+    cluster.members[first].spawn();
+    eventually("the mismatch is logged", TIMEOUT, || is_logged(&cluster, "cluster ID mismatch"));
+
+    let previous = token(&cluster.members[second]);
+    cluster.members[second].kill();
+    restore_member(&cluster.members[second], &backup, &initial_cluster, &[]);
+    cluster.members[second].restart();
+    cluster.members[first].wait_until_ready();
+    token_after(&cluster.members[first], previous).await;
 }
 
 /// The founders' third member never starts, so the backup has the lowest feature level.
