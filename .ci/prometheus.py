@@ -344,8 +344,11 @@ def draw(port):
                 axis.legend(fontsize=6, loc="upper left")
         for axis in list(axes.flat)[len(shown) :]:
             axis.remove()
-        figure.suptitle(f"Tenure: {name}; three members on one machine under mixed load; minutes", fontsize=11)
-        figure.tight_layout(rect=(0, 0, 1, 0.98))
+        heading = f"Tenure {name} dashboard: three members on one machine under mixed load, time in minutes"
+        # The heading takes half an inch, whatever the number of rows.
+        margin = 0.5 / figure.get_figheight()
+        figure.suptitle(heading, fontsize=11, y=1 - margin / 3)
+        figure.tight_layout(rect=(0, 0, 1, 1 - margin))
         plot = GRAFANA / "plots" / f"{name}.png"
         figure.savefig(plot, dpi=65)
         # A few colours are enough, and a quarter of the bytes.
