@@ -47,6 +47,9 @@ fn root_permission() -> tenure_proto::authpb::Permission {
 impl AuthService {
     /// Proposes a change to the auth state. `author` is `None` if the server initiates the change.
     async fn write(&self, author: Option<Author>, change: Change) -> Result<Option<ResponseHeader>, Status> {
+        // Apply refuses this too, but the entry would abort members of earlier versions.
+        tenure_state::auth::check_name_length(&change).map_err(status::denied)?;
+
         let operation = Some(Operation::AuthChange(AuthChange { change: Some(change) }));
         let command = Command { author, operation, ..Command::default() };
         let written = self.writer.write(command).await.map_err(status::from_error)?;

@@ -76,6 +76,7 @@ pub fn denied(refusal: AuthRefusal) -> Status {
         AuthRefusal::UserEmpty
         | AuthRefusal::InvalidManagement
         | AuthRefusal::RoleEmpty
+        | AuthRefusal::NameTooLong
         | AuthRefusal::PermissionNotGiven => Code::InvalidArgument,
         AuthRefusal::InvalidToken => Code::Unauthenticated,
         AuthRefusal::PermissionDenied => Code::PermissionDenied,

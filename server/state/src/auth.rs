@@ -30,11 +30,16 @@ use tenure_proto::authpb::{Permission, permission};
 use tenure_proto::internal::Author;
 
 pub use access::Access;
+pub use changes::check_name_length;
 pub use refusal::AuthRefusal;
 pub use rights::Rights;
 
 /// The role whose users may do everything. It needs no record.
 pub const ROOT: &str = "root";
+
+/// Maximum length of the name of a user or role, in bytes. With one byte for its kind, the name is
+/// a key of the store, which has at most 65,535.
+pub const NAME_BYTES_MAX: usize = 65_534;
 
 /// Revision of a caller that is known by its client certificate.
 pub const BY_CERTIFICATE: u64 = u64::MAX;

@@ -7,14 +7,15 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
+use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::lease_client::LeaseClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_harness::{Launch, Server, eventually};
 use tenure_proto::etcdserverpb::request_op::Request as Op;
 use tenure_proto::etcdserverpb::{
-    AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
-    RequestOp, StatusRequest, TxnRequest,
+    AlarmRequest, AuthRoleAddRequest, AuthRoleListRequest, AuthUserAddRequest, CompactionRequest,
+    DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
 };
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
@@ -329,4 +330,32 @@ fn systemd_unit_allows_required_system_calls() {
     for needed in ["@resources", "@process", "setpriority", "setrlimit", "prlimit64"] {
         assert!(!excluded.contains(&needed), "{needed}");
     }
+}
+
+#[tokio::test]
+async fn name_that_the_store_cannot_hold_is_refused_before_it_is_proposed() {
+    let mut server = start_with(&[]);
+    let mut auth = AuthClient::connect(server.endpoint()).await.unwrap();
+    let mut maintenance = MaintenanceClient::connect(server.endpoint()).await.unwrap();
+    let mut log_index = async || maintenance.status(StatusRequest {}).await.unwrap().into_inner().raft_index;
+    let longest = "n".repeat(65_534);
+    auth.role_add(AuthRoleAddRequest { name: longest.clone() }).await.unwrap();
+
+    let before = log_index().await;
+    let name = format!("{longest}n");
+    let user = AuthUserAddRequest { name: name.clone(), password: "secret".into(), ..Default::default() };
+    let errors = [
+        auth.role_add(AuthRoleAddRequest { name }).await.unwrap_err(),
+        auth.user_add(user).await.unwrap_err(),
+    ];
+    for error in errors {
+        let expected = "etcdserver: user or role name is longer than 65534 bytes";
+        assert_eq!(code_and_message(&error), (Code::InvalidArgument, expected));
+    }
+    assert_eq!(log_index().await, before);
+
+    server.kill();
+    server.restart();
+    let mut auth = AuthClient::connect(server.endpoint()).await.unwrap();
+    assert_eq!(auth.role_list(AuthRoleListRequest {}).await.unwrap().into_inner().roles, [longest]);
 }

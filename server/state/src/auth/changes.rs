@@ -9,15 +9,28 @@ use tenure_proto::etcdserverpb::{
 use tenure_proto::internal::auth_change::Change;
 use tenure_proto::internal::{AuthEnable, PasswordChange, UserAdd};
 
-use super::{Auth, AuthRefusal, ROOT, Role, Secret, User};
+use super::{Auth, AuthRefusal, NAME_BYTES_MAX, ROOT, Role, Secret, User};
 use crate::change::Write;
 
 type ChangeResult = Result<Vec<Write>, AuthRefusal>;
+
+/// Refuses to add a user or role whose name the store cannot hold. This needs no feature level,
+/// because earlier versions abort at such an entry instead of applying it.
+pub fn check_name_length(change: &Change) -> Result<(), AuthRefusal> {
+    match change {
+        Change::UserAdd(UserAdd { name, .. }) | Change::RoleAdd(name) if name.len() > NAME_BYTES_MAX => {
+            Err(AuthRefusal::NameTooLong)
+        }
+        _ => Ok(()),
+    }
+}
 
 impl Auth {
     /// Applies a change to users, roles or settings, and returns the store writes. On error, the
     /// state is unchanged.
     pub(crate) fn change(&mut self, change: &Change) -> ChangeResult {
+        check_name_length(change)?;
+
         // As in etcd, neither `Enable` nor a no-op increments the auth revision.
         let mut writes = match change {
             Change::Enable(enable) => return self.enable(enable),

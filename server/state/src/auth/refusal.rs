@@ -20,6 +20,8 @@ pub enum AuthRefusal {
     RoleNotGranted,
     PermissionNotGiven,
     PermissionNotGranted,
+    /// etcd has no such error.
+    NameTooLong,
 }
 
 impl AuthRefusal {
@@ -39,6 +41,7 @@ impl AuthRefusal {
             AuthRefusal::RoleNotGranted => "role is not granted to the user",
             AuthRefusal::PermissionNotGiven => "permission not given",
             AuthRefusal::PermissionNotGranted => "permission is not granted to the role",
+            AuthRefusal::NameTooLong => "user or role name is longer than 65534 bytes",
         }
     }
 }

@@ -454,3 +454,18 @@ proptest! {
         prop_assert_eq!(authorize(op).is_ok(), each);
     }
 }
+
+#[test]
+fn name_that_the_store_cannot_hold_is_refused_when_applied() {
+    let mut solo = server_with_auth();
+    let longest = "n".repeat(NAME_BYTES_MAX);
+    let too_long = "n".repeat(NAME_BYTES_MAX + 1);
+
+    for add in [add_user, |name: &str| Change::RoleAdd(name.to_owned())] {
+        let revision = solo.machine().auth().revision();
+        assert_eq!(change(&mut solo, "root", add(&too_long)), denied(AuthRefusal::NameTooLong));
+        assert_eq!(solo.machine().auth().revision(), revision);
+        assert_eq!(change(&mut solo, "root", add(&longest)), Ok(()));
+    }
+    assert!(AuthRefusal::NameTooLong.text().contains(&NAME_BYTES_MAX.to_string()));
+}
