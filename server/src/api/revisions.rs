@@ -40,7 +40,7 @@ impl Revisions for RevisionsService {
 
         // The target revision also depends on the time. The members' median tolerates a wrong
         // clock.
-        let target = raise::target(Revision(above), self.members.median_unix_ms().await);
+        let target = raise::target(Revision(above), self.members.median_unix_ms().await, raise::Skip::Clock);
         let raise = RevisionRaise { revision: target.revision.0, compact, completes_restore: false };
         let operation = Some(Operation::RevisionRaise(raise));
         let command = Command { author: Some(author), operation, ..Command::default() };

@@ -60,7 +60,8 @@ impl Node {
             return Ok(());
         }
 
-        let Target { revision, from_clock } = raise::target(current, self.members.median_unix_ms().await);
+        let Target { revision, from_clock } =
+            raise::target(current, self.members.median_unix_ms().await, raise::Skip::Clock);
         let completes_restore = recovery == Recovery::Restore;
         let raise = RevisionRaise { revision: revision.0, compact: true, completes_restore };
         let written = self.writer.write_internal(command(Operation::RevisionRaise(raise))).await?;

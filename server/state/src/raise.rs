@@ -1,8 +1,13 @@
 //! Skips revisions after a recovery or a migration, so that fencing tokens keep rising.
 //!
 //! The highest revision of a lost cluster is unknown, and the wall clock is all that two restores
-//! of one backup share. The new revision is therefore the time in microseconds since 1970. No
-//! cluster overtakes that clock unless it averages a million revisions per second.
+//! of one backup share. The new revision is therefore a time, in *ticks* of 10 µs since 2026. No
+//! cluster overtakes that clock unless it averages 100,000 revisions per second. Ticks have at most
+//! 14 digits until September 2057, which is all that Lua's JSON encoders write.
+
+use std::fmt;
+use std::ops::Range;
+use std::str::FromStr;
 
 use bytes::Bytes;
 use tenure_proto::internal::RevisionRaise;
@@ -17,31 +22,88 @@ use crate::{level, stored};
 pub const REQUESTED_MAX: Revision = Revision(i64::MAX / 2);
 /// Number of revisions to skip without the help of a clock.
 const MARGIN: i64 = 1_000_000_000;
-/// Times that a correct clock can show, in microseconds: from the year 2001 to 2223. They are well
+/// Start of the ticks, 2026-01-01 UTC, in milliseconds since 1970.
+const TICKS_START_MS: u64 = 1_767_225_600_000;
+/// Ticks that a correct clock can show. The first hours are left to the margin.
+pub const TICKS: Range<i64> = 2 * MARGIN..100_000_000_000_000;
+/// Microseconds since 1970 that a correct clock can show: from the year 2001 to 2223. They are well
 /// below 2^53, up to which a double holds every integer.
-const PLAUSIBLE_TIMES: std::ops::Range<i64> = 1_000_000_000_000_000..8_000_000_000_000_000;
+pub const MICROSECONDS: Range<i64> = 1_000_000_000_000_000..8_000_000_000_000_000;
+
+/// The way in which a cluster chooses its next revision: the value of `--revision-skip`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Skip {
+    /// Ticks, or microseconds if the known revision already has their size.
+    Clock,
+    Microseconds,
+    /// A fixed number of revisions, for clients that keep revisions in 32 bits.
+    By(i64),
+}
+
+impl FromStr for Skip {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Skip, String> {
+        match (text, text.parse()) {
+            ("clock", _) => Ok(Skip::Clock),
+            ("microseconds", _) => Ok(Skip::Microseconds),
+            (_, Ok(count)) if (1..TICKS.end).contains(&count) => Ok(Skip::By(count)),
+            _ => Err(format!("expected clock, microseconds, or a number from 1 to {}", TICKS.end - 1)),
+        }
+    }
+}
+
+impl fmt::Display for Skip {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Skip::Clock => f.write_str("clock"),
+            Skip::Microseconds => f.write_str("microseconds"),
+            Skip::By(count) => write!(f, "{count}"),
+        }
+    }
+}
 
 /// The revision at which a cluster continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
     pub revision: Revision,
-    /// False if the clock is implausible or behind the known revision, and was not used.
+    /// False if a fixed number was skipped, so that a second recovery of the same data would choose
+    /// the same revision.
     pub from_clock: bool,
 }
 
-/// Chooses the revision at which a recovered cluster resumes: the wall clock in microseconds, or
-/// `known` plus a fixed margin if the clock is implausible or not ahead of `known`.
-pub fn target(known: Revision, unix_ms: u64) -> Target {
-    let now_us = i64::try_from(unix_ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
-    let from_clock = PLAUSIBLE_TIMES.contains(&now_us) && now_us > known.0.saturating_add(1);
-    let revision = if from_clock { now_us } else { known.0.saturating_add(MARGIN) };
-    Target { revision: Revision(revision), from_clock }
+/// Chooses the revision at which a recovered cluster resumes. A clock that is implausible, or not
+/// ahead of `known`, is replaced by a fixed margin.
+pub fn target(known: Revision, unix_ms: u64, skip: Skip) -> Target {
+    let skipping = |count| Target { revision: Revision(known.0.saturating_add(count)), from_clock: false };
+    let now = match skip {
+        Skip::By(count) => return skipping(count),
+        Skip::Clock if known.0 < MICROSECONDS.start => ticks(unix_ms),
+        Skip::Clock | Skip::Microseconds => microseconds(unix_ms),
+    };
+
+    match now {
+        Some(now) if now > known.0.saturating_add(1) => Target { revision: Revision(now), from_clock: true },
+        _ => skipping(MARGIN),
+    }
 }
 
-/// Returns the number of revisions that an offline restore can skip after `known`. A revision that
-/// was derived from the wall clock gets no margin, so that it stays behind the clock.
+/// Converts a time to ticks. Returns `None` if it is implausible.
+fn ticks(unix_ms: u64) -> Option<i64> {
+    let ticks = unix_ms.checked_sub(TICKS_START_MS)?.checked_mul(100)?;
+    i64::try_from(ticks).ok().filter(|ticks| TICKS.contains(ticks))
+}
+
+/// Converts a time to microseconds. Returns `None` if it is implausible.
+fn microseconds(unix_ms: u64) -> Option<i64> {
+    i64::try_from(unix_ms.checked_mul(1_000)?).ok().filter(|now| MICROSECONDS.contains(now))
+}
+
+/// Returns the number of revisions that an offline restore skips after `known`, in case an earlier
+/// version starts on it. A revision in microseconds gets no margin, so that it stays behind the
+/// clock.
 pub fn offline_margin(known: Revision) -> i64 {
-    if known.0 < PLAUSIBLE_TIMES.start { MARGIN } else { 0 }
+    if known.0 < MICROSECONDS.start { MARGIN } else { 0 }
 }
 
 impl Machine {

@@ -5,7 +5,7 @@ use tenure_proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Command, LevelRaise, RevisionRaise};
 use tenure_state::level::REVISION_RAISE;
-use tenure_state::raise::target;
+use tenure_state::raise::{Skip, target};
 use tenure_state::solo::Solo;
 use tenure_state::{Applied, Revision, StreamId};
 
@@ -51,16 +51,36 @@ fn events(solo: &mut Solo, stream: StreamId) -> Result<Vec<i64>, i64> {
 
 #[test]
 fn target_revision_follows_wall_clock_if_plausible() {
-    for (known, unix_ms, expected) in [
-        (7, NOW_MS, (NOW, true)),
-        (NOW - 1_000, NOW_MS, (NOW, true)),
-        (NOW, NOW_MS - 5_000, (NOW + BILLION, false)),
-        (7, 60_000, (7 + BILLION, false)),
-        (7, (1 << 53) / 1_000, (7 + BILLION, false)),
-        (7, u64::MAX, (7 + BILLION, false)),
+    const TICK: i64 = 3_277_440_000_000;
+    const AUGUST_2057_MS: u64 = 2_765_000_000_000;
+    const YEAR_2058_MS: u64 = 2_777_100_000_000;
+
+    for (known, unix_ms, skip, expected) in [
+        (7, NOW_MS, Skip::Clock, (TICK, true)),
+        (TICK - 100, NOW_MS, Skip::Clock, (TICK, true)),
+        (TICK, NOW_MS - 5_000, Skip::Clock, (TICK + BILLION, false)),
+        (7, AUGUST_2057_MS, Skip::Clock, (99_777_440_000_000, true)),
+        (7, YEAR_2058_MS, Skip::Clock, (7 + BILLION, false)),
+        (7, 60_000, Skip::Clock, (7 + BILLION, false)),
+        (7, u64::MAX, Skip::Clock, (7 + BILLION, false)),
+        (NOW - 1_000, NOW_MS, Skip::Clock, (NOW, true)),
+        (NOW, NOW_MS - 5_000, Skip::Clock, (NOW + BILLION, false)),
+        (7, NOW_MS, Skip::Microseconds, (NOW, true)),
+        (7, (1 << 53) / 1_000, Skip::Microseconds, (7 + BILLION, false)),
+        (7, NOW_MS, Skip::By(100), (107, false)),
     ] {
-        let target = target(Revision(known), unix_ms);
-        assert_eq!((target.revision.0, target.from_clock), expected, "{known} at {unix_ms}");
+        let target = target(Revision(known), unix_ms, skip);
+        assert_eq!((target.revision.0, target.from_clock), expected, "{known} at {unix_ms} with {skip}");
+    }
+}
+
+#[test]
+fn revision_skip_accepts_two_words_and_positive_numbers() {
+    for text in ["clock", "microseconds", "1", "100000000"] {
+        assert_eq!(text.parse::<Skip>().unwrap().to_string(), text);
+    }
+    for text in ["", "0", "-1", "1e8", "100000000000000", "Clock"] {
+        assert!(text.parse::<Skip>().is_err(), "{text}");
     }
 }
 
