@@ -251,6 +251,7 @@ impl MaintenanceService {
             member_name: machine.members().get(member).map(|member| member.name.clone()).unwrap_or_default(),
             taken_unix_seconds: self.clock.unix_seconds(),
             version: env!("CARGO_PKG_VERSION").into(),
+            freshness: tenure_proto::internal::Freshness::Unconfirmed.into(),
         };
         Ok(head.encode_to_vec())
     }

@@ -82,6 +82,7 @@ impl OfflineState {
             member_name: name.unwrap_or_default(),
             taken_unix_seconds: i64::try_from(now).unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").into(),
+            freshness: tenure_proto::internal::Freshness::Unconfirmed.into(),
         };
 
         // The callback can only abort by returning false, so its error is kept in `written`.

@@ -82,6 +82,8 @@ impl Joining for DescribeService {
             member: peers.local_id().0,
             incarnations,
             voters,
+            seed: None,
+            timeline: None,
         }))
     }
 }
