@@ -72,7 +72,7 @@ use header::Headers;
 pub use measured::MeasuredLayer;
 pub use message_size::MessageSizeLayer;
 use offloaded::Offloaded;
-pub use reason::stopping as stopping_status;
+pub use reason::{not_serving as not_serving_status, stopping as stopping_status};
 pub use reply::charged_body;
 
 /// Allowance on top of `--max-request-bytes` before a message is refused unread; etcd's value.
@@ -87,6 +87,7 @@ pub struct Limits {
     pub budget: Budget,
     pub request_bytes_max: usize,
     pub txn_operations_max: usize,
+    pub revision_skip: tenure_state::raise::Skip,
 }
 
 impl Limits {
@@ -137,7 +138,7 @@ pub fn services(
         limits.budget.clone(),
         stopping.clone(),
     );
-    let revisions = revisions::RevisionsService::new(headers.clone(), node);
+    let revisions = revisions::RevisionsService::new(headers.clone(), node, limits.revision_skip);
     let auth = auth::AuthService {
         headers: headers.clone(),
         view: node.view.clone(),
@@ -212,7 +213,12 @@ fn lease_service(
 }
 
 fn cluster_service(headers: Headers, node: &Node) -> cluster::ClusterService {
-    cluster::ClusterService { headers, members: node.members.clone(), read_index: node.read_index.clone() }
+    cluster::ClusterService {
+        headers,
+        members: node.members.clone(),
+        read_index: node.read_index.clone(),
+        readiness: node.readiness.clone(),
+    }
 }
 
 fn maintenance_service(headers: Headers, node: &Node) -> maintenance::MaintenanceService {
@@ -226,6 +232,7 @@ fn maintenance_service(headers: Headers, node: &Node) -> maintenance::Maintenanc
         clock: node.clock.clone(),
         members: node.members.clone(),
         levels: node.levels.clone(),
+        readiness: node.readiness.clone(),
         sweeper: node.sweeper.clone(),
         backups: node.meters.backups.clone(),
         full_scans: Arc::new(tokio::sync::Semaphore::new(FULL_SCANS_MAX)),

@@ -41,6 +41,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tenure_data::urls::Url;
+use tenure_state::raise::Skip;
 
 pub use checks::CheckNetworks;
 pub use dns::{Dns, Names};
@@ -191,7 +192,17 @@ pub struct Config {
     pub log: logging::Settings,
     /// Make this member the only one of its cluster.
     pub force_new_cluster: bool,
+    pub recovery: Recovery,
     initial: InitialFlags,
+}
+
+/// Settings for the first start after a restore, and for `--force-new-cluster`.
+#[derive(Debug, Clone)]
+pub struct Recovery {
+    /// Also applies to a client's request to raise the revision.
+    pub revision_skip: Skip,
+    /// Time to wait for former holders. `None`: follows the sessions in the data.
+    pub wait: Option<Duration>,
 }
 
 /// Addresses that this member listens on. Every list is sorted.

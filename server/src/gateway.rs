@@ -23,6 +23,7 @@
 //! | `prometheus` | serves the registry in the format of Prometheus' `http_sd`                 |
 //! | `pages`      | serves `/version`, `/health`, `/livez`, `/readyz` and `/metrics`           |
 //! | `monitoring` | serves those pages at an address of their own                               |
+//! | `waiting`    | responds while this member does not serve clients yet                      |
 
 mod call;
 mod console;
@@ -40,6 +41,7 @@ mod stored;
 mod text;
 mod transcode;
 mod unknown;
+mod waiting;
 mod websocket;
 
 use std::convert::Infallible;
@@ -66,6 +68,7 @@ pub use monitoring::MonitoringLayer;
 pub use multiplexer::Multiplexed;
 pub use pages::Pages;
 use routes::Routes;
+pub use waiting::{Gate, Starting};
 
 /// Layer that puts the gateway in front of the services.
 #[derive(Clone)]

@@ -1,6 +1,7 @@
 //! Determines the identity of a member without data. The member asks the addresses in
-//! `--initial-cluster` which cluster runs there. Then it founds a cluster with the others, joins
-//! theirs, or fails with the reason.
+//! `--initial-cluster` which cluster runs there ([`Survey`]). Then it founds a cluster with the
+//! others, joins theirs, or fails with the reason. While one of them has recovered data, it waits
+//! for that member to found the cluster.
 //!
 //! A running cluster that waits for an added member at this member's peer URLs is joined, whatever
 //! else the flags say. A replaced member therefore needs no change of its flags.
@@ -10,18 +11,18 @@
 //! is not enough to take part in Raft: see [`Admission`].
 
 mod admission;
-mod split_brain;
 mod storage;
+mod survey;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use tenure_data::bootstrap::Bootstrap;
 use tenure_data::data_dir::{Identity, Origin, token_matches};
+use tenure_data::founding::{self, Candidate, Data, Decision, Wait};
 use tenure_data::ids::{ClusterId, MemberId};
-use tenure_data::urls::Url;
+use tenure_data::urls::{Address, Url};
 use tenure_grpc::internal::joining_client::JoiningClient;
 use tenure_proto::internal::{ClusterDescription, DescribeRequest, StoredMember};
 
@@ -29,8 +30,8 @@ use crate::config::ClusterState;
 use crate::peers;
 use crate::transport::net::Net;
 pub use admission::{Admission, registration_request};
-pub use split_brain::check_old_cluster_is_down;
 pub use storage::open_incarnations;
+pub use survey::Survey;
 
 /// Maximum number of attempts of a joining member. The member that acknowledged `member add`
 /// may have done so before all others knew of the addition.
@@ -97,69 +98,105 @@ pub enum Error {
     )]
     NoMatch { local: String, cluster: String },
     #[error(
-        "cannot start a recovered cluster: cluster {cluster} still has a quorum at {urls}, and both would \
-         grant the same locks; to repair only this member, run `tenure member replace {member}` and start \
-         it with an empty --data-dir and without --force-new-cluster; to replace the whole cluster, stop \
-         its members first"
+        "another member in --initial-cluster has recovered data, so this one must not found an empty cluster; \
+         start it again with an empty --data-dir"
     )]
-    OldClusterRunning { cluster: ClusterId, member: MemberId, urls: String },
+    Recovering,
+    #[error(
+        "cannot start a recovered cluster: cluster {cluster} still has a quorum at {urls}, and both would grant \
+         the same locks; to replace that cluster, stop its members first; {remedy}"
+    )]
+    ClusterRunning { cluster: ClusterId, urls: String, remedy: &'static str },
+}
+
+impl Error {
+    /// Returns the refusal of a seed beside the running `cluster`.
+    pub fn cluster_running(seed: &Candidate, cluster: ClusterId, addresses: &[Address]) -> Error {
+        let remedy = match seed.data {
+            Data::Forced { cluster: own, .. } if own == cluster => {
+                "to return to it, remove --force-new-cluster; to repair only this member, run `tenure member \
+                 replace` and start it with an empty --data-dir"
+            }
+            _ => {
+                "to join it, start this member with an empty --data-dir and without --force-new-cluster, after \
+                 `tenure member replace` if it has been part of that cluster before"
+            }
+        };
+        Error::ClusterRunning { cluster, urls: Address::join(addresses), remedy }
+    }
 }
 
 /// Decides the identity of a member without data by querying the other members. To join an existing
-/// cluster, makes up to `ATTEMPTS_MAX` attempts. `timeout` bounds each call to a peer.
+/// cluster, makes up to `ATTEMPTS_MAX` attempts.
 pub async fn resolve_identity(
     bootstrap: &Bootstrap,
     state: ClusterState,
-    net: &Arc<dyn Net>,
-    timeout: Duration,
+    survey: Survey<'_>,
 ) -> Result<Identity, Error> {
-    let others = bootstrap.members.iter().filter(|(other, _)| **other != bootstrap.name);
-    let peer_urls: Vec<Vec<String>> = others.map(|(_, urls)| url_strings(urls)).collect();
+    let candidate = Candidate {
+        address: bootstrap.address(),
+        members: bootstrap.addresses(),
+        configured: Vec::new(),
+        former: Vec::new(),
+        data: Data::Empty,
+    };
 
     if state == ClusterState::New {
-        let responses = describe_all(&peer_urls, net, timeout).await;
-        return founder_or_assigned_identity(bootstrap, &responses);
+        let (decision, responses) = survey.decide(&candidate, Duration::ZERO).await;
+        return founder_or_assigned_identity(bootstrap, &relevant_descriptions(&decision, responses));
     }
 
-    if peer_urls.is_empty() {
+    if candidate.members.len() == 1 {
         return Err(Error::NoPeers);
     }
 
-    let mut attempts = 1;
+    let mut attempts = 0;
     loop {
-        let responses = describe_all(&peer_urls, net, timeout).await;
-        match assigned_identity(bootstrap, &responses) {
+        let responses = survey.query(&candidate).await;
+        let decision = candidate.decide(&responses);
+        match (&decision, assigned_identity(bootstrap, &relevant_descriptions(&decision, responses))) {
+            (Decision::Wait(wait @ Wait::Seed(_)), _) => {
+                survey.readiness.set_waiting(wait);
+                attempts = 0;
+            }
             // The peers may still be starting, or may not have applied this member's addition.
-            Err(Error::NoResponse { .. } | Error::CountUnequal { .. } | Error::NoMatch { .. })
-                if attempts < ATTEMPTS_MAX => {}
-            result => return result,
+            (
+                _,
+                Err(error @ (Error::NoResponse { .. } | Error::CountUnequal { .. } | Error::NoMatch { .. })),
+            ) if attempts + 1 < ATTEMPTS_MAX => {
+                survey.readiness.set_waiting(error);
+                attempts += 1;
+            }
+            (_, result) => return result,
         }
 
-        attempts += 1;
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Asks each member in `others` to describe its cluster. Omits members that do not respond.
-async fn describe_all(
-    others: &[Vec<String>],
-    net: &Arc<dyn Net>,
-    timeout: Duration,
-) -> Vec<ClusterDescription> {
-    let calls = others.iter().map(|urls| describe(urls, DescribeRequest::default(), net, timeout));
-    join_all(calls).await.into_iter().flatten().collect()
+/// Returns the descriptions that a decision rests on. If it names a cluster, members left over from
+/// other clusters are omitted.
+fn relevant_descriptions(decision: &Decision, responses: Vec<founding::Response>) -> Vec<ClusterDescription> {
+    let mut descriptions: Vec<_> = responses.into_iter().map(|response| response.description).collect();
+    if let Decision::Join(cluster) | Decision::Refuse(cluster, _) = decision {
+        descriptions.retain(|description| description.cluster == cluster.0);
+    }
+    descriptions
 }
 
-/// Requests one member's description of its cluster. Returns `None` on an error or a timeout.
+/// Requests one member's description of its cluster. The error is the cause of the failure.
 async fn describe(
     urls: &[String],
     request: DescribeRequest,
     net: &Arc<dyn Net>,
     timeout: Duration,
-) -> Option<ClusterDescription> {
+) -> Result<ClusterDescription, String> {
     let mut client = JoiningClient::new(peers::connect_to_urls(net.clone(), urls, timeout));
-    let response = tokio::time::timeout(timeout, client.describe(request)).await;
-    Some(response.ok()?.ok()?.into_inner())
+    match tokio::time::timeout(timeout, client.describe(request)).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(status.message().to_owned()),
+        Err(_) => Err("timed out".to_owned()),
+    }
 }
 
 /// Returns the identity of a member that was started with `--initial-cluster-state=new`: that of a
@@ -191,6 +228,9 @@ fn check_may_bootstrap(identity: &Identity, responses: &[ClusterDescription]) ->
 
 /// Checks that a peer belongs to the expected cluster, or has no membership yet.
 fn check_cluster(expected: ClusterId, response: &ClusterDescription) -> Result<(), Error> {
+    if response.seed.is_some() {
+        return Err(Error::Recovering);
+    }
     if response.members.is_empty() || response.cluster == expected.0 {
         return Ok(());
     }
@@ -217,10 +257,11 @@ fn check_first_start(
         return Err(Error::Removed(member));
     }
 
-    // A member publishes its name when it first starts.
-    let has_name = response.members.iter().any(|other| other.id == member.0 && !other.name.is_empty());
-    let had_other_log = response.incarnations.get(&member.0).is_some_and(|known| Some(*known) != incarnation);
-    if has_name || had_other_log { Err(Error::AlreadyBootstrapped(member)) } else { Ok(()) }
+    if founding::has_seen(response, member.0, incarnation) {
+        Err(Error::AlreadyBootstrapped(member))
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the identity that a running cluster has assigned to this member. Fails if the cluster
@@ -234,11 +275,6 @@ fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) ->
     };
 
     let urls = joined_peer_urls(&cluster.members);
-    if let Some(other) = founded_clusters(responses).find(|response| response.cluster != cluster.cluster) {
-        let found = ClusterId(cluster.cluster);
-        let expected = ClusterId(other.cluster);
-        return Err(Error::AnotherCluster { found, expected, urls });
-    }
     if !token_matches(&bootstrap.token, &cluster.token) {
         let found = cluster.token.clone();
         let expected = bootstrap.token.clone();
@@ -267,7 +303,8 @@ fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) ->
 /// `--initial-cluster` only serve to find the cluster, and may be out of date.
 fn find_local_id(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> Result<MemberId, Error> {
     let local_urls = local_urls(bootstrap);
-    if let Some(member) = cluster.members.iter().find(|member| same_addresses(local_urls, &member.peer_urls))
+    if let Some(member) =
+        cluster.members.iter().find(|member| Address::parse(&member.peer_urls) == bootstrap.address())
     {
         return Ok(MemberId(member.id));
     }
@@ -292,20 +329,7 @@ fn local_urls(bootstrap: &Bootstrap) -> &[Url] {
 /// Returns the response with the newest list of members, from the member that has applied the most
 /// entries.
 fn newest_cluster(responses: &[ClusterDescription]) -> Option<&ClusterDescription> {
-    founded_clusters(responses).max_by_key(|response| response.applied)
-}
-
-/// Returns the responses that describe a cluster that was already founded.
-fn founded_clusters(responses: &[ClusterDescription]) -> impl Iterator<Item = &ClusterDescription> {
-    responses.iter().filter(|response| !response.members.is_empty())
-}
-
-/// Returns true if both lists contain the same addresses, in any order.
-fn same_addresses(configured: &[Url], peer_urls: &[String]) -> bool {
-    let peer_urls: Vec<Url> = peer_urls.iter().filter_map(|url| Url::parse_peer(url).ok()).collect();
-    let is_subset =
-        |some: &[Url], all: &[Url]| some.iter().all(|url| all.iter().any(|other| other.same_address(url)));
-    is_subset(configured, &peer_urls) && is_subset(&peer_urls, configured)
+    responses.iter().filter(|response| !response.members.is_empty()).max_by_key(|response| response.applied)
 }
 
 fn url_strings(urls: &[Url]) -> Vec<String> {
@@ -440,11 +464,6 @@ mod tests {
 
         let refused = assigned_identity(&flags("b", "t"), &[description(5, Vec::new())]);
         assert!(matches!(refused, Err(Error::NoResponse { .. })), "{refused:?}");
-
-        let members = || vec![member(1, "a", A), member(2, "", B), member(3, "c", C)];
-        let refused =
-            assigned_identity(&flags("b", "t"), &[description(5, members()), description(6, members())]);
-        assert!(matches!(refused, Err(Error::AnotherCluster { .. })), "{refused:?}");
     }
 
     #[test]

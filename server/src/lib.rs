@@ -21,6 +21,7 @@ pub mod open_files;
 pub mod peers;
 mod planted;
 pub mod raft;
+pub mod readiness;
 pub mod scrape;
 pub mod serve;
 pub mod simulation;

@@ -42,7 +42,6 @@ mod quota;
 mod read_index;
 mod reader;
 pub mod reconciler;
-mod recovery;
 pub mod registry;
 mod startup;
 mod sweeper;
@@ -55,7 +54,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tenure_data::ids::MemberId;
-use tenure_data::{load, recovery::Recovery};
+use tenure_data::load;
 use tenure_disk::store::Store;
 use tenure_disk::wal::Wal;
 use tenure_proto::internal::MemberPublish;
@@ -86,6 +85,8 @@ use crate::metrics::Meters;
 use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
 use crate::raft::{self, ApplyListener, Consensus, LeaderTerm, Reply, SkipReason};
+use crate::readiness::Readiness;
+use crate::simulation;
 use crate::transport::{ServiceEntry, Services};
 use compactor::{Compactor, internal_bytes_max};
 use corruption_check::CorruptionCheck;
@@ -126,8 +127,7 @@ pub struct Settings {
     pub corruption_check_interval: Duration,
     /// First ID for forwarded proposals; random at every start.
     pub first_proposal_number: u64,
-    /// If set, the caller must await [`Node::complete_recovery`] before it serves clients.
-    pub recovery: Option<Recovery>,
+    pub readiness: Readiness,
     pub meters: Arc<Meters>,
 }
 
@@ -180,7 +180,7 @@ pub struct Node {
     pub members: Members,
     pub levels: Levels,
     pub meters: Arc<Meters>,
-    recovery: tokio::sync::watch::Sender<Option<Recovery>>,
+    pub readiness: Readiness,
     tasks: JoinSet<()>,
 }
 
@@ -247,7 +247,7 @@ impl Node {
         let timeout = limits.timeout;
 
         // Load the state. Its listeners must exist before Raft replays the log.
-        let machine = load::machine(&store, settings.record_bytes_max).map_err(StartError::new)?;
+        let machine = load_machine(store.clone(), settings.record_bytes_max).await?;
         let pending = Arc::new(pending_proposals(&settings, &machine));
         let view = Arc::new(View::new(machine, store));
         let (sweeper, sweeper_task) = Sweeper::new(view.clone(), settings.sweep);
@@ -299,7 +299,7 @@ impl Node {
             leases,
             watches: listeners.watches.clone(),
             sweeper,
-            recovery: tokio::sync::watch::Sender::new(settings.recovery),
+            readiness: settings.readiness.clone(),
             tasks: JoinSet::new(),
         };
 
@@ -323,7 +323,7 @@ impl Node {
             leadership: self.consensus.leadership(),
             recipes: RECIPES,
         };
-        self.tasks.spawn(self.after_recovery(reconciler.run()));
+        self.tasks.spawn(reconciler.run());
 
         let Node { consensus, view, writer, leases, watches, quota, members, peers, tasks, .. } = self;
         tasks.spawn(leases.clone().broadcast());
@@ -411,6 +411,12 @@ impl Node {
             tracing::warn!(%fatal, "cannot flush the last writes to the store; they will be replayed from the log");
         }
     }
+}
+
+/// Loads the state on a blocking thread, so that the ports keep responding.
+async fn load_machine(store: Store, record_bytes_max: usize) -> Result<Machine, StartError> {
+    let loaded = simulation::blocking(move || load::machine(&store, record_bytes_max)).await;
+    loaded.map_err(StartError::new)?.map_err(StartError::new)
 }
 
 /// Starts Raft, bootstraps the cluster if it is new, and replays the committed entries.

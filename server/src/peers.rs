@@ -4,12 +4,13 @@
 //! services that use the connections.
 
 pub mod incarnations;
+mod port;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -18,19 +19,18 @@ use parking_lot::Mutex;
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::urls::Url;
 use tenure_grpc::coalesced::CoalescedWrites;
+use tenure_proto::internal::Timeline;
 use tokio::sync::watch;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
-use tonic::service::InterceptorLayer;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
-use tower_layer::Layer;
 
-use crate::transport::net::{Net, PeerListener, PeerStream, first_connected};
+use crate::transport::net::{Net, PeerStream, first_connected};
 use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};
-use crate::transport::{self, AcceptFailures, DeadlineLayer, HttpLimits, Services};
 use incarnations::Incarnations;
+pub use port::Port;
 
 const CLUSTER: &str = "tenure-cluster";
 const FROM: &str = "tenure-from";
@@ -38,15 +38,15 @@ const TO: &str = "tenure-to";
 /// Metadata of the refusal sent to a caller that was removed from the cluster. Its value is the
 /// caller's id.
 const REMOVED: &str = "tenure-removed";
+/// Metadata beside [`REMOVED`] if `--force-new-cluster` has replaced the caller's whole cluster. Its
+/// value is the id of the member that was forced.
+const SUCCESSOR: &str = "tenure-successor";
 
 /// Flow-control window of the connection for entries, and of its stream, in bytes. It bounds the
 /// memory that the leader holds for a follower that has stopped reading.
 const ENTRIES_WINDOW: u32 = 8 << 20;
 /// Flow-control window of all other connections, in bytes.
 const WINDOW: u32 = 1 << 20;
-/// Maximum size of an HTTP/2 frame, in bytes. Entries arrive in messages of up to 2 MiB, and few
-/// large frames cost less than many small ones.
-const FRAME_BYTES_MAX: u32 = 1 << 20;
 
 /// Purpose of a connection. Each purpose has its own connection, so that a long snapshot or a
 /// blocked stream of entries does not delay heartbeats.
@@ -83,6 +83,10 @@ struct PeerTable {
     removed: Mutex<BTreeSet<u64>>,
     /// This member itself was removed.
     self_removed: watch::Sender<bool>,
+    /// The forced member that has replaced this member's cluster.
+    successor: OnceLock<MemberId>,
+    /// Set if this member brought recovered data into its cluster.
+    timeline: OnceLock<Timeline>,
     incarnations: Incarnations,
 }
 
@@ -105,6 +109,8 @@ impl Peers {
                 traffic: Mutex::default(),
                 removed: Mutex::default(),
                 self_removed: watch::Sender::new(false),
+                successor: OnceLock::new(),
+                timeline: OnceLock::new(),
                 incarnations: Incarnations::new(local_id),
             }),
         }
@@ -116,6 +122,14 @@ impl Peers {
 
     pub fn incarnations(&self) -> &Incarnations {
         &self.table.incarnations
+    }
+
+    pub fn timeline(&self) -> Option<&Timeline> {
+        self.table.timeline.get()
+    }
+
+    pub fn set_timeline(&self, timeline: Timeline) {
+        self.table.timeline.get_or_init(|| timeline);
     }
 
     pub fn local_id(&self) -> MemberId {
@@ -179,9 +193,23 @@ impl Peers {
 
     /// Marks the local member as removed if a peer's error status reports its removal.
     pub fn detect_removal(&self, refusal: &Status) {
-        if parse_id(refusal.metadata(), REMOVED) == Some(self.table.local_id.0) {
-            self.mark_removed();
+        if parse_id(refusal.metadata(), REMOVED) != Some(self.table.local_id.0) {
+            return;
         }
+        match parse_id(refusal.metadata(), SUCCESSOR) {
+            Some(successor) => self.mark_replaced(MemberId(successor)),
+            None => self.mark_removed(),
+        }
+    }
+
+    /// Records that `successor` was forced to continue this member's cluster alone.
+    pub fn mark_replaced(&self, successor: MemberId) {
+        self.table.successor.get_or_init(|| successor);
+        self.mark_removed();
+    }
+
+    pub fn successor(&self) -> Option<MemberId> {
+        self.table.successor.get().copied()
     }
 
     /// Records that this member was removed from the cluster.
@@ -249,10 +277,7 @@ impl Peers {
     pub fn caller(&self, metadata: &MetadataMap) -> Result<MemberId, Status> {
         let caller = self.caller_or_removed(metadata)?;
         if self.table.removed.lock().contains(&caller.0) {
-            let text = format!("tenure: member {caller} was removed from the cluster");
-            let mut refusal = Status::new(Code::PermissionDenied, text);
-            refusal.metadata_mut().insert(REMOVED, encode_id(caller.0));
-            return Err(refusal);
+            return Err(removal_notice(caller));
         }
 
         let header = metadata.get(incarnations::HEADER).map(MetadataValue::as_bytes);
@@ -276,9 +301,18 @@ impl Peers {
             })
         };
 
-        if field(CLUSTER)? != self.table.cluster.0 {
-            return Err(Status::new(Code::FailedPrecondition, "etcdserver: cluster ID mismatch"));
+        let cluster = field(CLUSTER)?;
+        if cluster != self.table.cluster.0 {
+            if !self.timeline().is_some_and(|timeline| timeline.predecessors.contains(&cluster)) {
+                return Err(cluster_mismatch());
+            }
+
+            // Members that return after `--force-new-cluster` would otherwise form a second cluster.
+            let mut refusal = removal_notice(MemberId(field(FROM)?));
+            refusal.metadata_mut().insert(SUCCESSOR, encode_id(self.table.local_id.0));
+            return Err(refusal);
         }
+
         let target = MemberId(field(TO)?);
         if target != self.table.local_id {
             let text = format!(
@@ -290,6 +324,18 @@ impl Peers {
 
         Ok(MemberId(field(FROM)?))
     }
+}
+
+fn cluster_mismatch() -> Status {
+    Status::new(Code::FailedPrecondition, "etcdserver: cluster ID mismatch")
+}
+
+/// Returns the refusal that makes `caller` stop.
+fn removal_notice(caller: MemberId) -> Status {
+    let text = format!("tenure: member {caller} was removed from the cluster");
+    let mut refusal = Status::new(Code::PermissionDenied, text);
+    refusal.metadata_mut().insert(REMOVED, encode_id(caller.0));
+    refusal
 }
 
 fn parse_id(metadata: &MetadataMap, name: &str) -> Option<u64> {
@@ -356,41 +402,6 @@ impl Dialer {
     }
 }
 
-/// Serves peer requests on `listener` until `stopping` completes.
-pub async fn serve(
-    listener: Box<dyn PeerListener>,
-    services: Services,
-    peers: Peers,
-    stopping: impl Future<Output = ()> + Send,
-) {
-    let failures = AcceptFailures::new("a peer's");
-    let connections =
-        futures::stream::unfold((listener, failures), |(mut listener, mut failures)| async move {
-            let stream = loop {
-                match listener.accept().await {
-                    Ok(stream) => break stream,
-                    Err(error) => failures.back_off(&error).await,
-                }
-            };
-            let open = move || Ok(CoalescedWrites::new(Counted::new(stream, ConnectionTraffic::default())));
-            Some((open, (listener, failures)))
-        });
-
-    let limits = HttpLimits {
-        http1: false,
-        connection_window: ENTRIES_WINDOW,
-        stream_window: ENTRIES_WINDOW,
-        frame_bytes_max: FRAME_BYTES_MAX,
-        streams_max: u32::MAX,
-        ping_interval: Some(peers.response_timeout()),
-        ping_timeout: Some(peers.response_timeout()),
-    };
-
-    let service = DeadlineLayer.layer(services);
-    let service = InterceptorLayer::new(move |call| peers.assign_connection(call)).layer(service);
-    transport::serve(connections, Arc::default(), service, limits, stopping).await;
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -431,6 +442,20 @@ mod tests {
 
         local.set_removed([1, 2].into_iter());
         assert!(*local.removal().borrow());
+    }
+
+    #[test]
+    fn forced_member_stops_only_the_cluster_that_it_replaced() {
+        let forced = peers(0xf, 1);
+        forced.set_timeline(Timeline { predecessors: vec![0xc], ..Timeline::default() });
+
+        for (cluster, successor) in [(0xc, Some(MemberId(1))), (0xd, None)] {
+            let caller = peers(cluster, 2);
+            let refusal =
+                forced.caller(caller.request_to(1, ()).metadata()).expect_err("the cluster differs");
+            caller.detect_removal(&refusal);
+            assert_eq!((*caller.removal().borrow(), caller.successor()), (successor.is_some(), successor));
+        }
     }
 
     #[test]

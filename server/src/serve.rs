@@ -6,7 +6,7 @@ mod administrator;
 mod dns;
 mod listeners;
 mod memory;
-mod new_cluster;
+mod recovery;
 mod security;
 mod startup;
 mod tls;
@@ -28,30 +28,27 @@ use tokio::sync::watch;
 use crate::api;
 use crate::checks::Checks;
 use crate::clock::{Clock, SystemClock};
-use crate::config::{Config, ListenAddress, ListenUrl, Trust};
+use crate::config::{Config, ListenUrl, Trust};
 use crate::gateway::Pages;
 use crate::joining;
 use crate::metrics::{Grpc, Meters, Registry};
 use crate::node::Node;
-use crate::peers;
+use crate::peers::Port;
+use crate::readiness::Readiness;
 use crate::scrape::Scrape;
 use crate::supervisor::Supervisor;
 use crate::transport::ServingThreads;
-use crate::transport::net::{Net, PeerListener, Tcp};
-use crate::transport::traffic::Traffic;
+use crate::transport::net::Tcp;
 
-use addresses::addresses;
-use listeners::{Frontend, Servers, listen, serve_clients, serve_pages};
+use listeners::{Frontend, Servers, open_services, serve_ports};
 use security::Security;
 pub use security::check_security_files;
-use startup::start;
+use startup::Startup;
 use tls::TlsContexts;
 pub use tls::check_tls_files;
 
 /// Maximum time for requests in progress to end once the member is stopping.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-type PeerServers = tokio::task::JoinSet<()>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -82,7 +79,9 @@ pub enum Error {
     #[error("{0}")]
     Node(#[from] crate::node::StartError),
     #[error("{0}")]
-    NewCluster(#[from] tenure_state::Fatal),
+    Timeline(#[from] tenure_data::recovery::Error),
+    #[error("cannot open the data directory: {0}")]
+    Aborted(#[from] crate::simulation::TaskAborted),
     #[error(
         "cannot lock memory for --memory-mlock: {0}; raise the limit (LimitMEMLOCK=infinity in the unit, or ulimit -l), or remove the flag"
     )]
@@ -99,6 +98,13 @@ pub enum Error {
          it has been replaced, then start it with an empty --data-dir and --initial-cluster-state=existing"
     )]
     Removed(MemberId),
+    #[error(
+        "member {member} was removed from the cluster, because member {successor} has replaced that with \
+         --force-new-cluster; this member's data is unchanged. If that was intended, add this member again (tenure \
+         member add) and start it with an empty --data-dir and --initial-cluster-state=existing. If it was a \
+         mistake, stop member {successor}, start the others again, and replace it (tenure member replace)"
+    )]
+    Replaced { member: MemberId, successor: MemberId },
     #[error("this member stopped after a fatal error: {0}")]
     Failed(String),
 }
@@ -133,65 +139,63 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     reopen_logs_on_hangup()?;
     lock_memory(&config)?;
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::start());
-    let disk = Arc::new(Files);
-    let data_dir = DataDir::open(&*disk, &config.data_dir)?;
+    let data_dir = Arc::new(DataDir::open(&Files, &config.data_dir)?);
     let security = Security::load(&config.auth, clock.clone())?;
     let tls = TlsContexts::load(&config)?;
-    let net: Arc<dyn Net> = Arc::new(Tcp { ports_shared: config.listen.reuse_port, tls: tls.peers.clone() });
+
+    // The ports respond from here on, so that operators can see why this member does not serve.
+    let (stop, stopping) = watch::channel(false);
+    let readiness = Readiness::default();
+    let mut servers = Servers::new();
+    let ports = serve_ports(&config, &tls.clients, &readiness, &threads, &stopping, &mut servers)?;
+    let dns_listeners = dns::open(&config.dns.listen)?;
+    tokio::spawn(readiness.clone().supervise(config.raft.election_timeout));
+
+    let net = Arc::new(Tcp { ports_shared: config.listen.reuse_port, tls: tls.peers.clone() });
+    let port = Port::new(clock.clone(), config.raft.election_timeout);
+    let mut startup =
+        Startup { config: &config, data_dir, clock, net, readiness, port, peer_servers: Servers::new() };
 
     // One future for the whole run, so that no signal is lost between two phases.
     let mut signal = pin!(signal());
-    let identity = tokio::select! {
-        biased;
-        identity = load_identity(&config, &data_dir, &net) => identity?,
-        signal = &mut signal => return log_early_stop(signal),
-    };
-
-    let listeners = listen(&config.listen, &config.listen.client, &tls.clients, "listen-client-urls")?;
-    let metrics_listeners =
-        listen(&config.listen, &config.listen.metrics, &tls.clients, "listen-metrics-urls")?;
-    let dns_listeners = dns::open(&config.dns.listen)?;
-    let (early_urls, late_urls) = split_peer_urls(&config.listen.peer, &data_dir);
-    let mut peer_sockets = bind_peer_listeners(&*net, early_urls).await?;
-
     let registry = Arc::new(Registry::default());
     let meters = Arc::new(Meters::new(&registry, config.warning_apply_duration));
-    let node = start(&config, clock, disk, &data_dir, &identity, net.clone(), meters).await?;
-    peer_sockets.extend(bind_peer_listeners(&*net, late_urls).await?);
+    let (identity, node) = tokio::select! {
+        biased;
+        signal = &mut signal => return log_early_stop(signal),
+        started = startup.start_node(meters) => started?,
+    };
 
-    let (stop, stopping) = watch::channel(false);
     let checks = Checks::new(&config.check_networks, &node, &registry);
-    let mut peer_servers = serve_peers(&node, &checks, peer_sockets);
-    let clients = Arc::new(Traffic::default());
-    let ids = (identity.cluster, identity.member);
-    let scrape = Scrape::new(&node, ids, registry.clone(), clients.clone(), tls.metrics(&registry));
-    let pages = Arc::new(Pages::new(&node, scrape, &registry));
+    startup.port.open(node.peer_services([checks.service()]), node.peers.clone());
+    startup.listen_to_peers().await?;
 
-    let mut servers = Servers::new();
-    // Started before the client API, so that operators can see that this member does not serve
-    // clients yet.
-    serve_pages(&config, &pages, metrics_listeners, &stopping, &mut servers);
+    let ids = (identity.cluster, identity.member);
+    let scrape = Scrape::new(&node, ids, registry.clone(), ports.traffic.clone(), tls.metrics(&registry));
+    let frontend = Frontend {
+        pages: Arc::new(Pages::new(&node, scrape, &registry)),
+        grpc: Arc::new(Grpc::new(&registry, config.warning_unary_request_duration)),
+        tokens: security.tokens.clone(),
+        audit: api::AuditLayer::new(&config, security.audit_log.clone(), &node),
+        checks: checks.results(),
+    };
+    open_services(&config, &node, &identity, frontend, &ports, &stopping, &mut servers);
     let dns_ready = dns::serve(&config, &node, &registry, dns_listeners, &stopping, &mut servers);
 
     // `None` means that the member is ready. Otherwise this is the result to exit with.
     let early_exit = tokio::select! {
         biased;
         error = wait_for_fatal_error(&node) => Some(Err(error)),
-        ready = startup::wait_until_ready(&config, &security, &node, &data_dir, &identity, &net) => ready.err().map(Err),
+        ready = startup.wait_until_ready(&security, &node, &identity) => ready.err().map(Err),
         signal = &mut signal => Some(log_early_stop(signal)),
     };
     if let Some(early_exit) = early_exit {
-        peer_servers.shutdown().await;
+        startup.peer_servers.shutdown().await;
         node.stop().await;
         return early_exit;
     }
 
-    pages.set_serving(true);
-    let Security { tokens, audit_log, .. } = security;
-    let audit = api::AuditLayer::new(&config, audit_log, &node);
-    let grpc = Arc::new(Grpc::new(&registry, config.warning_unary_request_duration));
-    let frontend = Frontend { pages, grpc, clients, tokens, audit, checks: checks.results(), threads };
-    serve_clients(&config, &node, &identity, frontend, listeners, &stopping, &mut servers);
+    node.readiness.set_serving();
     dns_ready.send_replace(true);
     servers.spawn(checks.run_until(stopped(stopping.clone())));
     log_ready(&config, &identity, &node);
@@ -204,21 +208,9 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
 
     supervisor.stopping();
     stop.send_replace(true);
-    shut_down(node, servers, peer_servers).await;
+    shut_down(node, servers, startup.peer_servers).await;
     tracing::info!("stopped");
     outcome
-}
-
-/// Starts a server for each peer listener. The servers run until [`shut_down`] aborts them, because
-/// draining client requests still needs Raft.
-fn serve_peers(node: &Node, checks: &Checks, listeners: Vec<Box<dyn PeerListener>>) -> PeerServers {
-    let mut servers = PeerServers::new();
-    for listener in listeners {
-        let never = std::future::pending();
-        let services = node.peer_services([checks.service()]);
-        servers.spawn(peers::serve(listener, services, node.peers.clone(), never));
-    }
-    servers
 }
 
 #[cfg(target_os = "linux")]
@@ -236,7 +228,7 @@ fn lock_memory(config: &Config) -> Result<(), Error> {
 
 /// Drains client requests, then stops the peer servers and the node. Raft must keep running during
 /// the drain, so that writes in flight can still be committed and applied.
-async fn shut_down(node: Node, mut servers: Servers, mut peer_servers: PeerServers) {
+async fn shut_down(node: Node, mut servers: Servers, mut peer_servers: Servers) {
     let was_leader = node.consensus.leadership().borrow().is_leader;
     node.watches.stop();
     let drained = async { while servers.join_next().await.is_some() {} };
@@ -256,43 +248,9 @@ async fn shut_down(node: Node, mut servers: Servers, mut peer_servers: PeerServe
     node.stop().await;
 }
 
-/// Returns the peer URLs to bind before and after loading the store.
-///
-/// A new member binds early, so that a port conflict fails before its identity is stored. An
-/// existing member binds late, because refused connections tell followers that their leader is
-/// down.
-fn split_peer_urls<'a>(urls: &'a [ListenUrl], data_dir: &DataDir) -> (&'a [ListenUrl], &'a [ListenUrl]) {
-    if data_dir.was_claimed() { (&[], urls) } else { (urls, &[]) }
-}
-
-/// Opens the listeners for the other members.
-async fn bind_peer_listeners(net: &dyn Net, urls: &[ListenUrl]) -> Result<Vec<Box<dyn PeerListener>>, Error> {
-    let mut listeners = Vec::new();
-    for (address, schemes) in addresses(urls) {
-        let ListenAddress::Tcp(address) = *address else { continue };
-        let listener = net.listen(address, schemes).await;
-        listeners.push(listener.map_err(|source| Error::Listen {
-            address,
-            flag: "listen-peer-urls",
-            source,
-        })?);
-    }
-    Ok(listeners)
-}
-
 async fn stopped(mut stopping: watch::Receiver<bool>) {
     // An error means that the sender is gone, which is also a reason to stop.
     let _ = stopping.wait_for(|stop| *stop).await;
-}
-
-/// Returns this member's stored identity, or a new one that is not stored yet.
-async fn load_identity(config: &Config, data_dir: &DataDir, net: &Arc<dyn Net>) -> Result<Identity, Error> {
-    if let Some(identity) = data_dir.identity(config.initial_cluster_token())? {
-        return Ok(identity);
-    }
-
-    let timeout = config.raft.election_timeout;
-    Ok(joining::resolve_identity(&config.bootstrap()?, config.initial_cluster_state(), net, timeout).await?)
 }
 
 /// Logs that the member serves clients, its addresses, and a command to try.
@@ -350,7 +308,10 @@ async fn wait_for_fatal_error(node: &Node) -> Error {
     tokio::select! {
         biased;
         () = node.members.wait_for_incarnation_conflict() => joining::Error::AlreadyBootstrapped(node.peers.local_id()).into(),
-        () = node.members.removed() => Error::Removed(node.peers.local_id()),
+        () = node.members.removed() => match node.peers.successor() {
+            Some(successor) => Error::Replaced { member: node.peers.local_id(), successor },
+            None => Error::Removed(node.peers.local_id()),
+        },
         failure = wait_for_consensus_failure(node) => Error::Failed(failure),
     }
 }

@@ -17,17 +17,21 @@
 //! | `turns`     | limits the time for which a connection keeps its thread                |
 //! | `deadline`  | ends a call whose `grpc-timeout` has passed                            |
 //! | `services`  | passes a gRPC call to the service that it names                        |
+//! | `staged`    | responds on a port before its services exist                           |
+//! | `held`      | delays the HTTP/2 handshake while the member starts                    |
 
 mod accept;
 mod admission;
 pub mod authority;
 mod connection;
 mod deadline;
+mod held;
 mod limits;
 pub mod net;
 mod requests;
 mod services;
 mod socket;
+mod staged;
 mod threads;
 pub mod tls;
 pub mod traffic;
@@ -58,10 +62,12 @@ pub use accept::AcceptFailures;
 pub use admission::Admission;
 pub use connection::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
 pub use deadline::DeadlineLayer;
+pub use held::HeldHandshake;
 pub use limits::HttpLimits;
 use requests::RequestExecutor;
 pub use services::{ServiceEntry, Services};
 pub use socket::{ClientListener, ClientSocket, ReleasedSocket};
+pub use staged::Staged;
 pub use threads::ServingThreads;
 pub use turns::{Paced, is_over as is_turn_over};
 use turns::{Remote, in_turns};

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::data_dir::{Identity, Origin};
 use crate::ids::{ClusterId, MemberId};
-use crate::urls::{self, Url};
+use crate::urls::{self, Address, Url};
+
+/// Default of `--initial-advertise-peer-urls`.
+pub const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 /// The cluster to found or join. Its members include this one, with the peer URLs that it
 /// advertises.
@@ -70,6 +73,16 @@ impl Bootstrap {
         check_same_addresses(name, listed, peer_urls)?;
 
         Ok(Bootstrap { name: name.to_owned(), token: token.to_owned(), members })
+    }
+
+    /// Returns this member's peer URLs.
+    pub fn address(&self) -> Address {
+        Address(self.members[&self.name].clone())
+    }
+
+    /// Returns the peer URLs of all members.
+    pub fn addresses(&self) -> Vec<Address> {
+        self.members.values().cloned().map(Address).collect()
     }
 
     /// Computes the IDs of the initial members. Valid only when bootstrapping a new cluster,

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use prost::Message;
 use tenure_disk::{DirLock, Disk};
 
 use crate::ids::{ClusterId, MemberId};
@@ -15,9 +16,11 @@ const IDENTITY: &str = "IDENTITY";
 const UNFINISHED: &str = "RESTORING";
 /// Subdirectory by which an etcd data directory is recognized.
 const ETCD_SUBDIR: &str = "member";
+/// Name of the packages' data directory. Earlier versions of `tenure secure` used its parent.
+const PACKAGED_NAME: &str = "data";
 const FORMAT: u32 = 1;
 /// Default of `--initial-cluster-token`.
-const DEFAULT_TOKEN: &str = "etcd-cluster";
+pub(crate) const DEFAULT_TOKEN: &str = "etcd-cluster";
 
 /// An empty file that records a fact for later starts.
 #[derive(Clone, Copy, Debug)]
@@ -26,9 +29,9 @@ pub enum Marker {
     Forced,
     /// A restore has left the choice of the revision to the first start.
     Restored,
-    /// The first start after a restore has begun, but has not raised the revision yet.
+    /// Version 0.2.0 has started on a restore, but has not raised the revision yet.
     RaiseAfterRestore,
-    /// A start with `--force-new-cluster` has begun, but has not raised the revision yet.
+    /// Version 0.2.0 has started with `--force-new-cluster`, but has not raised the revision yet.
     RaiseAfterForce,
 }
 
@@ -44,7 +47,7 @@ impl Marker {
 }
 
 /// Identity of the member that owns the directory. It is written before the member takes part in
-/// Raft, and never changes.
+/// Raft. Only a recovery replaces it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: ClusterId,
@@ -62,7 +65,7 @@ pub struct Identity {
 pub enum Origin {
     /// One of the first members. Its log begins with the membership of the new cluster.
     Founded,
-    /// Added later. Its log comes from the other members, and it never founds a cluster itself.
+    /// Added later, or part of a recovered cluster. It never writes a founding entry itself.
     Joined,
 }
 
@@ -153,6 +156,13 @@ pub enum Error {
     Unfinished(PathBuf),
     #[error("{path} is not empty (it contains {found}); restore into an empty or new directory", path = path.display())]
     NotEmpty { path: PathBuf, found: String },
+    #[error(
+        "{} has no data, but {} is a member's data directory; pass that as --data-dir, or move it elsewhere \
+         if its data is no longer needed",
+        path.display(),
+        found.display()
+    )]
+    Misplaced { path: PathBuf, found: PathBuf },
     #[error("{} is not a member's data directory: the file IDENTITY is missing; check the path", .0.display())]
     NoMember(PathBuf),
     #[error(
@@ -187,6 +197,7 @@ impl DataDir {
         if path.join(ETCD_SUBDIR).is_dir() {
             return Err(Error::Etcd(path.to_owned()));
         }
+        check_not_misplaced(path)?;
 
         disk.create_dir(path).map_err(io_error("create data directory"))?;
         let lock = disk.lock(path).map_err(|source| match source.kind() {
@@ -218,16 +229,19 @@ impl DataDir {
             .map_err(|source| self.io_error("remove the restore marker from", source))
     }
 
-    /// Returns the stored identity, or `None` if the directory is new. Fails if `token` does not
-    /// match the stored cluster token.
-    pub fn identity(&self, token: &str) -> Result<Option<Identity>, Error> {
-        let Some(identity) = &self.identity else { return Ok(None) };
-        if !identity.accepts(token) {
-            let found = identity.token.clone();
-            let requested = token.to_owned();
-            return Err(Error::AnotherCluster { path: self.path.clone(), found, requested });
+    /// Returns the identity that the directory had when it was opened, or `None` if it was new.
+    pub fn identity(&self) -> Option<&Identity> {
+        self.identity.as_ref()
+    }
+
+    /// Fails if `token`, the value of `--initial-cluster-token`, is that of another cluster.
+    pub fn check_token(&self, identity: &Identity, token: &str) -> Result<(), Error> {
+        if identity.accepts(token) {
+            return Ok(());
         }
-        Ok(Some(identity.clone()))
+
+        let found = identity.token.clone();
+        Err(Error::AnotherCluster { path: self.path.clone(), found, requested: token.to_owned() })
     }
 
     /// Returns whether the directory had an identity when it was opened.
@@ -235,9 +249,9 @@ impl DataDir {
         self.identity.is_some()
     }
 
-    /// Durably writes the identity to a new directory.
+    /// Durably writes or replaces the identity.
     pub fn claim(&self, disk: &dyn Disk, identity: &Identity) -> Result<(), Error> {
-        let written = replace_file(disk, &self.path, IDENTITY, &format_identity(identity));
+        let written = replace_file(disk, &self.path, IDENTITY, format_identity(identity).as_bytes());
         written.map_err(|source| self.io_error("write the identity in", source))
     }
 
@@ -257,17 +271,61 @@ impl DataDir {
 
     /// Durably creates a marker if `present` is true, and removes it otherwise.
     pub fn set_marker(&self, disk: &dyn Disk, marker: Marker, present: bool) -> Result<(), Error> {
-        if present == self.has_marker(marker) {
+        if !present {
+            return self.remove_file(disk, marker.file_name());
+        }
+        if self.has_marker(marker) {
             return Ok(());
         }
 
         let path = self.path.join(marker.file_name());
-        let changed = if present { disk.create(&path).map(drop) } else { disk.remove(&path) };
-        let synced = changed.and_then(|()| disk.sync_dir(&self.path));
-        synced.map_err(|source| Error::Io { attempt: "update", path, source })
+        let created = disk.create(&path).and_then(|_| disk.sync_dir(&self.path));
+        created.map_err(|source| Error::Io { attempt: "create", path, source })
     }
 
-    fn io_error(&self, attempt: &'static str, source: io::Error) -> Error {
+    /// Decodes the file `name`. Returns `None` if it does not exist.
+    pub(crate) fn read_message<M: Message + Default>(&self, name: &str) -> Result<Option<M>, Error> {
+        let path = self.path.join(name);
+        match std::fs::read(&path) {
+            Ok(bytes) => M::decode(bytes.as_slice()).map(Some).map_err(|_| Error::Damaged(path)),
+            Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(source) => Err(Error::Io { attempt: "read", path, source }),
+        }
+    }
+
+    /// Replaces the file `name` durably and atomically.
+    pub(crate) fn write_message(
+        &self,
+        disk: &dyn Disk,
+        name: &str,
+        message: &impl Message,
+    ) -> Result<(), Error> {
+        let written = replace_file(disk, &self.path, name, &message.encode_to_vec());
+        written.map_err(|source| Error::Io { attempt: "write", path: self.path.join(name), source })
+    }
+
+    /// Durably removes the file `name`, if it exists.
+    pub(crate) fn remove_file(&self, disk: &dyn Disk, name: &str) -> Result<(), Error> {
+        let path = self.path.join(name);
+        if !path.exists() {
+            return Ok(());
+        }
+
+        let removed = disk.remove(&path).and_then(|()| disk.sync_dir(&self.path));
+        removed.map_err(|source| Error::Io { attempt: "remove", path, source })
+    }
+
+    pub(crate) fn rename_file(&self, disk: &dyn Disk, from: &str, to: &str) -> Result<(), Error> {
+        let path = self.path.join(from);
+        let renamed = disk.rename(&path, &self.path.join(to)).and_then(|()| disk.sync_dir(&self.path));
+        renamed.map_err(|source| Error::Io { attempt: "rename", path, source })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(crate) fn io_error(&self, attempt: &'static str, source: io::Error) -> Error {
         Error::Io { attempt, path: self.path.clone(), source }
     }
 
@@ -280,11 +338,25 @@ impl DataDir {
     }
 }
 
+/// Refuses an unused directory that is one level above or below a member's data, so that a wrong
+/// path does not start an empty member.
+fn check_not_misplaced(path: &Path) -> Result<(), Error> {
+    let is_used = |dir: &Path| dir.join(IDENTITY).exists();
+    let parent = path.parent().filter(|_| path.ends_with(PACKAGED_NAME)).map(Path::to_owned);
+
+    match [Some(path.join(PACKAGED_NAME)), parent].into_iter().flatten().find(|dir| is_used(dir)) {
+        Some(found) if !is_used(path) => {
+            Err(Error::Misplaced { path: absolute(path), found: absolute(&found) })
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Replaces a file in `dir` durably and atomically.
-pub(crate) fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> io::Result<()> {
+pub(crate) fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.new"));
     let file = disk.create(&temporary)?;
-    file.write_all_at(text.as_bytes(), 0)?;
+    file.write_all_at(content, 0)?;
     file.sync_data()?;
 
     disk.rename(&temporary, &dir.join(name))?;
@@ -306,10 +378,9 @@ fn format_identity(identity: &Identity) -> String {
     text
 }
 
-/// Entries that do not count as data: those that file systems keep in a volume's root (ext4,
-/// snapshots of NetApp and others), and the lock file left by a member that was refused at its
-/// first start.
-const IGNORED_ENTRIES: [&str; 4] = ["lost+found", ".snapshot", ".snapshots", "LOCK"];
+/// Entries that file systems keep in a volume's root: that of ext4, and snapshots of NetApp and
+/// others.
+pub const FOREIGN_ENTRIES: [&str; 3] = ["lost+found", ".snapshot", ".snapshots"];
 
 /// Checks that the target directory of a restore is empty or does not exist. Entries such as
 /// `lost+found` are ignored.
@@ -323,7 +394,8 @@ pub fn check_empty(path: &Path) -> Result<(), Error> {
 
     for entry in entries {
         let name = entry.map_err(io_error)?.file_name();
-        if !IGNORED_ENTRIES.iter().any(|ignored| name == *ignored) {
+        // A member that was refused at its first start has left its lock file.
+        if name != "LOCK" && !FOREIGN_ENTRIES.iter().any(|foreign| name == *foreign) {
             return Err(Error::NotEmpty {
                 path: path.to_owned(),
                 found: name.to_string_lossy().escape_debug().to_string(),
@@ -394,14 +466,18 @@ mod tests {
             let temp_dir = tempfile::tempdir().unwrap();
             let path = temp_dir.path().join("data");
             let dir = DataDir::open(&Files, &path).unwrap();
-            assert_eq!(dir.identity("etcd-cluster").unwrap(), None);
+            assert_eq!(dir.identity(), None);
 
             dir.claim(&Files, &identity(origin)).unwrap();
             drop(dir);
 
             let reopened = DataDir::open(&Files, &path).unwrap();
-            assert_eq!(reopened.identity("etcd-cluster").unwrap(), Some(identity(origin)));
-            assert!(matches!(reopened.identity("another"), Err(Error::AnotherCluster { .. })));
+            assert_eq!(reopened.identity(), Some(&identity(origin)));
+            assert!(reopened.check_token(&identity(origin), "etcd-cluster").is_ok());
+            assert!(matches!(
+                reopened.check_token(&identity(origin), "another"),
+                Err(Error::AnotherCluster { .. })
+            ));
         }
     }
 
@@ -433,6 +509,19 @@ mod tests {
         let stopped = StoppedMember::lock(&path).unwrap();
         assert_eq!(stopped.identity, identity(Origin::Joined));
         assert!(matches!(DataDir::open(&Files, &path), Err(Error::InUse(_))));
+    }
+
+    #[test]
+    fn unused_directory_next_to_a_members_data_is_refused() {
+        for (used, unused) in [("tenure", "tenure/data"), ("tenure/data", "tenure")] {
+            let home = tempfile::tempdir().unwrap();
+            let used = home.path().join(used);
+            DataDir::open(&Files, &used).unwrap().claim(&Files, &identity(Origin::Joined)).unwrap();
+
+            let refused = DataDir::open(&Files, &home.path().join(unused));
+            assert!(matches!(refused, Err(Error::Misplaced { found, .. }) if found == used));
+            assert!(DataDir::open(&Files, &used).is_ok());
+        }
     }
 
     #[test]

@@ -29,7 +29,8 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// Id of a cluster. Derived from its initial members and kept when they change.
+/// Id of a cluster. Derived from its initial members, or drawn at random by a recovery. It is kept
+/// when the members change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
 
@@ -66,7 +67,7 @@ fn hash_of_urls<U: AsRef<str>>(peer_urls: &[U], suffix: &str) -> u64 {
     truncate_digest(&hash.finalize())
 }
 
-fn truncate_digest(digest: &[u8]) -> u64 {
+pub(crate) fn truncate_digest(digest: &[u8]) -> u64 {
     let bytes: [u8; 8] = digest[..8].try_into().expect("a SHA-1 digest has 20 bytes");
     u64::from_be_bytes(bytes)
 }

@@ -63,5 +63,6 @@ pub fn save(
     member_id: MemberId,
     table: &Table,
 ) -> io::Result<()> {
-    replace_file(disk, dir, FILE, &format!("cluster {cluster} member {member_id}\n{}\n", format(table)))
+    let text = format!("cluster {cluster} member {member_id}\n{}\n", format(table));
+    replace_file(disk, dir, FILE, text.as_bytes())
 }

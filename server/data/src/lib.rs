@@ -7,7 +7,8 @@
 //! ```text
 //!  ids ─► urls ─► bootstrap ─► data_dir        the cluster to found, and the identity on disk
 //!  entry ─► apply ─► load ─► stopped           committed entries become state
-//!  checksum ─► backup ─► restore ─► recovery   a state as one file
+//!  checksum ─► backup ─► restore               a state as one file
+//!  founding, first_state ─► recovery           a state becomes a new cluster
 //! ```
 
 pub mod apply;
@@ -16,6 +17,8 @@ pub mod bootstrap;
 pub mod checksum;
 pub mod data_dir;
 pub mod entry;
+pub mod first_state;
+pub mod founding;
 pub mod ids;
 pub mod incarnations;
 pub mod load;

@@ -3,7 +3,7 @@
 use prost::Message;
 use tenure_disk::store::Store;
 use tenure_disk::wal::{LogId, Wal};
-use tenure_proto::internal::Applied;
+use tenure_proto::internal::{Applied, LogPosition};
 use tenure_state::{Fatal, Load, Machine, Revision};
 
 /// Number of records between two progress messages, about one second's worth.
@@ -15,6 +15,10 @@ pub fn applied(store: &Store) -> Result<Applied, Fatal> {
     let applied =
         applied.map_err(|error| Fatal(format!("cannot decode the store's applied index: {error}")))?;
     Ok(applied.unwrap_or_default())
+}
+
+pub(crate) fn to_position(id: LogId) -> LogPosition {
+    LogPosition { term: id.term, node: id.node, index: id.index }
 }
 
 /// Rebuilds the machine from the store. A store without an applied position yields an empty

@@ -1,45 +1,46 @@
-//! Remembers across crashes that a member must raise its cluster's revision before it serves.
+//! Turns recovered data into the first state of a new cluster, before Raft starts. A restore and
+//! `--force-new-cluster` take the same path:
 //!
-//! The record is a file beside the replicated state, so that an earlier version of the server can
-//! still start on a restored backup of its own.
+//! ```text
+//!   seed ─► founding.rs decides ─► timeline ─► the same edit of store and log on every seed
+//! ```
+//!
+//! A *timeline* has a random cluster id, so nothing that a client remembers goes back under one id.
+//! Its first state has no log entry of its own and no new kind of key, so it needs no feature level,
+//! and earlier versions can run on the result.
 
-use tenure_disk::Disk;
-use tenure_disk::wal::Wal;
+mod seed;
+mod timeline;
 
-use crate::data_dir::{DataDir, Error, Marker};
-use crate::restore::RESTORED_LOG_ID;
+pub use seed::{Flags, Seed, Source, write_seed_file};
+pub use timeline::{begin, resume, stored_timeline};
 
-/// An operation after which acknowledged revisions may be missing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Recovery {
-    Restore,
-    ForcedNewCluster,
-}
+use std::io;
+use std::path::PathBuf;
 
-/// Returns the pending recovery (a restore or a forced new cluster) for which the revision must be
-/// raised, and updates the marker files. Call this before Raft starts.
-pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Recovery>, Error> {
-    // The first start after a restore turns `Restored` into `RaiseAfterRestore`. If the log has
-    // grown since the restore, an earlier release has already served clients from this directory.
-    // Do not raise the revision then, because that would compact their history.
-    if data_dir.has_marker(Marker::Restored) && is_unused(wal) {
-        data_dir.create_marker(disk, Marker::RaiseAfterRestore)?;
-    }
-    data_dir.remove_marker(disk, Marker::Restored)?;
+use tenure_state::Fatal;
 
-    if data_dir.has_marker(Marker::RaiseAfterForce) {
-        return Ok(Some(Recovery::ForcedNewCluster));
-    }
-    Ok(data_dir.has_marker(Marker::RaiseAfterRestore).then_some(Recovery::Restore))
-}
+use crate::data_dir;
+use crate::ids::MemberId;
 
-/// Returns whether the log has no more entries than a restore writes.
-pub fn is_unused(wal: &Wal) -> bool {
-    wal.state().last.is_none_or(|last| last.index <= RESTORED_LOG_ID.index)
-}
-
-/// Removes the markers of a pending recovery. Call this before the first client is served.
-pub fn finish(disk: &dyn Disk, data_dir: &DataDir) -> Result<(), Error> {
-    data_dir.remove_marker(disk, Marker::RaiseAfterRestore)?;
-    data_dir.remove_marker(disk, Marker::RaiseAfterForce)
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    DataDir(#[from] data_dir::Error),
+    #[error("{0}")]
+    State(#[from] Fatal),
+    #[error("cannot write the log: {0}; check the disk and its free space")]
+    WriteLog(io::Error),
+    #[error("{0}")]
+    Flags(String),
+    #[error(
+        "the data directory was restored, but {} contains the Raft log of an earlier member; move that log aside",
+        .0.display()
+    )]
+    ForeignLog(PathBuf),
+    #[error(
+        "member {0} was removed from its cluster, so it cannot become the only member; save its data with \
+         `tenure snapshot save --data-dir` and restore that backup"
+    )]
+    Removed(MemberId),
 }

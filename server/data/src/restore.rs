@@ -1,23 +1,9 @@
-//! Restores a backup into the data directory of a new cluster's member, offline. The new cluster
-//! has new ids. Its revision is so far ahead that no token, watcher or cache of the old cluster can
-//! be mistaken for one of the new cluster. Keys, their revisions and leases are kept. The result is
-//! the same as after installing a snapshot. Consensus does not run for this.
+//! Restores a backup into a data directory, offline. Keys, their revisions and leases are kept. The
+//! result is a seed, from which the server founds a new cluster: see [`crate::recovery`].
 //!
-//! Every member of the new cluster is restored from the same file, with the same flags except for
-//! its name. So all members start with the same state at the same position in the log, and any of
-//! them can be elected and continue from there:
-//!
-//! ```text
-//!   state    applied = (term 1, index 1), the new members in it, revision = old + bump, compacted there
-//!   log      purged up to (term 1, index 1), empty, vote of term 1 for no member
-//! ```
-//!
-//! Nothing here may depend on the time. The running cluster raises its revision to the wall clock:
-//! see [`crate::recovery`].
-//!
-//! A member that was not restored and starts empty instead is behind that position, at the founding
-//! entry. The restored members do not elect it, and its log does not match theirs, so it receives
-//! the state from the leader.
+//! Earlier versions know no seeds, and take the directory as it is. For them it has ids that follow
+//! from the flags, and a revision that is raised by a fixed number. Nothing here may depend on the
+//! time, because members that restore the same file must get the same state.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -28,15 +14,16 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_disk::backup::Item;
 use tenure_disk::store::{InstallError, Installer, OpenError, Store, StoreOptions};
-use tenure_disk::wal::{self, LogId, Vote, Wal, WalOptions, Workers};
+use tenure_disk::wal::{self, LogId, Wal, WalOptions, Workers};
 use tenure_disk::{Disk, Files};
-use tenure_proto::internal::{Applied, LogPosition, Membership, Node, StoredLease, StoredMember, VoterSet};
+use tenure_proto::internal::{Applied, Freshness, Node, StoredLease, StoredSeed};
 use tenure_state::{raise, stored};
 
 use crate::backup::{self, VerifiedBackup};
 use crate::bootstrap::Bootstrap;
 use crate::data_dir::{self, DataDir, Identity, Marker};
 use crate::ids::ClusterId;
+use crate::{first_state, load, recovery};
 
 /// Position of the restored state in the new cluster's log. It comes after the entry with which an
 /// empty cluster is founded, so that the two cannot be confused.
@@ -44,8 +31,9 @@ pub(crate) const RESTORED_LOG_ID: LogId = LogId { term: 1, node: 0, index: 1 };
 
 /// Settings for a restore.
 pub struct Plan {
-    /// The new cluster. The member has to be started with the same flags.
     pub bootstrap: Bootstrap,
+    /// The members of `bootstrap` are those of the new cluster, whatever the server's flags say.
+    pub has_members: bool,
     pub data_dir: PathBuf,
     /// Directory of the Raft log; `None` places it within `data_dir`.
     pub wal_dir: Option<PathBuf>,
@@ -60,9 +48,8 @@ pub struct Plan {
 /// Result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
-    pub identity: Identity,
-    pub data_dir: PathBuf,
-    pub revision: i64,
+    /// Limits of this restore that the operator has to know.
+    pub warnings: Vec<&'static str>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +62,8 @@ pub enum Error {
     Store(#[from] OpenError),
     #[error(transparent)]
     Install(#[from] InstallError),
+    #[error(transparent)]
+    Seed(#[from] recovery::Error),
     #[error(transparent)]
     Log(#[from] wal::OpenError),
     #[error("cannot write the log in {}: {source}; check the disk and its free space", dir.display())]
@@ -115,10 +104,38 @@ pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Resu
 
     // The directory becomes usable only now that store and log are complete.
     data_dir.claim(&*disk, &identity)?;
+    recovery::write_seed_file(&*disk, &data_dir, &describe_seed(plan, verified))?;
     let raises_at_first_start = plan.bump.is_none();
     data_dir.set_marker(&*disk, Marker::Restored, raises_at_first_start)?;
     data_dir.finish_restore(&*disk)?;
-    Ok(Restored { identity, data_dir: plan.data_dir.clone(), revision: applied.revision })
+    Ok(Restored { warnings: warnings(plan, verified) })
+}
+
+fn warnings(plan: &Plan, verified: &VerifiedBackup) -> Vec<&'static str> {
+    let freshness = verified.head.freshness();
+    let mut warnings = Vec::new();
+    if freshness == Freshness::Unconfirmed {
+        warnings.push("no quorum confirmed that this backup was current; check whether a later one exists");
+    }
+
+    if verified.machine.revision().0 >= raise::TICKS.end {
+        warnings.push(
+            "revisions keep more than 14 digits, which clients in Lua, such as APISIX, round; only a copy with \
+             `tenure migrate --no-raise` lowers them",
+        );
+    } else if plan.bump.is_none() && freshness == Freshness::Unknown {
+        warnings.push(
+            "this backup is from version 0.2.0 or earlier; if its cluster was later restored, forced or \
+             migrated by 0.2.0, its tokens had 16 digits: then start the members with \
+             --revision-skip=microseconds, or tokens go backwards",
+        );
+    }
+
+    warnings.push(match plan.bump {
+        Some(_) => "with --bump-revision, fencing tokens repeat unless the number exceeds the lost history",
+        None => "the first start raises the revision according to the time; check the members' clocks",
+    });
+    warnings
 }
 
 /// Builds the initial log position, membership and revisions of the restored cluster. The result is
@@ -133,25 +150,30 @@ fn initial_applied(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) 
     };
     let compacted = if plan.mark_compacted { revision } else { verified.machine.compacted().0 };
 
-    let position =
-        LogPosition { term: RESTORED_LOG_ID.term, node: RESTORED_LOG_ID.node, index: RESTORED_LOG_ID.index };
-    let members = &identity.first_members;
-    let voters = VoterSet { ids: members.keys().copied().collect() };
     let node = |(id, peer_urls): (&u64, &Vec<String>)| Node {
         id: *id,
         peer_urls: peer_urls.clone(),
         voter_wanted: true,
     };
-    let nodes = members.iter().map(node).collect();
+    let members: Vec<Node> = identity.first_members.iter().map(node).collect();
+    Ok(first_state::applied(load::to_position(RESTORED_LOG_ID), &members, revision, compacted))
+}
 
-    Ok(Applied {
-        position: Some(position),
-        membership_position: Some(position),
-        membership: Some(Membership { configs: vec![voters], nodes }),
-        revision,
-        compacted,
-        installed: false,
-    })
+fn describe_seed(plan: &Plan, verified: &VerifiedBackup) -> StoredSeed {
+    let VerifiedBackup { head, machine, .. } = verified;
+    let node =
+        |member: &tenure_state::Member| Node { peer_urls: member.peer_urls.clone(), ..Node::default() };
+
+    let mut source =
+        format!("a backup of cluster {} at revision {}", ClusterId(head.cluster), machine.revision());
+    if let Some(bump) = plan.bump {
+        source += &format!(", with --bump-revision={bump}");
+    }
+    StoredSeed {
+        has_members: plan.has_members,
+        former_members: machine.members().iter().map(node).collect(),
+        source,
+    }
 }
 
 /// Copies a backup into the new store. Metadata that is specific to the old cluster is dropped (see
@@ -163,7 +185,8 @@ fn copy_state(
     applied: &Applied,
 ) -> Result<(), Error> {
     // The installer needs ascending keys, so the metadata is merged with the new members first.
-    let mut metadata: BTreeMap<Bytes, Bytes> = applied.membership.iter().flat_map(stored_members).collect();
+    let mut metadata: BTreeMap<Bytes, Bytes> =
+        applied.membership.iter().flat_map(|membership| first_state::members(&membership.nodes)).collect();
     let mut reader = verified.reopen(input)?;
     for item in reader.by_ref() {
         match item.map_err(backup::Error::from)? {
@@ -182,16 +205,6 @@ fn copy_state(
     }
     installer.finish(applied.encode_to_vec().into())?;
     Ok(())
-}
-
-/// Encodes each member as a metadata key-value pair, with only its id and peer URLs set.
-fn stored_members(membership: &Membership) -> Vec<(Bytes, Bytes)> {
-    let encode = |node: &Node| {
-        let member =
-            StoredMember { id: node.id, peer_urls: node.peer_urls.clone(), ..StoredMember::default() };
-        (stored::member_key(node.id), member.encode_to_vec().into())
-    };
-    membership.nodes.iter().map(encode).collect()
 }
 
 /// Converts a backup's metadata value for the new cluster, or returns `None` to drop the key.
@@ -218,12 +231,7 @@ fn create_log(disk: Arc<Files>, dir: &Path) -> Result<(), Error> {
     disk.create_dir(dir).map_err(|source| Error::WriteLog { dir: dir.to_owned(), source })?;
     let options = WalOptions { workers: Workers::Caller, segment_bytes: 1 << 20, ..WalOptions::default() };
     let wal = Wal::open(disk, dir, options)?;
-    wal.purge(RESTORED_LOG_ID);
-
-    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    let vote = Vote { term: RESTORED_LOG_ID.term, node: RESTORED_LOG_ID.node, committed: false };
-    wal.save_vote(vote, move |outcome| drop(sender.send(outcome)));
-    let saved = receiver.recv().unwrap_or_else(|_| Err(std::io::Error::other("the log was closed")));
+    let saved = first_state::reset_log(&wal, load::to_position(RESTORED_LOG_ID));
     saved.map_err(|source| Error::WriteLog { dir: dir.to_owned(), source })?;
 
     wal.close();

@@ -1,5 +1,4 @@
-//! Operations on the log and the store of a stopped member: recovering the state from both, and
-//! making the member the only one of its cluster.
+//! Recovers the state of a stopped member from its log and its store.
 //!
 //! A stopped member knows that an entry is committed if its store has applied it, or if the log
 //! recorded it as committed. Later entries may never have been acknowledged. They are left out, as
@@ -9,8 +8,8 @@ use std::fmt;
 
 use bytes::Bytes;
 use tenure_disk::store::Store;
-use tenure_disk::wal::{LogId, Vote, Wal};
-use tenure_proto::internal::{Applied, LogPosition, Membership, Node, VoterSet};
+use tenure_disk::wal::{LogId, Wal};
+use tenure_proto::internal::Applied;
 use tenure_state::{Admission, Fatal, Machine, Position};
 
 use crate::apply::Batch;
@@ -19,16 +18,6 @@ use crate::load;
 
 /// Maximum size of the entries read from the log at a time, in bytes.
 const READ_BYTES: u64 = 4 << 20;
-
-/// Result of [`make_sole_member`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SoleMembership {
-    /// Ids of the members that are no longer in the cluster.
-    pub removed_members: Vec<u64>,
-    /// Number of entries at the end of the log that were dropped because they were not known to be
-    /// committed.
-    pub dropped_entries: u64,
-}
 
 /// The state of a stopped member.
 pub struct Recovered {
@@ -39,104 +28,12 @@ pub struct Recovered {
     pub uncommitted: u64,
 }
 
-/// Forces a single-member cluster: drops the entries that are not known to be committed, and
-/// durably appends a membership entry that lists only `member`. Returns `None` if `member` is
-/// already the only member, or if the log and the store are empty.
-///
-/// # Errors
-/// The member is not in its cluster, or the log cannot be read or written.
-pub fn make_sole_member(member: u64, wal: &Wal, store: &Store) -> Result<Option<SoleMembership>, Fatal> {
-    load::check_consistency(wal, store)?;
-    let applied = load::applied(store)?;
-    let applied_id = applied.position.map(|position| LogId {
-        term: position.term,
-        node: position.node,
-        index: position.index,
-    });
-    let last = wal.state().last;
-    if applied_id.is_none() && last.is_none() {
-        return Ok(None);
-    }
-
-    let committed = committed_index(wal, applied_id.map_or(0, |id| id.index));
-    let membership = membership_at(wal, &applied, committed)?;
-    let Some(local) = membership.nodes.iter().find(|node| node.id == member) else {
-        return Err(Fatal(format!(
-            "member {member:x} was removed from its cluster, so it cannot become the only member; save its data \
-             with `tenure snapshot save --data-dir` and restore that backup"
-        )));
-    };
-    let removed_members: Vec<u64> =
-        membership.nodes.iter().map(|node| node.id).filter(|id| *id != member).collect();
-    if removed_members.is_empty() {
-        return Ok(None);
-    }
-
-    // Drop the uncommitted entries, so that the new entry follows the committed ones.
-    match applied_id {
-        // The member stopped after installing a snapshot, but before resetting its log to match.
-        Some(applied_id) if applied.installed && wal.id(applied_id.index) != Some(applied_id) => {
-            wal.truncate_after(None);
-            wal.purge(applied_id);
-        }
-        _ => wal.truncate_after(Some(committed)),
-    }
-
-    let sole_membership = Membership {
-        configs: vec![VoterSet { ids: vec![member] }],
-        nodes: vec![Node { id: member, peer_urls: local.peer_urls.clone(), voter_wanted: true }],
-    };
-    append_membership(member, wal, committed + 1, last, sole_membership)?;
-    let dropped_entries = last.map_or(0, |last| last.index.saturating_sub(committed));
-    Ok(Some(SoleMembership { removed_members, dropped_entries }))
-}
-
-/// Appends a membership entry at `index`, marks it as committed, and waits until it is durable.
-/// Also saves a vote for `member` in a new term, above those of the saved vote and of `last`, the
-/// log's last entry before its truncation.
-fn append_membership(
-    member: u64,
-    wal: &Wal,
-    index: u64,
-    last: Option<LogId>,
-    membership: Membership,
-) -> Result<(), Fatal> {
-    let vote_term = wal.vote().map_or(0, |vote| vote.term);
-    let log_term = last.map_or(0, |last| last.term);
-    let term = vote_term.max(log_term) + 1;
-    let id = LogId { term, node: member, index };
-    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-
-    // The vote needs no callback: the log writes in order, so it is durable once the entry is.
-    wal.save_vote(Vote { term, node: member, committed: true }, |_| {});
-    wal.save_committed(Some(id));
-    let entry = Payload::Membership(membership).encode();
-    wal.append(vec![(id, entry)], move |outcome| drop(sender.send(outcome)));
-
-    let written = receiver.recv().map_err(fatal)?;
-    written.map_err(|error| Fatal(format!("cannot write the log: {error}; check the disk")))
-}
-
 /// Returns the index of the last entry that this member knows to be committed.
 fn committed_index(wal: &Wal, applied: u64) -> u64 {
     let last = wal.state().last.map_or(0, |last| last.index);
     // The saved index is only a hint: it may be beyond the end of the log, or behind the store.
     let hint = wal.committed().map_or(0, |committed| committed.index);
     hint.min(last).max(applied)
-}
-
-/// Returns the membership as of entry `upto`.
-fn membership_at(wal: &Wal, applied: &Applied, upto: u64) -> Result<Membership, Fatal> {
-    let mut newest = applied.membership.clone().unwrap_or_default();
-    let mut next = applied.position.map_or(0, |position| position.index) + 1;
-    while let Some(entries) = read_entries(wal, &mut next, upto)? {
-        for (id, bytes) in entries {
-            if let Payload::Membership(found) = Payload::decode(id, bytes).map_err(fatal)? {
-                newest = found;
-            }
-        }
-    }
-    Ok(newest)
 }
 
 /// Rebuilds a stopped member's state by loading the store and replaying the committed log entries.
@@ -172,7 +69,7 @@ fn apply_entry(
     payload: Payload,
     applied: &mut Applied,
 ) -> Result<(), Fatal> {
-    let position = LogPosition { term: id.term, node: id.node, index: id.index };
+    let position = load::to_position(id);
     applied.position = Some(position);
 
     match payload {
@@ -223,10 +120,10 @@ mod tests {
     use prost::Message;
     use tenure_disk::Files;
     use tenure_disk::store::StoreOptions;
-    use tenure_disk::wal::{WalOptions, Workers};
+    use tenure_disk::wal::{Vote, WalOptions, Workers};
     use tenure_proto::etcdserverpb::PutRequest;
-    use tenure_proto::internal::Command;
     use tenure_proto::internal::command::Operation;
+    use tenure_proto::internal::{Command, Membership, Node, VoterSet};
 
     use super::*;
     use crate::entry::Proposal;
@@ -272,28 +169,5 @@ mod tests {
         assert_eq!((recovered.machine.index().live_keys(), recovered.uncommitted), (2, 1));
         let applied = recovered.store.snapshot().unwrap().applied().cloned().unwrap();
         assert_eq!(Applied::decode(applied).unwrap().position.unwrap().index, 3);
-    }
-
-    #[test]
-    fn make_sole_member_removes_other_members_and_uncommitted_entries() {
-        let dir = tempfile::tempdir().unwrap();
-        create_crashed_member(dir.path());
-        let (wal, store) = open(dir.path());
-
-        let removed = make_sole_member(2, &wal, &store).unwrap();
-        assert_eq!(removed, Some(SoleMembership { removed_members: vec![1, 3], dropped_entries: 1 }));
-        let last = LogId { term: 4, node: 2, index: 4 };
-        assert_eq!((wal.state().last, wal.committed()), (Some(last), Some(last)));
-        assert_eq!(wal.vote(), Some(Vote { term: 4, node: 2, committed: true }));
-
-        assert_eq!(make_sole_member(2, &wal, &store).unwrap(), None, "a second call changes nothing");
-        let error = make_sole_member(1, &wal, &store).unwrap_err().to_string();
-        assert!(error.contains("removed from its cluster"), "{error}");
-
-        let recovered = recover(&wal, store).unwrap();
-        assert_eq!((recovered.machine.index().live_keys(), recovered.uncommitted), (2, 0));
-        let members = recovered.machine.members().get(2).map(|member| member.peer_urls.clone());
-        assert_eq!(members, Some(vec!["http://m2:1".to_owned()]));
-        assert!(recovered.machine.members().get(1).is_none());
     }
 }

@@ -91,10 +91,64 @@ impl Url {
     /// Returns whether both URLs have the same scheme, host and port. Host names are not resolved,
     /// but `localhost` equals `127.0.0.1`.
     pub fn same_address(&self, other: &Url) -> bool {
-        let host = |url: &Url| {
-            if url.host == "localhost" { "127.0.0.1".to_owned() } else { url.host.to_lowercase() }
+        self.scheme == other.scheme && self.same_socket(other)
+    }
+
+    fn same_socket(&self, other: &Url) -> bool {
+        self.port == other.port && self.canonical_host().eq_ignore_ascii_case(other.canonical_host())
+    }
+
+    fn canonical_host(&self) -> &str {
+        if self.host == "localhost" { "127.0.0.1" } else { &self.host }
+    }
+}
+
+/// The peer URLs of one member. Two are equal if they have the same addresses, in any order.
+#[derive(Clone, Debug)]
+pub struct Address(pub Vec<Url>);
+
+impl Address {
+    /// Parses stored peer URLs, and omits invalid ones.
+    pub fn parse(urls: &[impl AsRef<str>]) -> Address {
+        Address(urls.iter().filter_map(|url| Url::parse_peer(url.as_ref()).ok()).collect())
+    }
+
+    pub fn to_strings(&self) -> Vec<String> {
+        self.0.iter().map(Url::to_string).collect()
+    }
+
+    /// Returns whether both have a host and port in common, with or without TLS.
+    pub fn overlaps(&self, other: &Address) -> bool {
+        self.0.iter().any(|url| other.0.iter().any(|other| other.same_socket(url)))
+    }
+
+    /// Orders addresses in a way on which all members agree, however they spell them.
+    pub fn precedes(&self, other: &Address) -> bool {
+        let lowest = |address: &Address| {
+            address.0.iter().map(|url| (url.canonical_host().to_ascii_lowercase(), url.port)).min()
         };
-        self.scheme == other.scheme && self.port == other.port && host(self) == host(other)
+        lowest(self) < lowest(other)
+    }
+
+    /// Lists addresses for a message.
+    pub fn join(addresses: &[Address]) -> String {
+        addresses.iter().map(Address::to_string).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl PartialEq for Address {
+    fn eq(&self, other: &Address) -> bool {
+        let is_subset =
+            |some: &[Url], all: &[Url]| some.iter().all(|url| all.iter().any(|a| a.same_address(url)));
+        is_subset(&self.0, &other.0) && is_subset(&other.0, &self.0)
+    }
+}
+
+impl Eq for Address {}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.to_strings().join(","))
     }
 }
 

@@ -357,17 +357,18 @@ impl MemberTask {
         let store = Store::in_memory(&memory, StoreOptions::default());
         let local_id = member_id(index);
         let peers = Peers::new(config.cluster, local_id, net.clone(), config.election);
+        let port = peers::Port::new(clock.clone(), config.election);
         let node = Node::start(settings(index, &config, first_proposal_number), clock, peers, wal, store);
         let node = node.await.map_err(|error| error.to_string())?;
         published.lock().handles = Some(handles(&node));
 
         let listener = net.listen(Network::address(index), PLAIN).await.map_err(|error| error.to_string())?;
         let (close, closing) = oneshot::channel::<()>();
-        let serving =
-            tokio::spawn(peers::serve(listener, node.peer_services([]), node.peers.clone(), async {
-                // An error also means that the server must close: the sender was dropped.
-                let _ = closing.await;
-            }));
+        port.open(node.peer_services([]), node.peers.clone());
+        let serving = tokio::spawn(port.serve(listener, async {
+            // An error also means that the server must close: the sender was dropped.
+            let _ = closing.await;
+        }));
 
         tokio::select! {
             biased;
@@ -449,7 +450,7 @@ fn settings(index: usize, config: &ClusterConfig, first_proposal_number: u64) ->
         retention: Retention::Everything,
         watch_progress_interval: Duration::from_secs(2),
         first_proposal_number,
-        recovery: None,
+        readiness: tenured::readiness::Readiness::default(),
         meters: Meters::unregistered(),
         // Disabled, because the simulation's invariants compare more than this check does.
         corruption_check_interval: Duration::ZERO,

@@ -127,17 +127,18 @@ impl Authenticator {
         let text = value.as_bytes();
         let text = text.strip_prefix(BEARER).unwrap_or(text);
 
-        let key = match self.authorizer.signing_key() {
-            Some(key) => key,
-            // This member may not have received the key yet.
-            None => {
-                self.authorizer.catch_up().await?;
-                let Some(key) = self.authorizer.signing_key() else { return Ok(None) };
-                key
-            }
-        };
         let tokens = &self.credentials.tokens;
-        let Some((token, last_use)) = tokens.validate(text, &key.0) else { return Ok(None) };
+        // This member may not have received the key yet. After a recovery there is none until the
+        // first login, but a JWT does not depend on it.
+        if tokens.needs_signing_key() && self.authorizer.signing_key().is_none() {
+            self.authorizer.catch_up().await?;
+        }
+        let key = match self.authorizer.signing_key() {
+            Some(key) => key.0,
+            None if tokens.needs_signing_key() => return Ok(None),
+            None => bytes::Bytes::new(),
+        };
+        let Some((token, last_use)) = tokens.validate(text, &key) else { return Ok(None) };
 
         // A long-lived token is valid only while its lease exists, so using it renews the lease.
         match last_use {

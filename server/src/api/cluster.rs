@@ -8,11 +8,13 @@ use tonic::{Request, Response, Status};
 use super::header::Headers;
 use super::status;
 use crate::node::{Members, ReadIndex};
+use crate::readiness::Readiness;
 
 pub struct ClusterService {
     pub headers: Headers,
     pub members: Members,
     pub read_index: ReadIndex,
+    pub readiness: Readiness,
 }
 
 impl ClusterService {
@@ -29,6 +31,9 @@ impl Cluster for ClusterService {
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
         if request.into_inner().linearizable {
+            if let Some(message) = self.readiness.message() {
+                return Err(super::not_serving_status(message));
+            }
             self.read_index.confirm().await.map_err(|error| status::from_error(error.into()))?;
         }
 

@@ -27,6 +27,7 @@ use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::Backups;
 use crate::node::{Authorizer, DatabaseSize, Error, Levels, Members, Quota, Sweeper, View, Writer, hash};
 use crate::raft::Consensus;
+use crate::readiness::Readiness;
 use crate::simulation;
 
 /// Maximum number of snapshot chunks that are buffered for a slow receiver.
@@ -44,6 +45,7 @@ pub struct MaintenanceService {
     pub clock: Arc<dyn Clock>,
     pub members: Members,
     pub levels: Levels,
+    pub readiness: Readiness,
     pub sweeper: Sweeper,
     pub backups: Backups,
     /// Limits concurrent reads of the whole store; further ones wait.
@@ -94,6 +96,7 @@ impl Maintenance for MaintenanceService {
         if leadership.lost {
             errors.push("etcdserver: no leader".into());
         }
+        errors.extend(self.readiness.message());
 
         let local_member = machine.members().get(self.headers.member_id());
         let is_learner = local_member.is_some_and(|member| member.is_learner);

@@ -76,6 +76,11 @@ pub fn from_refusal(refusal: Refusal) -> Status {
     with_reason(code, refusal.reason.name(), refusal.text, metadata.collect())
 }
 
+/// Returns the status of a call that was not executed, because this member does not serve yet.
+pub fn not_serving(text: String) -> Status {
+    unavailable("NOT_SERVING", text)
+}
+
 /// Returns the status that ends a stream when this member stops.
 pub fn stopping() -> Status {
     from_failure(Failure::Unavailable(Cause::Stopping.into()))

@@ -5,7 +5,7 @@ use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Command, RevisionRaise};
 use tenure_proto::tenure::v1::{RaiseRevisionRequest, RaiseRevisionResponse};
 use tenure_state::Revision;
-use tenure_state::raise::{self, REQUESTED_MAX};
+use tenure_state::raise::{self, REQUESTED_MAX, Skip};
 use tonic::{Request, Response, Status};
 
 use super::header::Headers;
@@ -16,11 +16,12 @@ pub struct RevisionsService {
     headers: Headers,
     writer: Writer,
     members: Members,
+    skip: Skip,
 }
 
 impl RevisionsService {
-    pub fn new(headers: Headers, node: &Node) -> Self {
-        Self { headers, writer: node.writer.clone(), members: node.members.clone() }
+    pub fn new(headers: Headers, node: &Node, skip: Skip) -> Self {
+        Self { headers, writer: node.writer.clone(), members: node.members.clone(), skip }
     }
 }
 
@@ -40,7 +41,7 @@ impl Revisions for RevisionsService {
 
         // The target revision also depends on the time. The members' median tolerates a wrong
         // clock.
-        let target = raise::target(Revision(above), self.members.median_unix_ms().await, raise::Skip::Clock);
+        let target = raise::target(Revision(above), self.members.median_unix_ms().await, self.skip);
         let raise = RevisionRaise { revision: target.revision.0, compact, completes_restore: false };
         let operation = Some(Operation::RevisionRaise(raise));
         let command = Command { author: Some(author), operation, ..Command::default() };

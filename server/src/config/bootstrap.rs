@@ -1,7 +1,8 @@
 //! The first start of a member: the cluster that it founds or joins. Like etcd, the server
 //! validates these flags only then; a member that has data ignores them.
 
-use tenure_data::bootstrap::{Bootstrap, Names};
+use tenure_data::bootstrap::{Bootstrap, DEFAULT_PEER_URL, Names};
+use tenure_data::recovery;
 use tenure_data::urls::Url;
 
 use super::{ClusterState, Config, Error};
@@ -28,6 +29,15 @@ impl Config {
 
     pub fn initial_cluster_token(&self) -> &str {
         &self.initial.token
+    }
+
+    /// Returns the flags that concern a member with recovered data.
+    pub fn recovery_flags(&self) -> recovery::Flags {
+        let InitialFlags { advertise_peer_urls, cluster, token, .. } = &self.initial;
+        let is_set =
+            cluster.is_some() || advertise_peer_urls.iter().any(|url| url.as_str() != DEFAULT_PEER_URL);
+        let cluster = is_set.then(|| self.initial_members().map_err(|error| error.to_string()));
+        recovery::Flags { cluster, token: token.clone(), force_new_cluster: self.force_new_cluster }
     }
 
     /// Returns the cluster that a member with an empty data directory bootstraps or joins.

@@ -98,6 +98,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
         advertise_client_urls,
         keepalive: parse_keepalive_flags(&limits),
         force_new_cluster: flags.unsafe_flags.force_new_cluster,
+        recovery: super::Recovery { revision_skip: clustering.revision_skip, wait: clustering.recovery_wait },
         initial,
     })
 }

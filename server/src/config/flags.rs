@@ -178,6 +178,14 @@ pub(super) struct ClusteringFlags {
     /// priority once that voter has stayed in sync for ten election timeouts. Not in etcd.
     #[arg(long, default_value = "0", value_name = "NUMBER")]
     pub leader_priority: u32,
+    /// How a recovery or a migration raises the revision: `clock` (below 10^14), `microseconds` (16
+    /// digits), or a number of revisions to skip, for clients that keep them in 32 bits. Not in etcd.
+    #[arg(long, default_value = "clock", value_name = "RULE")]
+    pub revision_skip: tenure_state::raise::Skip,
+    /// Time that a recovered cluster waits before it serves, so that former holders have stopped. Not
+    /// in etcd [default: the longest session TTL in the recovered data, at most 60s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub recovery_wait: Option<Duration>,
 }
 
 #[derive(Debug, clap::Args)]

@@ -116,6 +116,11 @@ impl Tokens {
         }
     }
 
+    /// Returns whether tokens are signed with the cluster's replicated key.
+    pub fn needs_signing_key(&self) -> bool {
+        matches!(self.kind, Kind::Native { .. })
+    }
+
     /// Returns a cheap, low-resolution timestamp for expiring cached tokens.
     pub fn coarse_ms(&self) -> u64 {
         self.clock.coarse_ms()

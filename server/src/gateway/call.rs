@@ -230,7 +230,7 @@ async fn to_json_response(route: &Route, body: Body) -> Response<Body> {
 }
 
 /// Returns the error response to a unary call.
-fn unary_error(status: &Status) -> Response<Body> {
+pub fn unary_error(status: &Status) -> Response<Body> {
     typed_response(errors::http_status(status.code()), JSON, errors::unary_body(status))
 }
 

@@ -15,6 +15,7 @@ use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::{CONTENT_TYPE, Counter, Registry};
 use crate::node::{Error, Node, Reader, View};
 use crate::raft::{Health, Leadership, Problem};
+use crate::readiness::{NOT_SERVING, Readiness};
 use crate::scrape::Scrape;
 
 /// State that the pages report on.
@@ -24,7 +25,7 @@ pub struct Pages {
     leadership: tokio::sync::watch::Receiver<Leadership>,
     health: tokio::sync::watch::Receiver<Health>,
     is_learner: Arc<AtomicBool>,
-    serving: AtomicBool,
+    readiness: Readiness,
     discovery: Discovery,
     scrape: Scrape,
     healthy: Counter,
@@ -66,8 +67,6 @@ const READINESS_CHECKS: &[Check] = &[
     Check::Serving,
 ];
 
-const NOT_SERVING: &str = "this member is not serving clients yet";
-
 impl Pages {
     /// Creates the monitoring endpoints and registers their counters. `scrape` renders `/metrics`.
     pub fn new(node: &Node, scrape: Scrape, registry: &Registry) -> Pages {
@@ -80,15 +79,9 @@ impl Pages {
             leadership: node.consensus.leadership(),
             health: node.consensus.health(),
             is_learner: node.members.learner_flag(),
-            serving: AtomicBool::new(false),
+            readiness: node.readiness.clone(),
             discovery: Discovery::new(node),
         }
-    }
-
-    /// Sets whether this member serves clients. While false, `/health` and `/readyz` report
-    /// failure.
-    pub fn set_serving(&self, serving: bool) {
-        self.serving.store(serving, Ordering::Relaxed);
     }
 
     /// Returns the client URLs of all members.
@@ -105,10 +98,7 @@ impl Pages {
     pub async fn handle(&self, method: &Method, uri: &Uri) -> Response<Body> {
         let path = uri.path();
         let query = uri.query().unwrap_or_default();
-        let is_known = matches!(path, "/version" | "/health" | "/metrics" | prometheus::PATH)
-            || path.starts_with("/livez")
-            || path.starts_with("/readyz");
-        if !is_known {
+        if !is_monitoring_path(path) && path != prometheus::PATH {
             return text_response(StatusCode::NOT_FOUND, "404 page not found\n");
         }
         if method != Method::GET && method != Method::HEAD {
@@ -260,10 +250,11 @@ impl Pages {
         }
 
         let verbose = query.split('&').any(|pair| pair == "verbose" || pair.starts_with("verbose="));
-        text_response(
-            StatusCode::OK,
-            if verbose { format!("{report}{page} check passed\n") } else { "ok\n".to_owned() },
-        )
+        let mut text = if verbose { format!("{report}{page} check passed\n") } else { "ok\n".to_owned() };
+        if let Some(reason) = self.readiness.reason() {
+            text += &format!("{NOT_SERVING}: {reason}\n");
+        }
+        text_response(StatusCode::OK, text)
     }
 
     /// Runs one check. The error is the reason shown on the page.
@@ -276,17 +267,49 @@ impl Pages {
             Check::SerializableRead => {
                 self.read(RangeRequest { serializable: true, ..probe_request() }).await
             }
+            // The read could take as long as a request, and its result would not matter.
+            Check::LinearizableRead if !self.readiness.is_serving() => Err(NOT_SERVING.to_owned()),
             Check::LinearizableRead => self.linearizable_read().await,
             Check::NonLearner if self.is_learner.load(Ordering::Relaxed) => {
                 Err("not supported for learner".to_owned())
             }
-            Check::Serving if !self.serving.load(Ordering::Relaxed) => Err(NOT_SERVING.to_owned()),
-            Check::NonLearner | Check::Serving => Ok(()),
+            Check::NonLearner => Ok(()),
+            Check::Serving => {
+                self.readiness.reason().map_or(Ok(()), |reason| Err(format!("{NOT_SERVING}: {reason}")))
+            }
             Check::Disk => match self.health.borrow().hung_disk {
                 Some(disk) => Err(Problem::DiskStalled(disk).to_string()),
                 None => Ok(()),
             },
         }
+    }
+}
+
+/// Returns whether `path` is that of the version, a health check or the metrics.
+pub(super) fn is_monitoring_path(path: &str) -> bool {
+    matches!(path, "/version" | "/health" | "/metrics")
+        || path.starts_with("/livez")
+        || path.starts_with("/readyz")
+}
+
+/// Serves a monitoring path before the node runs, when the member is alive but not ready.
+pub(super) fn before_node(uri: &Uri, reason: &str) -> Response<Body> {
+    let problem = format!("{NOT_SERVING}: {reason}");
+    let unavailable = |text| text_response(StatusCode::SERVICE_UNAVAILABLE, text);
+    let health = |health, reason| json!({ "health": health, "reason": reason }).to_string();
+    let is_liveness =
+        query_values(uri.query().unwrap_or_default(), "serializable").any(|value| value == "true");
+
+    match uri.path() {
+        "/version" => version_response(),
+        "/health" if is_liveness => text_response(StatusCode::OK, health("true", String::new())),
+        "/health" => unavailable(health("false", format!("RANGE ERROR:{problem}"))),
+        path if path.starts_with("/livez") => text_response(StatusCode::OK, format!("ok\n{problem}\n")),
+        path if path.starts_with("/readyz") => {
+            unavailable(format!("[-]serving failed: {problem}\nreadyz check failed\n"))
+        }
+        "/metrics" => unavailable(format!("{problem}\n")),
+        _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
 }
 

@@ -22,8 +22,6 @@ use crate::transport::net::Net;
 /// The delay between two rounds of requests doubles from the first value to the second.
 const DELAY_MIN: Duration = Duration::from_millis(10);
 const DELAY_MAX: Duration = Duration::from_millis(250);
-/// Interval between two log lines about missing members.
-const LOG_INTERVAL_MS: u64 = 5_000;
 
 /// Responses by member id.
 type Responses = BTreeMap<u64, ClusterDescription>;
@@ -59,14 +57,13 @@ impl<'a> Admission<'a> {
         let mut known_incarnations = self.peers.incarnations().known();
         let mut delay = DELAY_MIN;
         let grace_ends_ms = self.clock.now_ms() + self.peers.response_timeout().as_millis() as u64;
-        let mut next_log_ms = grace_ends_ms;
 
         loop {
             let mut responses = self.query_members().await?;
 
             // The slowest member to start may be the only one with data. Before bootstrapping a
             // cluster, wait up to one election timeout for all members to respond.
-            let have_all_responded = self.missing_peer_urls(&responses).is_empty();
+            let have_all_responded = self.members.keys().all(|id| self.is_present(*id, &responses));
             let is_cluster_running = responses.values().any(|response| !response.voters.is_empty());
             let may_proceed =
                 have_all_responded || is_cluster_running || self.clock.now_ms() >= grace_ends_ms;
@@ -81,14 +78,6 @@ impl<'a> Admission<'a> {
                 }
             }
 
-            if self.clock.now_ms() >= next_log_ms {
-                next_log_ms = self.clock.now_ms() + LOG_INTERVAL_MS;
-                tracing::warn!(
-                    waiting_for = self.missing_peer_urls(&responses).join(","),
-                    "this member has no data and is waiting for a quorum; start the others with the same \
-                     --initial-cluster and --initial-cluster-token"
-                );
-            }
             // Retry early if a peer registers its incarnation: that peer has just found a quorum.
             let _ = tokio::time::timeout(delay, known_incarnations.changed()).await;
             delay = (2 * delay).min(DELAY_MAX);
@@ -165,7 +154,7 @@ impl<'a> Admission<'a> {
         for (&id, urls) in &self.members {
             if id != local_id.0 && selected(id) {
                 let call = describe(urls, request.clone(), self.net, self.peers.response_timeout());
-                calls.push(async move { Some((id, call.await?)) });
+                calls.push(async move { Some((id, call.await.ok()?)) });
             }
         }
 
@@ -191,12 +180,6 @@ impl<'a> Admission<'a> {
 
     fn is_quorum(&self, responses: &Responses) -> bool {
         2 * self.voters.iter().filter(|voter| self.is_present(**voter, responses)).count() > self.voters.len()
-    }
-
-    /// Returns the peer URLs of the members that did not respond.
-    fn missing_peer_urls(&self, responses: &Responses) -> Vec<String> {
-        let missing = self.members.iter().filter(|(id, _)| !self.is_present(**id, responses));
-        missing.flat_map(|(_, urls)| urls.clone()).collect()
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_data::incarnations;
+use tenure_data::{first_state, incarnations};
 use tenure_disk::Disk;
 use tenure_disk::store::Store;
 use tenure_disk::wal::{Vote, Wal};
@@ -54,7 +54,9 @@ pub async fn open_incarnations(
         mark_log(wal, local_id.0).await.map_err(storage_error)?;
     }
 
-    let stage = if is_used { Stage::Admitted } else { Stage::Unregistered };
+    // A member that is restored again has forgotten its votes, like an empty one.
+    let is_new_seed = peers.timeline().is_some() && first_state::is_untouched(wal);
+    let stage = if is_used && !is_new_seed { Stage::Admitted } else { Stage::Unregistered };
     peers.incarnations().restore(table, stage);
 
     let mut known = peers.incarnations().known();

@@ -250,8 +250,8 @@ impl Members {
             }
 
             for other in self.list() {
-                if other.id != local_id.0 && service::reports_removed(peers, other.id, *local_id).await {
-                    peers.mark_removed();
+                if other.id != local_id.0 {
+                    service::check_removal(peers, other.id).await;
                 }
             }
         }

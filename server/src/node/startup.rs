@@ -1,5 +1,6 @@
 //! The steps between the start of a node and its first client.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use tenure_data::data_dir::{Identity, Origin};
 use tenure_data::ids::MemberId;
 
 use super::{Node, StartError};
-use crate::joining::{self, Admission};
+use crate::joining::{self, Admission, Survey};
 use crate::peers::incarnations::Stage;
 use crate::transport::net::Net;
 
@@ -15,8 +16,8 @@ use crate::transport::net::Net;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time that a member waits for the cluster's feature level before it serves.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between two warnings that this member cannot serve yet.
-const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between two searches for the reason why this member cannot serve yet.
+const EXPLANATION_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Node {
     /// Waits until the cluster admits this member, then enables Raft. Does nothing if the member is
@@ -53,11 +54,10 @@ impl Node {
     pub async fn ready(&self, member: MemberId) -> Result<(), StartError> {
         let leadership = self.consensus.leadership();
         let mut waited_ms = 0;
-        while let Err(unavailable) = self.read_index.confirm().await {
+        while self.read_index.confirm().await.is_err() {
             if let Some(failure) = self.consensus.failure() {
                 return Err(StartError::new(failure));
             }
-            tracing::warn!(?unavailable, "still waiting for a leader before serving");
         }
 
         loop {
@@ -77,15 +77,46 @@ impl Node {
 
             tokio::time::sleep(POLL_INTERVAL).await;
             waited_ms += POLL_INTERVAL.as_millis();
-            if waited_ms % WARNING_INTERVAL.as_millis() == 0 {
-                tracing::warn!(
-                    leader = state.leader,
-                    published = is_published,
-                    counts = leases_ready,
-                    "not yet able to serve client requests"
-                );
-            }
         }
+    }
+
+    /// Keeps the reason why this member does not serve up to date, until it is dropped.
+    pub async fn explain_wait(&self, identity: &Identity, survey: Survey<'_>) -> Infallible {
+        loop {
+            let is_admitted = self.peers.incarnations().stage() == Stage::Admitted;
+            let has_leader = self.consensus.leadership().borrow().leader.is_some();
+            let problem = self.consensus.health().borrow().problem;
+
+            if is_admitted && has_leader && problem.is_none() {
+                self.readiness.set_working("catching up with the leader");
+            } else {
+                let headline = match problem.filter(|_| has_leader) {
+                    _ if !is_admitted => {
+                        "this member is starting for the first time and is waiting for a quorum".into()
+                    }
+                    Some(problem) => problem.to_string(),
+                    None => "there is no leader, which needs a majority of the voters".to_owned(),
+                };
+                let mut causes = survey.absentees(identity.cluster, &self.other_voters(identity)).await;
+                causes.insert(0, headline);
+                self.readiness.set_waiting(causes.join("; "));
+            }
+
+            tokio::time::sleep(EXPLANATION_INTERVAL).await;
+        }
+    }
+
+    /// Returns the other voters with their peer URLs. Before the first entry, these are the first
+    /// members.
+    fn other_voters(&self, identity: &Identity) -> Vec<(MemberId, Vec<String>)> {
+        let voters = self.members.list().into_iter().filter(|member| !member.is_learner);
+        let mut voters: Vec<_> = voters.map(|voter| (MemberId(voter.id), voter.peer_urls)).collect();
+        if voters.is_empty() {
+            voters.extend(identity.first_members.iter().map(|(id, urls)| (MemberId(*id), urls.clone())));
+        }
+
+        voters.retain(|(id, _)| *id != identity.member);
+        voters
     }
 
     /// Returns how long to wait for the feature level. If a member has never started, the leader's

@@ -27,15 +27,14 @@ const REVISION_ENABLED: u64 = 4;
 /// Number of attempts between two log lines.
 const ATTEMPTS_PER_WARNING: u32 = 50;
 
-/// Waits until the node is ready. Then enables authentication on a new cluster or resets the root
-/// password, if `config` asks for it. Removes the password file after a reset.
+/// Enables authentication on a new cluster or resets the root password, if `config` asks for it.
+/// Removes the password file after a reset. The node must be ready.
 pub async fn set_up_root(
     config: &Config,
     security: &Security,
     node: &Node,
     identity: &Identity,
 ) -> Result<(), Error> {
-    node.ready(identity.member).await?;
     apply_initial_auth(config, security, node, identity).await?;
     recover_root(config, security, node).await
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use futures::Stream;
+use futures::{FutureExt, Stream};
 use tenure_data::data_dir::Identity;
 use tenure_grpc::coalesced::CoalescedWrites;
 use tokio::sync::watch;
@@ -15,17 +15,18 @@ use crate::api;
 use crate::checks::CheckResults;
 use crate::config::{Config, Listen, ListenAddress, ListenUrl};
 use crate::credentials::{Passwords, Tokens};
-use crate::gateway::{GatewayLayer, Monitor, MonitoringLayer, Multiplexed, Pages};
+use crate::gateway::{Gate, GatewayLayer, Monitor, MonitoringLayer, Multiplexed, Pages, Starting};
 use crate::ids::Rng;
 use crate::metrics::Grpc;
 use crate::node::Node;
+use crate::readiness::Readiness;
 use crate::transport::authority::AuthorityFix;
 use crate::transport::net::listener;
 use crate::transport::tls::{Acceptor, Schemes, TlsSocket};
 use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};
 use crate::transport::{
-    self, AcceptFailures, Admission, ClientListener, ClientSocket, ConnectionInfo, DeadlineLayer, HttpLimits,
-    ServingThreads,
+    self, AcceptFailures, Admission, ClientListener, ClientSocket, ConnectionInfo, DeadlineLayer,
+    HeldHandshake, HttpLimits, ServingThreads, Staged,
 };
 
 /// Flow-control windows of a client's connection and of one stream, in bytes. The HTTP/2 library
@@ -34,7 +35,7 @@ use crate::transport::{
 const CONNECTION_WINDOW: u32 = 64 << 20;
 const STREAM_WINDOW: u32 = 2 << 20;
 
-type ClientConnection = AuthorityFix<CoalescedWrites<TlsSocket<Counted<ClientSocket>>>>;
+type ClientConnection = HeldHandshake<AuthorityFix<CoalescedWrites<TlsSocket<Counted<ClientSocket>>>>>;
 
 pub type Servers = tokio::task::JoinSet<()>;
 
@@ -42,42 +43,65 @@ pub type Servers = tokio::task::JoinSet<()>;
 pub struct Frontend {
     pub pages: Arc<Pages>,
     pub grpc: Arc<Grpc>,
-    pub clients: Arc<Traffic>,
-    pub tokens: Tokens,
+    pub tokens: Arc<Tokens>,
     pub audit: api::AuditLayer,
     pub checks: CheckResults,
-    pub threads: Arc<ServingThreads>,
 }
 
-/// Serves only the monitoring endpoints, such as `/metrics` and `/health`, on each listener.
-pub fn serve_pages(
+/// The services behind the client listeners and the metrics listeners. Until [`open_services`],
+/// they only say why this member does not serve.
+pub struct Ports {
+    clients: Staged,
+    monitoring: Staged,
+    pub traffic: Arc<Traffic>,
+}
+
+/// Binds the client listeners and the metrics listeners, and starts a server for each.
+pub fn serve_ports(
     config: &Config,
-    pages: &Arc<Pages>,
-    listeners: Vec<BoundListener>,
+    tls: &Option<Arc<Acceptor>>,
+    readiness: &Readiness,
+    threads: &Arc<ServingThreads>,
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
-) {
-    for bound in listeners {
-        let pages = MonitoringLayer::new(pages.clone()).layer(());
-        let connections = incoming(bound, Arc::default());
-        let limits = http_limits(config);
+) -> Result<Ports, Error> {
+    let for_clients = Starting::new(config, readiness.clone());
+    let for_monitoring = for_clients.clone();
+    let ports = Ports {
+        clients: Staged::new(move |request| for_clients.clone().respond(request)),
+        monitoring: Staged::new(move |request| std::future::ready(for_monitoring.page(request.uri()))),
+        traffic: Arc::default(),
+    };
+
+    for bound in listen(&config.listen, &config.listen.client, tls, "listen-client-urls")? {
+        let connections = incoming(bound, ports.traffic.clone(), Some(readiness.clone()));
+        let service = Gate { readiness: readiness.clone(), service: ports.clients.clone() };
         let stopping = stopped(stopping.clone());
-        let threads = Arc::default();
-        servers.spawn(transport::serve(connections, threads, pages, limits, stopping));
+        servers.spawn(transport::serve(connections, threads.clone(), service, http_limits(config), stopping));
     }
+
+    for bound in listen(&config.listen, &config.listen.metrics, tls, "listen-metrics-urls")? {
+        let connections = incoming(bound, Arc::default(), None);
+        let service = ports.monitoring.clone();
+        let stopping = stopped(stopping.clone());
+        servers.spawn(transport::serve(connections, Arc::default(), service, http_limits(config), stopping));
+    }
+    Ok(ports)
 }
 
-/// Serves the gRPC API and its JSON gateway on each client listener. Also starts the tasks that
+/// Puts the gRPC API, its JSON gateway and the pages behind the ports. Also starts the tasks that
 /// supervise the response budget and record data for the console.
-pub fn serve_clients(
+pub fn open_services(
     config: &Config,
     node: &Node,
     identity: &Identity,
     frontend: Frontend,
-    listeners: Vec<BoundListener>,
+    ports: &Ports,
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
 ) {
+    ports.monitoring.advance(MonitoringLayer::new(frontend.pages.clone()).layer(()));
+
     let budget = memory::response_budget(&config.limits, node.meters.responses.clone());
     // Detached, because responses are still being sent during shutdown.
     tokio::spawn(budget.clone().supervise());
@@ -86,6 +110,7 @@ pub fn serve_clients(
         budget: budget.clone(),
         request_bytes_max: config.limits.request_bytes_max,
         txn_operations_max: config.limits.txn_ops_max,
+        revision_skip: config.recovery.revision_skip,
     };
     let passwords = Passwords::new(config.auth.bcrypt_cost, &mut Rng::from_system());
     let credentials = api::Credentials::new(node, passwords, frontend.tokens);
@@ -111,25 +136,18 @@ pub fn serve_clients(
     let service = authentication.layer(api_limits.message_size().layer(services));
     let service = DeadlineLayer.layer(frontend.audit.layer(service));
     let service = Multiplexed::new(measured.layer(service), api_limits.message_bytes_max(), stopping.clone());
-    let service = gateway.layer(service);
-
-    for bound in listeners {
-        let connections = incoming(bound, frontend.clients.clone());
-        let threads = frontend.threads.clone();
-        let stopping = stopped(stopping.clone());
-        servers.spawn(transport::serve(connections, threads, service.clone(), http_limits(config), stopping));
-    }
+    ports.clients.advance(gateway.layer(service));
 }
 
 /// A listener for clients, with TLS if its address has an `https` URL.
-pub struct BoundListener {
+struct BoundListener {
     listener: ClientListener,
     acceptor: Option<Arc<Acceptor>>,
     schemes: Schemes,
 }
 
 /// Binds a listener for each address in `urls`. `flag` is the flag to name in error messages.
-pub fn listen(
+fn listen(
     config: &Listen,
     urls: &[ListenUrl],
     tls: &Option<Arc<Acceptor>>,
@@ -183,11 +201,17 @@ async fn accept_client(
 }
 
 /// Returns a stream of accepted client connections. Each item is a closure that opens the
-/// connection on the thread that will serve it.
-fn incoming(bound: BoundListener, traffic: Arc<Traffic>) -> impl Stream<Item = impl OpensConnection> + Send {
+/// connection on the thread that will serve it. With `readiness`, HTTP/2 handshakes wait until this
+/// member serves or is blocked.
+fn incoming(
+    bound: BoundListener,
+    traffic: Arc<Traffic>,
+    readiness: Option<Readiness>,
+) -> impl Stream<Item = impl OpensConnection> + Send {
     let state = (bound, AcceptFailures::new("a client's"), Admission::new(traffic.clone()));
     futures::stream::unfold(state, move |(bound, mut failures, mut admission)| {
         let traffic = traffic.clone();
+        let readiness = readiness.clone();
         async move {
             let (socket, address) = loop {
                 let socket = accept_client(&bound.listener, &mut admission, &mut failures).await;
@@ -200,6 +224,9 @@ fn incoming(bound: BoundListener, traffic: Arc<Traffic>) -> impl Stream<Item = i
 
             let acceptor = bound.acceptor.clone();
             let schemes = bound.schemes;
+            let starting = readiness.filter(|readiness| !readiness.is_serving());
+            let release = starting.map(|readiness| async move { readiness.settled().await }.boxed());
+
             // Runs on the serving thread, whose runtime must adopt the socket.
             let open = move || {
                 let socket = Counted::new(socket.adopt()?, ConnectionTraffic::for_peer(traffic));
@@ -207,7 +234,7 @@ fn incoming(bound: BoundListener, traffic: Arc<Traffic>) -> impl Stream<Item = i
                     Some(acceptor) => acceptor.accept(socket, address, schemes),
                     None => TlsSocket::plain(socket, ConnectionInfo::new(address)),
                 };
-                Ok(AuthorityFix::new(CoalescedWrites::new(socket)))
+                Ok(HeldHandshake::new(AuthorityFix::new(CoalescedWrites::new(socket)), release))
             };
             Some((open, (bound, failures, admission)))
         }

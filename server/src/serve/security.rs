@@ -14,7 +14,7 @@ use crate::credentials::{PASSWORD_BYTES_MAX, Tokens};
 use crate::logging::{self, AuditLog};
 
 pub struct Security {
-    pub tokens: Tokens,
+    pub tokens: Arc<Tokens>,
     pub audit_log: Option<AuditLog>,
     /// The content of the file of `--recover-root`.
     pub root_password: Option<String>,
@@ -23,7 +23,7 @@ pub struct Security {
 impl Security {
     /// Sets up token signing, opens the audit log, and reads the password for `--recover-root`.
     pub fn load(auth: &Auth, clock: Arc<dyn Clock>) -> Result<Security, Error> {
-        let tokens = Tokens::new(&auth.tokens, clock).map_err(Error::Tokens)?;
+        let tokens = Arc::new(Tokens::new(&auth.tokens, clock).map_err(Error::Tokens)?);
         let audit_log = auth.audit_log.as_deref().map(AuditLog::open).transpose()?;
 
         let root_password = read_root_password(auth)?;

@@ -1,166 +1,227 @@
-//! Opens the log and the store of this member and starts the node on them.
+//! Finds this member's cluster, opens its log and its store, and starts the node on them.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tenure_data::data_dir::{DataDir, Identity, Marker, Origin};
-use tenure_data::recovery::{self, Recovery};
-use tenure_data::urls::Url;
+use tenure_data::recovery::stored_timeline;
 use tenure_disk::Files;
 use tenure_disk::store::{OpenError, Store, StoreEvent, StoreOptions};
 use tenure_disk::wal::{self, Wal, WalOptions};
 
+use super::addresses::addresses;
+use super::listeners::Servers;
 use super::memory::CacheSizes;
 use super::security::Security;
-use super::{Error, administrator, new_cluster};
+use super::{Error, administrator, recovery};
 use crate::clock::Clock;
-use crate::config::{AutoCompaction, Config};
+use crate::config::{AutoCompaction, Config, ListenAddress};
 use crate::ids::Rng;
-use crate::joining;
+use crate::joining::{self, Survey};
 use crate::metrics::{Disk, Meters};
 use crate::node::{Node, Pace, Retention, Rules, Settings};
-use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
+use crate::peers::{Peers, Port};
+use crate::readiness::Readiness;
+use crate::simulation::blocking;
 use crate::transport::net::Net;
 
-/// Opens the log and the store and starts the node on them. In between, claims the data directory
-/// if the member is already admitted, applies `--force-new-cluster`, and begins any disaster
-/// recovery.
-pub async fn start(
-    config: &Config,
-    clock: Arc<dyn Clock>,
-    disk: Arc<Files>,
-    data_dir: &DataDir,
-    identity: &Identity,
-    net: Arc<dyn Net>,
-    meters: Arc<Meters>,
-) -> Result<Node, Error> {
-    let caches = CacheSizes::with_values(config.value_cache_bytes);
-    let wal = open_log(config, disk, data_dir, identity, &caches, meters.clone())?;
-    check_recovery(config, data_dir, identity, &wal, &net).await?;
+const LOADING: &str = "loading the data directory";
 
-    let store_meters = meters.clone();
-    let store_options = StoreOptions {
-        cache_bytes: caches.blocks,
-        read_cache_bytes: caches.records,
-        observer: Arc::new(move |event| report_store_event(event, &store_meters.disk)),
-        ..StoreOptions::default()
-    };
-    let store = open_store(&data_dir.state_dir(), &wal, store_options)?;
-
-    let peers = Peers::new(identity.cluster, identity.member, net, config.raft.election_timeout);
-    let new_incarnation = Rng::from_system().next_u64();
-    let claimed = data_dir.was_claimed();
-    let persist_incarnations = joining::open_incarnations(
-        &peers,
-        Arc::new(Files),
-        &config.data_dir,
-        &wal,
-        &store,
-        claimed,
-        new_incarnation,
-    )
-    .await?;
-    tokio::spawn(persist_incarnations);
-
-    if identity.first_members.len() == 1 {
-        // A single-member cluster has no peers that must admit the member.
-        peers.incarnations().set_stage(Stage::Admitted);
-    }
-    if peers.incarnations().stage() == Stage::Admitted {
-        claim(data_dir, identity)?;
-    }
-
-    new_cluster::force(config, &Files, data_dir, identity, &wal, &store)?;
-    let recovery = recovery::begin(&Files, data_dir, &wal)?;
-    let settings = node_settings(config, identity, caches, recovery, meters);
-    Ok(Node::start(settings, clock, peers, wal, store).await?)
+/// The parts of a member that exist before its node.
+pub struct Startup<'a> {
+    pub config: &'a Config,
+    pub data_dir: Arc<DataDir>,
+    pub clock: Arc<dyn Clock>,
+    pub net: Arc<dyn Net>,
+    pub readiness: Readiness,
+    pub port: Port,
+    /// The servers of `port`. They run until they are aborted, because draining client requests
+    /// still needs Raft.
+    pub peer_servers: Servers,
 }
 
-/// Fails if this is the first start after a restore or with `--force-new-cluster`, and the old
-/// cluster still has a quorum.
-async fn check_recovery(
-    config: &Config,
-    data_dir: &DataDir,
-    identity: &Identity,
-    wal: &Wal,
-    net: &Arc<dyn Net>,
-) -> Result<(), joining::Error> {
-    // A member with data starts even if its `--initial-*` flags are invalid.
-    let Ok(bootstrap) = config.initial_members() else { return Ok(()) };
+/// A member's open log and store.
+#[derive(Clone)]
+pub(super) struct Storage {
+    pub wal: Wal,
+    pub store: Store,
+    pub log_dir: PathBuf,
+}
 
-    let is_forced = config.force_new_cluster && !data_dir.has_marker(Marker::Forced);
-    // A restore with `--bump-revision` leaves no marker.
-    let is_restored = identity.origin == Origin::Founded && recovery::is_unused(wal);
-    if !data_dir.was_claimed() || !(is_forced || is_restored) {
-        return Ok(());
+impl Startup<'_> {
+    /// Determines the member's identity, which may wait for other members, and starts its node.
+    /// Claims the data directory if the member is already admitted.
+    pub async fn start_node(&mut self, meters: Arc<Meters>) -> Result<(Identity, Node), Error> {
+        let config = self.config;
+        let was_forced = self.data_dir.has_marker(Marker::Forced);
+        let caches = CacheSizes::with_values(config.value_cache_bytes);
+
+        let (identity, storage) = match self.data_dir.identity().cloned() {
+            Some(stored) => {
+                let storage = self.open_storage(&caches, &meters).await?;
+                (self.recover(stored, &storage).await?, storage)
+            }
+            None => self.start_empty(&caches, &meters).await?,
+        };
+        self.readiness.set_working(LOADING);
+
+        let peers = self.open_peers(&identity, &storage).await?;
+        recovery::remember_force_flag(config, &self.data_dir, was_forced)?;
+
+        let settings = node_settings(config, &identity, caches, self.readiness.clone(), meters);
+        let node = Node::start(settings, self.clock.clone(), peers, storage.wal, storage.store).await?;
+        Ok((identity, node))
     }
 
-    let parse = |urls: &Vec<String>| urls.iter().filter_map(|url| Url::parse_peer(url).ok()).collect();
-    let recovered: Vec<Vec<Url>> =
-        if is_forced { Vec::new() } else { identity.first_members.values().map(parse).collect() };
-    joining::check_old_cluster_is_down(&bootstrap, &recovered, net, config.raft.election_timeout).await
-}
+    /// Finds the cluster of a member without data. Creates its log and store only then, so that a
+    /// refused start leaves the directory empty.
+    async fn start_empty(
+        &mut self,
+        caches: &CacheSizes,
+        meters: &Arc<Meters>,
+    ) -> Result<(Identity, Storage), Error> {
+        let bootstrap = self.config.bootstrap()?;
+        self.listen_to_peers().await?;
+        self.readiness.set_waiting("this member has no data and is looking for its cluster");
+        let identity =
+            joining::resolve_identity(&bootstrap, self.config.initial_cluster_state(), self.survey()).await?;
 
-/// Stores the identity in the data directory, unless one is stored already. Call it as late as
-/// possible, so that a member that the cluster refuses can be restarted with different flags.
-fn claim(data_dir: &DataDir, identity: &Identity) -> Result<(), Error> {
-    if !data_dir.was_claimed() {
-        data_dir.claim(&Files, identity)?;
+        // A separate --wal-dir can outlive the data directory of a member that was replaced.
+        let storage = self.open_storage(caches, meters).await?;
+        if identity.origin == Origin::Joined && storage.wal.state().last.is_some() {
+            return Err(joining::Error::ForeignLog { member: identity.member, dir: storage.log_dir }.into());
+        }
+        Ok((identity, storage))
     }
-    Ok(())
+
+    pub(super) fn survey(&self) -> Survey<'_> {
+        let timeout = self.config.raft.election_timeout;
+        Survey { net: &self.net, clock: &*self.clock, readiness: &self.readiness, timeout }
+    }
+
+    /// Opens the listeners for the other members, unless they are open.
+    ///
+    /// A member without a cluster listens early, so that the others can see it. Any other member
+    /// listens once its node runs, because refused connections tell followers that their leader is
+    /// down.
+    pub async fn listen_to_peers(&mut self) -> Result<(), Error> {
+        if !self.peer_servers.is_empty() {
+            return Ok(());
+        }
+
+        for (address, schemes) in addresses(&self.config.listen.peer) {
+            let ListenAddress::Tcp(address) = *address else { continue };
+            let listener = self.net.listen(address, schemes).await;
+            let listener =
+                listener.map_err(|source| Error::Listen { address, flag: "listen-peer-urls", source })?;
+            self.peer_servers.spawn(self.port.clone().serve(listener, std::future::pending()));
+        }
+        Ok(())
+    }
+
+    /// Opens the log and the store on a blocking thread, so that the ports keep responding.
+    async fn open_storage(&self, caches: &CacheSizes, meters: &Arc<Meters>) -> Result<Storage, Error> {
+        self.readiness.set_working(LOADING);
+        let log_dir = self.config.wal_dir.clone().unwrap_or_else(|| self.data_dir.log_dir());
+        let state_dir = self.data_dir.state_dir();
+
+        let log_meters = meters.clone();
+        let log_options = WalOptions {
+            segment_bytes: self.config.raft.log_segment_bytes,
+            tail_bytes_max: caches.log_entries,
+            observer: wal::Observer::new(move |event| report_log_event(event, &log_meters.disk)),
+            ..WalOptions::default()
+        };
+        let store_meters = meters.clone();
+        let store_options = StoreOptions {
+            cache_bytes: caches.blocks,
+            read_cache_bytes: caches.records,
+            observer: Arc::new(move |event| report_store_event(event, &store_meters.disk)),
+            ..StoreOptions::default()
+        };
+
+        let open = move || {
+            let wal = open_log(&log_dir, log_options)?;
+            let store = open_store(&state_dir, &wal, store_options)?;
+            Ok(Storage { wal, store, log_dir })
+        };
+        blocking(open).await?
+    }
+
+    /// Creates the table of peers with the stored incarnations.
+    async fn open_peers(&self, identity: &Identity, storage: &Storage) -> Result<Peers, Error> {
+        let Startup { config, data_dir, net, .. } = self;
+        let peers = Peers::new(identity.cluster, identity.member, net.clone(), config.raft.election_timeout);
+        if let Some(timeline) = stored_timeline(data_dir, identity)? {
+            peers.set_timeline(timeline);
+        }
+
+        let persist_incarnations = joining::open_incarnations(
+            &peers,
+            Arc::new(Files),
+            &config.data_dir,
+            &storage.wal,
+            &storage.store,
+            data_dir.was_claimed(),
+            Rng::from_system().next_u64(),
+        );
+        tokio::spawn(persist_incarnations.await?);
+
+        if identity.first_members.len() == 1 {
+            // A single-member cluster has no peers that must admit the member.
+            peers.incarnations().set_stage(Stage::Admitted);
+        }
+        if peers.incarnations().stage() == Stage::Admitted {
+            self.claim(identity)?;
+        }
+        Ok(peers)
+    }
+
+    /// Stores the identity in the data directory, unless one is stored already. Call it as late as
+    /// possible, so that a member that the cluster refuses can be restarted with different flags.
+    fn claim(&self, identity: &Identity) -> Result<(), Error> {
+        if !self.data_dir.was_claimed() {
+            self.data_dir.claim(&Files, identity)?;
+        }
+        Ok(())
+    }
+
+    /// Completes startup: joins the cluster, catches up with it and sets up the root user.
+    pub async fn wait_until_ready(
+        &self,
+        security: &Security,
+        node: &Node,
+        identity: &Identity,
+    ) -> Result<(), Error> {
+        let catch_up = async {
+            node.join_cluster(identity, &self.net, || self.claim(identity)).await?;
+            Ok::<(), Error>(node.ready(identity.member).await?)
+        };
+        tokio::select! {
+            biased;
+            result = catch_up => result?,
+            never = node.explain_wait(identity, self.survey()) => match never {},
+        }
+
+        self.readiness.set_waiting("completing the setup of the cluster");
+        recovery::complete_earlier(self.config, &self.data_dir, node).await?;
+        administrator::set_up_root(self.config, security, node, identity).await
+    }
 }
 
-/// Completes startup: joins the cluster, finishes any disaster recovery and sets up the root user.
-pub async fn wait_until_ready(
-    config: &Config,
-    security: &Security,
-    node: &Node,
-    data_dir: &DataDir,
-    identity: &Identity,
-    net: &Arc<dyn Net>,
-) -> Result<(), Error> {
-    node.join_cluster(identity, net, || claim(data_dir, identity)).await?;
-
-    let recovered = async {
-        node.complete_recovery().await;
-        Ok(recovery::finish(&Files, data_dir)?)
-    };
-    tokio::try_join!(recovered, administrator::set_up_root(config, security, node, identity)).map(drop)
-}
-
-/// Opens the log, and reports an incomplete write that its recovery discarded. Fails if a member
-/// that is joining for the first time finds entries in it.
-fn open_log(
-    config: &Config,
-    disk: Arc<Files>,
-    data_dir: &DataDir,
-    identity: &Identity,
-    caches: &CacheSizes,
-    meters: Arc<Meters>,
-) -> Result<Wal, Error> {
-    let log_dir = config.wal_dir.clone().unwrap_or_else(|| data_dir.log_dir());
-    let log_options = WalOptions {
-        segment_bytes: config.raft.log_segment_bytes,
-        tail_bytes_max: caches.log_entries,
-        observer: wal::Observer::new(move |event| report_log_event(event, &meters.disk)),
-        ..WalOptions::default()
-    };
+/// Opens the log, and reports an incomplete write that its recovery discarded.
+fn open_log(dir: &Path, options: WalOptions) -> Result<Wal, Error> {
+    #[cfg(not(feature = "planted"))]
+    let disk = Arc::new(Files);
     #[cfg(feature = "planted")]
-    let disk = {
-        drop(disk);
-        crate::planted::disk()
-    };
-    let wal = Wal::open(disk, &log_dir, log_options)?;
+    let disk = crate::planted::disk();
+
+    let wal = Wal::open(disk, dir, options)?;
     if let Some(torn) = &wal.recovery().torn {
         tracing::info!(file = %torn.file.display(), offset = torn.offset, bytes = torn.bytes,
             "discarded an incomplete, unacknowledged write at the end of the log");
-    }
-
-    // A separate --wal-dir can outlive the data directory of a member that was replaced.
-    if identity.origin == Origin::Joined && !data_dir.was_claimed() && wal.state().last.is_some() {
-        return Err(joining::Error::ForeignLog { member: identity.member, dir: log_dir }.into());
     }
     Ok(wal)
 }
@@ -185,7 +246,7 @@ fn node_settings(
     config: &Config,
     identity: &Identity,
     caches: CacheSizes,
-    recovery: Option<Recovery>,
+    readiness: Readiness,
     meters: Arc<Meters>,
 ) -> Settings {
     Settings {
@@ -224,7 +285,7 @@ fn node_settings(
         watch_progress_interval: config.watch_progress_notify_interval,
         corruption_check_interval: config.corrupt_check_time,
         first_proposal_number: Rng::from_system().next_u64(),
-        recovery,
+        readiness,
         meters,
     }
 }

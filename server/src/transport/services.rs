@@ -18,7 +18,7 @@ pub struct ServiceEntry {
     call: Box<Handler>,
 }
 
-type Handler = dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync;
+pub(super) type Handler = dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync;
 
 impl ServiceEntry {
     /// Wraps a tonic-generated service. Such services are always ready, so `poll_ready` is skipped.

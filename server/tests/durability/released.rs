@@ -31,6 +31,11 @@ fn member_loads_all_data_written_in_format_2() {
     check_format("format-2");
 }
 
+#[test]
+fn member_loads_all_data_written_in_format_3() {
+    check_format("format-3");
+}
+
 fn check_format(name: &str) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/durability/released").join(name);
     let expected = fs::read_to_string(folder.join("expected.txt")).unwrap();
@@ -65,6 +70,8 @@ fn start_with(prepare: impl FnOnce(&Launch)) -> Server {
     let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
     launch.name = MEMBER.to_owned();
     launch.data_dir = home.path().join(MEMBER);
+    // No holder of the sessions in the data is running.
+    launch.extra_flags = vec!["--recovery-wait=0s".to_owned()];
 
     prepare(&launch);
     Server::start_as(launch, home)
@@ -81,6 +88,7 @@ fn unpack(archive: &Path, launch: &Launch) {
 fn restore_backup(backup: &Path, launch: &Launch) {
     let peer_urls = parse_peer_urls(&launch.peer_url()).unwrap();
     let plan = Plan {
+        has_members: true,
         bootstrap: Bootstrap::single_member(MEMBER, &peer_urls, "restored").unwrap(),
         data_dir: launch.data_dir.clone(),
         wal_dir: None,

@@ -59,24 +59,7 @@ without settings causes a warning.
 **Check.** `tenured config check [FILE] [flags]` prints the effective settings and their sources as
 a configuration file. If there are errors, it prints all of them and exits with 1 or 2.
 
-## When the majority is lost for good
-
-`--force-new-cluster` creates a single-member cluster from a member's existing data:
-
-1. Stop the survivor. If several survived, choose the one with the highest revision.
-   `tenure snapshot save FILE --data-dir DIR` prints the revision and also makes a backup.
-2. Wait for the longest session TTL, then start it with its usual flags and `--force-new-cluster`.
-   It keeps its id, keys and leases, and the other members are removed. The revision is
-   [raised](operating.md#fencing-tokens-after-a-recovery), and earlier history is compacted.
-3. Remove the flag. Add new members with `tenure member add`, each with an empty data directory.
-
-As in etcd, log entries that are not known to be committed are dropped. Acknowledged writes that
-had not reached the survivor are lost. Never start the other members with their old data: they would
-continue as the old cluster beside the new one.
-
-The flag takes effect only at the first start. Later starts ignore it with a warning, so it is
-harmless in a unit file (etcd would remove the members added since). To use it again, start the
-member once without it.
+[Recovery](recovery.md) explains `--force-new-cluster`, `--revision-skip` and `--recovery-wait`.
 ";
 
 pub fn page() -> String {

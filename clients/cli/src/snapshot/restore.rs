@@ -1,12 +1,15 @@
 //! `tenure snapshot restore`: creates the data directory of a new cluster's member from a backup.
 //! The flags are named as in etcdutl.
 
-use std::path::PathBuf;
+use std::io;
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::{ArgAction, Args};
 use tenure_data::backup::VerifiedBackup;
-use tenure_data::bootstrap::{Bootstrap, Names};
+use tenure_data::bootstrap::{Bootstrap, DEFAULT_PEER_URL, Names};
+use tenure_data::data_dir::FOREIGN_ENTRIES;
 use tenure_data::restore::{self, Plan, Restored};
 use tenure_data::urls;
 
@@ -16,18 +19,20 @@ use crate::running::warn;
 use crate::{output, progress};
 
 const EXAMPLES: &str = "\
-Run this on each member of the new cluster with the same file and flags, changing only --name,
---initial-advertise-peer-urls and --data-dir. Then start all members with those flags. Leases
-restart with their full TTL; alarms and the old membership are not restored. Stop all members of the
-old cluster first. To repair one member of a running cluster, use `tenure member replace` instead.
+1. Stop all members, and move their data directories aside.
+2. Run this command on one host.
+3. Start that member, then the others, with their usual flags.
+
+The result is a new cluster with new IDs. Leases restart with their full TTL; alarms are not
+restored. To repair one member of a running cluster, use `tenure member replace` instead.
+
+As with etcd, you can also restore the same file on every member, with the same --initial-cluster.
 
 Examples:
-  tenure snapshot restore backup.db --data-dir /var/lib/tenure
-  tenure snapshot restore backup.db --name a --data-dir /var/lib/tenure \\
+  tenure snapshot restore backup.db --data-dir /var/lib/tenure/data
+  tenure snapshot restore backup.db --name a --data-dir /var/lib/tenure/data \\
       --initial-cluster a=http://10.0.1.1:2380,b=http://10.0.1.2:2380,c=http://10.0.1.3:2380 \\
       --initial-advertise-peer-urls http://10.0.1.1:2380";
-
-const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -37,11 +42,11 @@ pub struct Restore {
     /// This member's name
     #[arg(long, default_value = "default")]
     name: String,
-    /// The new cluster's members, as name=url,name=url [default: this member alone]
+    /// The new cluster's members, as name=url,name=url [default: those in the server's flags]
     #[arg(long, value_name = "NAME=URL,...")]
     initial_cluster: Option<String>,
-    /// Token from which the cluster ID is derived; must match on all members [default: derived from
-    /// the file's hash]
+    /// The new cluster's token, unless the server's flags have one [default: derived from the
+    /// file's hash]
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
     /// This member's peer URLs, as listed in --initial-cluster
@@ -54,7 +59,7 @@ pub struct Restore {
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
     /// Raise the revision by exactly N; the result must exceed every fencing token issued so far
-    /// [default: raise it to the Unix time of the first start, in microseconds]
+    /// [default: as the server's --revision-skip says, at its first start]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(0..))]
     bump_revision: Option<i64>,
     /// Mark earlier revisions as compacted, so that old watches fail; required unless
@@ -83,11 +88,15 @@ impl Restore {
         let non_empty = |dir: &Option<PathBuf>| dir.clone().filter(|dir| !dir.as_os_str().is_empty());
         let plan = Plan {
             bootstrap: self.bootstrap(&token)?,
+            has_members: self.initial_cluster.is_some(),
             data_dir: non_empty(&self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name).into()),
             wal_dir: non_empty(&self.wal_dir),
             bump: self.bump_revision,
             mark_compacted: self.mark_compacted,
         };
+
+        let directories = [Some(&plan.data_dir), plan.wal_dir.as_ref()].into_iter().flatten();
+        let owners: Vec<_> = directories.map(|dir| (dir, intended_owner(dir))).collect();
 
         let bar = progress::ByteProgress::start("restoring", file.size);
         let restored = restore::restore(&plan, &backup, bar.wrap_reader(file.open()?));
@@ -97,7 +106,12 @@ impl Restore {
             error => Failure::failed(format!("cannot restore {}: {error}", self.file.display())),
         })?;
 
-        print_summary(&self, &backup, &restored, started)
+        for (dir, owner) in owners {
+            if let Some(Err(error)) = owner.map(|owner| change_owner(dir, owner)) {
+                warn(&format!("cannot give {} to the server's user: {error}; run `chown -R`", dir.display()));
+            }
+        }
+        print_summary(&plan, &backup, &restored, started)
     }
 
     /// Builds the initial cluster configuration from the flags and the cluster `token`.
@@ -119,48 +133,57 @@ fn default_token(backup: &VerifiedBackup) -> String {
     format!("restored-{hex}")
 }
 
+/// Returns the user and group that should own the restored `dir`, if this process runs as root: the
+/// owner of `dir`, or of its parent if it does not exist yet. The server usually runs as that user.
+fn intended_owner(dir: &Path) -> Option<(u32, u32)> {
+    let dir = std::path::absolute(dir).ok()?;
+    let existing = dir.metadata().or_else(|_| dir.parent().unwrap_or(&dir).metadata()).ok()?;
+    let is_root = rustix::process::geteuid().is_root();
+    (is_root && existing.uid() != 0).then(|| (existing.uid(), existing.gid()))
+}
+
+/// Changes the owner of a tree, from its leaves up. Skips entries that the restore has not written.
+fn change_owner(path: &Path, owner: (u32, u32)) -> io::Result<()> {
+    if path.is_dir() {
+        for entry in path.read_dir()? {
+            let entry = entry?;
+            let is_foreign = entry.file_name().to_str().is_some_and(|name| FOREIGN_ENTRIES.contains(&name));
+            if !is_foreign && !entry.file_type()?.is_symlink() {
+                change_owner(&entry.path(), owner)?;
+            }
+        }
+    }
+    lchown(path, Some(owner.0), Some(owner.1))
+}
+
 fn print_summary(
-    args: &Restore,
+    plan: &Plan,
     backup: &VerifiedBackup,
     restored: &Restored,
     started: Instant,
 ) -> Result<(), Failure> {
-    let Restored { identity, data_dir, revision } = restored;
     let machine = &backup.machine;
     output::print_line(&format!(
         "restored revision {} (keys: {}, leases: {}) into {} in {:.1} s",
         machine.revision(),
         machine.index().live_keys(),
         machine.leases().len(),
-        data_dir.display(),
+        plan.data_dir.display(),
         started.elapsed().as_secs_f64()
     ))?;
 
-    let members = identity.first_members.len();
-    output::print_line(&format!(
-        "member {} of the new cluster {} begins at revision {revision} (cluster size: {members})",
-        identity.member, identity.cluster
-    ))?;
-
-    if args.bump_revision.is_none() {
-        warn("the first start raises the revision to the current time; check the members' clocks");
+    for warning in &restored.warnings {
+        warn(warning);
     }
-
     warn(
         "stop the old cluster first; to repair one member of a running cluster, use `tenure member replace`",
     );
 
-    let hint = if members == 1 {
-        ""
-    } else {
-        "; restore all members from the same file before starting any of them"
-    };
-    let mut flags = format!("--name {} --data-dir {}", args.name, data_dir.display());
-    if let Some(wal_dir) = args.wal_dir.as_ref().filter(|dir| !dir.as_os_str().is_empty()) {
+    let mut flags = format!("--data-dir {}", plan.data_dir.display());
+    if let Some(wal_dir) = &plan.wal_dir {
         flags += &format!(" --wal-dir {}", wal_dir.display());
     }
-    if args.initial_advertise_peer_urls != DEFAULT_PEER_URL {
-        flags += &format!("; its peer URLs are {}", args.initial_advertise_peer_urls);
-    }
-    output::print_line(&format!("start it with {flags}{hint}"))
+    output::print_line(&format!(
+        "start it with {flags} and its usual flags, then the other members with empty data directories"
+    ))
 }

@@ -1,14 +1,21 @@
 //! Fencing tokens rise across restores, `--force-new-cluster` and migrations, and a watch cannot
-//! resume from a revision of the lost history. A recovered cluster does not serve beside the old one.
+//! resume from a revision of the lost history. The submodules use the helpers of this file.
 
+mod earlier;
+mod logins;
+mod mistakes;
+mod procedure;
+
+use serde_json::Value;
 use tempfile::TempPath;
-use tenure_harness::{Cluster, Launch, Server, eventually};
+use tenure_harness::{Cluster, Server, eventually, get, post};
 use tenure_proto::etcdserverpb::HashKvRequest;
 
-use crate::fixture;
 use crate::fixture::{Client, TIMEOUT, run_ok};
 
 const FORCE: &str = "--force-new-cluster";
+/// Lua writes only revisions below this one exactly.
+const SHORT_MAX: i64 = 100_000_000_000_000;
 
 fn client(server: &Server) -> Client {
     Client::connect(&format!("127.0.0.1:{}", server.launch.client_port))
@@ -22,7 +29,8 @@ fn token(server: &Server) -> i64 {
 /// Checks that the server has left `previous` behind, and returns a new token.
 async fn token_after(server: &Server, previous: i64) -> i64 {
     let token = token(server);
-    assert!(previous < token && token < 1 << 53, "token {token} follows {previous}");
+    let limit = if previous < SHORT_MAX { SHORT_MAX } else { 1 << 53 };
+    assert!(previous < token && token < limit, "token {token} follows {previous}");
     client(server).assert_watch_is_compacted(previous + 1).await;
     token
 }
@@ -115,74 +123,60 @@ async fn tokens_rise_after_force_new_cluster_on_lagging_member() {
 /// Replaces the data of a stopped member. `initial_cluster` lists the restored cluster's members.
 fn restore_member(member: &Server, backup: &TempPath, initial_cluster: &str, flags: &[&str]) {
     let launch = &member.launch;
-    if launch.data_dir.exists() {
-        std::fs::remove_dir_all(&launch.data_dir).unwrap();
+    let peer_url = launch.peer_url();
+    let members = ["--initial-cluster", initial_cluster, "--initial-advertise-peer-urls", &peer_url];
+    restore_in_place(member, backup, &[&["--name", &launch.name][..], &members, flags].concat());
+}
+
+/// Replaces the data of a stopped member with the documented command, and returns its warnings.
+fn restore_in_place(member: &Server, backup: &TempPath, flags: &[&str]) -> String {
+    empty(member);
+    let data_dir = member.launch.data_dir.to_str().unwrap();
+    let command = ["snapshot", "restore", backup.to_str().unwrap(), "--data-dir", data_dir];
+
+    let output = crate::fixture::tenure(&[&command[..], flags].concat());
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+fn empty(member: &Server) {
+    if member.launch.data_dir.exists() {
+        std::fs::remove_dir_all(&member.launch.data_dir).unwrap();
     }
-
-    let command = ["snapshot", "restore", backup.to_str().unwrap(), "--name", &launch.name];
-    let data_dir = ["--data-dir", launch.data_dir.to_str().unwrap()];
-    let peers = ["--initial-cluster", initial_cluster, "--initial-advertise-peer-urls", &launch.peer_url()];
-    run_ok(&[&command[..], &data_dir, &peers, flags].concat());
 }
 
-fn assert_start_is_refused(member: &mut Server) {
-    member.spawn();
-    assert_eq!(member.wait_for_exit(), Some(1));
-
-    let log = member.latest_log();
-    assert!(log.contains("still has a quorum") && log.contains("tenure member replace"), "{log}");
-}
-
-#[tokio::test]
-async fn recovered_member_starts_only_once_the_old_cluster_has_no_quorum() {
-    let mut cluster = Cluster::start(3);
-    let backup = save(&cluster.members[0]);
-    let mut member = cluster.members.remove((cluster.leader().await + 1) % 3);
-    member.kill();
-
-    // The refusal changes nothing, so the member can return to its cluster.
-    member.launch.extra_flags = vec![FORCE.to_owned()];
-    assert_start_is_refused(&mut member);
-    restart_with(&mut member, &[]);
-    assert_eq!(run_ok(&["member", "ls", "--endpoints", &member.endpoint()]).matches("voter").count(), 3);
-    member.kill();
-
-    let alone = format!("{}={}", member.launch.name, member.launch.peer_url());
-    for flags in [&["--bump-revision=5"][..], &[]] {
-        restore_member(&member, &backup, &alone, flags);
-        assert_start_is_refused(&mut member);
+/// Kills all members, and deletes their data.
+fn destroy(members: &mut [Server]) {
+    for member in members {
+        if member.is_running() {
+            member.kill();
+        }
+        empty(member);
     }
-
-    let previous = token(&cluster.members[0]);
-    cluster.members[0].kill();
-    member.restart();
-    token_after(&member, previous).await;
 }
 
-#[tokio::test]
-async fn members_can_be_restored_one_by_one() {
-    let mut cluster = Cluster::start(3);
-    let backup = save(&cluster.members[0]);
-    let initial_cluster = cluster.members[0].launch.initial_cluster.clone().unwrap();
-    let first = (cluster.leader().await + 1) % 3;
-    let second = (first + 1) % 3;
-    let is_logged = |cluster: &Cluster, text: &str| {
-        cluster.members.iter().any(|member| member.log().contains(text)).then_some(())
-    };
+fn call(member: &Server, path: &str, request: &str) -> Value {
+    serde_json::from_str(&post(member.launch.client_port, path, request).1).unwrap()
+}
 
-    // The old leader reports the restored member, although it has already reported its outage.
-    cluster.members[first].kill();
-    eventually("the outage is logged", TIMEOUT, || is_logged(&cluster, "Connection refused"));
-    restore_member(&cluster.members[first], &backup, &initial_cluster, &[]);
-    cluster.members[first].spawn();
-    eventually("the mismatch is logged", TIMEOUT, || is_logged(&cluster, "cluster ID mismatch"));
+fn cluster_id(member: &Server) -> String {
+    call(member, "/v3/maintenance/status", "{}")["header"]["cluster_id"].as_str().unwrap().to_owned()
+}
 
-    let previous = token(&cluster.members[second]);
-    cluster.members[second].kill();
-    restore_member(&cluster.members[second], &backup, &initial_cluster, &[]);
-    cluster.members[second].restart();
-    cluster.members[first].wait_until_ready();
-    token_after(&cluster.members[first], previous).await;
+/// Waits until the member logs that it waits for this reason, and checks that it tells clients too.
+fn assert_waits(member: &Server, reason: &str) {
+    let port = member.launch.client_port;
+    eventually(reason, TIMEOUT, || member.latest_log().contains(reason).then_some(()));
+
+    for (path, code) in [("/livez", "200"), ("/readyz", "503")] {
+        let (head, _) =
+            eventually(path, TIMEOUT, || Some(get(port, path)).filter(|(_, body)| body.contains(reason)));
+        assert!(head.starts_with(&format!("HTTP/1.1 {code}")), "{path}: {head}");
+    }
+    eventually("the status has the reason", TIMEOUT, || {
+        call(member, "/v3/maintenance/status", "{}")["errors"].to_string().contains(reason).then_some(())
+    });
+    assert!(!member.latest_log().contains("ready to serve"));
 }
 
 /// The founders' third member never starts, so the backup has the lowest feature level.
@@ -197,7 +191,7 @@ async fn restore_raises_revision_once_despite_crash_and_late_member() {
     let mut cluster = restore(&backup, 3, &[]);
     for member in &mut cluster.members[..2] {
         member.spawn();
-        fixture::running::until("the start", || !member.launch.data_dir.join("RESTORED").exists());
+        assert_waits(member, "is waiting for a quorum");
         member.kill();
     }
     start_all(&mut cluster.members[..2]);
@@ -248,16 +242,44 @@ async fn partial_migration_raises_the_revision_and_keeps_the_history() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier tenured in TENURE_EARLIER"]
-async fn earlier_release_runs_on_a_restore_and_its_upgrade_keeps_the_history() {
-    let earlier = Server::start_program(std::env::var_os("TENURE_EARLIER").unwrap().into());
-    let mut server = restore(&save(&earlier), 1, &[]).members.remove(0);
-    server.launch.program = earlier.launch.program.clone();
-    server.restart();
-    token_after(&server, token(&earlier)).await;
+async fn revision_skip_keeps_revisions_within_32_bits() {
+    const SKIP: &str = "--revision-skip=100000000";
+    let original = Server::start();
+    let revision = client(&original).put("key", "value", 0).await;
 
-    let before = history(&server).await;
-    server.launch.program = Launch::program_under_test();
-    restart_with(&mut server, &[]);
-    assert_eq!(history(&server).await, before);
+    let mut server = restore(&save(&original), 1, &[]).members.remove(0);
+    restart_with(&mut server, &[SKIP]);
+    assert_eq!(history(&server).await.0, revision + 100_000_000);
+    restart_with(&mut server, &[SKIP, FORCE]);
+    assert_eq!(history(&server).await.0, revision + 200_000_000);
+    assert!(server.latest_log().contains("fencing tokens repeat if"));
+
+    let raised = call(&server, "/v1/raise-revision", r#"{"above": "300000000"}"#);
+    assert_eq!(raised["header"]["revision"], "400000000");
+}
+
+#[tokio::test]
+async fn revision_in_microseconds_stays_on_its_scale() {
+    let original = Server::start();
+    let mut server = restore(&save(&original), 1, &[]).members.remove(0);
+    restart_with(&mut server, &["--revision-skip=microseconds"]);
+    let previous = token(&server);
+    assert!(previous > 10 * SHORT_MAX);
+
+    let backup = save(&server);
+    let previous = token_after(&restored(&backup, &[]), token(&server)).await;
+    token_after(&restored(&backup, &[]), previous).await;
+
+    server.kill();
+    assert!(restore_in_place(&server, &backup, &[]).contains("more than 14 digits"));
+}
+
+#[tokio::test]
+async fn recovery_raises_the_revision_while_the_feature_level_is_held() {
+    const HELD: &str = "--max-feature-level=4";
+    let mut server = Cluster::start_with(1, &[HELD]).members.remove(0);
+    let previous = token(&server);
+
+    restart_with(&mut server, &[HELD, FORCE]);
+    assert!(token_after(&server, previous).await > 1_000_000_000_000);
 }

@@ -30,8 +30,8 @@ struct LoginState {
 }
 
 impl Credentials {
-    pub fn new(node: &Node, passwords: Passwords, tokens: Tokens) -> Credentials {
-        Credentials { passwords: Arc::new(passwords), tokens: Arc::new(tokens), view: node.view.clone() }
+    pub fn new(node: &Node, passwords: Passwords, tokens: Arc<Tokens>) -> Credentials {
+        Credentials { passwords: Arc::new(passwords), tokens, view: node.view.clone() }
     }
 
     /// Verifies a user's password, and returns the payload for a new token.

@@ -83,20 +83,23 @@ impl Joining for DescribeService {
             incarnations,
             voters,
             seed: None,
-            timeline: None,
+            timeline: peers.timeline().cloned(),
         }))
     }
 }
 
-/// Asks `peer` whether member `local_id` has been removed. Returns false if the call fails.
-pub async fn reports_removed(peers: &Peers, peer: u64, local_id: MemberId) -> bool {
-    let Some(channel) = peers.channel(peer, Lane::Forwarding) else { return false };
-    let response = JoiningClient::new(channel).describe(DescribeRequest::default()).await;
+/// Asks `peer` whether this member has been removed, or its cluster replaced, and records that.
+pub async fn check_removal(peers: &Peers, peer: u64) {
+    let Some(channel) = peers.channel(peer, Lane::Forwarding) else { return };
+    let Ok(response) = JoiningClient::new(channel).describe(DescribeRequest::default()).await else { return };
+    let description = response.into_inner();
 
-    response.is_ok_and(|response| {
-        let description = response.into_inner();
-        description.cluster == peers.cluster().0 && description.removed.contains(&local_id.0)
-    })
+    let cluster = peers.cluster().0;
+    if description.timeline.is_some_and(|timeline| timeline.predecessors.contains(&cluster)) {
+        peers.mark_replaced(MemberId(description.member));
+    } else if description.cluster == cluster && description.removed.contains(&peers.local_id().0) {
+        peers.mark_removed();
+    }
 }
 
 /// Encodes the leader's response. An unknown outcome becomes a gRPC error.

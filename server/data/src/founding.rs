@@ -1,0 +1,377 @@
+//! Decides what a member without a cluster does, from the responses of the other members. Such a
+//! member is empty, or it is a *seed*: it has restored data, or was started with
+//! `--force-new-cluster`.
+//!
+//! The first matching row applies:
+//!
+//! | the member sees | it does |
+//! |---|---|
+//! | a quorum at its addresses, of a cluster that does not expect it | refuses |
+//! | a quorum that expects it | joins |
+//! | a seed with other data or other members; for an empty member, any seed | waits |
+//! | a cluster that expects it | joins |
+//! | a majority of its members without a cluster, and no equal seed with a lower URL | founds one |
+//! | anything else | waits |
+//!
+//! A cluster *expects* a member that it lists and has never seen. It expects a seed only if it began
+//! with the same data.
+//!
+//! A member responds to the others before it queries them. So of two members that can reach each
+//! other, at least one sees the other. `tests/model` checks these rules.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use tenure_proto::internal::{ClusterDescription, Node, SeedDescription, StoredMember, Timeline};
+
+use crate::ids::{ClusterId, MemberId};
+use crate::urls::Address;
+
+/// A member without a cluster.
+#[derive(Clone, Debug)]
+pub struct Candidate {
+    pub address: Address,
+    /// Members of the cluster that it would found, itself included.
+    pub members: Vec<Address>,
+    /// Members in `--initial-cluster`.
+    pub configured: Vec<Address>,
+    /// Members of the cluster that its data comes from.
+    pub former: Vec<Address>,
+    pub data: Data,
+}
+
+/// The content of a candidate's data directory.
+#[derive(Clone, Debug)]
+pub enum Data {
+    Empty,
+    Restored {
+        fingerprint: u64,
+        source: String,
+        assigned: Option<Assigned>,
+    },
+    /// The state of a member of `cluster`.
+    Forced {
+        cluster: ClusterId,
+        source: String,
+    },
+}
+
+/// The ids that a restore by version 0.2.0 or earlier assigned. Other members of that restore may
+/// already run under them.
+#[derive(Clone, Copy, Debug)]
+pub struct Assigned {
+    pub cluster: ClusterId,
+    pub member: MemberId,
+    /// Set if an earlier version has started on the directory.
+    pub incarnation: Option<u64>,
+}
+
+/// The response of the member at one address.
+#[derive(Clone, Debug)]
+pub struct Response {
+    pub address: Address,
+    pub description: ClusterDescription,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Decision {
+    /// Found a cluster: a timeline if this member is a seed, and otherwise an empty one.
+    Found,
+    /// Make the first state of this timeline from the seed.
+    Adopt(Timeline),
+    /// Enter this cluster with the directory as it is.
+    Join(ClusterId),
+    /// Stay out of the way of this cluster, which responds at these addresses.
+    Refuse(ClusterId, Vec<Address>),
+    Wait(Wait),
+}
+
+/// The reason why a candidate cannot decide yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// A seed at this address is about to found a cluster.
+    Seed(Address),
+    OtherData {
+        address: Address,
+        ours: String,
+        theirs: String,
+    },
+    OtherMembers {
+        address: Address,
+        ours: Vec<Address>,
+        theirs: Vec<Address>,
+    },
+    /// Too few members are free. The others are silent, or belong to a cluster.
+    Majority {
+        silent: Vec<Address>,
+        taken: Vec<(Address, ClusterId)>,
+    },
+}
+
+impl Candidate {
+    /// Returns this member's own response to the others.
+    pub fn description(&self) -> ClusterDescription {
+        let (fingerprint, source) = match &self.data {
+            Data::Empty => return ClusterDescription::default(),
+            Data::Restored { fingerprint, source, .. } => (*fingerprint, source.clone()),
+            Data::Forced { source, .. } => (0, source.clone()),
+        };
+
+        let node = |address: &Address| Node { peer_urls: address.to_strings(), ..Node::default() };
+        let seed = SeedDescription { fingerprint, source, members: self.members.iter().map(node).collect() };
+        ClusterDescription { seed: Some(seed), ..ClusterDescription::default() }
+    }
+
+    /// Returns the addresses to query. They include the voters that `responses` list, because flags
+    /// and backups may be out of date. Query again until the result no longer grows.
+    pub fn addresses(&self, responses: &[Response]) -> Vec<Address> {
+        let known = self.members.iter().chain(&self.configured).chain(&self.former).cloned();
+        let listed = responses.iter().flat_map(|response| voters(&response.description));
+
+        let mut addresses = vec![self.address.clone()];
+        for address in known.chain(listed.map(|voter| Address::parse(&voter.peer_urls))) {
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        addresses.split_off(1)
+    }
+
+    /// Applies the table in the module's documentation.
+    pub fn decide(&self, responses: &[Response]) -> Decision {
+        let clusters = Cluster::group(responses);
+        let (expecting, others): (Vec<_>, Vec<_>) =
+            clusters.iter().partition(|cluster| self.entry(cluster).is_some());
+
+        let mut rivals = others.iter().filter(|cluster| self.is_rival(cluster));
+        if let Some(rival) = rivals.find(|cluster| cluster.has_quorum(responses)) {
+            return rival.refusal();
+        }
+
+        // Two clusters expect this member only if two seeds could not reach each other.
+        let expecting = expecting.into_iter().max_by_key(|cluster| (cluster.responses.len(), cluster.id));
+        let entry = expecting.and_then(|cluster| self.entry(cluster));
+        let is_running = expecting.is_some_and(|cluster| cluster.has_quorum(&[]));
+
+        // The other seed may already have decided, when the cluster had no quorum without this member.
+        let conflict = responses.iter().find_map(|response| self.conflict(response));
+        if let Some(decision) = conflict.filter(|_| !is_running).map(Decision::Wait).or(entry) {
+            return decision;
+        }
+
+        // Without a seed in sight, the cluster that knows this address has the only data there is.
+        if let (Data::Empty, Some(cluster)) = (&self.data, others.first()) {
+            return cluster.refusal();
+        }
+        self.count_free_members(responses, &clusters)
+    }
+
+    /// Returns the way into `cluster`, or `None` if it does not expect this member.
+    fn entry(&self, cluster: &Cluster<'_>) -> Option<Decision> {
+        let member = cluster.member_at(&self.address)?;
+        match &self.data {
+            Data::Empty => (!cluster.has_seen(member, None)).then_some(Decision::Join(cluster.id)),
+            Data::Restored { assigned: Some(assigned), .. } if assigned.cluster == cluster.id => {
+                let is_expected =
+                    assigned.member.0 == member && !cluster.has_seen(member, assigned.incarnation);
+                is_expected.then_some(Decision::Join(cluster.id))
+            }
+            Data::Restored { fingerprint, .. } => {
+                let timeline = cluster.timeline().filter(|timeline| timeline.fingerprint == *fingerprint)?;
+                // A member that was added later cannot start from the first state.
+                let is_first_member = timeline.members.iter().any(|node| node.id == member);
+                let is_expected = is_first_member && !cluster.has_seen(member, None);
+                is_expected.then(|| Decision::Adopt(timeline.clone()))
+            }
+            Data::Forced { .. } => None,
+        }
+    }
+
+    /// Returns whether clients could take `cluster` for the one that this member would found.
+    fn is_rival(&self, cluster: &Cluster<'_>) -> bool {
+        let listed = cluster.newest.members.iter().map(|member| Address::parse(&member.peer_urls));
+        let responding = cluster.responses.iter().map(|response| response.address.clone());
+        let is_predecessor = matches!(self.data, Data::Forced { cluster: id, .. } if id == cluster.id);
+        is_predecessor || listed.chain(responding).any(|address| self.claims(&address))
+    }
+
+    /// Returns whether clients would look for this member's cluster at `address`. The former members
+    /// count unless the data was restored somewhere else, which makes it a deliberate copy.
+    fn claims(&self, address: &Address) -> bool {
+        let is_among = |addresses: &[Address], wanted: &Address| addresses.iter().any(|a| a.overlaps(wanted));
+        let is_in_place = matches!(self.data, Data::Forced { .. }) || is_among(&self.former, &self.address);
+
+        is_among(&self.members, address)
+            || is_among(&self.configured, address)
+            || (is_in_place && is_among(&self.former, address))
+    }
+
+    /// Returns the reason to wait if `response` is from a seed that would found another cluster.
+    fn conflict(&self, response: &Response) -> Option<Wait> {
+        let theirs = response.description.seed.as_ref().filter(|_| self.claims(&response.address))?;
+        let address = response.address.clone();
+
+        // A seed lists no members while it reads its data.
+        let Some(ours) = self.description().seed.filter(|_| !theirs.members.is_empty()) else {
+            return Some(Wait::Seed(address));
+        };
+
+        let members: Vec<Address> =
+            theirs.members.iter().map(|node| Address::parse(&node.peer_urls)).collect();
+        let is_same_list =
+            members.len() == self.members.len() && members.iter().all(|member| self.members.contains(member));
+        let is_forced = ours.fingerprint == 0;
+        if ours.fingerprint != theirs.fingerprint || (is_forced && !is_same_list) {
+            return Some(Wait::OtherData { address, ours: ours.source, theirs: theirs.source.clone() });
+        }
+        (!is_same_list).then(|| Wait::OtherMembers { address, ours: self.members.clone(), theirs: members })
+    }
+
+    /// Decides by the number of members without a cluster. All seeds among them equal this one.
+    fn count_free_members(&self, responses: &[Response], clusters: &[Cluster<'_>]) -> Decision {
+        let mut silent = Vec::new();
+        let mut taken = Vec::new();
+        let mut founder = &self.address;
+        for address in self.members.iter().filter(|address| **address != self.address) {
+            let Some(response) = responses.iter().find(|response| response.address == *address) else {
+                silent.push(address.clone());
+                continue;
+            };
+
+            let cluster = ClusterId(response.description.cluster);
+            if clusters.iter().any(|known| known.id == cluster) {
+                taken.push((address.clone(), cluster));
+            } else if response.description.seed.is_some() && address.precedes(founder) {
+                founder = address;
+            }
+        }
+
+        let free = self.members.len() - silent.len() - taken.len();
+        if 2 * free <= self.members.len() {
+            return Decision::Wait(Wait::Majority { silent, taken });
+        }
+        if *founder == self.address { Decision::Found } else { Decision::Wait(Wait::Seed(founder.clone())) }
+    }
+
+    /// Returns whether all members of the cluster to found have responded.
+    pub fn has_heard_all(&self, responses: &[Response]) -> bool {
+        let has_responded = |address: &Address| responses.iter().any(|response| response.address == *address);
+        self.members.iter().all(|address| *address == self.address || has_responded(address))
+    }
+}
+
+/// The responses of the members of one cluster.
+struct Cluster<'a> {
+    id: ClusterId,
+    /// The response of the member that has applied the most.
+    newest: &'a ClusterDescription,
+    responses: Vec<&'a Response>,
+}
+
+impl<'a> Cluster<'a> {
+    /// Groups responses by cluster. Omits a cluster of which no response lists members, because it
+    /// is still being founded.
+    fn group(responses: &'a [Response]) -> Vec<Cluster<'a>> {
+        let ids: BTreeSet<u64> = responses.iter().map(|response| response.description.cluster).collect();
+        let cluster = |id: u64| {
+            let responses: Vec<_> =
+                responses.iter().filter(|other| other.description.cluster == id).collect();
+            let descriptions = responses.iter().map(|response| &response.description);
+            let newest =
+                descriptions.filter(|other| !other.members.is_empty()).max_by_key(|other| other.applied)?;
+            Some(Cluster { id: ClusterId(id), newest, responses })
+        };
+        ids.into_iter().filter_map(cluster).collect()
+    }
+
+    fn member_at(&self, address: &Address) -> Option<u64> {
+        let found = self.newest.members.iter().find(|member| Address::parse(&member.peer_urls) == *address);
+        found.map(|member| member.id)
+    }
+
+    fn timeline(&self) -> Option<&'a Timeline> {
+        self.responses.iter().find_map(|response| response.description.timeline.as_ref())
+    }
+
+    fn has_seen(&self, member: u64, incarnation: Option<u64>) -> bool {
+        self.responses.iter().any(|response| has_seen(&response.description, member, incarnation))
+    }
+
+    /// Returns whether a majority of the voters responds. Expected members among `others` count too
+    /// if they are empty, because they are about to join.
+    fn has_quorum(&self, others: &[Response]) -> bool {
+        let is_present = |voter: &&StoredMember| {
+            let address = Address::parse(&voter.peer_urls);
+            // Versions before 0.2.0 send no member id.
+            let is_voter = |response: &&Response| match response.description.member {
+                0 => response.address == address,
+                member => member == voter.id,
+            };
+            let is_empty = |response: &Response| {
+                response.address == address
+                    && response.description.cluster == 0
+                    && response.description.seed.is_none()
+            };
+            self.responses.iter().any(is_voter)
+                || (others.iter().any(is_empty) && !self.has_seen(voter.id, None))
+        };
+        2 * voters(self.newest).filter(is_present).count() > voters(self.newest).count()
+    }
+
+    fn refusal(&self) -> Decision {
+        Decision::Refuse(self.id, self.responses.iter().map(|response| response.address.clone()).collect())
+    }
+}
+
+fn voters(description: &ClusterDescription) -> impl Iterator<Item = &StoredMember> {
+    description.members.iter().filter(|member| !member.is_learner)
+}
+
+/// Returns whether `description` shows that `member` has started before: it has published its name,
+/// or registered an incarnation other than `incarnation`.
+pub fn has_seen(description: &ClusterDescription, member: u64, incarnation: Option<u64>) -> bool {
+    let has_name = description.members.iter().any(|other| other.id == member && !other.name.is_empty());
+    has_name || description.incarnations.get(&member).is_some_and(|known| Some(*known) != incarnation)
+}
+
+impl fmt::Display for Wait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Wait::Seed(address) => write!(
+                f,
+                "waiting for the member at {address}, which has recovered data, to start the cluster; its log \
+                 and its /readyz say what it waits for"
+            ),
+            Wait::OtherData { address, ours, theirs } => write!(
+                f,
+                "the members were recovered from different data: this one has {ours}, and the one at {address} \
+                 has {theirs}; keep the data on one member, and restart the others with an empty data \
+                 directory and without --force-new-cluster"
+            ),
+            Wait::OtherMembers { address, ours, theirs } => write!(
+                f,
+                "the restored members disagree about the cluster: this one lists {}, and the one at {address} \
+                 lists {}; restore on one member only, and give all of them the same --initial-cluster",
+                Address::join(ours),
+                Address::join(theirs)
+            ),
+            Wait::Majority { silent, taken } => {
+                f.write_str("this member has no cluster yet and is waiting for a quorum")?;
+                if !silent.is_empty() {
+                    let silent = Address::join(silent);
+                    write!(
+                        f,
+                        "; no response from {silent}: start the members there with the same --initial-cluster"
+                    )?;
+                }
+                for (address, cluster) in taken {
+                    write!(
+                        f,
+                        "; {address} belongs to cluster {cluster}: stop it and move its data directory aside"
+                    )?;
+                }
+                Ok(())
+            }
+        }
+    }
+}

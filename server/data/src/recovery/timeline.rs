@@ -1,0 +1,122 @@
+//! Makes a seed a member of a timeline.
+//!
+//! The choice is final once `TIMELINE.pending` is on disk. Every later step can be repeated, and the
+//! next start repeats them after a crash:
+//!
+//! 1. One batch gives the store its new members, revisions and position, and deletes the key that
+//!    signs login tokens.
+//! 2. The log is purged up to that position.
+//! 3. `IDENTITY` is replaced, and the file becomes `TIMELINE`.
+
+use bytes::Bytes;
+use prost::Message;
+use tenure_disk::Disk;
+use tenure_disk::store::Store;
+use tenure_disk::wal::Wal;
+use tenure_proto::internal::{StoredAuth, StoredTimeline, Timeline};
+use tenure_state::{Fatal, Write, stored};
+
+use super::Error;
+use super::seed::SEED;
+use crate::data_dir::{DataDir, Identity, Marker, Origin};
+use crate::first_state;
+use crate::ids::{ClusterId, MemberId};
+use crate::load;
+
+const PENDING: &str = "TIMELINE.pending";
+/// Kept for seeds that start late, and for the calls of replaced clusters.
+const TIMELINE: &str = "TIMELINE";
+
+/// Enters a timeline, and returns the member's new identity. Blocks on disk I/O.
+pub fn begin(
+    disk: &dyn Disk,
+    data_dir: &DataDir,
+    place: &StoredTimeline,
+    wal: &Wal,
+    store: &Store,
+) -> Result<Identity, Error> {
+    data_dir.write_message(disk, PENDING, place)?;
+    complete(disk, data_dir, place, wal, store)
+}
+
+/// Completes an interrupted [`begin`]. Returns `None` if there was none.
+pub fn resume(
+    disk: &dyn Disk,
+    data_dir: &DataDir,
+    wal: &Wal,
+    store: &Store,
+) -> Result<Option<Identity>, Error> {
+    let Some(place) = data_dir.read_message::<StoredTimeline>(PENDING)? else { return Ok(None) };
+
+    // An earlier version, which ignores the file, may have run on the directory since.
+    let position = place.timeline.as_ref().and_then(|timeline| timeline.position).unwrap_or_default();
+    let last = wal.state().last.map(load::to_position);
+    if last.is_some_and(|last| last.index >= position.index && last != position) {
+        data_dir.remove_file(disk, PENDING)?;
+        return Ok(None);
+    }
+    complete(disk, data_dir, &place, wal, store).map(Some)
+}
+
+/// Returns the timeline of the member's cluster, if the member entered it as a seed.
+pub fn stored_timeline(data_dir: &DataDir, identity: &Identity) -> Result<Option<Timeline>, Error> {
+    let timeline = data_dir.read_message::<StoredTimeline>(TIMELINE)?.and_then(|place| place.timeline);
+    Ok(timeline.filter(|timeline| timeline.cluster == identity.cluster.0))
+}
+
+fn complete(
+    disk: &dyn Disk,
+    data_dir: &DataDir,
+    place: &StoredTimeline,
+    wal: &Wal,
+    store: &Store,
+) -> Result<Identity, Error> {
+    let timeline = place.timeline.clone().unwrap_or_default();
+    let position = timeline.position.unwrap_or_default();
+
+    let mut applied =
+        first_state::applied(position, &timeline.members, timeline.revision, timeline.compacted);
+    // Lets the store be ahead of the log until that is reset.
+    applied.installed = true;
+    store.write(first_writes(&timeline, store)?, applied.encode_to_vec().into())?;
+    store.sync()?;
+    first_state::reset_log(wal, position).map_err(Error::WriteLog)?;
+
+    data_dir.remove_file(disk, SEED)?;
+    for marker in [Marker::Restored, Marker::RaiseAfterRestore, Marker::RaiseAfterForce] {
+        data_dir.remove_marker(disk, marker)?;
+    }
+    data_dir.set_marker(disk, Marker::Forced, place.is_forced)?;
+
+    let identity = Identity {
+        cluster: ClusterId(timeline.cluster),
+        member: MemberId(place.member),
+        token: timeline.token,
+        // The store has the first members, so this member writes no founding entry.
+        origin: Origin::Joined,
+        first_members: timeline.members.into_iter().map(|node| (node.id, node.peer_urls)).collect(),
+    };
+    data_dir.claim(disk, &identity)?;
+    data_dir.rename_file(disk, PENDING, TIMELINE)?;
+    Ok(identity)
+}
+
+/// Returns the changes of metadata that turn recovered data into the first state of `timeline`.
+fn first_writes(timeline: &Timeline, store: &Store) -> Result<Vec<Write>, Fatal> {
+    let mut changes = std::collections::BTreeMap::new();
+    for kind in [stored::MEMBER, stored::REMOVED, stored::PROPOSALS] {
+        changes.extend(store.meta(&[kind])?.into_iter().map(|(key, _)| (key, None)));
+    }
+    changes.extend(first_state::members(&timeline.members).map(|(key, value)| (key, Some(value))));
+
+    let auth = store.meta(stored::AUTH)?.into_iter().find(|(key, _)| key == stored::AUTH);
+    let auth = auth.map(|(_, value)| StoredAuth::decode(value)).transpose();
+    let auth =
+        auth.map_err(|error| Fatal(format!("cannot decode the settings of authentication: {error}")))?;
+    let auth = StoredAuth { revision: timeline.auth_revision, ..auth.unwrap_or_default() };
+    changes.insert(Bytes::from_static(stored::AUTH), Some(auth.encode_to_vec().into()));
+
+    // A token of the lost history would wait for a log index that never comes.
+    changes.insert(Bytes::from_static(stored::SIGNING_KEY), None);
+    Ok(changes.into_iter().map(|(key, value)| Write::Meta { key, value }).collect())
+}

@@ -1,0 +1,125 @@
+//! Queries the other members until a member without a cluster can decide what to do. The rules are
+//! in `tenure_data::founding`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tenure_data::founding::{Candidate, Data, Decision, Response};
+use tenure_data::ids::{ClusterId, MemberId};
+use tenure_data::urls::Address;
+use tenure_proto::internal::DescribeRequest;
+
+use super::{Error, describe};
+use crate::clock::Clock;
+use crate::readiness::Readiness;
+use crate::transport::net::Net;
+
+/// The delay between two rounds of requests doubles from the first value to the second.
+const DELAY_MIN: Duration = Duration::from_millis(10);
+const DELAY_MAX: Duration = Duration::from_millis(250);
+
+/// The means to query other members before this one has an identity.
+pub struct Survey<'a> {
+    pub net: &'a Arc<dyn Net>,
+    pub clock: &'a dyn Clock,
+    pub readiness: &'a Readiness,
+    /// Time limit of each call: one election timeout.
+    pub timeout: Duration,
+}
+
+impl Survey<'_> {
+    /// Repeats the survey until the decision is not to wait. A seed is refused only if it is the
+    /// sole member of its list; one of several waits for the operator to stop the others.
+    ///
+    /// The decision to found a cluster must last for `hold`. If a member is silent, it must also last
+    /// for an election timeout, because the slowest member to start may be the one with the data.
+    pub async fn decide(&self, candidate: &Candidate, hold: Duration) -> (Decision, Vec<Response>) {
+        let mut delay = DELAY_MIN;
+        let mut founding_since_ms = None;
+
+        loop {
+            let responses = self.query(candidate).await;
+            let decision = candidate.decide(&responses);
+            let since_ms = founding_since_ms.take().unwrap_or_else(|| self.clock.now_ms());
+
+            match &decision {
+                Decision::Found => {
+                    let needed =
+                        if candidate.has_heard_all(&responses) { hold } else { hold.max(self.timeout) };
+                    if Duration::from_millis(self.clock.now_ms() - since_ms) >= needed {
+                        return (decision, responses);
+                    }
+                    founding_since_ms = Some(since_ms);
+                    self.readiness.set_waiting(holding_reason(hold));
+                }
+                Decision::Wait(wait) => self.readiness.set_waiting(wait),
+                Decision::Refuse(cluster, addresses)
+                    if candidate.members.len() > 1 && !matches!(candidate.data, Data::Empty) =>
+                {
+                    self.readiness.set_waiting(Error::cluster_running(candidate, *cluster, addresses));
+                }
+                Decision::Adopt(_) | Decision::Join(_) | Decision::Refuse(..) => {
+                    return (decision, responses);
+                }
+            }
+
+            tokio::time::sleep(delay).await;
+            delay = (2 * delay).min(DELAY_MAX);
+        }
+    }
+
+    /// Queries every address that the candidate or a response names, once. Omits silent members.
+    pub(super) async fn query(&self, candidate: &Candidate) -> Vec<Response> {
+        let mut queried = Vec::new();
+        let mut responses = Vec::new();
+        loop {
+            let mut addresses = candidate.addresses(&responses);
+            addresses.retain(|address| !queried.contains(address));
+            if addresses.is_empty() {
+                return responses;
+            }
+
+            let calls = addresses.iter().map(async |address| {
+                let urls = address.to_strings();
+                let description =
+                    describe(&urls, DescribeRequest::default(), self.net, self.timeout).await.ok()?;
+                Some(Response { address: address.clone(), description })
+            });
+            responses.extend(join_all(calls).await.into_iter().flatten());
+            queried.extend(addresses);
+        }
+    }
+
+    /// Explains why the `voters` of `cluster`, other than this member, do not help it to a quorum.
+    /// Returns one sentence for each voter that is silent or belongs elsewhere.
+    pub async fn absentees(&self, cluster: ClusterId, voters: &[(MemberId, Vec<String>)]) -> Vec<String> {
+        let calls = voters.iter().map(async |(member, urls)| {
+            let address = Address::parse(urls);
+            let problem = match describe(urls, DescribeRequest::default(), self.net, self.timeout).await {
+                Err(error) => format!("does not respond ({error})"),
+                Ok(description) if description.cluster == cluster.0 => return None,
+                Ok(description) if description.seed.is_some() => "has recovered data of its own".to_owned(),
+                Ok(description) if description.cluster == 0 => "has an empty data directory".to_owned(),
+                Ok(description) => format!(
+                    "belongs to cluster {}, not {cluster} (the member that is out of date needs an empty data \
+                     directory)",
+                    ClusterId(description.cluster)
+                ),
+            };
+            Some(format!("member {member} at {address} {problem}"))
+        });
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+}
+
+fn holding_reason(hold: Duration) -> String {
+    if hold.is_zero() {
+        return "waiting briefly for the remaining members before founding the cluster".to_owned();
+    }
+    format!(
+        "waiting {} s before the recovered cluster starts, so that all former holders of locks and leaders of \
+         elections have stopped; --recovery-wait sets this time",
+        hold.as_secs_f64()
+    )
+}

@@ -1,0 +1,120 @@
+//! The port on which the other members call. Until the node runs, it only describes this member.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tenure_grpc::coalesced::CoalescedWrites;
+use tenure_grpc::internal::joining_server::{Joining, JoiningServer, SERVICE_NAME};
+use tenure_proto::internal::{ClusterDescription, DescribeRequest};
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::service::InterceptorLayer;
+use tonic::{Request, Response, Status};
+use tower_layer::Layer;
+
+use super::{ENTRIES_WINDOW, Peers, cluster_mismatch};
+use crate::clock::Clock;
+use crate::transport::net::PeerListener;
+use crate::transport::traffic::{ConnectionTraffic, Counted};
+use crate::transport::{self, AcceptFailures, DeadlineLayer, HttpLimits, Services, Staged};
+
+/// Maximum size of an HTTP/2 frame, in bytes. Entries arrive in messages of up to 2 MiB, and few
+/// large frames cost less than many small ones.
+const FRAME_BYTES_MAX: u32 = 1 << 20;
+
+/// The services of all peer listeners. Clones share their state.
+#[derive(Clone)]
+pub struct Port {
+    announcement: Arc<Announcement>,
+    services: Staged,
+    peers: Arc<OnceLock<Peers>>,
+    /// One election timeout.
+    timeout: Duration,
+}
+
+/// This member's description before its node runs.
+struct Announcement {
+    description: Mutex<ClusterDescription>,
+    clock: Arc<dyn Clock>,
+}
+
+impl Port {
+    /// Creates a port that describes an empty member.
+    pub fn new(clock: Arc<dyn Clock>, timeout: Duration) -> Port {
+        let announcement = Arc::new(Announcement { description: Mutex::default(), clock });
+        let shared = announcement.clone();
+        let services = Staged::new(move |request| shared.clone().respond(request));
+        Port { announcement, services, peers: Arc::default(), timeout }
+    }
+
+    /// Sets the description that callers get until [`Port::open`].
+    pub fn announce(&self, description: ClusterDescription) {
+        *self.announcement.description.lock() = description;
+    }
+
+    /// Passes all later calls to the node's services.
+    pub fn open(&self, services: Services, peers: Peers) {
+        self.peers.get_or_init(|| peers);
+        self.services.advance(services);
+    }
+
+    /// Serves peer requests on `listener` until `stopping` completes.
+    pub async fn serve(self, listener: Box<dyn PeerListener>, stopping: impl Future<Output = ()> + Send) {
+        let failures = AcceptFailures::new("a peer's");
+        let connections =
+            futures::stream::unfold((listener, failures), |(mut listener, mut failures)| async move {
+                let stream = loop {
+                    match listener.accept().await {
+                        Ok(stream) => break stream,
+                        Err(error) => failures.back_off(&error).await,
+                    }
+                };
+                let open =
+                    move || Ok(CoalescedWrites::new(Counted::new(stream, ConnectionTraffic::default())));
+                Some((open, (listener, failures)))
+            });
+
+        let limits = HttpLimits {
+            http1: false,
+            connection_window: ENTRIES_WINDOW,
+            stream_window: ENTRIES_WINDOW,
+            frame_bytes_max: FRAME_BYTES_MAX,
+            streams_max: u32::MAX,
+            ping_interval: Some(self.timeout),
+            ping_timeout: Some(self.timeout),
+        };
+
+        let Port { services, peers, .. } = self;
+        let count_traffic = move |call| match peers.get() {
+            Some(peers) => peers.assign_connection(call),
+            None => Ok(call),
+        };
+        let service = InterceptorLayer::new(count_traffic).layer(DeadlineLayer.layer(services));
+        transport::serve(connections, Arc::default(), service, limits, stopping).await;
+    }
+}
+
+impl Announcement {
+    /// Serves `Describe`, and refuses all other calls. The refusal is not `Unimplemented`, from which
+    /// callers would conclude that this is an earlier version.
+    async fn respond(self: Arc<Self>, request: http::Request<Body>) -> http::Response<Body> {
+        if request.uri().path().split('/').nth(1) == Some(SERVICE_NAME) {
+            let Ok(response) = JoiningServer::from_arc(self).call(request).await;
+            return response;
+        }
+
+        let is_seed = self.description.lock().seed.is_some();
+        let refusal =
+            if is_seed { cluster_mismatch() } else { Status::unavailable("tenure: this member is starting") };
+        refusal.into_http()
+    }
+}
+
+#[tonic::async_trait]
+impl Joining for Announcement {
+    async fn describe(&self, _: Request<DescribeRequest>) -> Result<Response<ClusterDescription>, Status> {
+        let description = self.description.lock().clone();
+        Ok(Response::new(ClusterDescription { unix_ms: self.clock.unix_ms(), ..description }))
+    }
+}
