@@ -132,8 +132,7 @@ def test_the_watch_of_a_limited_user_survives_an_invalid_auth_token(member):
     ):
         changes = db.kv.watch("k")
         member.kill()
-        for scope in db._client._scopes._by_loop.values():
-            scope.cluster._token = "expired.1"
+        db._client._scopes.pin.timeline.token = "expired.1"
         member.start()
         root.kv.put("k", "after")
         assert take(changes).pair.text == "after"

@@ -21,6 +21,7 @@ from ._resolver import Instance
 from .errors import (
     Busy,
     Closed,
+    ClusterChanged,
     Compacted,
     Deadlock,
     Error,
@@ -39,6 +40,7 @@ __all__ = [
     "Change",
     "Client",
     "Closed",
+    "ClusterChanged",
     "Compacted",
     "Compare",
     "Contender",

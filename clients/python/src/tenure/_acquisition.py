@@ -18,7 +18,7 @@ from ._latch import Interrupted, Latch, unless, wait_any
 from ._options import ATTEMPT_TIMEOUT
 from ._responses import Message
 from ._scope import Scope, Scopes
-from .errors import Busy, Error, Lost, OutcomeUnknown, Refused, Unavailable
+from .errors import Busy, ClusterChanged, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
 
 #: Seconds after which a waiter repeats its request even if no report calls for it.
 _REPEAT_AFTER = 30.0
@@ -193,7 +193,7 @@ class Acquisition(abc.ABC):
         while True:
             try:
                 return await self._end_in_any_state()
-            except Lost:
+            except (Lost, Stale):
                 return
             except Error as error:
                 log.warning("cannot release %s yet: %s", self.subject, error)
@@ -212,6 +212,10 @@ class Acquisition(abc.ABC):
             await asyncio.sleep(_LATE_REQUEST)
             await self._leave()
 
+    async def call(self, path: str, request: Message) -> Message:
+        """Send a request that names this acquisition. No cluster with another ID receives it."""
+        return await self.cluster.call(path, request, timeline=self.session.timeline)
+
     async def _send(self, path: str, request: Message, give_up: float, wait: float = 0.0) -> Message:
         """Send the request. Return an empty message if the cluster is unavailable before `give_up`."""
         # Keeps a request from starting after the end.
@@ -223,6 +227,9 @@ class Acquisition(abc.ABC):
 
         try:
             response = await self.cluster.call(path, request, wait=wait, sent=self._unanswered)
+        except ClusterChanged:
+            self.check()
+            raise
         except (Unavailable, OutcomeUnknown) as error:
             if _clock.now() >= give_up:
                 raise

@@ -16,8 +16,9 @@ from ._http import Broken, NotConnected, Silent
 from ._latch import Latch, ignore_error, wait_any
 from ._options import ATTEMPT_TIMEOUT, Options
 from ._pool import Pool
-from ._responses import Fault, Message, decode, needs_login
-from .errors import Closed, Error, OutcomeUnknown, Refused, Unavailable
+from ._responses import Fault, Message, Mismatch, decode, needs_login, revision_of
+from ._timeline import Pin, Timeline
+from .errors import Closed, ClusterChanged, Error, OutcomeUnknown, Refused, Stale, Unavailable
 
 _Result = TypeVar("_Result")
 Probe = Callable[[], Awaitable[bool]]
@@ -30,23 +31,34 @@ _SILENCE_MAX = 13.0
 _STREAM_HEADERS = "Grpc-Metadata-Hasleader: true\r\nGrpc-Metadata-Tenure-Heartbeat: true\r\n"
 #: Stands for the token of a client that logged in while authentication was disabled.
 _AUTH_DISABLED = "authentication disabled"
+#: Reads, and calls that depend on no earlier state. Only these are repeated in a new cluster.
+_STATELESS = {
+    "/v1/elections/history",
+    "/v1/elections/leader",
+    "/v1/locks/check-token",
+    "/v1/locks/inspect",
+    "/v1/registry/register",
+    "/v1/sessions/open",
+    "/v3/kv/range",
+    "/v3/kv/txn",
+    "/v3/lease/grant",
+}
 _JSON = json.JSONEncoder(separators=(",", ":"))
 
 
 class Cluster:
     """The members of a cluster, and the tasks that use them. Belongs to one event loop."""
 
-    def __init__(self, options: Options, on_contact: Callable[[bool], None]) -> None:
+    def __init__(self, options: Options, pin: Pin, on_contact: Callable[[bool], None]) -> None:
         """`on_contact` receives whether a member responded, after each attempt."""
         self.options = options
+        self.pin = pin
         self.loop = asyncio.get_running_loop()
         self._on_contact = on_contact
         self._members = [Pool(address, options) for address in options.addresses]
         self._current = self._members[0]
         self._slots = asyncio.Semaphore(_CALLS_MAX)
-        #: `None` until authenticated; `_AUTH_DISABLED` if the cluster needs no authentication.
-        self._token: str | None = None
-        self._logins: dict[Pool, asyncio.Task[None]] = {}
+        self._logins: dict[tuple[Pool, Timeline], asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         #: Interrupts the calls in progress.
         self._aborted = Latch()
@@ -82,12 +94,19 @@ class Cluster:
         wait: float = 0.0,
         repeat: bool = True,
         sent: list[float] | None = None,
+        timeline: Timeline | None = None,
     ) -> Message:
         """Send a request until a member responds.
 
         `wait` is the time for which the server may hold the response. Without `repeat`, a request
         that may have been executed is not sent again. The time of each sending is appended to `sent`.
+        A request that depends on a `timeline` is sent in no other; `Stale` means that it has ended before.
         """
+        if timeline is not None and timeline.ended.reason:
+            raise Stale(f"{timeline.ended.reason}; nothing was written")
+        if timeline is None and not (repeat and path in _STATELESS):
+            timeline = self.pin.timeline
+
         give_up = _clock.now() + wait + self.options.timeout
         # A frozen member must not use up a short time limit.
         patience = min(ATTEMPT_TIMEOUT, self.options.timeout / min(len(self._members), 2))
@@ -96,24 +115,30 @@ class Cluster:
         attempts = 0
         may_be_done = False
         failure = f"more than {_CALLS_MAX} calls are in progress"
+        foreign: dict[Pool, Fault] = {}
 
         while True:
             try:
                 # A call that waits must not delay the release that it waits for.
                 async with contextlib.AsyncExitStack() if wait else self._slots:
-                    left = give_up - _clock.now()
-                    if left <= 0 or aborted.reason:
-                        break
                     if not repeat:
                         # Lets the loop notice connections that members have closed. A request on one
                         # of them would have an unknown outcome for nothing.
                         await asyncio.sleep(0)
                         await asyncio.sleep(0)
+                    self._check(timeline, foreign)
+                    member = self._current
+                    left = give_up - _clock.now()
+                    if left <= 0 or aborted.reason:
+                        break
                     return await self.once(path, message, left, wait + patience if repeat else left, sent)
             except Fault as fault:
+                if fault.is_foreign:
+                    foreign[member] = fault
+                self._check(timeline, foreign)
                 attempts += 1
                 may_be_done |= fault.may_be_done
-                failure = f"{fault} (after {attempts} attempts)"
+                failure = f"{next(iter(foreign.values()), fault)} (after {attempts} attempts)"
                 if may_be_done and not repeat:
                     raise OutcomeUnknown(str(fault)) from None
 
@@ -140,10 +165,11 @@ class Cluster:
         """
         member = self._current
         give_up = _clock.now() + timeout
-        token = await self._authenticate(member, min(timeout, patience))
-        with self._attempt(member, token):
-            request = _request(member, path, message, token)
-            response = await self._exchange(member, request, give_up, patience, sent)
+        timeline = self.pin.timeline
+        token = await self._authenticate(member, timeline, min(timeout, patience))
+        with self._attempt(member, timeline, token):
+            request = _request(member, timeline, path, message, token)
+            response = await self._exchange(member, timeline, request, give_up, patience, sent)
 
         self._on_contact(True)
         return response
@@ -156,6 +182,7 @@ class Cluster:
 
         An empty message follows each break and each opening. `request` may be changed for the next
         opening. A stream that is quiet for `silence` seconds is reopened, unless `probe` returns true.
+        Raise `ClusterChanged` when the timeline ends, or if all members are foreign.
         """
         messages = self._messages(path, request, silence, probe)
         try:
@@ -167,34 +194,41 @@ class Cluster:
         self, path: str, request: Message, silence: float, probe: Probe | None
     ) -> AsyncGenerator[Message, None]:
         backoff = Backoff()
+        timeline = self.pin.timeline
+        foreign: dict[Pool, Fault] = {}
         while not self.is_closed:
+            self._check(timeline, foreign)
             member = self._current
             opened = _clock.now()
-            with contextlib.suppress(Fault), contextlib.ExitStack() as cleanup:
-                token = await self._authenticate(member, ATTEMPT_TIMEOUT)
-                cleanup.enter_context(self._attempt(member, token))
-                connection = await member.take(ATTEMPT_TIMEOUT)
-                cleanup.callback(member.give_back, connection, False)
-                member.streams.add(connection)
+            try:
+                with contextlib.ExitStack() as cleanup:
+                    token = await self._authenticate(member, timeline, ATTEMPT_TIMEOUT)
+                    cleanup.enter_context(self._attempt(member, timeline, token))
+                    connection = await member.take(ATTEMPT_TIMEOUT)
+                    cleanup.callback(member.give_back, connection, False)
+                    member.streams.add(connection)
 
-                connection.patience = ATTEMPT_TIMEOUT
-                connection.deadline = math.inf
-                status = await connection.send(_request(member, path, request, token, _STREAM_HEADERS))
-                if status != 200:
-                    decode(status, await connection.read_all())
-                self._on_contact(True)
-                yield {}
+                    connection.patience = ATTEMPT_TIMEOUT
+                    connection.deadline = math.inf
+                    opening = _request(member, timeline, path, request, token, _STREAM_HEADERS)
+                    status = await connection.send(opening)
+                    if status != 200:
+                        self._decode(timeline, status, await connection.read_all())
+                    self._on_contact(True)
+                    yield {}
 
-                connection.patience = silence
-                while True:
-                    try:
-                        line = await connection.read_line()
-                    except Silent:
-                        if probe is not None and await probe():
-                            continue
-                        raise
-                    if line.strip() and (message := decode(200, line)):
-                        yield message
+                    connection.patience = silence
+                    while True:
+                        try:
+                            line = await connection.read_line()
+                        except Silent:
+                            if probe is not None and await probe():
+                                continue
+                            raise
+                        if line.strip() and (message := self._decode(timeline, 200, line)):
+                            yield message
+            except Fault as fault:
+                foreign = {**foreign, member: fault} if fault.is_foreign else {}
 
             if _clock.now() - opened > ATTEMPT_TIMEOUT:
                 backoff = Backoff()
@@ -203,37 +237,72 @@ class Cluster:
         raise Closed
 
     async def _exchange(
-        self, member: Pool, request: bytes, give_up: float, patience: float, sent: list[float] | None
+        self,
+        member: Pool,
+        timeline: Timeline,
+        request: bytes,
+        give_up: float,
+        patience: float,
+        sent: list[float] | None,
     ) -> Message:
         aborted = self._aborted
         connection = await member.take(min(give_up - _clock.now(), patience))
         try:
             if aborted.reason:
                 raise NotConnected("the client was closed")
+            if timeline.ended.reason:
+                raise NotConnected(timeline.ended.reason)
             connection.patience = patience
             connection.deadline = give_up
             if sent is not None:
                 sent.append(_clock.now())
-            return decode(await connection.send(request), await connection.read_all())
+            return self._decode(timeline, await connection.send(request), await connection.read_all())
         finally:
             member.give_back(connection, not self.is_closed)
 
+    def _check(self, timeline: Timeline | None, foreign: dict[Pool, Fault]) -> None:
+        """Raise `ClusterChanged` if `timeline` has ended, or if all members were skipped as `foreign`."""
+        if timeline is not None and timeline.ended.reason:
+            raise ClusterChanged(timeline.ended.reason) from None
+        if len(foreign) == len(self._members):
+            raise ClusterChanged(str(foreign[self._current])) from None
+
+    def _decode(self, timeline: Timeline, status: int, body: bytes) -> Message:
+        """Return a response, or one message of a stream, only if it belongs to `timeline`."""
+        try:
+            message = decode(status, body)
+        except Mismatch as refusal:
+            self.pin.observe(refusal.cluster_id, refusal.revision, False)
+            raise
+
+        # etcd and Tenure 0.2.0 ignore the ID in a request, so they have executed it.
+        self.pin.observe(int(message.get("header", {}).get("cluster_id", 0)), revision_of(message), True)
+        if timeline.ended.reason:
+            raise Fault(timeline.ended.reason, True)
+        return message
+
     @contextlib.contextmanager
-    def _attempt(self, member: Pool, token: str) -> Iterator[None]:
+    def _attempt(self, member: Pool, timeline: Timeline, token: str) -> Iterator[None]:
         """Convert the failures that a retry can cure into `Fault`, and prepare that retry."""
         try:
             yield
         except (NotConnected, Broken, Fault, Error) as error:
             if self.options.user and needs_login(error):
-                if self._token == token:
-                    self._token = None
+                if timeline.token == token:
+                    timeline.token = None
                 raise Fault(str(error), False) from None
             if isinstance(error, Error):
                 raise
 
-            self._leave(member, error)
+            if timeline.ended.reason:
+                # Behind a proxy, streams may still lead to the previous cluster.
+                member.close_streams(timeline.ended.reason)
+            else:
+                self._leave(member, error)
+
+            is_foreign = isinstance(error, Fault) and error.is_foreign
             may_be_done = error.may_be_done if isinstance(error, Fault) else isinstance(error, Broken)
-            raise Fault(f"{member.address.text}: {error}", may_be_done) from None
+            raise Fault(f"{member.address.text}: {error}", may_be_done, is_foreign=is_foreign) from None
 
     def _leave(self, member: Pool, error: Exception) -> None:
         """Send later calls, and the streams of `member`, to the next member."""
@@ -245,44 +314,50 @@ class Cluster:
         self._on_contact(False)
         self._current = self._members[(self._members.index(member) + 1) % len(self._members)]
         if self._current is not member:
-            for connection in member.streams:
-                connection.close("the client moved to another member")
+            member.close_streams("the client moved to another member")
 
-    async def _authenticate(self, member: Pool, timeout: float) -> str:
+    async def _authenticate(self, member: Pool, timeline: Timeline, timeout: float) -> str:
         """Return the auth token. Concurrent calls share one login, which outlives their time limits."""
-        if self._token is not None or not self.options.user:
-            return self._token or ""
+        if timeline.token is not None or not self.options.user:
+            return timeline.token or ""
 
-        login = self._logins.get(member)
+        login = self._logins.get((member, timeline))
         if login is None or login.done():
-            login = self._logins[member] = self.spawn(self._log_in(member))
+            login = self._logins[member, timeline] = self.spawn(self._log_in(member, timeline))
             login.add_done_callback(ignore_error)
         await asyncio.wait([login], timeout=min(timeout, ATTEMPT_TIMEOUT))
 
-        with self._attempt(member, ""):
-            if self._token is None:
+        with self._attempt(member, timeline, ""):
+            if timeline.token is None:
                 if not login.done() or login.cancelled():
                     raise NotConnected("no response to the authentication request")
                 login.result()
-        return self._token or ""
+        return timeline.token or ""
 
-    async def _log_in(self, member: Pool) -> None:
+    async def _log_in(self, member: Pool, timeline: Timeline) -> None:
         name, _, password = self.options.user.partition(":")
-        request = _request(member, "/v3/auth/authenticate", {"name": name, "password": password}, "")
+        request = _request(
+            member, timeline, "/v3/auth/authenticate", {"name": name, "password": password}, ""
+        )
         try:
-            response = await self._exchange(member, request, math.inf, ATTEMPT_TIMEOUT * 2, None)
+            response = await self._exchange(member, timeline, request, math.inf, ATTEMPT_TIMEOUT * 2, None)
         except (Broken, Fault) as error:
-            raise NotConnected(str(error)) from None
+            # The calls that wait for this login were not sent.
+            raise Fault(str(error), False, is_foreign=isinstance(error, Fault) and error.is_foreign) from None
         except Refused as error:
             if "authentication is not enabled" not in str(error):
                 raise
             response = {"token": _AUTH_DISABLED}
-        self._token = response.get("token", "")
+        timeline.token = response.get("token", "")
 
 
-def _request(member: Pool, path: str, message: Message, token: str, headers: str = "") -> bytes:
+def _request(
+    member: Pool, timeline: Timeline, path: str, message: Message, token: str, headers: str = ""
+) -> bytes:
     body = _JSON.encode(message).encode()
     head = f"POST {path} HTTP/1.1\r\nHost: {member.address.host_header}\r\nContent-Length: {len(body)}\r\n"
+    if timeline.cluster_id:
+        head += f"Grpc-Metadata-Tenure-Cluster-Id: {timeline.cluster_id:x}\r\n"
     if token == _AUTH_DISABLED:
         # Once it is enabled, the server asks for a login instead of using the client's certificate.
         head += "Grpc-Metadata-Tenure-Has-Password: true\r\n"

@@ -177,7 +177,8 @@ class Term(Held):
         """Publish a new value for this leader. Raise `Stale` if the term has ended."""
         self._sequence += 1
         request = {"name": self._name, "token": self.token, "seq": self._sequence, "value": value}
-        response = await self._acquisition.scopes.call("/v1/elections/proclaim", request)
+        scopes = self._acquisition.scopes
+        response = await scopes.call("/v1/elections/proclaim", request, timeline=self.session.timeline)
         if response.get("outcome") == "NOT_CURRENT":
             raise Stale("the term is over; nothing was proclaimed")
 
@@ -307,8 +308,8 @@ class _Campaign(Acquisition):
             self._revoke(str(error))
 
     async def _release(self) -> bool:
-        response = await self.cluster.call("/v1/elections/resign", {"name": self.name, "token": self.token})
+        response = await self.call("/v1/elections/resign", {"name": self.name, "token": self.token})
         return response.get("outcome") == "RESIGNED"
 
     async def _leave(self) -> None:
-        await self.cluster.call("/v1/elections/withdraw", self._identity)
+        await self.call("/v1/elections/withdraw", self._identity)

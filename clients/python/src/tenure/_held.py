@@ -25,7 +25,7 @@ class Held:
         #: Proves the grant in the header `tenure-guard` of a write.
         self.guard = "\n".join(str(guard["text"]) for guard in guards)
         #: Keys and values, whose writes fail with `Stale` once the grant has ended.
-        self.kv = Kv(acquisition.scopes, [guard["compare"] for guard in guards])
+        self.kv = Kv(acquisition.scopes, [guard["compare"] for guard in guards], acquisition.session.timeline)
         self.session: Session = acquisition.session
         self.loss = acquisition.loss
 

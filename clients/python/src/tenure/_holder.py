@@ -139,8 +139,9 @@ class HolderSession(Session):
 
     async def _end_batch(self, cluster: Cluster) -> None:
         ids = list(self._to_end)[:_ENDS_PER_CALL]
+        request = {"session": self.id, "acquisition_ids": ids}
         try:
-            await cluster.call("/v1/sessions/end-acquisitions", {"session": self.id, "acquisition_ids": ids})
+            await cluster.call("/v1/sessions/end-acquisitions", request, timeline=self.timeline)
         finally:
             # After a failure, the callers decide whether to retry.
             self._to_end.difference_update(ids)
@@ -168,7 +169,7 @@ class HolderSession(Session):
 
         for acquisition in list(self.acquisitions):
             acquisition.discard()
-        if not self.is_overdue:
+        if not self.is_overdue and not self.timeline.ended.reason:
             await self.cluster.call("/v1/sessions/close", {"session": self.id})
 
     def _on_lost(self) -> None:

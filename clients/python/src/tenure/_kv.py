@@ -15,7 +15,8 @@ from ._feed import Feed, Sink
 from ._options import ATTEMPT_TIMEOUT
 from ._responses import Message, revision_of
 from ._scope import Scopes
-from .errors import Compacted, OutcomeUnknown, Stale, Unavailable
+from ._timeline import Timeline
+from .errors import ClusterChanged, Compacted, OutcomeUnknown, Stale, Unavailable
 
 #: Keys and values are bytes. Text stands for its UTF-8 form.
 Text = Union[str, bytes]
@@ -166,9 +167,13 @@ class TxnResult:
 class Kv:
     """Keys and values. With a guard, writes fail with `Stale` once the lock or term has ended."""
 
-    def __init__(self, scopes: Scopes, compares: Sequence[Message] = ()) -> None:
+    def __init__(
+        self, scopes: Scopes, compares: Sequence[Message] = (), timeline: Timeline | None = None
+    ) -> None:
         self._scopes = scopes
         self._compares = list(compares)
+        #: The only timeline in which the guard can hold.
+        self._timeline = timeline
 
     async def get(self, key: Text) -> Pair | None:
         """Return a key, or `None` if it does not exist."""
@@ -179,7 +184,7 @@ class Kv:
         """Return all keys with a prefix, in order, as of one revision, which the result carries."""
         limit = max(limit, 0)
         for _ in range(_LIST_RESTARTS):
-            with contextlib.suppress(Compacted):
+            with contextlib.suppress(Compacted, ClusterChanged, Stale):
                 return await self._list(prefix, limit)
         return await self._list(prefix, limit)
 
@@ -187,9 +192,10 @@ class Kv:
         request = _range(prefix, True)
         pairs = Listing()
         size = _FIRST_PAGE_KEYS
+        timeline = self._scopes.pin.timeline
         while True:
             request["limit"] = min(size, limit - len(pairs)) if limit else size
-            response = await self._scopes.call("/v3/kv/range", request)
+            response = await self._scopes.call("/v3/kv/range", request, timeline=timeline)
             page = [_pair(kv) for kv in response.get("kvs", [])]
             pairs.extend(page)
             # The headers of later pages have the current revision, not the requested one.
@@ -251,7 +257,7 @@ class Kv:
 
     async def _guarded(self, operation: Message) -> Message:
         request = {"compare": self._compares, "success": [operation]}
-        done = await self._scopes.call("/v3/kv/txn", request, repeat=False)
+        done = await self._scopes.call("/v3/kv/txn", request, repeat=False, timeline=self._timeline)
         if not done.get("succeeded"):
             raise Stale(
                 "the guard does not hold: the grant has ended; stop, and acquire again before writing"
@@ -260,6 +266,13 @@ class Kv:
 
 
 async def _watch(keys: Message, after: int, cluster: Cluster, sink: Sink[Change]) -> None:
+    try:
+        await _watch_timeline(keys, after, cluster, sink)
+    except ClusterChanged as error:
+        raise Compacted(f"{error}; read the keys again", reason=error.reason) from None
+
+
+async def _watch_timeline(keys: Message, after: int, cluster: Cluster, sink: Sink[Change]) -> None:
     # Reads a watched key, as the user may have no permission for any other.
     read = ("/v3/kv/range", {"key": keys["key"], "count_only": True})
     # The greatest revision that the cluster is known to have reached.
@@ -282,9 +295,12 @@ async def _watch(keys: Message, after: int, cluster: Cluster, sink: Sink[Change]
                 has_heartbeats = False
                 # The member may only be lagging, which a linearizable read rules out.
                 while revision < reached:
-                    with contextlib.suppress(Unavailable, OutcomeUnknown):
+                    try:
                         if (revision := revision_of(await cluster.call(*read))) < reached:
                             raise Compacted("the cluster has lost history; read the keys again")
+                    except (Unavailable, OutcomeUnknown) as error:
+                        if isinstance(error, ClusterChanged):
+                            raise
             elif message.get("events"):
                 # A message has whole revisions.
                 for change in map(_change, message["events"]):

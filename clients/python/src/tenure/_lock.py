@@ -325,11 +325,11 @@ class _LockAcquisition(Acquisition):
         if len(self.grants) > 1:
             return False
         grant = {"name": self._lock.names[0], "token": self.token, "acquisition_id": self.id}
-        response = await self.cluster.call("/v1/locks/release", {**self._identity, **grant})
+        response = await self.call("/v1/locks/release", {**self._identity, **grant})
         return response.get("outcome") == "RELEASED"
 
     async def _leave(self) -> None:
-        await self.cluster.call("/v1/locks/leave", {**self._identity, "names": self._lock.names})
+        await self.call("/v1/locks/leave", {**self._identity, "names": self._lock.names})
 
     async def _follow(self, name: str) -> None:
         await wait_any(self._has_listener, timeout=_FOLLOW_AFTER)

@@ -8,7 +8,7 @@ from ._callbacks import log
 from ._cluster import Cluster
 from ._feed import Sink
 from ._responses import Message
-from .errors import OutcomeUnknown, Unavailable
+from .errors import ClusterChanged, OutcomeUnknown, Unavailable
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,12 @@ class Event:
 async def observe(name: str, cluster: Cluster, sink: Sink[Event]) -> None:
     """Send the events of an election to `sink`. After a restore, start again from the current state."""
     while True:
-        await _observe_until_restore(name, cluster, sink)
+        timeline = cluster.pin.timeline
+        try:
+            await _observe_until_restore(name, cluster, sink)
+        except ClusterChanged:
+            if not timeline.ended.reason:
+                raise
         log.warning("election %s has lost history; observing from its current state", name)
 
 
@@ -92,6 +97,8 @@ async def _is_on_record(name: str, cluster: Cluster, epoch: int, token: int, has
                     return True
                 term = leader_of(terms[0])
             return term.epoch == epoch and token in (0, term.token)
+        except ClusterChanged:
+            raise
         except (Unavailable, OutcomeUnknown):
             continue
 

@@ -245,7 +245,7 @@ class Job:
         request = {"compare": [grant.grants[0]["guard"]["compare"]], "success": [{"request_txn": inner}]}
 
         with _naming("write", self._key):
-            response = await _despite_outage(lambda: grant.cluster.call("/v3/kv/txn", request))
+            response = await _despite_outage(lambda: grant.call("/v3/kv/txn", request))
         if not response.get("succeeded"):
             raise Stale(_STALE)
         return _found(response["responses"][0]["response_txn"])

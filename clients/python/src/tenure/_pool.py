@@ -58,6 +58,11 @@ class Pool:
         while self._idle:
             self._idle.pop()[1].close()
 
+    def close_streams(self, reason: str) -> None:
+        """Close the connections that carry streams."""
+        for connection in self.streams:
+            connection.close(reason)
+
     def close(self) -> None:
         """Close all connections, which fails the requests on them."""
         self.close_idle()

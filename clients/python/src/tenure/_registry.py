@@ -38,6 +38,8 @@ class Registered:
         self._drain: Message | None = None
         #: The registry has lost the record, and the new one may still lack the drain.
         self._is_recreated = False
+        #: The timeline in which the instance was last registered.
+        self._timeline = scopes.pin.timeline
         self._check: Check | None = None
         self._checking: asyncio.Task[None] | None = None
         self._replaced: list[Callable[[], object]] = []
@@ -211,12 +213,15 @@ class Registered:
             "note": self._note,
             "takeover": takeover,
         }
-        return await self._scopes.call("/v1/registry/register", request)
+        response = await self._scopes.call("/v1/registry/register", request)
+        self._timeline = self._scopes.pin.timeline
+        return response
 
     async def _register_again(self) -> bool:
         """Register what the registry has lost. Return false if another process has taken the ID."""
         self._is_recreated = True
-        told = await self._register(False)
+        # A restore can bring back an earlier process with this ID. A later one is never replaced.
+        told = await self._register(bool(self._timeline.ended.reason))
         known = told.get("instance", {}).get("registration", {})
         is_ours = int(known.get("incarnation", 0)) == self._registration["incarnation"]
         return told.get("outcome") == "REGISTERED" or (told.get("outcome") == "SUPERSEDED" and is_ours)
@@ -226,7 +231,7 @@ class Registered:
         round_trip = 0.0
         while True:
             due = sent + self._ttl / 3 * random.uniform(0.9, 1.1)
-            await wait_any(self._changed, timeout=due - _clock.now())
+            await wait_any(self._changed, self._timeline.ended, timeout=due - _clock.now())
             self._changed = Latch()
             now = _clock.now()
             heartbeat = {
@@ -243,7 +248,7 @@ class Registered:
                 )
                 round_trip = _clock.now() - now
                 result = told["results"][0]
-                if result.get("outcome") == "NOT_REGISTERED":
+                if result.get("outcome") == "NOT_REGISTERED" or self._timeline.ended.reason:
                     result = {"outcome": "ALIVE" if await self._register_again() else "SUPERSEDED"}
                 if self._is_recreated and result.get("outcome") == "ALIVE":
                     await self._restore_drain()

@@ -117,9 +117,12 @@ class _View:
 
     async def follow(self, cluster: Cluster) -> None:
         while True:
+            timeline = cluster.pin.timeline
             try:
                 await self._watch(cluster)
             except Error as error:
+                if timeline.ended.reason:
+                    continue
                 log.warning("cannot watch service %s: %s", self.service, error)
                 self.failure = error
                 self.settled.set("failed")

@@ -16,7 +16,7 @@ _CANCELLED, _UNKNOWN, _DEADLINE, _NOT_FOUND, _FAILED_PRECONDITION = 1, 2, 4, 5, 
 _ABORTED, _OUT_OF_RANGE, _INTERNAL, _UNAVAILABLE = 10, 11, 13, 14
 #: The server reports by these texts and reasons that a request was not executed.
 _NOT_DONE = ("etcdserver: no leader", "etcdserver: too many requests")
-_REASONS_NOT_DONE = ("NO_LEADER", "OVERLOADED", "NO_QUORUM")
+_REASONS_NOT_DONE = ("NO_LEADER", "OVERLOADED", "NO_QUORUM", "NOT_SERVING")
 #: After these texts, logging in again helps.
 _LOGIN_NEEDED = ("invalid auth token", "user name is empty", "revision of auth store is old")
 
@@ -24,10 +24,21 @@ _LOGIN_NEEDED = ("invalid auth token", "user name is empty", "revision of auth s
 class Fault(Exception):
     """One attempt failed, and another one may succeed."""
 
-    def __init__(self, text: str, may_be_done: bool) -> None:
+    def __init__(self, text: str, may_be_done: bool, *, is_foreign: bool = False) -> None:
         super().__init__(text)
         #: The call may have been executed.
         self.may_be_done = may_be_done
+        #: The member belongs to a cluster that the client does not follow.
+        self.is_foreign = is_foreign
+
+
+class Mismatch(Fault):
+    """A member has refused a request that named another cluster ID than its own."""
+
+    def __init__(self, text: str, metadata: Message) -> None:
+        super().__init__(text, False)
+        self.cluster_id = int(metadata.get("cluster_id", "0"), 16)
+        self.revision = int(metadata.get("revision", 0))
 
 
 def needs_login(error: Exception) -> bool:
@@ -83,6 +94,8 @@ def _error_of(told: Message) -> Exception:
         return Compacted(text, code, reason)
     if code == _FAILED_PRECONDITION and (reason == "STALE_TOKEN" or text.startswith("tenure: the guard")):
         return Stale(text)
+    if code == _FAILED_PRECONDITION and reason == "CLUSTER_CHANGED":
+        return Mismatch(text, details[0].get("metadata", {}))
     if code == _NOT_FOUND and reason == "SESSION_GONE":
         return Lost(text)
     return Refused(text, code, reason)

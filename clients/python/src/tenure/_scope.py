@@ -17,6 +17,7 @@ from ._latch import Interrupted, Latch, ignore_error, schedule, unless, wait_any
 from ._options import Options
 from ._responses import Message
 from ._session import CLOSED, Session
+from ._timeline import Pin, Timeline
 from .errors import Closed, Error, Lost
 
 #: Seconds that the end of the program or of an event loop waits for the cluster.
@@ -49,8 +50,8 @@ class ConnectionState:
 class Scope:
     """The connections, sessions and registrations of one client on one event loop."""
 
-    def __init__(self, options: Options, state: ConnectionState) -> None:
-        self.cluster = Cluster(options, self._on_contact)
+    def __init__(self, options: Options, pin: Pin, state: ConnectionState) -> None:
+        self.cluster = Cluster(options, pin, self._on_contact)
         self.process = os.getpid()
         self.closed = Latch()
         #: The call that closed it has returned, so the application's next call gets a new scope.
@@ -175,6 +176,7 @@ class Scopes:
     def __init__(self, options: Options, ttl: int) -> None:
         self.options = options
         self.ttl = ttl
+        self.pin = Pin()
         self.state = ConnectionState()
         #: How often the application has closed the client.
         self.closings = 0
@@ -186,7 +188,7 @@ class Scopes:
         loop = asyncio.get_running_loop()
         if loop not in self._by_loop:
             self._forget(lambda scope: scope.cluster.loop.is_closed())
-            self._by_loop[loop] = Scope(self.options, self.state)
+            self._by_loop[loop] = Scope(self.options, self.pin, self.state)
         return self._by_loop[loop]
 
     def open(self) -> Scope:
@@ -219,11 +221,13 @@ class Scopes:
         self.closings += 1
         _close_all(self._by_loop)
 
-    async def call(self, path: str, request: Message, *, repeat: bool = True) -> Message:
+    async def call(
+        self, path: str, request: Message, *, repeat: bool = True, timeline: Timeline | None = None
+    ) -> Message:
         """Send a request of the application."""
         scope = self._for_new_call()
         await scope.settle()
-        return await scope.cluster.call(path, request, repeat=repeat)
+        return await scope.cluster.call(path, request, repeat=repeat, timeline=timeline)
 
     async def lease(self, ttl: int) -> Session:
         """Grant a lease that ends with the client."""
@@ -241,7 +245,7 @@ class Scopes:
         """Return the current scope. This reopens a closed client, so background work must not use it."""
         scope = self.current()
         if scope.is_retired:
-            scope = Scope(self.options, self.state)
+            scope = Scope(self.options, self.pin, self.state)
             self._by_loop[scope.cluster.loop] = scope
         return scope
 

@@ -40,6 +40,10 @@ class Session:
         self._timer = cluster.loop.call_soon(self._watch_deadline)
         self.loss.on_set(lambda _: schedule(cluster.loop, self._on_lost))
 
+        self.timeline = cluster.pin.timeline
+        unsubscribe = self.timeline.ended.on_set(self._on_cluster_change)
+        self.loss.on_set(lambda _: unsubscribe())
+
     @staticmethod
     async def grant(cluster: Cluster, ttl: int) -> Session:
         """Grant a plain etcd lease."""
@@ -99,6 +103,7 @@ class Session:
 
         self.loss.set(CLOSED)
         try:
+            # Also in a later timeline, which may have restored the lease. Its random ID is this client's.
             await self.cluster.call("/v3/lease/revoke", {"ID": self.id})
         except Refused as error:
             if error.code != NOT_FOUND:
@@ -107,6 +112,11 @@ class Session:
     def _watch_deadline(self) -> None:
         if left := self.remaining:
             self._timer = self.cluster.loop.call_later(min(left, _clock.TICK), self._watch_deadline)
+
+    def _on_cluster_change(self, reason: str) -> None:
+        # The callbacks of an inherited session belong to the parent's event loop.
+        if not self.is_inherited:
+            self.loss.set(reason)
 
     def _on_lost(self) -> None:
         self._timer.cancel()
@@ -136,7 +146,7 @@ class Session:
                 return
             except (Fault, Error) as error:
                 # Any other error is retried, more often as the deadline approaches.
-                if isinstance(error, Refused):
+                if isinstance(error, Refused) or (isinstance(error, Fault) and error.is_foreign):
                     self._refusal = str(error)
                 self._on_renewal(error)
                 await asyncio.sleep(min(backoff.pause(), max(self.remaining / 8, 0.02)))

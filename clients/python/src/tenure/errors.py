@@ -15,6 +15,16 @@ class OutcomeUnknown(Error):
     """The call may have been executed: its response was lost. Look at the result before repeating it."""
 
 
+class ClusterChanged(OutcomeUnknown):
+    """The call met another cluster ID, as after a restore. It may have been executed in either cluster.
+
+    Later calls go to the new cluster, unless it is behind or the client has left it before.
+    """
+
+    #: As in `Refused`.
+    reason = "CLUSTER_CHANGED"
+
+
 class Busy(Error):
     """The lock or term was not granted before the timeout."""
 

@@ -131,6 +131,8 @@ class ToozDriver(
         access = {name: given[name] for name in ("ca", "cert", "key", "user") if name in given}
         self._client = Client(endpoints, ttl=self._ttl, **access)
         self._lease: Lease | None = None
+        #: The IDs of lost leases, which a restore can bring back.
+        self._lost_leases: set[int] = set()
         self._leading: dict[bytes, Locked] = {}
         #: This member's encoded capabilities and the lease of its key, by group.
         self._memberships: dict[bytes, tuple[bytes, int]] = {}
@@ -158,6 +160,7 @@ class ToozDriver(
                     self._lease.check()
                     return self._lease.id
                 # The server may still have its keys.
+                self._lost_leases.add(self._lease.id)
                 self._lease.close()
 
             self._lease = self._client.lease(self._ttl)
@@ -188,9 +191,14 @@ class ToozDriver(
         if not joined.succeeded:
             if not joined.found[0]:
                 raise coordination.GroupNotCreated(group_id)
+            owner = joined.found[1][0].lease
+            if owner in self._lost_leases:
+                self._client.kv.txn([Key(key).lease == owner], then=[Delete(key)])
+                return self._join(group_id, capabilities)
+
             # A key with this lease that is not on record stems from an attempt whose response was lost.
             is_on_record = self._memberships.get(group_id, (b"", 0))[1] == lease
-            if is_on_record or joined.found[1][0].lease != lease:
+            if is_on_record or owner != lease:
                 raise coordination.MemberAlreadyExist(group_id, self._member_id)
 
         self._memberships[group_id] = (capabilities, lease)

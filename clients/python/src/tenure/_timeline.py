@@ -1,0 +1,63 @@
+"""Ties a client to one cluster ID, and decides what a response with another one means.
+
+Every recovery draws a new cluster ID. Sessions, watches and logins belong to the ID that they began with.
+"""
+
+from __future__ import annotations
+
+from ._callbacks import log
+from ._latch import Latch
+from ._responses import Fault
+
+
+class Timeline:
+    """What a client knows of one cluster ID."""
+
+    def __init__(self, cluster_id: int) -> None:
+        #: 0 until the first response.
+        self.cluster_id = cluster_id
+        #: The highest revision seen.
+        self.revision = 0
+        #: The auth token, or `None` until authenticated.
+        self.token: str | None = None
+        #: The client has moved to another cluster ID, and never returns.
+        self.ended = Latch()
+
+
+class Pin:
+    """The current timeline of a client. It outlives `close`, and all event loops share it."""
+
+    def __init__(self) -> None:
+        self.timeline = Timeline(0)
+        self._known: dict[int, Timeline] = {}
+
+    def observe(self, cluster_id: int, revision: int, may_be_done: bool) -> None:
+        """Record a response. Follow another cluster unless it is behind or was left; then raise `Fault`."""
+        if not cluster_id:
+            return
+
+        current = self.timeline
+        if not current.cluster_id:
+            current.cluster_id = cluster_id
+            self._known[cluster_id] = current
+        if cluster_id == current.cluster_id:
+            current.revision = max(current.revision, revision)
+            return
+
+        # Two threads that notice the change together must agree on the successor.
+        is_new = cluster_id not in self._known
+        successor = self._known.setdefault(cluster_id, Timeline(cluster_id))
+        if successor.ended.reason or revision < current.revision:
+            text = (
+                f"the member belongs to cluster {cluster_id:x} at revision {revision}, but this client uses"
+                f" cluster {current.cluster_id:x} at revision {current.revision};"
+                " restart the application if the change is intended"
+            )
+            if is_new:
+                log.warning("skipping an endpoint: %s", text)
+            raise Fault(text, may_be_done, is_foreign=True)
+
+        successor.revision = max(successor.revision, revision)
+        self.timeline = successor
+        current.ended.set(f"the cluster ID has changed from {current.cluster_id:x} to {cluster_id:x}")
+        log.warning("%s, for example in a restore; all sessions are lost", current.ended.reason)

@@ -1,0 +1,317 @@
+"""Restores under a running client, and endpoints that lead to two clusters.
+
+Each test runs twice: as the server is, and with the cluster ID removed from all requests, which is how
+etcd and Tenure 0.2.0 treat them.
+"""
+
+import asyncio
+import contextlib
+import importlib.util
+import json
+import shutil
+import subprocess
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from support import PATIENCE, Member, Proxy, background, eventually, post, require
+
+from tenure import Client, ClusterChanged, Compacted, Lost, OutcomeUnknown, Stale, Unavailable, _cluster, aio
+
+#: A restored cluster waits for the longest TTL in its backup.
+TTL = 3
+#: For sessions that are in no backup, and must not end by their deadline.
+LONG_TTL = 600
+
+
+@pytest.fixture(params=["refused", "ignored"])
+def requests(request, monkeypatch):
+    """Record the path and the pinned cluster ID of each request."""
+    build = _cluster._request
+    sent = []
+
+    def record(member, timeline, path, *rest):
+        sent.append((path, timeline.cluster_id))
+        data = build(member, timeline, path, *rest)
+        return data.replace(b"Tenure-Cluster-Id", b"Ignored") if request.param == "ignored" else data
+
+    monkeypatch.setattr(_cluster, "_request", record)
+    return sent
+
+
+@pytest.fixture
+def first(member, requests):
+    start(member)
+    return member
+
+
+@pytest.fixture
+def second(member, tmp_path):
+    second = Member(member.program, tmp_path / "second")
+    start(second)
+    yield second
+    second.kill()
+
+
+def start(member):
+    member.start("--bcrypt-cost=4")
+    with Client(member.endpoint, timeout=PATIENCE) as db:
+        db.kv.get("k")
+
+
+def command(member, *arguments):
+    program = Path(member.program).with_name("tenure")
+    require(program.exists(), "the binary tenure beside tenured")
+    subprocess.run([program, *arguments], check=True)
+
+
+def cluster_id(member):
+    return int(post("/v3/maintenance/status", member.endpoint)["header"].get("cluster_id", 0))
+
+
+def back_up(member, *flags):
+    command(
+        member, f"--endpoints={member.endpoint}", *flags, "snapshot", "save", member.data.with_name("backup")
+    )
+
+
+def restore(member, *flags):
+    member.kill()
+    shutil.rmtree(member.data)
+    flags += (
+        "--name=m",
+        f"--initial-cluster=m={member.peer}",
+        f"--initial-advertise-peer-urls={member.peer}",
+    )
+    command(
+        member, "snapshot", "restore", member.data.with_name("backup"), f"--data-dir={member.data}", *flags
+    )
+    member.start("--bcrypt-cost=4")
+
+
+def enable_authentication(member):
+    post("/v3/auth/user/add", member.endpoint, name="root", password="example")
+    post("/v3/auth/user/grant", member.endpoint, user="root", role="root")
+    post("/v3/auth/enable", member.endpoint)
+
+
+def write(member, count):
+    with Client(member.endpoint, timeout=PATIENCE) as db:
+        for _ in range(count):
+            db.kv.put("other", "")
+
+
+def take(feed):
+    return background(next, feed).result(PATIENCE)
+
+
+def test_a_restore_ends_grants_and_leases_at_once_and_the_next_call_works(first, requests):
+    old = cluster_id(first)
+    back_up(first)
+    with Client(first.endpoint, ttl=LONG_TTL, timeout=PATIENCE) as db:
+        lease = db.lease(LONG_TTL)
+        term = db.election("e").lead().stand()
+        with pytest.raises(Lost, match=f"changed from {old:x}"), db.lock("job") as held:
+            waiter = background(db.lock("job").acquire)
+            eventually(lambda: db.lock("job").inspect().waiters)
+            restore(first)
+            assert db.kv.get("k") is None
+
+            assert (held.remaining, term.remaining) == (0, 0)
+            with pytest.raises(Lost):
+                lease.check()
+            with pytest.raises(Stale, match="cluster ID"):
+                held.kv.put("k", "late")
+            with pytest.raises(Stale, match="cluster ID"):
+                term.proclaim("late")
+
+        term.resign()
+        assert isinstance(waiter.exception(PATIENCE), Lost)
+        assert {path for path, pinned in requests if pinned not in (0, old)} <= {"/v3/kv/range"}
+        with db.lock("job", wait=0) as again:
+            assert again.token > held.token
+
+
+def test_a_restore_cancels_a_block_whose_lock_is_in_the_backup(first):
+    async def main():
+        async with aio.Client(first.endpoint, ttl=TTL, timeout=PATIENCE) as db:
+            with pytest.raises(Lost):
+                async with db.lock("job") as held:
+                    await asyncio.to_thread(back_up, first)
+                    await asyncio.to_thread(restore, first)
+                    await asyncio.sleep(PATIENCE)
+
+            await db.kv.get("k")
+            with pytest.raises(Stale, match="cluster ID"):
+                await held.kv.put("k", "late")
+            async with db.lock("job", wait=PATIENCE) as again:
+                assert again.token > held.token
+
+    asyncio.run(main())
+
+
+def test_a_write_that_meets_the_new_cluster_fails_and_is_not_resent(first, requests):
+    back_up(first)
+    with Client(first.endpoint, timeout=PATIENCE) as db:
+        db.kv.get("k")
+        # The pin outlives the connections.
+        db.close()
+        restore(first)
+        write(first, 1)
+        with pytest.raises(ClusterChanged, match=f"to {cluster_id(first):x}"):
+            db.kv.put("k", "1")
+
+        assert ("/v3/kv/put", cluster_id(first)) not in requests
+        db.kv.put("k", "2")
+
+
+def test_a_member_with_another_id_executes_nothing(member):
+    start(member)
+    back_up(member)
+    with Client(member.endpoint, timeout=PATIENCE) as db:
+        db.kv.get("k")
+        restore(member)
+        with pytest.raises(ClusterChanged):
+            db.kv.put("k", "1")
+        assert db.kv.get("k") is None
+
+
+def test_loops_and_streams_continue_after_a_restore_and_a_key_watch_ends(first):
+    enable_authentication(first)
+    back_up(first, "--user=root:example")
+
+    terms = []
+    with Client(first.endpoint, user="root:example", ttl=LONG_TTL, timeout=PATIENCE) as db:
+        for _ in range(3):
+            db.election("e").lead().stand().resign()
+        running = background(db.election("e").run, lambda term: (terms.append(term), term.lost.wait()))
+        eventually(lambda: terms)
+        events = db.election("e").observe()
+        assert take(events).epoch == 4
+        changes = db.kv.watch("k")
+        resolver = db.resolve("web")
+
+        with (
+            db.register("web", id="me", port=1, ttl=LONG_TTL),
+            Client(first.endpoint, user="root:example") as gone,
+        ):
+            gone.register("web", id="gone", port=2, ttl=LONG_TTL).__enter__()
+            eventually(lambda: len(resolver.all) == 2)
+            restore(first)
+
+            with pytest.raises(Compacted, match="cluster ID"):
+                take(changes)
+            eventually(lambda: len(terms) == 2)
+            assert (terms[1].epoch, terms[1].token > terms[0].token) == (1, True)
+            assert eventually(lambda: take(events).leader).token == terms[1].token
+            eventually(lambda: [instance.id for instance in resolver.all] == ["me"])
+    assert running.result(PATIENCE) is None
+
+
+def test_a_login_is_not_sent_to_the_new_cluster(first, requests):
+    enable_authentication(first)
+    back_up(first, "--user=root:example")
+
+    with Client(first.endpoint, user="root:example", timeout=PATIENCE) as db:
+        db.kv.put("k", "lost")
+        restore(first)
+        assert db.kv.get("k") is None
+        assert [path for path, _ in requests[-2:]] == ["/v3/auth/authenticate", "/v3/kv/range"]
+
+
+def test_a_registration_replaces_its_restored_predecessor(first):
+    with Client(first.endpoint, timeout=PATIENCE) as db:
+        with db.register("web", id="me", port=1, ttl=10):
+            back_up(first)
+        with db.register("web", id="me", port=2, ttl=LONG_TTL):
+            restore(first)
+            db.kv.get("k")
+            resolver = db.resolve("web")
+            eventually(lambda: [instance.port for instance in resolver.all] == [2])
+
+
+def test_tooz_rejoins_its_groups_after_each_restore(first):
+    require(importlib.util.find_spec("tooz"), "tooz")
+    from tenure.tooz import ToozDriver
+
+    driver = ToozDriver(b"me", urlsplit(f"tenure://{first.endpoint}"), {"ttl": [TTL]})
+    driver.start()
+    driver.create_group(b"group").get()
+    driver.join_group(b"group", b"before").get()
+    back_up(first)
+    driver.update_capabilities(b"group", b"after").get()
+
+    # The second restore brings back a lease that the driver has already replaced.
+    for attempt in range(2):
+        restore(first, f"--initial-cluster-token={attempt}")
+        write(first, 1)
+        assert driver.get_groups().get() == [b"group"]
+        driver.heartbeat()
+        assert driver.get_member_capabilities(b"group", b"me").get() == b"after"
+    driver.stop()
+
+
+def test_a_cluster_that_is_behind_is_skipped(first, second):
+    with Client([first.endpoint, second.endpoint], timeout=1) as db:
+        db.kv.put("k", "v")
+        both = f"cluster {cluster_id(second):x} .* cluster {cluster_id(first):x} .* restart the application"
+        changes = db.kv.watch("k")
+        first.kill()
+        with pytest.raises((Unavailable, OutcomeUnknown), match=both):
+            db.kv.get("k")
+
+        start(first)
+        assert db.kv.get("k").text == "v"
+        db.kv.put("k", "later")
+        assert take(changes).pair.text == "later"
+
+
+def test_calls_and_streams_fail_if_no_endpoint_is_left(first):
+    back_up(first)
+    with Client(first.endpoint, timeout=PATIENCE) as db:
+        db.election("e").lead().stand().resign()
+        events = db.election("e").observe()
+        assert take(events).kind == "vacant"
+        changes = db.kv.watch("k")
+        restore(first, "--bump-revision=0", "--mark-compacted=false")
+
+        for attempt in (lambda: db.kv.get("k"), lambda: db.kv.list("k"), lambda: take(events)):
+            with pytest.raises(ClusterChanged, match="restart the application"):
+                attempt()
+        with pytest.raises(Compacted, match="restart the application"):
+            take(changes)
+
+
+def test_a_client_never_returns_to_a_cluster_that_it_has_left(first, second):
+    write(second, 5)
+    with contextlib.closing(Proxy(first.endpoint)) as proxy, Client(proxy.endpoint) as db:
+        db.kv.put("k", "first")
+        proxy.target = second.endpoint.split(":")
+        proxy.cut()
+        assert db.kv.get("k") is None
+
+        write(first, 10)
+        proxy.target = first.endpoint.split(":")
+        proxy.cut()
+        with pytest.raises(ClusterChanged, match="restart the application"):
+            db.kv.get("k")
+
+
+def test_a_member_that_is_not_serving_has_executed_nothing(endpoints, name):
+    refusal = {"code": 14, "message": "not serving clients yet", "details": [{"reason": "NOT_SERVING"}]}
+
+    async def refuse(reader, writer):
+        with contextlib.closing(writer):
+            await reader.readuntil(b"}")
+            writer.write(b"HTTP/1.0 503 Service Unavailable\r\n\r\n" + json.dumps(refusal).encode())
+
+    async def main():
+        with contextlib.closing(await asyncio.start_server(refuse, "127.0.0.1", 0)) as server:
+            waiting = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            async with aio.Client(f"{waiting},{endpoints}") as db:
+                assert await db.kv.put(name, "v")
+            async with aio.Client(waiting, timeout=0.5) as db:
+                with pytest.raises(Unavailable, match="not serving"):
+                    await db.kv.put(name, "v")
+
+    asyncio.run(main())
