@@ -150,6 +150,18 @@ def test_a_restore_cancels_a_block_whose_lock_is_in_the_backup(first):
     asyncio.run(main())
 
 
+def test_a_job_records_no_result_in_the_new_cluster(first):
+    def job(_held, _run):
+        back_up(first)
+        restore(first)
+        db.kv.get("k")
+
+    with Client(first.endpoint, ttl=TTL, timeout=PATIENCE) as db:
+        with pytest.raises(Lost):
+            db.lock("job").once(job, per=3600)
+        assert db.lock("job").last_run().state == "started"
+
+
 def test_a_write_that_meets_the_new_cluster_fails_and_is_not_resent(first, requests):
     back_up(first)
     with Client(first.endpoint, timeout=PATIENCE) as db:
@@ -188,6 +200,8 @@ def test_loops_and_streams_continue_after_a_restore_and_a_key_watch_ends(first):
         eventually(lambda: terms)
         events = db.election("e").observe()
         assert take(events).epoch == 4
+        unused = db.election("unused").observe()
+        assert take(unused).kind == "vacant"
         changes = db.kv.watch("k")
         resolver = db.resolve("web")
 
@@ -201,6 +215,7 @@ def test_loops_and_streams_continue_after_a_restore_and_a_key_watch_ends(first):
 
             with pytest.raises(Compacted, match="cluster ID"):
                 take(changes)
+            assert take(unused).kind == "vacant"
             eventually(lambda: len(terms) == 2)
             assert (terms[1].epoch, terms[1].token > terms[0].token) == (1, True)
             assert eventually(lambda: take(events).leader).token == terms[1].token
@@ -214,9 +229,10 @@ def test_a_login_is_not_sent_to_the_new_cluster(first, requests):
 
     with Client(first.endpoint, user="root:example", timeout=PATIENCE) as db:
         db.kv.put("k", "lost")
+        old = requests[-1][1]
         restore(first)
         assert db.kv.get("k") is None
-        assert [path for path, _ in requests[-2:]] == ["/v3/auth/authenticate", "/v3/kv/range"]
+        assert next(path for path, pinned in requests if pinned not in (0, old)) == "/v3/auth/authenticate"
 
 
 def test_a_registration_replaces_its_restored_predecessor(first):
