@@ -74,7 +74,7 @@ func (s *Session) begin(claims []claim, leave call) *acquisition {
 		a.leave = func() error { return s.endTracked(a.id) }
 	} else {
 		leave.cleanup = true
-		a.leave = func() error { return s.client.do(context.Background(), leave) }
+		a.leave = func() error { return s.do(context.Background(), leave) }
 	}
 	return a
 }

@@ -6,7 +6,9 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"time"
 
@@ -44,6 +46,8 @@ type call struct {
 	once bool
 	// cleanup: the call gives something back, and is allowed while the client closes.
 	cleanup bool
+	// cluster is set if the request has a meaning only there, as it names a session or a grant.
+	cluster *cluster
 	trace   *trace
 }
 
@@ -51,6 +55,8 @@ type call struct {
 type trace struct {
 	// sent is when the last attempt started.
 	sent moment
+	// cluster is where the last attempt was meant to go.
+	cluster *cluster
 	// uncertain: an attempt got no response, so the server may have executed it, or still may.
 	uncertain bool
 }
@@ -74,9 +80,15 @@ func (c *Client) do(ctx context.Context, call call) error {
 	giveUp := attemptStart.after(call.held() + c.timeout)
 	patience := c.pool.patience(attemptTimeout, c.timeout/time.Duration(min(len(c.pool.members), 2)))
 	var pauses backoff
+	var skipped skips
+
+	unsent := ErrStale
+	if call.cluster == nil {
+		call.cluster, unsent = c.pin.get(), ErrUnavailable
+	}
 
 	for attempt := 1; ctx.Err() == nil; attempt++ {
-		record.sent = attemptStart
+		record.sent, record.cluster = attemptStart, call.cluster
 		bound := max(time.Duration(giveUp-attemptStart), 0)
 		if !call.once {
 			bound = min(bound, call.held()+patience)
@@ -90,6 +102,14 @@ func (c *Client) do(ctx context.Context, call call) error {
 		record.uncertain = record.uncertain || failed.mayBeDone
 		if ctx.Err() != nil {
 			break
+		}
+		if change := call.cluster.left(); change != nil {
+			if call.once && failed.mayBeDone || !slices.Contains(portableMethods, call.method) {
+				return fmt.Errorf("%w: %w", outcome(record.uncertain, unsent), change)
+			}
+			call.cluster, skipped = c.pin.get(), skips{}
+		} else if change := skipped.exhaust(c.pool, err); change != nil {
+			return fmt.Errorf("%w: %w", outcome(record.uncertain, ErrUnavailable), change)
 		}
 		if call.once && failed.mayBeDone {
 			return failed.final(true, attempt)
@@ -105,7 +125,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 			pause = pauses.pause()
 		}
 		if pause >= giveUp.until() {
-			return failed.final(record.uncertain, attempt)
+			return cmp.Or(skipped.last, failed).final(record.uncertain, attempt)
 		}
 		sleep(ctx, pause)
 		attemptStart = now()
@@ -113,16 +133,26 @@ func (c *Client) do(ctx context.Context, call call) error {
 	return context.Cause(ctx)
 }
 
-// try sends a request to the current member once.
+// try sends a request to the current member once. The call must name its cluster.
 func (c *Client) try(ctx context.Context, call call, bound time.Duration) error {
 	// Not a deadline: gRPC would pass that on, and the server's timer would race with this one.
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer time.AfterFunc(bound, func() { cancel(errSilent) }).Stop()
 
-	return c.attempt(ctx, call.wait != nil, func(ctx context.Context, connection *grpc.ClientConn) error {
-		return connection.Invoke(ctx, call.method, call.in, call.out)
-	})
+	return c.attempt(ctx, call.cluster, call.wait != nil, call.invoke)
+}
+
+// invoke sends the request over a connection, and discards a response of another cluster.
+func (c call) invoke(ctx context.Context, connection *grpc.ClientConn) error {
+	err := connection.Invoke(ctx, c.method, c.in, c.out)
+	if err != nil {
+		return err
+	}
+	if err = c.cluster.accept(c.out); err != nil {
+		proto.Reset(c.out)
+	}
+	return err
 }
 
 // exchange is one call or stream.
@@ -130,7 +160,11 @@ type exchange func(context.Context, *grpc.ClientConn) error
 
 // attempt runs an exchange with the current member. If the member fails, it returns a fault, and later
 // attempts go to the next one. A lasting exchange is interrupted when the client leaves its member.
-func (c *Client) attempt(ctx context.Context, lasting bool, run exchange) error {
+func (c *Client) attempt(ctx context.Context, pinned *cluster, lasting bool, run exchange) error {
+	if change := pinned.left(); change != nil {
+		return &fault{change.Error(), false}
+	}
+
 	route := c.pool.route()
 	connection, giveBack, err := c.pool.borrow(route.member, lasting)
 	if err != nil {
@@ -144,7 +178,10 @@ func (c *Client) attempt(ctx context.Context, lasting bool, run exchange) error 
 	}
 
 	sent := now()
-	err = c.authenticated(ctx, route, connection, run)
+	err = c.authenticated(pinned.demand(ctx), pinned, route, connection, run)
+	if other, isMismatch := err.(*mismatch); isMismatch {
+		return c.resolveMismatch(pinned, route, other)
+	}
 	if err == nil && !lasting {
 		c.pool.roundTrip.Store(int64(sent.elapsed()))
 	}
@@ -198,7 +235,7 @@ func expired(ctx context.Context) bool {
 }
 
 // authenticated runs an exchange with the user's token, and once more if that had expired.
-func (c *Client) authenticated(ctx context.Context, route *route, connection *grpc.ClientConn, run exchange) error {
+func (c *Client) authenticated(ctx context.Context, pinned *cluster, route *route, connection *grpc.ClientConn, run exchange) error {
 	if c.name == "" {
 		return errorOf(run(ctx, connection))
 	}
@@ -206,7 +243,10 @@ func (c *Client) authenticated(ctx context.Context, route *route, connection *gr
 	var token *string
 	var err error
 	for range 2 {
-		if token, err = c.logIn(ctx, route, connection, token); err != nil {
+		if token, err = c.logIn(ctx, pinned, route, connection, token); err != nil {
+			if other, isMismatch := err.(*mismatch); isMismatch {
+				other.executed = false
+			}
 			if failed, isFault := errors.AsType[*fault](err); isFault {
 				return &fault{"cannot log in: " + failed.text, false}
 			}
@@ -229,8 +269,8 @@ func (c *Client) authenticated(ctx context.Context, route *route, connection *gr
 }
 
 // logIn returns a token other than the refused one. Concurrent callers share one login.
-func (c *Client) logIn(ctx context.Context, route *route, connection *grpc.ClientConn, refused *string) (*string, error) {
-	if token := c.token.Load(); token != refused {
+func (c *Client) logIn(ctx context.Context, pinned *cluster, route *route, connection *grpc.ClientConn, refused *string) (*string, error) {
+	if token := pinned.token.Load(); token != refused {
 		return token, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
@@ -241,13 +281,13 @@ func (c *Client) logIn(ctx context.Context, route *route, connection *grpc.Clien
 	case <-ctx.Done():
 		return nil, errSilent
 	}
-	if token := c.token.Load(); token != refused {
+	if token := pinned.token.Load(); token != refused {
 		return token, nil
 	}
 
 	in := &etcd.AuthenticateRequest{Name: c.name, Password: c.password}
 	out := &etcd.AuthenticateResponse{}
-	err := connection.Invoke(ctx, "/etcdserverpb.Auth/Authenticate", in, out)
+	err := call{method: "/etcdserverpb.Auth/Authenticate", in: in, out: out, cluster: pinned}.invoke(ctx, connection)
 	token := &out.Token
 	if err != nil {
 		if !strings.Contains(err.Error(), "authentication is not enabled") {
@@ -255,6 +295,6 @@ func (c *Client) logIn(ctx context.Context, route *route, connection *grpc.Clien
 		}
 		token = authDisabled
 	}
-	c.token.Store(token)
+	pinned.token.Store(token)
 	return token, nil
 }

@@ -19,7 +19,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -29,8 +28,7 @@ import (
 type Client struct {
 	settings
 	pool *pool
-	// token is nil until the first login, and authDisabled if the cluster has no authentication.
-	token atomic.Pointer[string]
+	pin  pin
 	// life ends when Close is called.
 	life    context.Context
 	endLife context.CancelCauseFunc
@@ -140,6 +138,7 @@ func Open(endpoints string, options ...Option) (*Client, error) {
 
 	c := &Client{settings: s, pool: pool, shutDown: make(chan struct{}), owned: map[context.Context]func(context.Context) error{}}
 	c.life, c.endLife = context.WithCancelCause(context.Background())
+	c.pin.set(0, 0)
 	return c, nil
 }
 

@@ -1,4 +1,4 @@
-// Proxies, dead connections, restarts, restores, authentication and TLS.
+// Proxies, dead connections, restarts, authentication and TLS.
 
 package tenure_test
 
@@ -178,32 +178,6 @@ func TestObserverRepeatsNothingAndMissesNoValueAfterAReconnect(t *testing.T) {
 	freeze()
 	lead(t.Context(), election, "b")
 	equal(t, next(t, events).Leader.ID, "b")
-}
-
-func TestRestoreRestartsObserversAndEndsWatchesAndGrants(t *testing.T) {
-	ctx, server := t.Context(), start(t)
-	db := connect(t, server.endpoint)
-	election := db.Election("e")
-	revived := acquire(t, db.Lock("revived"))
-	server.cli("snapshot", "save", "backup")
-	must(t, revived.Release())
-	must(t, election.Lead(ctx, tenure.Candidate{}, nothing))
-	terms, former := lead(ctx, election, "former")
-	next(t, terms)
-	events, _ := collect(election.Observe(ctx))
-	equal(t, next(t, events).Leader.ID, "former")
-	_, watching := collect(db.KV().Watch(ctx, "k", 0))
-
-	server.kill()
-	must(t, os.RemoveAll(filepath.Join(server.directory, "data")))
-	server.cli(append([]string{"snapshot", "restore", "backup"}, server.identity()...)...)
-	server.run("http")
-
-	mentions(t, next(t, former), "lost")
-	is(t, next(t, watching), tenure.ErrCompacted)
-	acquire(t, db.Lock("revived"))
-	lead(ctx, election, "present")
-	eventually(t, "the new leader is observed", func() bool { return next(t, events).Leader.ID == "present" })
 }
 
 func TestLimitedUserReauthenticatesAfterTokenExpiry(t *testing.T) {

@@ -226,7 +226,7 @@ func (t *Term) Proclaim(ctx context.Context, value string) error {
 		Name: t.election.name, Token: t.Token(), Seq: t.sequence.Add(1), Value: value,
 	}
 	out := &wire.ElectionProclaimResponse{}
-	err := t.client.do(ctx, call{method: "/tenure.v1.Elections/Proclaim", in: in, out: out})
+	err := t.client.do(ctx, call{method: "/tenure.v1.Elections/Proclaim", in: in, out: out, cluster: t.acquisition.session.cluster})
 	if err == nil && out.GetOutcome() == wire.ElectionProclaimResponse_NOT_CURRENT {
 		return fmt.Errorf("%w: the term is over; nothing was proclaimed", ErrStale)
 	}
@@ -235,7 +235,7 @@ func (t *Term) Proclaim(ctx context.Context, value string) error {
 
 func (t *Term) resign() (bool, error) {
 	in, out := &wire.ElectionResignRequest{Name: t.election.name, Token: t.Token()}, &wire.ElectionResignResponse{}
-	err := t.client.do(context.Background(), call{method: "/tenure.v1.Elections/Resign", in: in, out: out, cleanup: true})
+	err := t.acquisition.session.do(context.Background(), call{method: "/tenure.v1.Elections/Resign", in: in, out: out, cleanup: true})
 	return out.GetOutcome() == wire.ElectionResignResponse_RESIGNED, err
 }
 

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"strconv"
 	"strings"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -30,6 +31,10 @@ var (
 	ErrDeadlock = errors.New("deadlock")
 	// ErrClosed: the client was closed. A write that this interrupted may have been executed.
 	ErrClosed = errors.New("the client is closed")
+	// ErrClusterChanged: the members have another cluster ID than before, as after a restore. The error
+	// also matches ErrUnavailable, ErrUnknown, ErrStale or ErrCompacted, or is a LostError. Later calls
+	// go to the new cluster, unless its revision is lower or the client has left it before.
+	ErrClusterChanged = errors.New("the cluster ID changed")
 )
 
 // LostError reports that a lock, a term or a session has ended.
@@ -39,8 +44,11 @@ type LostError struct {
 
 func (e *LostError) Error() string { return "lost: " + e.Reason }
 
-// Is matches ErrClosed if closing the client caused the loss.
-func (e *LostError) Is(target error) bool { return target == ErrClosed && e.Reason == clientClosed }
+// Is matches ErrClosed or ErrClusterChanged if that caused the loss.
+func (e *LostError) Is(target error) bool {
+	return target == ErrClosed && e.Reason == clientClosed ||
+		target == ErrClusterChanged && strings.HasPrefix(e.Reason, target.Error())
+}
 
 // RefusedError reports that the server understood a request and refused it.
 type RefusedError struct {
@@ -63,11 +71,15 @@ func (f *fault) Error() string { return f.text }
 
 // final returns the error for callers once there are no more attempts.
 func (f *fault) final(mayBeDone bool, attempts int) error {
-	kind := ErrUnavailable
+	return fmt.Errorf("%w: %s (after %d attempts)", outcome(mayBeDone, ErrUnavailable), f.text, attempts)
+}
+
+// outcome returns ErrUnknown for a call that may have been executed, and otherwise the given error.
+func outcome(mayBeDone bool, unsent error) error {
 	if mayBeDone {
-		kind = ErrUnknown
+		return ErrUnknown
 	}
-	return fmt.Errorf("%w: %s (after %d attempts)", kind, f.text, attempts)
+	return unsent
 }
 
 // neverSent matches gRPC's messages for a call that got no connection. It has no code for that.
@@ -78,7 +90,7 @@ var neverSent = regexp.MustCompile(`Error while dialing|authentication handshake
 // unchanged.
 func errorOf(err error) error {
 	switch err.(type) {
-	case nil, *fault, *RefusedError:
+	case nil, *fault, *mismatch, *RefusedError:
 		return err
 	}
 	if err == errStop || errors.Is(err, ErrCompacted) || isOutage(err) {
@@ -89,7 +101,8 @@ func errorOf(err error) error {
 	if !ok {
 		return &fault{err.Error(), true}
 	}
-	text, reason := told.Message(), reasonOf(told)
+	info := infoOf(told)
+	text, reason := told.Message(), info.GetReason()
 	switch {
 	case strings.Contains(text, "HTTP status code received from server: 413"):
 		return &RefusedError{codes.ResourceExhausted, "", "a proxy refused the request as too large (HTTP 413); " +
@@ -100,13 +113,18 @@ func errorOf(err error) error {
 		return &fault{text, false}
 	case reason == "ACQUISITION_ENDED":
 		return &RefusedError{told.Code(), reason, text}
+	case reason == "CLUSTER_CHANGED":
+		// An invalid number becomes 0, and the member is skipped.
+		id, _ := strconv.ParseUint(info.GetMetadata()["cluster_id"], 16, 64)
+		revision, _ := strconv.ParseInt(info.GetMetadata()["revision"], 10, 64)
+		return &mismatch{id: id, revision: revision}
 	}
 
 	switch told.Code() {
 	case codes.Unavailable, codes.Unknown:
 		switch {
 		case text == "etcdserver: no leader", text == "etcdserver: too many requests",
-			reason == "NO_LEADER", reason == "OVERLOADED", reason == "NO_QUORUM":
+			reason == "NO_LEADER", reason == "OVERLOADED", reason == "NO_QUORUM", reason == "NOT_SERVING":
 			return &fault{text, false}
 		}
 		return &fault{text, true}
@@ -128,13 +146,13 @@ func errorOf(err error) error {
 	return &RefusedError{told.Code(), reason, text}
 }
 
-func reasonOf(told *status.Status) string {
+func infoOf(told *status.Status) *errdetails.ErrorInfo {
 	for _, detail := range told.Details() {
 		if info, ok := detail.(*errdetails.ErrorInfo); ok {
-			return info.GetReason()
+			return info
 		}
 	}
-	return ""
+	return nil
 }
 
 // needsLogin tells whether a new token helps.

@@ -44,7 +44,9 @@ func (h *Held) GuardKey() (key string, createRevision int64) {
 }
 
 // KV returns keys and values whose writes fail with ErrStale once the grant has ended.
-func (h *Held) KV() *KV { return &KV{client: h.client, compares: h.compares} }
+func (h *Held) KV() *KV {
+	return &KV{client: h.client, compares: h.compares, cluster: h.acquisition.session.cluster}
+}
 
 // Lost is closed once the grant has ended.
 func (h *Held) Lost() <-chan struct{} { return h.acquisition.life.Done() }

@@ -44,6 +44,8 @@ type Change struct {
 type KV struct {
 	client   *Client
 	compares []*etcd.Compare
+	// cluster is where the compares have a meaning.
+	cluster *cluster
 }
 
 // KV returns the keys and values of the cluster.
@@ -82,10 +84,15 @@ func (k *KV) list(ctx context.Context, prefix string) ([]Pair, int64, error) {
 	in := &etcd.RangeRequest{Limit: firstPageKeys}
 	in.Key, in.RangeEnd = span(prefix)
 	var pairs []Pair
+	var attempts trace
 	for {
+		previous := attempts.cluster
 		out := &etcd.RangeResponse{}
-		if err := k.client.do(ctx, call{method: "/etcdserverpb.KV/Range", in: in, out: out}); err != nil {
+		if err := k.client.do(ctx, call{method: "/etcdserverpb.KV/Range", in: in, out: out, trace: &attempts}); err != nil {
 			return nil, 0, err
+		}
+		if previous != nil && previous != attempts.cluster {
+			return nil, 0, fmt.Errorf("%w: %w", ErrCompacted, previous.left())
 		}
 
 		// The header has the current revision, even if an earlier one was read.
@@ -173,7 +180,7 @@ func (k *KV) guarded(ctx context.Context, operation *etcd.RequestOp) (int64, err
 func (k *KV) guard(ctx context.Context, operation *etcd.RequestOp) (*etcd.TxnResponse, error) {
 	in := &etcd.TxnRequest{Compare: k.compares, Success: []*etcd.RequestOp{operation}}
 	out := &etcd.TxnResponse{}
-	if err := k.client.do(ctx, call{method: "/etcdserverpb.KV/Txn", in: in, out: out, once: true}); err != nil {
+	if err := k.client.do(ctx, call{method: "/etcdserverpb.KV/Txn", in: in, out: out, once: true, cluster: k.cluster}); err != nil {
 		return nil, err
 	}
 	if !out.GetSucceeded() {

@@ -216,13 +216,14 @@ func (s *Session) sendAfter(previous, batch *endBatch) {
 		return
 	}
 	in, out := &wire.EndAcquisitionsRequest{Session: s.id, AcquisitionIds: batch.ids}, &wire.EndAcquisitionsResponse{}
-	batch.err = s.client.do(context.Background(), call{method: "/tenure.v1.Sessions/EndAcquisitions", in: in, out: out, cleanup: true})
+	batch.err = s.do(context.Background(), call{method: "/tenure.v1.Sessions/EndAcquisitions", in: in, out: out, cleanup: true})
 }
 
 // followReports receives reports sooner than renewals would. Safety does not depend on it.
 func (s *Session) followReports() {
 	reports := stream[wire.FollowSessionResponse]{
 		method:  "/tenure.v1.Sessions/Follow",
+		cluster: s.cluster,
 		request: always(&wire.FollowSessionRequest{Session: s.id}),
 		handle: func(message *wire.FollowSessionResponse) error {
 			s.lock.Lock()
@@ -247,7 +248,7 @@ func (s *Session) followReports() {
 
 // request sends a request for a grant. If the server no longer knows the session, the session is lost.
 func (s *Session) request(ctx context.Context, request call) error {
-	return s.loseIfGone(ctx, s.client.do(ctx, request))
+	return s.loseIfGone(ctx, s.do(ctx, request))
 }
 
 func (s *Session) loseIfGone(ctx context.Context, err error) error {

@@ -274,7 +274,7 @@ func newLocked(a *acquisition, request *wire.AcquireLockRequest, grants []*wire.
 				SessionId: a.session.id, OwnerId: request.GetOwnerId(), AcquisitionId: a.id,
 			}
 			out := &wire.ReleaseLockResponse{}
-			err := a.session.client.do(context.Background(), call{method: "/tenure.v1.Locks/Release", in: in, out: out, cleanup: true})
+			err := a.session.do(context.Background(), call{method: "/tenure.v1.Locks/Release", in: in, out: out, cleanup: true})
 			released := out.GetOutcome() == wire.ReleaseLockResponse_RELEASED
 
 			// No delayed request may still name the owner.

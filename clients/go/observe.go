@@ -44,7 +44,9 @@ func (e *Election) Observe(ctx context.Context) iter.Seq2[Event, error] {
 	return func(yield func(Event, error) bool) {
 		var seen position
 		events := stream[wire.ElectionEvent]{
-			method: "/tenure.v1.Elections/Observe",
+			method:  "/tenure.v1.Elections/Observe",
+			cluster: e.client.pin.get(),
+			restart: func() { seen = position{} },
 			request: func() (proto.Message, error) {
 				restored, err := e.wasRestored(ctx, seen)
 				if restored {
@@ -119,7 +121,8 @@ func (p *position) proclaimed(epoch, sequence int64, value string) (Event, bool)
 	return Event{Proclaimed, Leader{Epoch: epoch, Value: value}}, true
 }
 
-// wasRestored reports whether the election's history contradicts what an observer has seen.
+// wasRestored reports whether the election's history contradicts what an observer has seen. Older
+// servers can keep their cluster ID through a recovery.
 func (e *Election) wasRestored(ctx context.Context, seen position) (bool, error) {
 	if seen.epoch == 0 {
 		return false, nil

@@ -302,7 +302,7 @@ func (j *onceJob) replace(ctx context.Context, held *Locked, previous *Pair, run
 	out := &etcd.TxnResponse{}
 
 	// Close waits for the job, so its result can still be written.
-	request := call{method: "/etcdserverpb.KV/Txn", in: in, out: out, cleanup: true}
+	request := call{method: "/etcdserverpb.KV/Txn", in: in, out: out, cleanup: true, cluster: held.acquisition.session.cluster}
 	_, err = despiteOutage(ctx, func() (any, error) { return nil, held.client.do(ctx, request) })
 	if err != nil {
 		return nil, recordError("write", j.key, err)

@@ -72,6 +72,8 @@ type Registered struct {
 	recreated bool
 	// changing admits one change of the drain at a time.
 	changing chan struct{}
+	// cluster is where the instance was last registered. Only the heartbeats' goroutine uses it.
+	cluster *cluster
 }
 
 // Register registers an instance of a service, and keeps it registered.
@@ -247,7 +249,14 @@ func (r *Registered) register(ctx context.Context, takeover bool) (*wire.Registe
 	health, note := r.state()
 	in := &wire.RegisterRequest{Registration: r.registration, Health: health, Note: note, Takeover: takeover}
 	out := &wire.RegisterResponse{}
-	return out, r.client.do(ctx, call{method: "/tenure.v1.Registry/Register", in: in, out: out})
+	var attempts trace
+	err := r.client.do(ctx, call{method: "/tenure.v1.Registry/Register", in: in, out: out, trace: &attempts})
+
+	// After a change of cluster, only a takeover settles the registration.
+	if err == nil && (takeover || r.cluster == nil) {
+		r.cluster = attempts.cluster
+	}
+	return out, err
 }
 
 func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
@@ -262,6 +271,8 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 		select {
 		case <-timer.C:
 		case <-r.changed:
+			timer.Stop()
+		case <-r.cluster.life.Done():
 			timer.Stop()
 		case <-ctx.Done():
 			timer.Stop()
@@ -320,17 +331,28 @@ func (r *Registered) sendBeat(send func(call) error) (*wire.HeartbeatResult, err
 
 // beatOnce sends a heartbeat. If the registry has lost the instance, it registers it again.
 func (r *Registered) beatOnce(ctx context.Context, bound time.Duration) (*wire.HeartbeatResult, error) {
-	result, err := r.sendBeat(func(beat call) error { return r.client.try(ctx, beat, bound) })
-	if result.GetOutcome() != wire.HeartbeatResult_NOT_REGISTERED {
+	result, err := r.sendBeat(func(beat call) error {
+		beat.cluster = r.cluster
+		return r.client.try(ctx, beat, bound)
+	})
+	moved := r.cluster.left() != nil
+	if !moved && result.GetOutcome() != wire.HeartbeatResult_NOT_REGISTERED {
 		return result, err
 	}
 
+	// A backup may have revived an earlier process with this ID.
 	r.setRecreated(true)
-	told, err := r.register(ctx, false)
+	told, err := r.register(ctx, moved)
+	if moved {
+		// A record from the backup keeps its health until the next heartbeat.
+		offer(r.changed, struct{}{})
+	}
 	ours := told.GetInstance().GetRegistration().GetIncarnation() == r.registration.GetIncarnation()
 	switch {
 	case err != nil:
 		return nil, err
+	case r.cluster.left() != nil:
+		return nil, &fault{r.cluster.change.Error(), false}
 	case told.GetOutcome() == wire.RegisterResponse_REGISTERED,
 		told.GetOutcome() == wire.RegisterResponse_SUPERSEDED && ours:
 		return &wire.HeartbeatResult{Outcome: wire.HeartbeatResult_ALIVE}, nil

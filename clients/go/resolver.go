@@ -142,8 +142,11 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 	}
 
 	// A refusal ends Resolve, but not a resolver in use: a permission, for example, may come back.
-	events := stream[wire.WatchInstancesResponse]{method: "/tenure.v1.Registry/Watch", request: request, handle: handle}
+	events := stream[wire.WatchInstancesResponse]{
+		method: "/tenure.v1.Registry/Watch", request: request, handle: handle, restart: func() { after = 0 },
+	}
 	for {
+		events.cluster = c.pin.get()
 		err := events.follow(ctx, c)
 		offer(first, err)
 		if !sleep(ctx, c.idleInterval) {

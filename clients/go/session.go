@@ -34,8 +34,9 @@ const labelsMax = 32
 
 // Session is a lease that is renewed until it is closed or lost.
 type Session struct {
-	client *Client
-	id     int64
+	client  *Client
+	cluster *cluster
+	id      int64
 	// isLease: only an etcd lease was asked for.
 	isLease bool
 	// life ends with a LostError.
@@ -68,7 +69,7 @@ func (c *Client) Lease(ctx context.Context, ttl time.Duration) (*Session, error)
 		return nil, err
 	}
 
-	lease := c.newSession(in.ID, out.TTL, attempts.sent)
+	lease := c.newSession(in.ID, out.TTL, attempts)
 	lease.isLease = true
 	if err := c.own(lease.life, lease.Close); err != nil {
 		return nil, err
@@ -89,15 +90,25 @@ func (c *Client) openSession() (*Session, error) {
 	}
 
 	// A repeated Open renews the session, so the TTL counts from the last attempt.
-	session := c.newSession(out.GetSession().GetId(), out.GetSession().GetTtl(), attempts.sent)
+	session := c.newSession(out.GetSession().GetId(), out.GetSession().GetTtl(), attempts)
 	session.ledger = newLedger(out.GetTracksAcquisitions())
 	return session, nil
 }
 
-func (c *Client) newSession(id, ttl int64, sent moment) *Session {
-	s := &Session{client: c, id: id, times: confirmed(time.Duration(ttl)*time.Second, sent, now())}
-	s.life, s.endLife = context.WithCancelCause(context.Background())
+func (c *Client) newSession(id, ttl int64, opened trace) *Session {
+	s := &Session{client: c, cluster: opened.cluster, id: id, times: confirmed(time.Duration(ttl)*time.Second, opened.sent, now())}
+	s.life, s.endLife = context.WithCancelCause(s.cluster.life)
 	return s
+}
+
+// do sends a request that names the session. It fails with a LostError if the cluster has changed.
+func (s *Session) do(ctx context.Context, request call) error {
+	request.cluster = s.cluster
+	err := s.client.do(ctx, request)
+	if errors.Is(err, ErrClusterChanged) && s.cluster.left() != nil {
+		return context.Cause(s.cluster.life)
+	}
+	return err
 }
 
 // ID returns the lease ID. Keys can be attached to it.
@@ -158,8 +169,8 @@ func (s *Session) Close(ctx context.Context) error {
 		closing.in, closing.out = &etcd.LeaseRevokeRequest{ID: s.id}, &etcd.LeaseRevokeResponse{}
 	}
 
-	err := s.client.do(ctx, closing)
-	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Code == codes.NotFound || err == ErrClosed {
+	err := s.do(ctx, closing)
+	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Code == codes.NotFound || err == ErrClosed || err == context.Cause(s.cluster.life) {
 		return nil
 	}
 	return err
@@ -236,13 +247,13 @@ func (s *Session) sendBeat(report bool, floor int64) (*wire.BeatResponse, error)
 	if s.isLease {
 		// On the wire, a stream with one request and one response is a unary call.
 		in, out := &etcd.LeaseKeepAliveRequest{ID: s.id}, &etcd.LeaseKeepAliveResponse{}
-		err := s.client.try(s.life, call{method: "/etcdserverpb.Lease/LeaseKeepAlive", in: in, out: out}, s.Remaining())
+		err := s.client.try(s.life, call{method: "/etcdserverpb.Lease/LeaseKeepAlive", in: in, out: out, cluster: s.cluster}, s.Remaining())
 		return &wire.BeatResponse{Beats: []*wire.Beat{{Ttl: out.GetTTL()}}}, err
 	}
 
 	in := &wire.BeatRequest{Sessions: []int64{s.id}, Report: report, KnownRevision: max(floor, 1)}
 	out := &wire.BeatResponse{}
-	return out, s.client.try(s.life, call{method: "/tenure.v1.Sessions/Beat", in: in, out: out}, s.Remaining())
+	return out, s.client.try(s.life, call{method: "/tenure.v1.Sessions/Beat", in: in, out: out, cluster: s.cluster}, s.Remaining())
 }
 
 // confirm applies the response to a renewal. The floor is the session's at the time of sending.

@@ -5,6 +5,7 @@ package tenure
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"time"
 
@@ -23,6 +24,10 @@ var errStop = errors.New("stop")
 // stream describes a stream of messages of type T.
 type stream[T any] struct {
 	method string
+	// cluster is where the stream starts. When the client leaves it, the stream ends, unless it has
+	// restart, which must then forget all that was received.
+	cluster *cluster
+	restart func()
 	// request returns the request for each opening.
 	request func() (proto.Message, error)
 	// handle is called for each message. An error ends the stream.
@@ -38,20 +43,36 @@ func (s stream[T]) follow(ctx context.Context, c *Client) error {
 	defer cancel()
 
 	var pauses backoff
+	var skipped skips
 	for ctx.Err() == nil {
 		opened := now()
-		err := c.attempt(ctx, true, func(ctx context.Context, connection *grpc.ClientConn) error {
+		reading, stop := either(ctx, s.cluster.life)
+		err := c.attempt(reading, s.cluster, true, func(ctx context.Context, connection *grpc.ClientConn) error {
 			return s.read(ctx, c, connection)
 		})
+		stop()
 		if err == errStop {
 			return nil
 		}
-		if _, isFault := errors.AsType[*fault](err); !isFault && !isOutage(err) {
+
+		if change := s.cluster.left(); change != nil {
+			if s.restart == nil {
+				return change
+			}
+			s.restart()
+			s.cluster, skipped = c.pin.get(), skips{}
+			continue
+		}
+		if change := skipped.exhaust(c.pool, err); change != nil {
+			return fmt.Errorf("%w: %w", ErrUnavailable, change)
+		}
+		if _, isFault := errors.AsType[*fault](err); !isFault && !isOutage(err) || errors.Is(err, ErrClusterChanged) {
 			return err
 		}
 
 		if opened.elapsed() > time.Second {
 			pauses.reset()
+			skipped = skips{}
 		}
 		sleep(ctx, pauses.pause())
 	}
@@ -86,6 +107,9 @@ func (s stream[T]) read(ctx context.Context, c *Client, connection *grpc.ClientC
 		case err := <-failure:
 			return err
 		case message := <-messages:
+			if err := s.cluster.accept(message); err != nil {
+				return err
+			}
 			intervals = 0
 			c.setState(nil, StateConnected, nil)
 			if err := s.handle(message); err != nil {

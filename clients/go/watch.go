@@ -31,6 +31,8 @@ func (k *KV) WatchAll(ctx context.Context, prefix string, revision int64) iter.S
 type watch struct {
 	client   *Client
 	key, end []byte
+	// cluster is the one whose revisions the watch counts.
+	cluster *cluster
 	// after is the revision up to which all changes have been passed on.
 	after int64
 	// reached is the greatest revision that the cluster is known to have had.
@@ -49,12 +51,14 @@ type watching struct {
 
 // changes starts the watch. A second loop over the result starts again at the same revision.
 func (w watch) changes(ctx context.Context) iter.Seq2[Change, error] {
+	w.cluster = w.client.pin.get()
 	if w.after == 0 {
+		var attempts trace
 		var err error
-		if w.after, err = w.currentRevision(ctx); err != nil {
+		if w.after, err = w.currentRevision(ctx, &attempts); err != nil {
 			return func(yield func(Change, error) bool) { yield(Change{}, err) }
 		}
-		w.reached = w.after
+		w.reached, w.cluster = w.after, attempts.cluster
 	}
 
 	unread := new(atomic.Pointer[watching])
@@ -85,7 +89,7 @@ func (w watch) start(ctx context.Context) *watching {
 	ctx, stop := either(ctx, w.client.life)
 	running := &watching{batches: make(chan []*etcd.Event), stop: stop}
 	responses := stream[etcd.WatchResponse]{
-		method: "/etcdserverpb.Watch/Watch", request: w.request, probe: w.probe,
+		method: "/etcdserverpb.Watch/Watch", cluster: w.cluster, request: w.request, probe: w.probe,
 		handle: func(response *etcd.WatchResponse) error {
 			batch, err := w.take(ctx, response)
 			if len(batch) == 0 {
@@ -103,6 +107,9 @@ func (w watch) start(ctx context.Context) *watching {
 	go func() {
 		defer close(running.batches)
 		running.err = responses.follow(ctx, w.client)
+		if running.err == w.cluster.left() {
+			running.err = fmt.Errorf("%w: %w; read the keys again", ErrCompacted, running.err)
+		}
 	}()
 	return running
 }
@@ -126,7 +133,7 @@ func (w *watch) take(ctx context.Context, response *etcd.WatchResponse) ([]*etcd
 		return nil, &RefusedError{Text: response.GetCancelReason()}
 	case response.GetCreated() && revision < w.reached:
 		// The member lags, or the cluster was restored without raising its revision.
-		current, err := w.currentRevision(ctx)
+		current, err := w.currentRevision(ctx, nil)
 		if err == nil && current < w.reached {
 			err = fmt.Errorf("%w: the revision went back from %d to %d; read the keys again", ErrCompacted, w.reached, current)
 		}
@@ -158,13 +165,13 @@ func (w *watch) probe(ctx context.Context, open grpc.ClientStream, intervals int
 		return false
 	}
 
-	current, err := w.currentRevision(ctx)
+	current, err := w.currentRevision(ctx, nil)
 	return err == nil && current <= w.after
 }
 
 // currentRevision reads a watched key, as the user may have no right to any other.
-func (w *watch) currentRevision(ctx context.Context) (int64, error) {
+func (w *watch) currentRevision(ctx context.Context, attempts *trace) (int64, error) {
 	in, out := &etcd.RangeRequest{Key: w.key, CountOnly: true}, &etcd.RangeResponse{}
-	err := w.client.do(ctx, call{method: "/etcdserverpb.KV/Range", in: in, out: out})
+	err := w.client.do(ctx, call{method: "/etcdserverpb.KV/Range", in: in, out: out, trace: attempts})
 	return out.GetHeader().GetRevision(), err
 }

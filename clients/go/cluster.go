@@ -1,0 +1,167 @@
+// Cluster IDs. A recovery gives a cluster a new ID, and no session, watch or login may pass from one
+// ID to another.
+
+package tenure
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/grpc/metadata"
+
+	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
+)
+
+// portableMethods depend on no earlier state, so their calls are repeated after a change of cluster.
+var portableMethods = []string{
+	"/etcdserverpb.KV/Range", "/etcdserverpb.Lease/LeaseGrant", "/tenure.v1.Sessions/Open",
+	"/tenure.v1.Locks/Inspect", "/tenure.v1.Locks/CheckToken",
+	"/tenure.v1.Elections/Leader", "/tenure.v1.Elections/History",
+	"/tenure.v1.Registry/Register", "/tenure.v1.Registry/Deregister",
+}
+
+// pin is the choice of the cluster whose responses a client accepts.
+type pin struct {
+	lock    sync.Mutex
+	current *cluster
+	// former has the IDs that the client has left. It never returns to them.
+	former []uint64
+	// skipped is the ID that the last warning was about.
+	skipped uint64
+}
+
+// cluster is the period during which a client uses one cluster ID.
+type cluster struct {
+	pin *pin
+	// id is 0 until the first response; revision is the highest one seen. The pin's lock guards both.
+	id       uint64
+	revision int64
+	// token is nil until the first login, and authDisabled if the cluster has no authentication.
+	token atomic.Pointer[string]
+	// life is the parent of all sessions. It ends with a LostError after change has been set.
+	life    context.Context
+	endLife context.CancelCauseFunc
+	change  error
+}
+
+// mismatch reports that a member is not in the pinned cluster.
+type mismatch struct {
+	id       uint64
+	revision int64
+	// executed is set if the member did not refuse the request. Older servers ignore the ID in it.
+	executed bool
+}
+
+func (m *mismatch) Error() string { return fmt.Sprintf("the member is in cluster %x", m.id) }
+
+// foreign is the fault of a member whose cluster the client does not adopt.
+type foreign struct {
+	*fault
+	member *member
+}
+
+func (f *foreign) Unwrap() error { return f.fault }
+
+// set starts the period of a cluster ID. The lock must be held.
+func (p *pin) set(id uint64, revision int64) {
+	p.current = &cluster{pin: p, id: id, revision: revision}
+	p.current.life, p.current.endLife = context.WithCancelCause(context.Background())
+}
+
+func (p *pin) get() *cluster {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	return p.current
+}
+
+// left returns ErrClusterChanged with both IDs if the client has left the cluster.
+func (k *cluster) left() error {
+	if k.life.Err() == nil {
+		return nil
+	}
+	return k.change
+}
+
+// demand adds the metadata that makes members of other clusters refuse a request.
+func (k *cluster) demand(ctx context.Context) context.Context {
+	k.pin.lock.Lock()
+	id := k.id
+	k.pin.lock.Unlock()
+
+	if id == 0 {
+		return ctx
+	}
+	return metadata.AppendToOutgoingContext(ctx, "tenure-cluster-id", strconv.FormatUint(id, 16))
+}
+
+// accept records the header of a response, or returns a mismatch if the response must be discarded.
+func (k *cluster) accept(response any) error {
+	header := response.(interface{ GetHeader() *etcd.ResponseHeader }).GetHeader()
+	id := header.GetClusterId()
+
+	k.pin.lock.Lock()
+	defer k.pin.lock.Unlock()
+	if k != k.pin.current || id != 0 && k.id != 0 && id != k.id {
+		return &mismatch{id, header.GetRevision(), true}
+	}
+	if id != 0 {
+		k.id, k.revision = id, max(k.revision, header.GetRevision())
+	}
+	return nil
+}
+
+// resolveMismatch adopts a member's cluster if it can be the successor of the pinned one, and
+// otherwise skips the member. It returns the fault of the attempt.
+func (c *Client) resolveMismatch(pinned *cluster, route *route, other *mismatch) error {
+	c.pin.lock.Lock()
+	defer c.pin.lock.Unlock()
+
+	isNew := other.id != 0 && other.id != pinned.id && !slices.Contains(c.pin.former, other.id)
+	if pinned == c.pin.current && isNew && other.revision >= pinned.revision {
+		pinned.change = fmt.Errorf("%w from %x to %x", ErrClusterChanged, pinned.id, other.id)
+		pinned.endLife(&LostError{pinned.change.Error()})
+		c.pin.former = append(c.pin.former, pinned.id)
+		c.pin.set(other.id, other.revision)
+		c.log(slog.LevelWarn, "sessions and watches have ended", "error", pinned.change)
+	}
+	if pinned != c.pin.current {
+		return &fault{pinned.change.Error(), other.executed}
+	}
+
+	text := fmt.Sprintf("%s is in cluster %x at revision %d, but this client uses cluster %x and has seen revision %d; "+
+		"restart the application if the change is intended", route.address, other.id, other.revision, pinned.id, pinned.revision)
+	if c.pin.skipped != other.id {
+		c.pin.skipped = other.id
+		c.log(slog.LevelWarn, "endpoint skipped", "error", text)
+	}
+	c.pool.leave(route, route.since.elapsed() >= redialInterval)
+	return &foreign{&fault{text, other.executed}, route.member}
+}
+
+// skips records the foreign members that one call or stream has met.
+type skips struct {
+	members []*member
+	last    *fault
+}
+
+// exhaust records the result of an attempt. It returns ErrClusterChanged if no member is left.
+func (s *skips) exhaust(p *pool, err error) error {
+	skipped, isForeign := err.(*foreign)
+	if !isForeign {
+		return nil
+	}
+
+	s.last = skipped.fault
+	if !slices.Contains(s.members, skipped.member) {
+		s.members = append(s.members, skipped.member)
+	}
+	if len(s.members) < len(p.members) {
+		return nil
+	}
+	return fmt.Errorf("%w: %s", ErrClusterChanged, skipped.text)
+}

@@ -1,0 +1,309 @@
+// Restores under a running client, and endpoints of several clusters.
+
+package tenure_test
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	tenure "example.org/tenure.git/clients/go"
+	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
+	"example.org/tenure.git/clients/go/tenuretest"
+)
+
+func withoutClusterID(ctx context.Context) context.Context {
+	entries, _ := metadata.FromOutgoingContext(ctx)
+	entries.Delete("tenure-cluster-id")
+	return metadata.NewOutgoingContext(ctx, entries)
+}
+
+// bothServers runs a test with a server that refuses requests for another cluster, and with one that
+// executes them, as 0.2.0 and etcd do. The error is the outcome of such a write.
+func bothServers(t *testing.T, test func(t *testing.T, outcome error, options ...tenure.Option)) {
+	t.Run("refusing", func(t *testing.T) { test(t, tenure.ErrUnavailable) })
+	t.Run("ignoring", func(t *testing.T) {
+		calls := intercept("", func(call exchange) error { return call.send(withoutClusterID(call.ctx)) })
+		streams := grpc.WithChainStreamInterceptor(func(
+			ctx context.Context, description *grpc.StreamDesc, connection *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption,
+		) (grpc.ClientStream, error) {
+			return open(withoutClusterID(ctx), description, connection, method, options...)
+		})
+		test(t, tenure.ErrUnknown, calls, tenure.Dialing(streams))
+	})
+}
+
+// restore replaces the server's data with the file backup.
+func (s *server) restore(flags ...string) {
+	s.kill()
+	must(s.t, os.RemoveAll(filepath.Join(s.directory, "data")))
+	s.cli(append([]string{"snapshot", "restore", "backup"}, s.identity()...)...)
+	s.run("http", flags...)
+}
+
+func valueOf(t *testing.T, db *tenure.Client, key string) string {
+	t.Helper()
+	pair, err := db.KV().Get(t.Context(), key)
+	must(t, err)
+	if pair == nil {
+		return ""
+	}
+	return string(pair.Value)
+}
+
+// clusterID returns a server's ID as errors show it.
+func clusterID(t *testing.T, s *server) (id string) {
+	valueOf(t, connect(t, s.endpoint, intercept("/Range", func(call exchange) error {
+		err := call.pass()
+		id = fmt.Sprintf("%x", call.out.(*etcd.RangeResponse).GetHeader().GetClusterId())
+		return err
+	})), "k")
+	return id
+}
+
+func TestRestoreEndsGrantsAndWatchesAndRestartsLoops(t *testing.T) {
+	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
+		ctx, server := t.Context(), start(t)
+		// The sessions are not in the backup, so the server does not wait for their TTL.
+		server.cli("snapshot", "save", "backup")
+		db, _ := connectMultiplexed(t, server.endpoint, options...)
+		held := acquire(t, db.Lock("job"))
+		waiter := background(func() error { return db.Lock("job").Do(ctx, nothing) })
+		awaitWaiters(t, db.Lock("job"), 1)
+		lease, err := db.Lease(ctx, time.Hour)
+		must(t, err)
+		_, watching := collect(db.KV().Watch(ctx, "k", 0))
+
+		election, terms := db.Election("e"), make(chan *tenure.Term, 2)
+		must(t, election.Lead(ctx, tenure.Candidate{}, nothing))
+		background(func() error { return election.Run(ctx, tenure.Candidate{}, untilCancelled(terms)) })
+		former := next(t, terms)
+		events, _ := collect(election.Observe(ctx))
+		equal(t, next(t, events).Leader.Token, former.Token())
+
+		server.restore()
+
+		err = next(t, watching)
+		is(t, err, tenure.ErrCompacted)
+		is(t, err, tenure.ErrClusterChanged)
+		for _, err := range []error{held.Check(), lease.Check(), former.Check(), next(t, waiter)} {
+			is(t, err, tenure.ErrClusterChanged)
+			mentions(t, err, "lost")
+		}
+		_, err = held.KV().Put(ctx, "k", "stale")
+		is(t, err, tenure.ErrStale)
+		is(t, former.Proclaim(ctx, "stale"), tenure.ErrStale)
+		must(t, held.Release())
+		must(t, lease.Close(ctx))
+
+		present := next(t, terms)
+		eventually(t, "the new term is observed", func() bool { return next(t, events).Leader.Token == present.Token() })
+		equal(t, acquire(t, db.Lock("job")).Token() > held.Token(), true)
+	})
+}
+
+func TestGrantInTheBackupIsLostAndNotUsedAgain(t *testing.T) {
+	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
+		server := start(t)
+		db := connect(t, server.endpoint, append(options, tenure.TTL(5*time.Second))...)
+		held := acquire(t, db.Lock("job"))
+		server.cli("snapshot", "save", "backup")
+
+		server.restore()
+
+		// The deadline may pass while the server waits, so the reason for the loss is open.
+		valueOf(t, db, "k")
+		mentions(t, held.Check(), "lost")
+		_, err := held.KV().Put(t.Context(), "k", "stale")
+		is(t, err, tenure.ErrStale)
+		equal(t, valueOf(t, db, "k"), "")
+		equal(t, acquire(t, db.Lock("job")).Token() > held.Token(), true)
+	})
+}
+
+func TestFirstWriteAfterARestoreFailsAndFirstReadIsRepeated(t *testing.T) {
+	bothServers(t, func(t *testing.T, outcome error, options ...tenure.Option) {
+		server := start(t)
+		writer, reader := connect(t, server.endpoint, options...), connect(t, server.endpoint, options...)
+		put(t, writer, "k", "saved")
+		server.cli("snapshot", "save", "backup")
+		put(t, reader, "k", "lost")
+
+		server.restore()
+
+		equal(t, valueOf(t, reader, "k"), "saved")
+		revision, err := writer.KV().Put(t.Context(), "k", "first")
+		is(t, err, tenure.ErrClusterChanged)
+		is(t, err, outcome)
+		equal(t, revision, 0)
+		equal(t, valueOf(t, reader, "k") == "first", outcome == tenure.ErrUnknown)
+		put(t, writer, "k", "second")
+	})
+}
+
+func TestRestoreRenewsRegistrationsAndResolvers(t *testing.T) {
+	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
+		ctx, server := t.Context(), start(t)
+		db := connect(t, server.endpoint, options...)
+		register := func(id string, port int) *tenure.Registered {
+			instance, err := db.Register(ctx, tenure.Instance{Service: "web", ID: id, Port: port, TTL: time.Hour})
+			must(t, err)
+			return instance
+		}
+		earlier, drained := register("restarted", 1), register("drained", 2)
+		server.cli("snapshot", "save", "backup")
+		must(t, earlier.Deregister(ctx))
+		register("restarted", 3)
+		register("unsaved", 4)
+		must(t, drained.Drain(ctx, 0))
+		resolver, err := db.Resolve(ctx, "web")
+		must(t, err)
+
+		server.restore()
+
+		register("added", 5)
+		eventually(t, "the instances are those of before, and the new one", func() bool {
+			var ports []int
+			for _, instance := range resolver.All() {
+				ports = append(ports, instance.Port)
+			}
+			return fmt.Sprint(ports) == "[5 3 4]"
+		})
+	})
+}
+
+func TestRestoreDropsTheLogin(t *testing.T) {
+	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
+		server := start(t, "--bcrypt-cost=4")
+		server.cli("user", "add", "root:example", "--role", "root")
+		server.cli("auth", "enable")
+
+		// The server refuses the old token anyway, so only the requests show that the client drops it.
+		tokens := map[string]string{}
+		spy := intercept("/Range", func(call exchange) error {
+			entries, _ := metadata.FromOutgoingContext(call.ctx)
+			id, token := fmt.Sprint(entries["tenure-cluster-id"]), fmt.Sprint(entries["authorization"])
+			tokens[token] = cmp.Or(tokens[token], id)
+			equal(t, id, tokens[token])
+			return call.pass()
+		})
+		db := connect(t, server.endpoint, append([]tenure.Option{spy, tenure.User("root", "example")}, options...)...)
+		put(t, db, "k", "saved")
+		server.cli("--user=root:example", "snapshot", "save", "backup")
+		put(t, db, "k", "lost")
+		equal(t, valueOf(t, db, "k"), "lost")
+
+		server.restore("--bcrypt-cost=4")
+
+		equal(t, valueOf(t, db, "k"), "saved")
+		equal(t, len(tokens), 2)
+	})
+}
+
+func TestClusterWithALowerRevisionIsSkipped(t *testing.T) {
+	bothServers(t, func(t *testing.T, outcome error, options ...tenure.Option) {
+		ctx, own, other := t.Context(), start(t), start(t)
+		ownID, otherID := clusterID(t, own), clusterID(t, other)
+		db := connect(t, own.endpoint+","+other.endpoint, append(options, tenure.Timeout(2*time.Second))...)
+		held := acquire(t, db.Lock("job"))
+		changes, _ := collect(db.KV().Watch(ctx, "k", 0))
+
+		own.kill()
+		_, err := db.KV().Get(ctx, "k")
+		is(t, err, outcome)
+		for _, text := range []string{ownID, otherID, "restart the application"} {
+			mentions(t, err, text)
+		}
+
+		own.run("http")
+		eventually(t, "the cluster is back", func() bool { _, err := db.KV().Get(ctx, "k"); return err == nil })
+		must(t, held.Check())
+		revision := put(t, connect(t, own.endpoint), "k", "v")
+		equal(t, next(t, changes).Revision, revision)
+	})
+}
+
+func TestClientNeverReturnsToAClusterThatItLeft(t *testing.T) {
+	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
+		ctx, server := t.Context(), start(t)
+		db := connect(t, server.endpoint, options...)
+		valueOf(t, db, "k")
+		server.cli("snapshot", "save", "backup")
+		server.kill()
+		data, aside := filepath.Join(server.directory, "data"), filepath.Join(server.directory, "aside")
+		must(t, os.Rename(data, aside))
+		server.restore()
+		events, observing := collect(db.Election("e").Observe(ctx))
+		next(t, events)
+		_, watching := collect(db.KV().Watch(ctx, "k", 0))
+
+		// The first cluster returns, and overtakes the second before the client can reach it.
+		server.kill()
+		must(t, os.RemoveAll(data))
+		must(t, os.Rename(aside, data))
+		endpoint := server.endpoint
+		server.endpoint = freeAddress(t)
+		server.run("http")
+		valueOf(t, connect(t, server.endpoint), "k")
+		server.post("/v1/raise-revision", `{"above": "2000000000000000"}`)
+		server.kill()
+		server.endpoint = endpoint
+		server.run("http")
+
+		_, reading := db.KV().Get(ctx, "k")
+		for _, err := range []error{reading, next(t, observing), next(t, watching)} {
+			is(t, err, tenure.ErrClusterChanged)
+			mentions(t, err, "restart the application")
+		}
+	})
+}
+
+func TestListStartsAgainInAnotherCluster(t *testing.T) {
+	var pages atomic.Uint64
+	db := connect(t, tenuretest.New(t).Endpoint(), intercept("/Range", func(call exchange) error {
+		page, out := pages.Add(1), call.out.(*etcd.RangeResponse)
+		out.Header = &etcd.ResponseHeader{ClusterId: min(page, 2), Revision: int64(min(page, 2))}
+		out.Kvs, out.More = []*etcd.KeyValue{{Key: fmt.Append(nil, "in ", min(page, 2))}}, page == 1
+		return nil
+	}))
+
+	pairs, revision, err := db.KV().ListWithRevision(t.Context(), "")
+	must(t, err)
+	equal(t, len(pairs), 1)
+	equal(t, pairs[0].Key, "in 2")
+	equal(t, revision, 2)
+}
+
+func TestWriteIsRepeatedIfAMemberIsNotServing(t *testing.T) {
+	refusal, _ := status.New(codes.Unavailable, "tenure: this member is not serving clients yet").
+		WithDetails(&errdetails.ErrorInfo{Domain: "tenure", Reason: "NOT_SERVING"})
+	waiting, serving := tenuretest.New(t).Endpoint(), tenuretest.New(t).Endpoint()
+	refuse := tenure.Dialing(grpc.WithChainUnaryInterceptor(func(
+		ctx context.Context, method string, in, out any, connection *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+	) error {
+		if strings.HasSuffix(connection.Target(), waiting) {
+			return refusal.Err()
+		}
+		return invoke(ctx, method, in, out, connection, options...)
+	}))
+
+	put(t, connect(t, waiting+","+serving, refuse), "k", "v")
+	equal(t, valueOf(t, connect(t, serving), "k"), "v")
+
+	_, err := connect(t, waiting, refuse, tenure.Timeout(200*time.Millisecond)).KV().Put(t.Context(), "k", "v")
+	is(t, err, tenure.ErrUnavailable)
+	equal(t, errors.Is(err, tenure.ErrUnknown), false)
+}
