@@ -307,3 +307,42 @@ func TestWriteIsRepeatedIfAMemberIsNotServing(t *testing.T) {
 	is(t, err, tenure.ErrUnavailable)
 	equal(t, errors.Is(err, tenure.ErrUnknown), false)
 }
+
+func TestMultiplexedCallIsRefusedByAnotherCluster(t *testing.T) {
+	var misdirect atomic.Bool
+	server := start(t)
+	db, spy := connectMultiplexed(t, server.endpoint, intercept("/Acquire", func(call exchange) error {
+		if !misdirect.Load() {
+			return call.pass()
+		}
+		return call.send(metadata.AppendToOutgoingContext(withoutClusterID(call.ctx), "tenure-cluster-id", "1"))
+	}))
+	responses := spy.responses.Load()
+
+	misdirect.Store(true)
+	_, err := db.Lock("job", tenure.Wait(0)).Acquire(t.Context())
+
+	is(t, err, tenure.ErrClusterChanged)
+	is(t, err, tenure.ErrUnavailable)
+	mentions(t, err, "is in cluster "+clusterID(t, server))
+	equal(t, spy.responses.Load() > responses, true)
+}
+
+func TestWatchOfARunningClusterEndsWhenTheClientLeavesIt(t *testing.T) {
+	var moved atomic.Bool
+	db := connect(t, start(t).endpoint, tenure.IdleInterval(time.Hour), intercept("/Range", func(call exchange) error {
+		if !moved.Load() {
+			return call.pass()
+		}
+		call.out.(*etcd.RangeResponse).Header = &etcd.ResponseHeader{ClusterId: 1, Revision: 1000}
+		return nil
+	}))
+	changes, watching := collect(db.KV().Watch(t.Context(), "k", 0))
+	put(t, db, "k", "v")
+	next(t, changes)
+
+	moved.Store(true)
+	valueOf(t, db, "k")
+
+	is(t, next(t, watching), tenure.ErrCompacted)
+}
