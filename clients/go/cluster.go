@@ -17,6 +17,8 @@ import (
 	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
 )
 
+const clusterIDKey = "tenure-cluster-id"
+
 // portableMethods depend on no earlier state, so their calls are repeated after a change of cluster.
 var portableMethods = []string{
 	"/etcdserverpb.KV/Range", "/etcdserverpb.Lease/LeaseGrant", "/tenure.v1.Sessions/Open",
@@ -96,7 +98,7 @@ func (k *cluster) demand(ctx context.Context) context.Context {
 	if id == 0 {
 		return ctx
 	}
-	return metadata.AppendToOutgoingContext(ctx, "tenure-cluster-id", strconv.FormatUint(id, 16))
+	return metadata.AppendToOutgoingContext(ctx, clusterIDKey, strconv.FormatUint(id, 16))
 }
 
 // accept records the header of a response, or returns a mismatch if the response must be discarded.

@@ -317,6 +317,7 @@ func TestMultiplexedCallIsRefusedByAnotherCluster(t *testing.T) {
 		}
 		return call.send(metadata.AppendToOutgoingContext(withoutClusterID(call.ctx), "tenure-cluster-id", "1"))
 	}))
+	equal[any](t, spy.clusterID.Load(), clusterID(t, server))
 	responses := spy.responses.Load()
 
 	misdirect.Store(true)

@@ -5,6 +5,7 @@ package tenure
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -60,7 +61,7 @@ func (m *multiplexer) intercept(
 		acquire, _ := in.(*wire.AcquireLockRequest)
 		mayOpen := acquire.GetAcquisitionId() != 0
 
-		if stream := m.current(connection, mayOpen); stream != nil {
+		if stream := m.current(ctx, connection, mayOpen); stream != nil {
 			if pending := stream.start(ctx, kind, in); pending != nil {
 				return stream.await(ctx, pending, out.(proto.Message))
 			}
@@ -81,7 +82,7 @@ func needsOwnCall(options []grpc.CallOption) bool {
 }
 
 // current returns the stream that accepts calls. If there is none, it may open one in the background.
-func (m *multiplexer) current(connection *grpc.ClientConn, mayOpen bool) *callStream {
+func (m *multiplexer) current(ctx context.Context, connection *grpc.ClientConn, mayOpen bool) *callStream {
 	m.lock.Lock()
 	defer m.lock.Unlock()
 
@@ -90,14 +91,15 @@ func (m *multiplexer) current(connection *grpc.ClientConn, mayOpen bool) *callSt
 	}
 	if m.stream == nil && mayOpen && !m.opening && m.retryAt.until() == 0 {
 		m.opening = true
-		go m.serve(connection)
+		entries, _ := metadata.FromOutgoingContext(ctx)
+		go m.serve(connection, entries[clusterIDKey])
 	}
 	return m.stream
 }
 
 // serve opens a stream, and delivers its responses until it ends.
-func (m *multiplexer) serve(connection *grpc.ClientConn) {
-	stream, err := openCallStream(connection)
+func (m *multiplexer) serve(connection *grpc.ClientConn, clusterID []string) {
+	stream, err := openCallStream(connection, clusterID)
 
 	m.lock.Lock()
 	m.stream, m.opening = stream, false
@@ -116,6 +118,8 @@ func (m *multiplexer) serve(connection *grpc.ClientConn) {
 // callStream is one stream of the Multiplexer service.
 type callStream struct {
 	grpc grpc.ClientStream
+	// clusterID is in the metadata of the stream, so its calls need not repeat it.
+	clusterID []string
 	// close cancels the stream.
 	close context.CancelFunc
 	// outgoing keeps flow control from blocking callers beyond their deadlines.
@@ -137,8 +141,8 @@ type pendingCall struct {
 }
 
 // openCallStream returns a stream once the server's first message has passed any proxies.
-func openCallStream(connection *grpc.ClientConn) (*callStream, error) {
-	ctx, cancel := context.WithCancel(context.Background())
+func openCallStream(connection *grpc.ClientConn, clusterID []string) (*callStream, error) {
+	ctx, cancel := context.WithCancel(metadata.NewOutgoingContext(context.Background(), metadata.MD{clusterIDKey: clusterID}))
 	timeout := time.AfterFunc(attemptTimeout, cancel)
 
 	description := &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}
@@ -155,7 +159,7 @@ func openCallStream(connection *grpc.ClientConn) (*callStream, error) {
 	}
 
 	stream := &callStream{
-		grpc: opened, close: cancel,
+		grpc: opened, clusterID: clusterID, close: cancel,
 		outgoing:   make(chan *wire.MultiplexedRequest, streamCallsMax),
 		unanswered: map[uint64]*pendingCall{},
 	}
@@ -171,7 +175,7 @@ func (s *callStream) isRetired() bool {
 
 // start queues a call, whose caller must then await it. It returns nil if the stream cannot take it.
 func (s *callStream) start(ctx context.Context, method wire.MultiplexedRequest_Method, in any) *pendingCall {
-	request, size := encodeCall(ctx, method, in)
+	request, size := s.encodeCall(ctx, method, in)
 	if request == nil {
 		return nil
 	}
@@ -200,13 +204,16 @@ func (s *callStream) start(ctx context.Context, method wire.MultiplexedRequest_M
 
 // encodeCall returns the message for a call, and an upper bound of its size together with that of its
 // cancellation. It returns nil if only a unary call can carry the request or its metadata.
-func encodeCall(ctx context.Context, method wire.MultiplexedRequest_Method, in any) (*wire.MultiplexedRequest, int) {
+func (s *callStream) encodeCall(ctx context.Context, method wire.MultiplexedRequest_Method, in any) (*wire.MultiplexedRequest, int) {
 	const framingBytes = 40
 
 	message, err := proto.Marshal(in.(proto.Message))
 	entries, _ := metadata.FromOutgoingContext(ctx)
 	if err != nil || len(entries) > streamMetadataMax {
 		return nil, 0
+	}
+	if slices.Equal(entries[clusterIDKey], s.clusterID) {
+		delete(entries, clusterIDKey)
 	}
 
 	request := &wire.MultiplexedRequest{Method: method, Message: message}

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	tenure "example.org/tenure.git/clients/go"
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
@@ -19,6 +20,8 @@ type streamSpy struct {
 	opened, responses atomic.Int64
 	// cutNext makes the stream fail in place of its next response.
 	cutNext atomic.Bool
+	// clusterID is the metadata of the last stream.
+	clusterID atomic.Value
 }
 
 type spiedStream struct {
@@ -45,6 +48,8 @@ func (s *streamSpy) option() tenure.Option {
 		if err != nil || !strings.Contains(method, "Multiplexer") {
 			return stream, err
 		}
+		entries, _ := metadata.FromOutgoingContext(ctx)
+		s.clusterID.Store(strings.Join(entries["tenure-cluster-id"], ","))
 		s.opened.Add(1)
 		return spiedStream{stream, s}, nil
 	}))
