@@ -8,7 +8,7 @@
 //! |------------------|----------------------------------------------------------------------|
 //! | `authentication` | identifies the caller by token, password or certificate              |
 //! | `authorization`  | checks the method's requirement; handlers check permissions for keys |
-//! | `admission`      | rejects calls on a learner, or without the leader that they require  |
+//! | `admission`      | rejects calls for another cluster, on a learner, or without a leader |
 
 mod admission;
 mod audit;
@@ -179,7 +179,8 @@ pub fn services(
         ServiceEntry::lazy(reflection::V1ALPHA_NAME, || ServiceEntry::new(reflection::v1alpha_service())),
     ]);
 
-    Admission::new(services, headers, limits.message_bytes_max())
+    let view = node.view.clone();
+    Admission::new(services, headers, move || view.machine().revision(), limits.message_bytes_max())
 }
 
 fn kv_service(headers: Headers, node: &Node, limits: &Limits) -> kv::KvService {

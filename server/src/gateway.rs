@@ -304,7 +304,7 @@ fn allow_origin(response: &mut Response<Body>, origin: HeaderValue) {
         ("access-control-allow-methods", "POST, GET, OPTIONS, PUT, DELETE"),
         (
             "access-control-allow-headers",
-            "accept, content-type, authorization, if-match, if-none-match, prefer, tenure-guard",
+            "accept, content-type, authorization, if-match, if-none-match, prefer, tenure-cluster-id, tenure-guard",
         ),
         ("access-control-expose-headers", "etag, tenure-unknown-fields"),
     ];

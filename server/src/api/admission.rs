@@ -1,8 +1,8 @@
-//! Rejects calls that this member must not serve: any call on a learner, a call that requires a
-//! leader while there is none, and a call with an invalid API version.
+//! Rejects calls that this member must not serve: a call for another cluster, any call on a learner,
+//! a call that requires a leader while there is none, and a call with an invalid API version.
 //!
-//! [`Admission`] wraps all services of the client port, behind the gateway. It checks every method
-//! unless [`check`] lists an exception.
+//! [`Admission`] wraps all services of the client port, behind the gateway and the multiplexer. It
+//! checks the cluster ID of every call, and the rest unless [`check`] lists an exception.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 
 use http_body_util::{BodyExt, Limited};
 use prost_reflect::DescriptorPool;
+use tenure_state::Revision;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
@@ -18,11 +19,13 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::metadata::MetadataMap;
 
 use super::header::Headers;
+use super::reason;
 use crate::on_demand::OnDemand;
 use crate::transport::Services;
 
 // Static, because parsing a name costs more than looking it up.
 static API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+static CLUSTER_ID: HeaderName = HeaderName::from_static("tenure-cluster-id");
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
 /// The services of the client port, behind the admission check.
@@ -34,15 +37,40 @@ pub struct Admission {
 
 struct Shared {
     headers: Headers,
+    /// Returns the revision that this member has applied.
+    revision: Box<dyn Fn() -> Revision + Send + Sync>,
     message_bytes_max: usize,
     /// Maps the path of each method to whether its request is a stream.
     client_streaming: OnDemand<BTreeMap<String, bool>>,
 }
 
 impl Admission {
-    pub(super) fn new(services: Services, headers: Headers, message_bytes_max: usize) -> Admission {
+    pub(super) fn new(
+        services: Services,
+        headers: Headers,
+        revision: impl Fn() -> Revision + Send + Sync + 'static,
+        message_bytes_max: usize,
+    ) -> Admission {
         let client_streaming = OnDemand::new(client_streaming_by_path);
-        Admission { services, shared: Arc::new(Shared { headers, message_bytes_max, client_streaming }) }
+        let shared = Shared { headers, revision: Box::new(revision), message_bytes_max, client_streaming };
+        Admission { services, shared: Arc::new(shared) }
+    }
+
+    /// Rejects a call that names another cluster. The ID 0 means that the client knows none yet.
+    fn check_cluster(&self, metadata: &HeaderMap) -> Result<(), Status> {
+        let own = self.shared.headers.cluster_id();
+        for value in metadata.get_all(&CLUSTER_ID) {
+            let Some(expected) = value.to_str().ok().and_then(|text| u64::from_str_radix(text, 16).ok())
+            else {
+                return Err(reason::invalid(format!(
+                    "tenure: the tenure-cluster-id metadata must be a hexadecimal 64-bit number, got {value:?}"
+                )));
+            };
+            if expected != own && expected != 0 {
+                return Err(reason::cluster_changed(expected, own, (self.shared.revision)()));
+            }
+        }
+        Ok(())
     }
 
     /// Responds with `status`, unless the method is unknown.
@@ -74,7 +102,12 @@ impl Service<Request<Body>> for Admission {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        match check(request.uri().path(), request.headers(), &self.shared.headers) {
+        let metadata = request.headers();
+        let admitted = self
+            .check_cluster(metadata)
+            .and_then(|()| check(request.uri().path(), metadata, &self.shared.headers));
+
+        match admitted {
             Ok(()) => self.services.call(request),
             Err(status) => Box::pin(self.clone().reject(request, status)),
         }
@@ -191,7 +224,7 @@ mod tests {
     }
 
     async fn call_learner(path: &str, body: Body) -> Code {
-        let mut admission = Admission::new(Services::new([]), leaderless_learner(), 1_024);
+        let mut admission = Admission::new(Services::new([]), leaderless_learner(), || Revision(1), 1_024);
         let response = admission.call(Request::post(path).body(body).unwrap()).await.unwrap();
         Status::from_header_map(response.headers()).unwrap().code()
     }

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use tenure_recipes::{Cause, Error, Failure, Reason, Refusal};
+use tenure_state::Revision;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -90,6 +91,20 @@ pub fn stopping() -> Status {
 pub fn stale_guard() -> Status {
     let text = "tenure: the guard does not hold because its grant has ended; acquire again before writing";
     with_reason(Code::FailedPrecondition, Reason::StaleToken.name(), text, HashMap::new())
+}
+
+/// Returns the status of a call for cluster `expected` at a member of cluster `own`. The revision
+/// lets the client tell a recovered cluster from an outdated one.
+pub fn cluster_changed(expected: u64, own: u64, revision: Revision) -> Status {
+    let text = format!(
+        "tenure: the request is for cluster {expected:x}, but this member belongs to cluster {own:x}; \
+         the cluster was recovered, or the endpoint is wrong"
+    );
+    let metadata = HashMap::from([
+        ("cluster_id".to_owned(), format!("{own:x}")),
+        ("revision".to_owned(), revision.0.to_string()),
+    ]);
+    with_reason(Code::FailedPrecondition, "CLUSTER_CHANGED", text, metadata)
 }
 
 /// Returns the status of a request that is invalid and will fail again if it is repeated unchanged.

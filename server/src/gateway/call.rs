@@ -22,8 +22,12 @@ use crate::{bulk, simulation};
 
 /// HTTP headers that become metadata under the same name. Other metadata needs the prefix
 /// [`METADATA_PREFIX`].
-const FORWARDED_HEADERS: [HeaderName; 3] =
-    [AUTHORIZATION, HeaderName::from_static("grpc-timeout"), HeaderName::from_static("tenure-guard")];
+const FORWARDED_HEADERS: [HeaderName; 4] = [
+    AUTHORIZATION,
+    HeaderName::from_static("grpc-timeout"),
+    HeaderName::from_static("tenure-cluster-id"),
+    HeaderName::from_static("tenure-guard"),
+];
 const METADATA_PREFIX: &str = "grpc-metadata-";
 const JSON: &str = "application/json";
 /// Size up to which a request is parsed on the runtime's thread.

@@ -4,6 +4,7 @@
 
 mod bulk_work;
 mod certificates;
+mod cluster_id;
 mod discovery;
 mod dns;
 mod elections;

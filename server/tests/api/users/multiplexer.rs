@@ -107,6 +107,22 @@ async fn waiting_call_delays_no_other_call_of_its_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn call_for_another_cluster_is_refused_and_the_stream_continues() {
+    let server = start_server(&[]);
+    let user = User::anonymous(&server).await;
+    let session = user.open_session().await;
+    let mut calls = Calls::open(&user).await;
+
+    let mut foreign = acquire(1, "job", session);
+    foreign.metadata.insert("tenure-cluster-id".into(), "abc".into());
+    let refusal = calls.call::<AcquireLockResponse>(foreign).await.unwrap_err();
+    assert_eq!(refusal.get_details_error_info().unwrap().reason, "CLUSTER_CHANGED");
+
+    let granted: AcquireLockResponse = calls.call(acquire(2, "job", session)).await.unwrap();
+    assert_eq!(granted.grants.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn waiter_leaves_the_queue_when_its_call_or_stream_is_cancelled() {
     let server = start_server(&[]);
     let user = User::anonymous(&server).await;

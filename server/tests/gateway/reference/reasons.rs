@@ -12,6 +12,10 @@ pub const MEANINGS: &[(&str, &str)] = &[
     ("ACQUISITION_ENDED", "The acquisition has ended and cannot be continued. Start one with a new id."),
     ("ALREADY_REGISTERED", "Another live process has registered this instance id."),
     ("CAPACITY_MISMATCH", "The request expects another number of permits than the lock has."),
+    (
+        "CLUSTER_CHANGED",
+        "The member belongs to another cluster than `tenure-cluster-id` names. Nothing was executed.",
+    ),
     ("COMPACTED", "The revision was compacted. Read the current state, and continue from its revision."),
     ("FORBIDDEN", "The alarm CORRUPT is active, or a member is too old for the request."),
     ("IDENTITY_CONFLICT", "This identity was already used for a different request."),
