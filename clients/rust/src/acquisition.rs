@@ -135,7 +135,12 @@ impl Acquisition {
     /// If the call fails or is cancelled, a background task retries it.
     pub async fn end(mut self) -> Result<(), Error> {
         let token = self.invalidate();
-        self.end_on_server(token).await?;
+        let result = self.end_on_server(token).await;
+
+        // If a recovered cluster has a copy of the grant, that copy expires.
+        if self.session().core().client.check_cluster().is_ok() {
+            result?;
+        }
         self.ends_on_drop = false;
         Ok(())
     }
@@ -204,13 +209,13 @@ impl Acquisition {
                     acquisition_id: self.wire_id(),
                 };
                 let send = |channel, request| async move { locks(channel).release(request).await };
-                let response = session.client().call(Retry::Idempotent, request, send).await?;
+                let response = session.core().client.call(Retry::Idempotent, request, send).await?;
                 Ok(response.outcome() == ReleaseOutcome::Released)
             }
             Kind::Term => {
                 let request = ElectionResignRequest { name, token, ..ElectionResignRequest::default() };
                 let send = |channel, request| async move { elections(channel).resign(request).await };
-                let response = session.client().call(Retry::Idempotent, request, send).await?;
+                let response = session.core().client.call(Retry::Idempotent, request, send).await?;
                 // RESIGNED is also returned if another client resigned this term with
                 // `stand_again`. A tracked acquisition is then still queued and must be ended
                 // separately.
@@ -229,12 +234,12 @@ impl Acquisition {
                 let request =
                     LeaveLockRequest { names: vec![name], session_id: session.id(), owner_id: owner };
                 let send = |channel, request| async move { locks(channel).leave(request).await };
-                session.client().call(Retry::Idempotent, request, send).await.map(drop)
+                session.core().client.call(Retry::Idempotent, request, send).await.map(drop)
             }
             Kind::Term => {
                 let request = WithdrawRequest { name, session_id: session.id(), candidate_id: owner };
                 let send = |channel, request| async move { elections(channel).withdraw(request).await };
-                session.client().call(Retry::Idempotent, request, send).await.map(drop)
+                session.core().client.call(Retry::Idempotent, request, send).await.map(drop)
             }
         }
     }

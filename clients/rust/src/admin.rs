@@ -91,9 +91,10 @@ impl Admin {
         &self,
         request: WatchLocksRequest,
     ) -> ResponseStream<WatchLocksRequest, WatchLocksResponse> {
-        ResponseStream(Feed::new(self.client.clone(), request, |channel, request| {
+        let feed = Feed::new(self.client.clone(), request, |channel, request| {
             Box::pin(async move { locks(channel).watch(request).await })
-        }))
+        });
+        ResponseStream(feed.across_clusters(|_| {}))
     }
 
     /// Streams the lowest valid fencing token of a lock whenever that token increases. A storage
@@ -102,9 +103,10 @@ impl Admin {
         &self,
         request: LockTokenFloorRequest,
     ) -> ResponseStream<LockTokenFloorRequest, LockTokenFloorResponse> {
-        ResponseStream(Feed::new(self.client.clone(), request, |channel, request| {
+        let feed = Feed::new(self.client.clone(), request, |channel, request| {
             Box::pin(async move { locks(channel).token_floor(request).await })
-        }))
+        });
+        ResponseStream(feed.across_clusters(|_| {}))
     }
 
     /// Watches the instances of services: reports their current state, then each change.
@@ -112,9 +114,10 @@ impl Admin {
         &self,
         request: WatchInstancesRequest,
     ) -> ResponseStream<WatchInstancesRequest, WatchInstancesResponse> {
-        ResponseStream(Feed::new(self.client.clone(), request, |channel, request| {
+        let feed = Feed::new(self.client.clone(), request, |channel, request| {
             Box::pin(async move { registry(channel).watch(request).await })
-        }))
+        });
+        ResponseStream(feed.across_clusters(|request| request.after_revision = 0))
     }
 
     /// Starts a planned switchover and reports its events. The last event has the outcome.

@@ -1,6 +1,7 @@
 //! A connection to a cluster. Sends a call to one member after another until one responds, for as
 //! long as the kind of call allows. The requests themselves are built in the other files.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +12,11 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::backoff::Backoff;
 use crate::clock::Moment;
-use crate::error::{Error, Fault};
+use crate::error::{Error, Fault, refusing_cluster};
 use crate::lifecycle::Lifecycle;
 use crate::login::{Channel, Login};
 use crate::options::Options;
+use crate::pin::Generation;
 use crate::pool::{Pool, Route, Secure};
 
 /// A connection to a cluster. Clones share it.
@@ -29,6 +31,8 @@ use crate::pool::{Pool, Route, Secure};
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
+    /// If set, the calls of this handle fail once the client has moved on to another cluster.
+    generation: Option<Generation>,
 }
 
 struct Shared {
@@ -41,7 +45,9 @@ struct Shared {
 /// The condition under which a call may be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Retry {
-    /// Always: the call is a read or an idempotent write.
+    /// Always, even to a recovered cluster: the call depends on no earlier response.
+    Stateless,
+    /// Always within one cluster: the call is a read or an idempotent write.
     Idempotent,
     /// Only if the previous attempt was certainly not executed.
     IfNotExecuted,
@@ -76,7 +82,8 @@ impl Client {
     ) -> Result<Client, Error> {
         let login = Arc::default();
         let pool = Pool::new(endpoints, &options, secure, &login)?;
-        Ok(Client { shared: Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() }) })
+        let shared = Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() });
+        Ok(Client { shared, generation: None })
     }
 
     /// Sets the credentials of this client and all its clones. The client logs in before the first
@@ -85,6 +92,21 @@ impl Client {
     pub fn as_user(self, name: impl Into<String>, password: impl Into<String>) -> Client {
         self.shared.login.set_user(name.into(), password.into());
         self
+    }
+
+    /// Returns the generation of the cluster that this handle's calls go to.
+    pub(crate) fn generation(&self) -> Generation {
+        self.generation.unwrap_or_else(|| self.pool().pin.generation())
+    }
+
+    /// Returns a handle whose calls go only to the cluster of `generation`.
+    pub(crate) fn within(&self, generation: Generation) -> Client {
+        Client { shared: self.shared.clone(), generation: Some(generation) }
+    }
+
+    /// Fails if this handle is restricted to a cluster that the client has left.
+    pub(crate) fn check_cluster(&self) -> Result<(), Error> {
+        self.generation.map_or(Ok(()), |generation| self.pool().pin.check(generation))
     }
 
     /// Returns whether a stream's cancel `reason` is an auth error that logging in could fix.
@@ -108,6 +130,7 @@ impl Client {
     }
 
     /// Asks every member for its status. Members that do not respond are included, with an error.
+    /// So are members of other clusters, which have no effect on later calls.
     pub async fn status(&self) -> Vec<MemberStatus> {
         let queries = self.shared.pool.members().iter().map(|member| async {
             if self.lifecycle().is_closed() {
@@ -192,7 +215,7 @@ impl Client {
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_with_retries(Retry::Idempotent, Duration::ZERO, |channel, _| send(channel)).await
+        self.call_with_retries(Retry::Stateless, Duration::ZERO, |channel, _| send(channel)).await
     }
 
     /// Sends a request to the current member once, with the time limit `timeout`. If the member does
@@ -206,9 +229,11 @@ impl Client {
         let route = pool.route();
         let member = pool.member(route);
         let deadline = Moment::now().after(timeout);
+        // Checked after the route was chosen, so that the route has this handle's generation.
+        self.check_cluster().map_err(Fault::Definite)?;
 
         // Box this large future, which would otherwise inflate the future of every caller.
-        let call = Box::pin(async { self.authenticated(pool.channel(member), send).await });
+        let call = Box::pin(async { self.authenticated(pool.pinned_channel(route), send).await });
         let response = tokio::select! {
             biased;
             _ = self.lifecycle().closed() => return Err(Fault::Definite(Error::Closed)),
@@ -231,6 +256,11 @@ impl Client {
                 pool.reconnect(route);
                 pool.abandon(route);
             }
+            // Behind a load balancer, a new connection may reach the right cluster.
+            Fault::WrongCluster { .. } => {
+                pool.reconnect(route);
+                pool.fail_over(route);
+            }
             _ => pool.fail_over(route),
         }
 
@@ -248,9 +278,11 @@ impl Client {
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
+        let generation = channel.generation();
         // If only the login's response is lost, the request itself was certainly not executed.
-        let login_failed = |status| match Fault::from_status(&status) {
+        let login_failed = |status| match self.fault(&status, generation) {
             Fault::Lost(text) => Fault::NotExecuted(text),
+            Fault::WrongCluster { text, .. } => Fault::WrongCluster { text, was_executed: false },
             fault => fault,
         };
         channel.ensure_logged_in().await.map_err(login_failed)?;
@@ -259,28 +291,39 @@ impl Client {
         match send(channel.clone()).await {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) if self.shared.login.is_needed_after(&status) => {}
-            Err(status) => return Err(Fault::from_status(&status)),
+            Err(status) => return Err(self.fault(&status, generation)),
         }
 
         channel.log_in(token).await.map_err(login_failed)?;
-        send(channel).await.map(Response::into_inner).map_err(|status| self.classify(&status))
+        send(channel).await.map(Response::into_inner).map_err(|status| self.classify(&status, generation))
+    }
+
+    /// Converts the status of a call of `generation` to a [`Fault`]. A refusal by another cluster
+    /// may move the client to that cluster.
+    fn fault(&self, status: &Status, generation: Generation) -> Fault {
+        let observed =
+            refusing_cluster(status).map(|(id, revision)| self.pool().pin.observe(generation, id, revision));
+        let Some(Err(mismatch)) = observed else { return Fault::from_status(status) };
+
+        let was_executed = false;
+        Fault::from_mismatch(mismatch, was_executed)
     }
 
     /// Converts a status to a [`Fault`]. If the client has credentials, an auth error is retryable
     /// and makes the next call log in again.
-    fn classify(&self, status: &Status) -> Fault {
+    fn classify(&self, status: &Status, generation: Generation) -> Fault {
         if self.shared.login.is_needed_after(status) {
             // A stream can open and fail only afterwards, so reopening it alone would never log in.
             self.shared.login.expire();
             Fault::NotExecuted(status.message().to_owned())
         } else {
-            Fault::from_status(status)
+            self.fault(status, generation)
         }
     }
 
     /// Returns the next message of a stream. Returns `None` if the caller must reopen the stream:
-    /// the connection broke, the client failed over to another member, or no message arrived before
-    /// `deadline`. Cancel-safe.
+    /// the connection broke, the client failed over to another member or moved to another cluster,
+    /// or no message arrived before `deadline`. Cancel-safe.
     pub(crate) async fn receive<T>(
         &self,
         (route, stream): &mut (Route, Streaming<T>),
@@ -292,7 +335,7 @@ impl Client {
             message = stream.message() => match message {
                 Ok(Some(message)) => return Ok(Some(message)),
                 Ok(None) => Fault::Lost("the member ended the stream".into()),
-                Err(status) => self.classify(&status),
+                Err(status) => self.classify(&status, route.generation),
             },
             () = self.pool().abandoned(*route) => return Ok(None),
             () = tokio::time::sleep(deadline.since(Moment::now())) => Fault::Lost("the stream timed out".into()),
@@ -324,11 +367,15 @@ impl Client {
         let mut backoff = Backoff::default();
         let mut attempt = 1;
         let mut outcome_unknown = false;
+        let mut wrong_members = WrongMembers::default();
+        let client = if retry == Retry::Stateless { self.clone() } else { self.within(self.generation()) };
 
         loop {
             let remaining = deadline.since(Moment::now());
             let timeout = match retry {
-                Retry::Idempotent => remaining.min(max_wait + self.options().attempt_timeout),
+                Retry::Stateless | Retry::Idempotent => {
+                    remaining.min(max_wait + self.options().attempt_timeout)
+                }
                 // An earlier timeout would gain nothing, as the call could not be sent again.
                 Retry::IfNotExecuted => remaining,
             };
@@ -336,7 +383,7 @@ impl Client {
             let route = self.pool().route();
             let response = tokio::select! {
                 biased;
-                response = self.call_once(timeout, |channel| send(channel, timeout)) => response,
+                response = client.call_once(timeout, |channel| send(channel, timeout)) => response,
                 // A long poll cannot detect a frozen member, so retry when another call detects
                 // one.
                 () = self.pool().abandoned(route), if !max_wait.is_zero() => {
@@ -346,9 +393,18 @@ impl Client {
             let fault = match response {
                 Ok(response) => return Ok(response),
                 Err(Fault::Definite(error)) => return Err(error),
-                Err(Fault::Lost(text)) if retry == Retry::IfNotExecuted => return Err(Error::Unknown(text)),
+                Err(Fault::Lost(text) | Fault::WrongCluster { text, was_executed: true })
+                    if retry == Retry::IfNotExecuted =>
+                {
+                    return Err(Error::Unknown(text));
+                }
                 Err(fault) => fault,
             };
+
+            client.check_cluster()?;
+            if let Fault::WrongCluster { text, .. } = &fault {
+                wrong_members.add(self.pool(), route, text)?;
+            }
 
             // Try the next member immediately, and back off only after a full round of failures.
             let delay =
@@ -361,6 +417,8 @@ impl Client {
             let is_unreachable =
                 never_connected && retry_at >= start.after(self.options().first_contact_timeout);
             if retry_at >= deadline || is_unreachable {
+                // A wrong cluster explains more than a member that is down.
+                let fault = wrong_members.last.map_or(fault, Fault::NotExecuted);
                 let error = fault.into_error(&format!("after {attempt} attempts"));
                 // An earlier attempt may have been executed, whatever the last one reported.
                 return Err(if outcome_unknown { Error::Unknown(error.to_string()) } else { error });
@@ -372,6 +430,27 @@ impl Client {
     }
 }
 
+/// The endpoints at which the attempts of one call have found a wrong cluster.
+#[derive(Default)]
+struct WrongMembers {
+    addresses: BTreeSet<String>,
+    /// The description of the latest one.
+    last: Option<String>,
+}
+
+impl WrongMembers {
+    /// Records the member of `route`. Fails if no other endpoint is left.
+    fn add(&mut self, pool: &Pool, route: Route, text: &str) -> Result<(), Error> {
+        self.addresses.insert(pool.member(route).address.clone());
+        if pool.members().iter().all(|member| self.addresses.contains(&member.address)) {
+            return Err(Error::cluster_changed(text.to_owned()));
+        }
+
+        self.last = Some(text.to_owned());
+        Ok(())
+    }
+}
+
 impl Fault {
     /// Prefixes the message of a transient fault with the address of the member that failed.
     fn with_address(self, address: &str) -> Fault {
@@ -379,6 +458,9 @@ impl Fault {
             Fault::NotConnected(text) => Fault::NotConnected(format!("{address}: {text}")),
             Fault::NotExecuted(text) => Fault::NotExecuted(format!("{address}: {text}")),
             Fault::Lost(text) => Fault::Lost(format!("{address}: {text}")),
+            Fault::WrongCluster { text, was_executed } => {
+                Fault::WrongCluster { text: format!("{address}: {text}"), was_executed }
+            }
             other => other,
         }
     }
@@ -390,6 +472,7 @@ impl Fault {
                 Error::Unavailable(format!("{text} ({context})"))
             }
             Fault::Lost(text) => Error::Unknown(format!("{text} ({context})")),
+            Fault::WrongCluster { text, .. } => Error::cluster_changed(text),
             Fault::Definite(error) => error,
         }
     }

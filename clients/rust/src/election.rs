@@ -86,7 +86,7 @@ impl Election {
     pub async fn leader(&self) -> Result<ElectionLeaderResponse, Error> {
         let request = ElectionLeaderRequest { name: self.name.clone(), detail: true };
         let send = |channel, request| async move { elections(channel).leader(request).await };
-        self.client.call(Retry::Idempotent, request, send).await
+        self.client.call(Retry::Stateless, request, send).await
     }
 
     /// Observes the election, starting with the current term or vacancy. Each term and each vacancy
@@ -106,7 +106,7 @@ impl Election {
         let limit = limit.clamp(1, HISTORY_MAX);
         let request = ElectionHistoryRequest { name: self.name.clone(), before_epoch: 0, limit };
         let send = |channel, request| async move { elections(channel).history(request).await };
-        Ok(self.client.call(Retry::Idempotent, request, send).await?.terms)
+        Ok(self.client.call(Retry::Stateless, request, send).await?.terms)
     }
 }
 
@@ -271,7 +271,8 @@ impl Candidate {
         let elected = tokio::select! {
             biased;
             loss = identity.session.lost() => return Err(identity.session.core().error(loss)),
-            elected = self.campaign(&identity, deadline) => elected?,
+            // The campaign itself may have revealed that the session is lost.
+            elected = self.campaign(&identity, deadline) => elected.or_else(|error| identity.session.check().and(Err(error)))?,
             error = enclosing.detect_deadlock(&identity) => return Err(error),
         };
 
@@ -342,8 +343,9 @@ impl Candidate {
     ) -> Result<Option<Elected>, Error> {
         // Reports before this revision cannot contain a change of this candidacy.
         let mut min_revision = 0;
+        let admin = acquisition.session().restrict(&self.client)?.admin();
         loop {
-            let response = match self.client.admin().stand(request.clone()).await {
+            let response = match admin.stand(request.clone()).await {
                 Ok(response) => response,
                 Err(error) if error.reason() == ACQUISITION_ENDED => return Ok(None),
                 Err(error) if error.is_transient() && Moment::now() < deadline => continue,
@@ -425,7 +427,7 @@ impl Term {
         let request = ElectionProclaimRequest { name, token, seq, value };
 
         let send = |channel, request| async move { elections(channel).proclaim(request).await };
-        let response = self.session().client().call(Retry::Idempotent, request, send).await?;
+        let response = self.session().core().client.call(Retry::Idempotent, request, send).await?;
         match response.outcome() {
             ProclaimOutcome::NotCurrent => Err(Error::Stale("cannot proclaim: the term has ended".into())),
             // `Superseded` means that this value or a later one is already published.

@@ -1,6 +1,7 @@
 //! Errors of calls. This is the only file that interprets a gRPC status, which decides whether a
 //! call may be sent again.
 
+use std::collections::BTreeMap;
 use std::error::Error as _;
 
 use prost::Message;
@@ -8,6 +9,12 @@ use tenure_recipes::{Cause, Failure, Outage};
 use tonic::body::Body;
 use tonic::codegen::http::{Response, StatusCode};
 use tonic::{Code, ConnectError, Status};
+
+use crate::pin::Mismatch;
+
+/// The [`Error::reason`] of a call that was meant for another cluster than the one that responds,
+/// usually after a recovery. The call is not sent again, because it may depend on lost state.
+pub const CLUSTER_CHANGED: &str = "CLUSTER_CHANGED";
 
 /// The reason why a call failed. The variant tells whether the call may have been executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -78,6 +85,10 @@ impl Error {
         matches!(self, Error::Refused { code: Code::ResourceExhausted, .. })
     }
 
+    pub(crate) fn cluster_changed(text: String) -> Error {
+        Error::Refused { code: Code::FailedPrecondition, reason: CLUSTER_CHANGED.to_owned(), text }
+    }
+
     pub(crate) fn refused(text: impl Into<String>) -> Error {
         Error::Refused { code: Code::FailedPrecondition, reason: String::new(), text: text.into() }
     }
@@ -92,6 +103,9 @@ pub(crate) enum Fault {
     NotExecuted(String),
     /// May have been executed.
     Lost(String),
+    /// The member belongs to a cluster that this client must not use. A server that ignores the
+    /// cluster ID of a call has executed it.
+    WrongCluster { text: String, was_executed: bool },
     /// A definite response. Every member would give the same one.
     Definite(Error),
 }
@@ -99,7 +113,7 @@ pub(crate) enum Fault {
 /// Messages with which etcd and Tenure report that a request was not proposed.
 const NOT_PROPOSED: [&str; 2] = ["etcdserver: no leader", "etcdserver: too many requests"];
 /// Reasons with which Tenure's own services report that a request was not proposed.
-const REASONS_NOT_PROPOSED: [&str; 3] = ["NO_LEADER", "OVERLOADED", "NO_QUORUM"];
+const REASONS_NOT_PROPOSED: [&str; 4] = ["NO_LEADER", "OVERLOADED", "NO_QUORUM", "NOT_SERVING"];
 /// Errors that a proxy causes if it speaks HTTP/1 to the client or to the member.
 const HTTP1_SYMPTOMS: [&str; 2] = ["frame with invalid size", "missing grpc-status trailer"];
 
@@ -107,8 +121,13 @@ impl Fault {
     /// Classifies a status. A transient failure counts as possibly executed, unless the request is
     /// known not to have been sent or proposed.
     pub(crate) fn from_status(status: &Status) -> Fault {
+        if let Some(mismatch) = status.source().and_then(|source| source.downcast_ref::<Mismatch>()) {
+            let was_executed = true;
+            return Fault::from_mismatch(mismatch.clone(), was_executed);
+        }
+
         let text = status.message();
-        let reason = decode_reason(status);
+        let reason = decode_info(status).reason;
         let not_proposed = NOT_PROPOSED.contains(&text) || REASONS_NOT_PROPOSED.contains(&reason.as_str());
 
         match status.code() {
@@ -131,6 +150,23 @@ impl Fault {
             code => Fault::Definite(Error::Refused { code, reason, text: text.to_owned() }),
         }
     }
+
+    /// Classifies a response of another cluster. After a move, the generation of the call decides
+    /// whether it is sent again.
+    pub(crate) fn from_mismatch(mismatch: Mismatch, was_executed: bool) -> Fault {
+        match mismatch {
+            Mismatch::Rejected(text) => Fault::WrongCluster { text, was_executed },
+            Mismatch::Moved if was_executed => Fault::Lost(mismatch.to_string()),
+            Mismatch::Moved => Fault::NotExecuted(mismatch.to_string()),
+        }
+    }
+}
+
+/// Returns the cluster ID and revision of a member that refused a call for another cluster.
+pub(crate) fn refusing_cluster(status: &Status) -> Option<(u64, i64)> {
+    let info = Some(decode_info(status)).filter(|info| info.reason == CLUSTER_CHANGED)?;
+    let id = u64::from_str_radix(info.metadata.get("cluster_id")?, 16).ok()?;
+    Some((id, info.metadata.get("revision")?.parse().ok()?))
 }
 
 /// Converts a proxy's HTTP error page to a gRPC status. tonic would otherwise try to decode the
@@ -205,14 +241,16 @@ struct Detail {
 struct ErrorInfo {
     #[prost(string, tag = "1")]
     reason: String,
+    #[prost(btree_map = "string, string", tag = "3")]
+    metadata: BTreeMap<String, String>,
 }
 
-/// Returns the reason from the status's details. Empty if there is none or it cannot be decoded.
-fn decode_reason(status: &Status) -> String {
+/// Returns the status's `ErrorInfo`. It is empty if there is none or it cannot be decoded.
+fn decode_info(status: &Status) -> ErrorInfo {
     let details = Details::decode(status.details()).unwrap_or_default().details;
     let info = details.iter().find(|detail| detail.type_url.ends_with("/google.rpc.ErrorInfo"));
     let info = info.and_then(|detail| ErrorInfo::decode(&detail.value[..]).ok());
-    info.unwrap_or_default().reason
+    info.unwrap_or_default()
 }
 
 /// Converts an error into the form that recipes expect.
@@ -278,14 +316,26 @@ mod tests {
         assert_eq!(Failure::from(error), Failure::LeaseUnknown);
     }
 
+    fn with_reason(code: Code, reason: &str, text: &str) -> Status {
+        let info = ErrorInfo { reason: reason.into(), ..ErrorInfo::default() }.encode_to_vec();
+        let detail = Detail { type_url: "type.googleapis.com/google.rpc.ErrorInfo".into(), value: info };
+        Status::with_details(code, text, Details { details: vec![detail] }.encode_to_vec().into())
+    }
+
     #[test]
     fn error_reason_is_decoded_from_status_details() {
-        let info = ErrorInfo { reason: "STALE_TOKEN".into() }.encode_to_vec();
-        let detail = Detail { type_url: "type.googleapis.com/google.rpc.ErrorInfo".into(), value: info };
-        let details = Details { details: vec![detail] }.encode_to_vec();
-        let status = Status::with_details(Code::FailedPrecondition, "not the holder", details.into());
+        let status = with_reason(Code::FailedPrecondition, "STALE_TOKEN", "not the holder");
 
         assert_eq!(Fault::from_status(&status), Fault::Definite(Error::Stale("not the holder".into())));
-        assert_eq!(decode_reason(&Status::with_details(Code::Unavailable, "", vec![0xff, 1].into())), "");
+        assert_eq!(
+            decode_info(&Status::with_details(Code::Unavailable, "", vec![0xff, 1].into())).reason,
+            ""
+        );
+    }
+
+    #[test]
+    fn member_that_is_not_serving_has_executed_nothing() {
+        let status = with_reason(Code::Unavailable, "NOT_SERVING", "waiting");
+        assert_eq!(Fault::from_status(&status), Fault::NotExecuted("waiting".into()));
     }
 }

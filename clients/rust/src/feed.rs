@@ -11,6 +11,7 @@ use crate::client::Client;
 use crate::clock::Moment;
 use crate::error::Error;
 use crate::login::Channel;
+use crate::pin::Generation;
 use crate::pool::Route;
 
 /// Interval of the heartbeats on streams of locks, elections and the registry.
@@ -27,6 +28,10 @@ pub(crate) struct Feed<M, T> {
     /// Number of times the stream was opened. Callers that keep state between messages must discard
     /// it when this increases.
     pub open_count: u64,
+    /// The generation of the cluster that the stream comes from.
+    generation: Generation,
+    /// Prepares the request for a recovered cluster. If `None`, the feed fails there instead.
+    reset: Option<fn(&mut M)>,
     backoff: Backoff,
     /// Silence after which the stream is reopened.
     idle_timeout: Duration,
@@ -36,6 +41,8 @@ pub(crate) struct Feed<M, T> {
 impl<M: Clone, T> Feed<M, T> {
     pub fn new(client: Client, request: M, open: fn(Channel, M) -> OpenFuture<T>) -> Feed<M, T> {
         Feed {
+            generation: client.generation(),
+            reset: None,
             client,
             request,
             open,
@@ -51,6 +58,12 @@ impl<M: Clone, T> Feed<M, T> {
     /// `interval`. HTTP/2 pings cannot detect a stalled member behind a proxy.
     pub fn with_heartbeat(self, interval: Duration) -> Feed<M, T> {
         Feed { idle_timeout: interval * 5 / 2, ..self }
+    }
+
+    /// Makes the feed continue in a recovered cluster, after `reset` has removed from the request
+    /// what refers to the previous one.
+    pub fn across_clusters(self, reset: fn(&mut M)) -> Feed<M, T> {
+        Feed { reset: Some(reset), ..self }
     }
 
     /// Closes the stream. The next read reopens it with the current value of `request`.
@@ -86,12 +99,21 @@ impl<M: Clone, T> Feed<M, T> {
         }
 
         let open = self.open;
-        let request = &self.request;
         self.stream = loop {
-            match self.client.open_stream(|channel| open(channel, request.clone())).await {
+            let client = self.client.within(self.generation);
+            let request = &self.request;
+            let error = match client.open_stream(|channel| open(channel, request.clone())).await {
                 Ok(stream) => break Some(stream),
-                Err(error) if error.is_transient() => {}
-                Err(error) => return Err(error),
+                Err(error) => error,
+            };
+
+            match self.reset {
+                Some(reset) if client.check_cluster().is_err() => {
+                    self.generation = client.pool().pin.generation();
+                    reset(&mut self.request);
+                }
+                _ if error.is_transient() => {}
+                _ => return Err(error),
             }
             tokio::time::sleep(self.backoff.next_delay()).await;
         };

@@ -58,7 +58,7 @@ impl Held {
 
     /// Returns a [`Kv`] whose writes are refused once this grant has ended.
     pub fn kv(&self) -> Kv {
-        self.session().client().kv().with_guard(&self.guard)
+        self.session().core().client.kv().with_guard(&self.guard)
     }
 
     pub fn session(&self) -> &Session {

@@ -220,7 +220,8 @@ impl IntoFuture for Get {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let send = |channel, request| async move { client(channel).range(request).await };
-            let response = self.client.call(Retry::Idempotent, self.range, send).await?;
+            let retry = if self.range.revision == 0 { Retry::Stateless } else { Retry::Idempotent };
+            let response = self.client.call(retry, self.range, send).await?;
 
             let revision = response.header.map_or(0, |header| header.revision);
             Ok(Found { pairs: response.kvs, count: response.count, more: response.more, revision })

@@ -40,6 +40,8 @@
 //!   lock to others.
 //! - A lock or term is released after its code has ended, never before: also after a loss, a panic
 //!   or a dropped future. A release that fails is retried for as long as the session lives.
+//! - No session, watch or login is carried over to a cluster with another ID, such as a recovered
+//!   one. Calls in flight then fail with the reason [`CLUSTER_CHANGED`], and later ones work.
 //! - The crate starts no threads. Sessions, registrations and similar objects have tasks that end
 //!   when they are dropped, or with [`Client::close`]. Code that blocks the runtime stops renewals.
 //!
@@ -49,7 +51,7 @@
 //! ```text
 //! client  pool  options  backoff      calls: choice of the member, timeouts, retries
 //! address  availability               members' addresses; how many members respond
-//! login                               the user's token for each call
+//! login  pin                          the user's token and the cluster's ID for each call
 //! kv  txn  watch  lease  members      features of every etcd server
 //! users                               users, roles and permissions
 //! remote                              the same features, as the recipes use them
@@ -93,6 +95,7 @@ mod nesting;
 mod observer;
 mod once;
 mod options;
+mod pin;
 mod pool;
 mod registry;
 mod remote;
@@ -130,7 +133,7 @@ pub use client::{Client, MemberStatus};
 pub use clock::whole_seconds;
 pub use deprecated::*;
 pub use election::{Candidate, Election, Term};
-pub use error::Error;
+pub use error::{CLUSTER_CHANGED, Error};
 pub use held::Held;
 pub use key::end_of_prefix;
 pub use kv::{Delete, Found, Get, Kv, Put};

@@ -177,7 +177,7 @@ impl Lock {
     pub async fn inspect(&self) -> Result<InspectLockResponse, Error> {
         let request = InspectLockRequest { name: self.spec.name.clone(), limit: 0 };
         let send = |channel, request| async move { locks(channel).inspect(request).await };
-        self.client.call(Retry::Idempotent, request, send).await
+        self.client.call(Retry::Stateless, request, send).await
     }
 
     /// Returns whether `token` belongs to a current holder. The read is linearizable.
@@ -223,7 +223,8 @@ impl Lock {
                     return Ok(None);
                 }
                 Err(error) if error.reason() == ACQUISITION_ENDED => {}
-                Err(error) => return Err(error),
+                // The request itself may have revealed that the session is lost.
+                Err(error) => return session.check().and(Err(error)),
             }
 
             // The acquisition ended before the caller could use it.
@@ -243,6 +244,7 @@ impl Lock {
     ) -> Result<Option<LockGrant>, Error> {
         let request = self.acquire_request(acquisition, deadline);
         let attempts = AtomicU32::new(0);
+        let client = acquisition.session().restrict(&self.client)?;
 
         loop {
             // If a report already shows the grant, the request only fetches it and need not wait.
@@ -263,7 +265,7 @@ impl Lock {
             };
             let response = tokio::select! {
                 biased;
-                response = self.client.call_with_wait(max_wait, Retry::Idempotent, request.clone(), send) => response,
+                response = client.call_with_wait(max_wait, Retry::Idempotent, request.clone(), send) => response,
                 () = wait_until_dequeued(acquisition, reported), if request.keep_place => continue,
             };
 
@@ -395,7 +397,7 @@ impl Locked {
         };
         let send = |channel, request| async move { locks(channel).convert(request).await };
         let response = tokio::select! {
-            response = self.session().client().call(Retry::Idempotent, request, send) => response?,
+            response = self.session().core().client.call(Retry::Idempotent, request, send) => response?,
             error = self.lost() => return Err(error),
         };
         self.unconfirmed = None;

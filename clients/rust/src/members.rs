@@ -24,7 +24,7 @@ impl Members {
     pub async fn list(&self) -> Result<Vec<Member>, Error> {
         let send = |channel, request| async move { ClusterClient::new(channel).member_list(request).await };
         let list = MemberListRequest { linearizable: true };
-        Ok(self.client.call(Retry::Idempotent, list, send).await?.members)
+        Ok(self.client.call(Retry::Stateless, list, send).await?.members)
     }
 
     /// Adds a member. Returns its id and the new list of members.

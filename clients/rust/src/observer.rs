@@ -7,7 +7,7 @@ use tenure_proto::tenure::v1::{ElectionEvent, ElectionHistoryRequest, ElectionOb
 
 use crate::client::Client;
 use crate::election::elections;
-use crate::error::Error;
+use crate::error::{CLUSTER_CHANGED, Error};
 use crate::feed::{Feed, HEARTBEAT};
 
 /// A stream of an election's events. If the cluster is restored from a backup, it continues with
@@ -64,7 +64,7 @@ impl Observer {
         });
 
         Observer {
-            feed: feed.with_heartbeat(HEARTBEAT),
+            feed: feed.with_heartbeat(HEARTBEAT).across_clusters(|request| request.from_epoch = 0),
             position: Position::default(),
             token_max: 0,
             must_check_history: false,
@@ -81,7 +81,11 @@ impl Observer {
             }
 
             let Some(message) = self.feed.step().await? else {
-                // The stream was opened. A restore may have undone the terms reported so far.
+                // The stream was opened. It starts from the current state in a recovered cluster.
+                if self.feed.request.from_epoch == 0 {
+                    self.position = Position::default();
+                }
+                // A restore that kept the cluster ID may have undone the terms reported so far.
                 self.must_check_history = self.position.epoch > 0;
                 continue;
             };
@@ -109,7 +113,7 @@ impl Observer {
                 self.feed.restart();
             }
             // Reopening the stream makes `next` repeat this check.
-            Err(error) if error.is_transient() => self.feed.restart(),
+            Err(error) if error.is_transient() || error.reason() == CLUSTER_CHANGED => self.feed.restart(),
             Err(error) => return Err(error),
         }
 

@@ -17,6 +17,7 @@ use crate::clock::Moment;
 use crate::error::Error;
 use crate::login::{Channel, Login};
 use crate::options::Options;
+use crate::pin::{ClusterPin, Generation};
 
 /// Number of unanswered TCP keepalive probes after which an idle connection counts as broken.
 const TCP_PROBES: u32 = 2;
@@ -36,6 +37,7 @@ pub(crate) struct Pool {
     current: AtomicUsize,
     reached: AtomicBool,
     login: Arc<Login>,
+    pub pin: Arc<ClusterPin>,
     /// The runtime in which the client was created, which drives its connections.
     runtime: tokio::runtime::Handle,
     options: Options,
@@ -108,11 +110,12 @@ impl CertificateChange {
     }
 }
 
-/// The member that a call was sent to.
+/// The member that a call was sent to, and the generation of the cluster that it was meant for.
 #[derive(Clone, Copy)]
 pub(crate) struct Route {
     number: usize,
     evictions: u64,
+    pub generation: Generation,
 }
 
 impl Pool {
@@ -150,6 +153,7 @@ impl Pool {
             current,
             reached: AtomicBool::new(false),
             login: login.clone(),
+            pin: Arc::new(ClusterPin::new(login.clone())),
             runtime: tokio::runtime::Handle::current(),
             options: options.clone(),
             secure: Mutex::new(secure),
@@ -178,15 +182,21 @@ impl Pool {
     /// Returns the route to the current member.
     pub fn route(&self) -> Route {
         let number = self.current.load(Ordering::Relaxed);
-        Route { number, evictions: *self.members[number % self.len()].evictions.borrow() }
+        let evictions = *self.members[number % self.len()].evictions.borrow();
+        Route { number, evictions, generation: self.pin.generation() }
     }
 
     pub fn member(&self, route: Route) -> &Member {
         &self.members[route.number % self.len()]
     }
 
-    /// Returns the connection for a new call to a member. First reloads the certificate files if
-    /// they have changed.
+    /// Returns the connection for a call on `route`, which only the route's cluster may answer.
+    pub fn pinned_channel(&self, route: Route) -> Channel {
+        self.channel(self.member(route)).expecting(self.pin.clone(), route.generation)
+    }
+
+    /// Returns the connection for a new call to a member, whatever its cluster. First reloads the
+    /// certificate files if they have changed.
     pub fn channel(&self, member: &Member) -> Channel {
         if let Err(error) = self.reload_certificates() {
             tracing::warn!(%error, "cannot use the changed certificate files; keeping the previous ones");
@@ -255,11 +265,15 @@ impl Pool {
         });
     }
 
-    /// Waits until [`Pool::abandon`] is called for the member that `route` leads to.
+    /// Waits until [`Pool::abandon`] is called for the member that `route` leads to, or the client
+    /// moves to another cluster.
     pub async fn abandoned(&self, route: Route) {
         let mut evictions = self.member(route).evictions.subscribe();
-        // Cannot fail: the member owns the sender.
-        let _ = evictions.wait_for(|evictions| *evictions != route.evictions).await;
+        tokio::select! {
+            // Cannot fail: the member owns the sender.
+            _ = evictions.wait_for(|evictions| *evictions != route.evictions) => {}
+            () = self.pin.ended(route.generation) => {}
+        }
     }
 
     /// Discards an unresponsive connection, so that the next call opens a new one. Behind a load

@@ -26,6 +26,7 @@ use crate::clock::{Moment, sleep_until, unix_ms, whole_seconds};
 use crate::error::Error;
 use crate::lifecycle::Resource;
 use crate::login::Channel;
+use crate::pin::Generation;
 use crate::resolver::Resolver;
 
 /// The [`Error::reason`] of a refused registration whose id belongs to another live process.
@@ -208,7 +209,9 @@ impl Instance {
 
         let sent = Moment::now();
         let request = RegisterRequest { takeover: self.takeover, ..desired.register_request() };
-        let response = self.client.admin().register(request).await?;
+        let generation = self.client.generation();
+        let send = |channel, request| async move { registry(channel).register(request).await };
+        let response = self.client.call(Retry::Stateless, request, send).await?;
         let ttl = match response.outcome() {
             RegisterOutcome::Registered => ttl_from_seconds(response.ttl_s),
             RegisterOutcome::AlreadyRegistered => {
@@ -238,7 +241,7 @@ impl Instance {
         self.client.lifecycle().adopt(shared.clone()).await?;
 
         // Use separate tasks, so that a blocking health check does not delay heartbeats.
-        shared.spawn(send_heartbeats(self.client.clone(), shared.clone(), ttl, sent));
+        shared.spawn(send_heartbeats(shared.clone(), generation, ttl, sent));
         if let Some(check) = self.check {
             let state = shared.clone();
             shared.spawn(check.run(move |result| state.set_health(result.health, result.note)));
@@ -376,7 +379,8 @@ impl Resource for Shared {
         let (service, id) = self.desired.lock().identity();
         let incarnation = self.desired.lock().registration.incarnation;
         let request = DeregisterRequest { service, id, incarnation };
-        Box::pin(async move { self.client.admin().deregister(request).await.map(drop) })
+        let send = |channel, request| async move { registry(channel).deregister(request).await };
+        Box::pin(async move { self.client.call(Retry::Stateless, request, send).await.map(drop) })
     }
 }
 
@@ -418,10 +422,17 @@ fn is_registered(response: &RegisterResponse, registration: &Registration) -> bo
     }
 }
 
-/// Sends a heartbeat about every third of the TTL. If the server no longer knows the instance,
-/// registers it again and restores its drain. Returns once the instance has been replaced by
-/// another process or deregistered. `sent` is the send time of the initial registration.
-async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: Moment) {
+/// Sends a heartbeat about every third of the TTL. If the server no longer knows the instance, or
+/// the cluster was recovered, registers it again and restores its drain. Returns once the instance
+/// has been replaced by another process or deregistered. `generation` and `sent` are those of the
+/// initial registration.
+async fn send_heartbeats(
+    shared: Arc<Shared>,
+    mut generation: Generation,
+    mut ttl: Duration,
+    mut sent: Moment,
+) {
+    let client = &shared.client;
     let mut backoff = Backoff::default();
     let mut must_restore_drain = false;
     let mut round_trip = Duration::ZERO;
@@ -446,8 +457,8 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
             .call_once(timeout, |channel| async { registry(channel).beat(desired.heartbeat()).await })
             .await;
         round_trip = Moment::now().since(attempt_start);
-        let result = match attempt {
-            Ok((_, response)) => response.results.into_iter().next().unwrap_or_default(),
+        let (route, result) = match attempt {
+            Ok((route, response)) => (route, response.results.into_iter().next().unwrap_or_default()),
             Err(_) => {
                 // Retry after this pause even if no heartbeat is due: it may carry a new health.
                 shared.trigger_heartbeat_after(backoff.next_delay().min(ttl / 6)).await;
@@ -455,7 +466,9 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
             }
         };
 
-        match result.outcome() {
+        // A recovered cluster may have an older description, or an earlier process with this id.
+        let is_recovered = route.generation != generation;
+        match if is_recovered { HeartbeatOutcome::NotRegistered } else { result.outcome() } {
             HeartbeatOutcome::Alive => {
                 backoff = Backoff::default();
                 ttl = renewed_ttl(&result, ttl);
@@ -468,9 +481,12 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
                 if must_restore_drain {
                     desired.health = Health::Starting;
                 }
-                let response = client.admin().register(desired.register_request()).await;
-                match response {
-                    Ok(response) if is_registered(&response, &desired.registration) => sent = attempt_start,
+                let request = RegisterRequest { takeover: is_recovered, ..desired.register_request() };
+                match client.within(route.generation).admin().register(request).await {
+                    Ok(response) if is_registered(&response, &desired.registration) => {
+                        generation = route.generation;
+                        sent = attempt_start;
+                    }
                     Ok(response) => {
                         let was_removed = response.outcome() == RegisterOutcome::Deregistered;
                         shared.was_removed.store(was_removed, Ordering::Relaxed);

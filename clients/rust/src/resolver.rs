@@ -66,7 +66,8 @@ impl Resolver {
         };
         let feed = Feed::new(client, request, |channel, request| {
             Box::pin(async move { registry(channel).watch(request).await })
-        });
+        })
+        .across_clusters(|request| request.after_revision = 0);
 
         let seen: Arc<Vec<Instance>> = Arc::default();
         let initial = ResolverState { instances: seen.clone(), last_received: Moment::now(), error: None };
@@ -141,6 +142,8 @@ async fn follow(
         if feed.open_count != open_count {
             open_count = feed.open_count;
             mirror.discard_partial_snapshot();
+            // The feed has reset this to 0 if the stream comes from a recovered cluster.
+            mirror.revision = feed.request.after_revision;
         }
 
         let changed = match response.event {

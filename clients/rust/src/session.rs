@@ -26,6 +26,7 @@ use crate::error::Error;
 use crate::ledger::Ledger;
 use crate::lifecycle::{ConnectionState, Resource};
 use crate::login::Channel;
+use crate::pin::Generation;
 use crate::{lease, nesting, renewal};
 
 /// Time that work has to return after its session was closed.
@@ -53,7 +54,7 @@ pub enum Loss {
     /// No renewal was confirmed in time. The server has ended the session or will end it.
     #[error("no renewal was confirmed in time")]
     NotRenewed,
-    /// The server reported that the session no longer exists.
+    /// The server reported that the session no longer exists, or a recovery has replaced its cluster.
     #[error("the server ended the session")]
     Ended,
     /// This client closed the session.
@@ -80,6 +81,8 @@ pub struct Session {
 }
 
 struct Handle {
+    /// The application's client, which follows a recovered cluster.
+    client: Client,
     core: Arc<SessionCore>,
     renewal: JoinHandle<()>,
 }
@@ -96,6 +99,7 @@ impl Drop for Handle {
 /// State shared by the handles and the renewal task.
 pub(crate) struct SessionCore {
     pub id: i64,
+    /// Restricted to the cluster that opened the session. All calls for the session must use it.
     pub client: Client,
     /// The server has no Sessions service.
     pub is_plain_lease: bool,
@@ -123,6 +127,7 @@ pub(crate) struct SessionCore {
 struct SessionLease {
     id: i64,
     ttl_s: i64,
+    generation: Generation,
     /// The TTL started no earlier than this.
     sent: Moment,
     /// The server's wall clock when it opened the session, if it reported that.
@@ -144,12 +149,13 @@ impl SessionLease {
         let request = OpenSessionRequest { ttl: ttl_s, labels: with_process_labels(labels), client_key };
 
         // A repeated request renews the session, so the TTL counts from the last attempt.
-        let send = |channel, request| async move {
+        let send = |channel: Channel, request| async move {
             let sent = Moment::now();
+            let generation = channel.generation();
             let response = sessions(channel).open(request).await?;
-            Ok(response.map(|opened| (sent, opened)))
+            Ok(response.map(|opened| (sent, generation, opened)))
         };
-        let (sent, opened) = match client.call(Retry::Idempotent, request, send).await {
+        let (sent, generation, opened) = match client.call(Retry::Stateless, request, send).await {
             Ok(response) => response,
             Err(Error::Refused { code: Code::Unimplemented, .. }) => {
                 return SessionLease::grant_plain(client, ttl_s).await;
@@ -161,6 +167,7 @@ impl SessionLease {
         Ok(SessionLease {
             id: session.id,
             ttl_s: session.ttl,
+            generation,
             sent,
             opened_unix_ms: (session.opened_unix_ms > 0).then_some(session.opened_unix_ms),
             is_plain_lease: false,
@@ -171,10 +178,12 @@ impl SessionLease {
     /// Grants a plain etcd lease.
     async fn grant_plain(client: &Client, ttl_s: i64) -> Result<SessionLease, Error> {
         let sent = Moment::now();
-        let (id, ttl_s) = client.leases().grant(ttl_s).await?;
+        let generation = client.generation();
+        let (id, ttl_s) = client.within(generation).leases().grant(ttl_s).await?;
         Ok(SessionLease {
             id,
             ttl_s,
+            generation,
             sent,
             opened_unix_ms: None,
             is_plain_lease: true,
@@ -191,13 +200,13 @@ impl Session {
         ttl: Duration,
         labels: BTreeMap<String, String>,
     ) -> Result<Session, Error> {
-        let SessionLease { id, ttl_s, sent, opened_unix_ms, is_plain_lease, tracks_acquisitions } =
+        let SessionLease { id, ttl_s, generation, sent, opened_unix_ms, is_plain_lease, tracks_acquisitions } =
             SessionLease::obtain(client, whole_seconds(ttl).max(1), labels).await?;
 
         let deadline = Deadline::confirmed(seconds(ttl_s), sent, Moment::now());
         let core = Arc::new(SessionCore {
             id,
-            client: client.clone(),
+            client: client.within(generation),
             is_plain_lease,
             opened_at: opened_unix_ms.map(|unix_ms| (unix_ms, sent)),
             ledger: Mutex::new(Ledger::new(deadline, tracks_acquisitions)),
@@ -215,11 +224,18 @@ impl Session {
         tracing::debug!(session = format_args!("{id:x}"), ttl_s, "session opened");
         client.lifecycle().announce(id, ConnectionState::Connected);
         let renewal = tokio::spawn(renewal::maintain(core.clone()));
-        Ok(Session { handle: Arc::new(Handle { core, renewal }) })
+        Ok(Session { handle: Arc::new(Handle { client: client.clone(), core, renewal }) })
     }
 
     pub(crate) fn core(&self) -> &SessionCore {
         &self.handle.core
+    }
+
+    /// Returns a handle of `client` for calls that name this session, which must not reach a recovered
+    /// cluster. Fails if the session is lost. `client` need not be the one that opened the session.
+    pub(crate) fn restrict(&self, client: &Client) -> Result<Client, Error> {
+        let client = client.within(client.generation());
+        self.check().map(|()| client)
     }
 
     /// Estimates the server's wall clock in Unix milliseconds. Returns `None` for a plain lease.
@@ -235,7 +251,7 @@ impl Session {
     }
 
     pub fn client(&self) -> &Client {
-        &self.handle.core.client
+        &self.handle.client
     }
 
     /// Returns the session's state without contacting the server. The state is derived from the
@@ -292,7 +308,16 @@ impl Session {
 impl SessionCore {
     fn state(&self) -> State {
         // The clock is read under the lock, so that no renewal revives a session seen as lost.
-        self.ledger.lock().state(Moment::now())
+        let mut ledger = self.ledger.lock();
+        let now = Moment::now();
+
+        // Checked here and not by a task, so that the loss takes effect at once.
+        if !matches!(ledger.state(now), State::Lost(_))
+            && let Err(change) = self.client.check_cluster()
+        {
+            ledger.mark_lost(Loss::Ended, &change.to_string(), now, Duration::MAX);
+        }
+        ledger.state(now)
     }
 
     pub fn check(&self) -> Result<(), Error> {
@@ -315,6 +340,7 @@ impl SessionCore {
             }
             tokio::select! {
                 _ = changes.changed() => {}
+                () = self.client.pool().pin.ended(self.client.generation()) => {}
                 () = sleep_until(self.deadline().stop_at()) => {}
             }
         }
@@ -351,6 +377,10 @@ impl SessionCore {
     /// Converts `loss` to an error. If the server rejected a renewal, includes the server's
     /// message.
     pub fn error(&self, loss: Loss) -> Error {
+        if let (Loss::Ended, Err(change)) = (loss, self.client.check_cluster()) {
+            return Error::Lost(change.to_string());
+        }
+
         match (loss, &*self.refusal.lock()) {
             (Loss::NotRenewed, Some(refusal)) => Error::Lost(format!("{loss}: {refusal}")),
             _ => Error::Lost(loss.to_string()),
@@ -397,11 +427,19 @@ impl SessionCore {
             return Err(Error::refused(text));
         }
 
-        if self.is_plain_lease {
-            self.client.leases().revoke(self.id).await?;
+        let result = if self.is_plain_lease {
+            self.client.leases().revoke(self.id).await
         } else {
             let send = |channel, request| async move { sessions(channel).close(request).await };
-            self.client.call(Retry::Idempotent, CloseSessionRequest { session: self.id }, send).await?;
+            self.client
+                .call(Retry::Idempotent, CloseSessionRequest { session: self.id }, send)
+                .await
+                .map(drop)
+        };
+
+        // If a recovered cluster has a copy of the session, that copy expires.
+        if self.client.check_cluster().is_ok() {
+            result?;
         }
         self.closed_on_server.store(true, Ordering::Relaxed);
         Ok(())

@@ -26,7 +26,7 @@ pub(crate) async fn follow_lock(held: Held) {
         session_id: held.session().id(),
         owner_id: held.identity().owner.clone(),
     };
-    let mut feed = Feed::new(held.session().client().clone(), request, |channel, request| {
+    let mut feed = Feed::new(held.session().core().client.clone(), request, |channel, request| {
         Box::pin(async move { locks(channel).follow(request).await })
     })
     .with_heartbeat(HEARTBEAT);
@@ -61,7 +61,7 @@ pub(crate) struct Campaign {
 
 impl Campaign {
     pub fn new(session: &Session, request: CampaignRequest) -> Campaign {
-        let feed = Feed::new(session.client().clone(), request, |channel, request| {
+        let feed = Feed::new(session.core().client.clone(), request, |channel, request| {
             Box::pin(async move { elections(channel).campaign(request).await })
         });
         Campaign { session: session.clone(), feed: feed.with_heartbeat(HEARTBEAT) }

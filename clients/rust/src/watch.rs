@@ -1,6 +1,6 @@
 //! Watches that survive broken connections. After a reconnect, to any member, a watch continues
 //! after the last revision it reported, so that it neither misses nor repeats a change. If the
-//! revisions it needs were compacted, it returns an error.
+//! revisions it needs were compacted, or the cluster was recovered, it returns an error.
 
 use std::collections::VecDeque;
 use std::future::IntoFuture;
@@ -24,6 +24,7 @@ use crate::client::Client;
 use crate::clock::Moment;
 use crate::error::Error;
 use crate::key::{self, end_of_prefix};
+use crate::pin::Generation;
 use crate::pool::Route;
 
 /// A watch under construction. Await it to start the watch.
@@ -31,6 +32,7 @@ use crate::pool::Route;
 #[must_use = "a watch does not start unless awaited"]
 pub struct WatchBuilder {
     client: Client,
+    generation: Generation,
     create: WatchCreateRequest,
 }
 
@@ -44,7 +46,7 @@ impl WatchBuilder {
             progress_notify: true,
             ..WatchCreateRequest::default()
         };
-        WatchBuilder { client, create }
+        WatchBuilder { generation: client.generation(), client, create }
     }
 
     /// Selects all keys that start with the given key. An empty key selects all keys.
@@ -85,6 +87,7 @@ impl IntoFuture for WatchBuilder {
         Box::pin(async move {
             let mut watch = Watch {
                 client: self.client,
+                generation: self.generation,
                 create: self.create,
                 stream: None,
                 partial_events: Vec::new(),
@@ -121,6 +124,8 @@ impl IntoFuture for WatchBuilder {
 /// ```
 pub struct Watch {
     client: Client,
+    /// The generation of the cluster that the start revision refers to.
+    generation: Generation,
     /// The request for the next opening of the stream. Its start revision is the next one to
     /// report, once that is known.
     create: WatchCreateRequest,
@@ -213,6 +218,13 @@ impl Watch {
     /// Opens the stream if necessary, or else handles its next response or idle timeout. Changes
     /// are queued in `ready`, and a final error is stored in `error`.
     async fn receive(&mut self) {
+        // The changes that a recovery has undone cannot be reported.
+        if self.create.start_revision != 0 && self.generation != self.client.generation() {
+            self.stream = None;
+            self.error = Some(Error::Compacted { at: 0 });
+            return;
+        }
+
         let Some(stream) = &mut self.stream else {
             match self.open().await {
                 Ok(stream) => self.stream = Some(stream),
@@ -237,7 +249,12 @@ impl Watch {
                 let (route, _) = stream;
                 self.client.pool().fail_over(*route);
             }
-            Ok(Ok(Some(response))) => return self.handle_response(response),
+            Ok(Ok(Some(response))) => {
+                // Only a watch without a start revision can arrive here in a new generation.
+                let (route, _) = stream;
+                self.generation = route.generation;
+                return self.handle_response(response);
+            }
             // The stream broke, and is reopened by the next call.
             Ok(Ok(None)) => {}
             Ok(Err(error)) => self.error = Some(error),

@@ -82,7 +82,7 @@ impl Started {
 
         // `Ok(None)` means that the key changed between the read and the write, and causes a retry.
         let attempt = || async {
-            let stored = record::read(self.session().client(), self.name()).await?;
+            let stored = record::read(&self.session().core().client, self.name()).await?;
             match stored.run {
                 // An earlier attempt succeeded, and its response was lost.
                 Some(run) if run == finished => Ok(Some(())),
@@ -110,7 +110,7 @@ enum Claim {
 /// Reads the key and, if `slot` is due, records its start. Returns `None` if the key changed between
 /// the read and the write. Safe to repeat after an unknown outcome.
 async fn claim(held: &Held, slot: Slot) -> Result<Option<Claim>, Error> {
-    let stored = record::read(held.session().client(), held.name()).await?;
+    let stored = record::read(&held.session().core().client, held.name()).await?;
     let previous_attempt = match stored.run {
         // Each grant has its own token, so this is an earlier write whose response was lost.
         Some(run) if (run.token, run.slot, run.state) == (held.token(), slot.start, RunState::Started) => {

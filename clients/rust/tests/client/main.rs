@@ -12,3 +12,4 @@ mod lost_responses;
 mod once;
 mod recipes;
 mod sessions;
+mod two_clusters;
