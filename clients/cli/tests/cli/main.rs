@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod backups;
+mod clients_after_restore;
 mod cluster;
 mod cutover;
 mod day_two;
