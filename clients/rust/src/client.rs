@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::backoff::Backoff;
 use crate::clock::Moment;
-use crate::error::{Error, Fault, refusing_cluster};
+use crate::error::{CLUSTER_CHANGED, Error, Fault, refusing_cluster};
 use crate::lifecycle::Lifecycle;
 use crate::login::{Channel, Login};
 use crate::options::Options;
@@ -137,8 +137,7 @@ impl Client {
                 return MemberStatus { address: member.address.clone(), status: Err(Error::Closed) };
             }
 
-            let send =
-                |channel| async move { MaintenanceClient::new(channel).status(StatusRequest {}).await };
+            let send = |channel| send_status(channel, Request::new(StatusRequest {}));
             let call = self.authenticated(self.pool().channel(member), send);
             let call = tokio::time::timeout(self.options().attempt_timeout, call);
             let status = match call.await {
@@ -346,6 +345,15 @@ impl Client {
 
         tracing::debug!(member = self.pool().member(*route).address, ?fault, "reopening a stream");
         self.pool().fail_over(*route);
+
+        // A server that ignores the cluster ID opens every stream, so only a unary call can find
+        // out that no endpoint is left.
+        if let Fault::WrongCluster { .. } = fault
+            && let Err(error) = self.call(Retry::Stateless, StatusRequest {}, send_status).await
+            && error.reason() == CLUSTER_CHANGED
+        {
+            return Err(error);
+        }
         Ok(None)
     }
 
@@ -428,6 +436,13 @@ impl Client {
             attempt += 1;
         }
     }
+}
+
+async fn send_status(
+    channel: Channel,
+    request: Request<StatusRequest>,
+) -> Result<Response<StatusResponse>, Status> {
+    MaintenanceClient::new(channel).status(request).await
 }
 
 /// The endpoints at which the attempts of one call have found a wrong cluster.
