@@ -179,6 +179,10 @@ pub fn services(
         ServiceEntry::lazy(reflection::V1ALPHA_NAME, || ServiceEntry::new(reflection::v1alpha_service())),
     ]);
 
+    admission(services, headers, node, limits)
+}
+
+fn admission(services: Services, headers: Headers, node: &Node, limits: &Limits) -> Admission {
     let view = node.view.clone();
     Admission::new(services, headers, move || view.machine().revision(), limits.message_bytes_max())
 }
