@@ -12,6 +12,7 @@ source grafana/setup
 
 promtool check config grafana/prometheus.yml
 promtool check rules grafana/rules.yml
+promtool test rules grafana/rules_test.yml
 
 bin="${TENURE_BIN:-${CARGO_TARGET_DIR:-target}/debug}"
 for program in tenured tenure tenure-bench; do

@@ -152,6 +152,23 @@ groups:
         annotations:
           summary: 'More than half of the data of {{ $labels.instance }} is history: see --auto-compaction-retention.'
           runbook_url: 'docs/troubleshooting.md#the-quota-is-running-out'
+      # The limits are those of `tenure doctor`: a share of a small disk, and a size on a large one.
+      - alert: TenureDiskLowSpace
+        expr: 'tenure_disk_available_bytes{job=~".*(tenure|etcd).*"} < clamp_max(tenure_disk_capacity_bytes{job=~".*(tenure|etcd).*"} / 5, 10 * 2^30)'
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The disk of the {{ $labels.disk }} of {{ $labels.instance }} has {{ $value | humanize1024 }}B left: delete old backups, or enlarge it.'
+          runbook_url: 'docs/troubleshooting.md#the-disk-is-filling-up'
+      - alert: TenureDiskLowSpace
+        expr: 'tenure_disk_available_bytes{job=~".*(tenure|etcd).*"} < clamp_max(tenure_disk_capacity_bytes{job=~".*(tenure|etcd).*"} / 20, 2.5 * 2^30)'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The disk of the {{ $labels.disk }} of {{ $labels.instance }} has {{ $value | humanize1024 }}B left, and the member stops when it is full.'
+          runbook_url: 'docs/troubleshooting.md#the-disk-is-filling-up'
       # A restart resets the metric, so the rule looks back instead of reading its current value.
       - alert: TenureBackupOverdue
         expr: 'time() - max by (job) (max_over_time(tenure_last_backup_timestamp_seconds{job=~".*(tenure|etcd).*"}[1d])) > 24 * 60 * 60'

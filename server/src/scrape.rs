@@ -6,11 +6,13 @@
 //! |------------|-------------------------------------------------------------------|
 //! | `member`   | leadership, position in the log, proposals in progress            |
 //! | `store`    | keys, leases, watches, bytes                                      |
+//! | `disks`    | free space on the file systems                                    |
 //! | `network`  | traffic with other members and clients                            |
 //! | `certificates` | expiry of the certificates in use                             |
 //! | `recipes`  | sessions, locks, elections and instances, counted by their keys   |
 
 mod certificates;
+mod disks;
 mod member;
 mod network;
 mod recipes;
@@ -21,11 +23,13 @@ use std::sync::Arc;
 use tenure_data::ids::{ClusterId, MemberId};
 use tokio::sync::Mutex;
 
+use crate::config::Config;
 use crate::metrics::{Counter, Process, Registry};
 use crate::node::Node;
 use crate::simulation;
 use crate::transport::traffic::Traffic;
 pub use certificates::CertificateMetrics;
+use disks::DiskMetrics;
 use member::MemberMetrics;
 use network::NetworkMetrics;
 use recipes::RecipeMetrics;
@@ -41,6 +45,7 @@ pub struct Scrape {
 struct Collectors {
     member: MemberMetrics,
     store: StoreMetrics,
+    disks: DiskMetrics,
     network: NetworkMetrics,
     recipes: RecipeMetrics,
     certificates: CertificateMetrics,
@@ -51,6 +56,7 @@ impl Scrape {
     /// Registers the metrics that are computed per scrape. `clients` is the client ports' traffic.
     pub fn new(
         node: &Node,
+        config: &Config,
         (cluster, member): (ClusterId, MemberId),
         registry: Arc<Registry>,
         clients: Arc<Traffic>,
@@ -60,6 +66,7 @@ impl Scrape {
         let collectors = Collectors {
             member: MemberMetrics::new(node, cluster, member, &registry),
             store: StoreMetrics::new(node, &registry),
+            disks: DiskMetrics::new(config, registry.clone()),
             network: NetworkMetrics::new(node, member, registry.clone(), clients),
             recipes: RecipeMetrics::new(node, &registry),
             certificates,
@@ -83,6 +90,7 @@ impl Scrape {
         let collect = move || {
             collectors.member.update();
             collectors.store.update();
+            collectors.disks.update();
             collectors.network.update();
             collectors.recipes.update();
             collectors.certificates.update();

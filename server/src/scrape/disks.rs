@@ -1,0 +1,44 @@
+//! The space on the file systems that hold this member's data.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::config::Config;
+use crate::metrics::Registry;
+
+pub struct DiskMetrics {
+    registry: Arc<Registry>,
+    /// One directory on each file system, with the value of its `disk` label.
+    directories: Vec<(&'static str, PathBuf)>,
+}
+
+impl DiskMetrics {
+    /// Selects the data directory, and the log directory if it is on another file system. Both
+    /// must exist.
+    pub fn new(config: &Config, registry: Arc<Registry>) -> DiskMetrics {
+        let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+        let separate_log = config.wal_dir.clone().filter(|path| device(path) != device(&config.data_dir));
+
+        let mut directories = vec![("store", config.data_dir.clone())];
+        directories.extend(separate_log.map(|path| ("wal", path)));
+        DiskMetrics { registry, directories }
+    }
+
+    /// Sets the series of each file system that reports its size.
+    pub fn update(&self) {
+        let available = (
+            "tenure_disk_available_bytes",
+            "Space available to unprivileged users on the file system of the data directory (`store`), and \
+             on that of --wal-dir (`wal`) if it is another one.",
+        );
+        let capacity = ("tenure_disk_capacity_bytes", "Total size of the same file systems.");
+
+        for (disk, directory) in &self.directories {
+            let Ok(stats) = rustix::fs::statvfs(directory) else { continue };
+            for (descriptor, blocks) in [(available, stats.f_bavail), (capacity, stats.f_blocks)] {
+                self.registry.gauge(descriptor, &[("disk", disk)]).set(blocks as f64 * stats.f_frsize as f64);
+            }
+        }
+    }
+}
