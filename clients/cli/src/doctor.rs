@@ -2,12 +2,16 @@
 
 mod checks;
 mod metrics;
+mod report;
+mod splits;
 mod survey;
 
 use clap::Args;
+use futures::future::join_all;
 use serde_json::{Value, json};
 
 use self::checks::{Finding, Thresholds};
+use self::report::Report;
 use self::survey::{Member, Survey};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
@@ -55,6 +59,13 @@ impl Doctor {
             count => Err(Failure::failed(format!("found {count} problems"))),
         }
     }
+}
+
+/// Describes each sign that the members at `addresses` do not form one cluster.
+pub async fn find_splits(endpoints: &Endpoints, addresses: &[String]) -> Vec<String> {
+    let results = join_all(addresses.iter().map(|address| Report::fetch(endpoints, address))).await;
+    let splits = splits::confirm(endpoints, results.into_iter().flatten().collect()).await;
+    splits.into_iter().map(|split| split.problem).collect()
 }
 
 fn format_report(survey: &Survey, findings: &[Finding]) -> String {

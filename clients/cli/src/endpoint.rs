@@ -10,10 +10,11 @@ use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::StatusRequest;
 use tonic::metadata::MetadataMap;
 
-use crate::endpoints::Endpoints;
+use crate::endpoints::{Endpoints, describe_waiting, waiting_reason_of};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::running::warn;
+use crate::{doctor, member};
 
 const HEALTH: &str = "\
 A member is healthy if it can serve a linearizable read and no alarm is active. A learner cannot
@@ -71,21 +72,34 @@ impl Endpoint {
 impl EndpointArgs {
     /// Returns a client for `--endpoints`, or for all members if `--cluster` is set.
     async fn client(&self) -> Result<Client, Failure> {
-        let client = self.endpoints.client()?;
-        if self.cluster { cluster_client(&client, &self.endpoints).await } else { Ok(client) }
+        let members = if self.cluster { member::list(&self.endpoints).await? } else { Vec::new() };
+        let urls: Vec<String> = members.into_iter().flat_map(|member| member.client_urls).collect();
+
+        // Members that have no cluster yet may know no client URLs.
+        if urls.is_empty() { self.endpoints.client() } else { self.endpoints.client_for(&urls.join(",")) }
     }
 
-    /// Fetches the status of each member, and warns if they belong to different clusters.
+    /// Fetches the status of each member, and warns if they do not form one cluster.
     async fn statuses(&self) -> Result<Vec<MemberStatus>, Failure> {
         let statuses = self.client().await?.status().await;
 
-        let cluster_ids = statuses.iter().filter_map(|member| {
-            let header = member.status.as_ref().ok()?.header.as_ref()?;
-            Some((member.address.as_str(), header.cluster_id))
-        });
-        let cluster_ids: Vec<(&str, u64)> = cluster_ids.collect();
-        if let Some(warning) = mixed_clusters_warning(&cluster_ids) {
-            warn(&warning);
+        // With --cluster, the endpoints that the member list lacks are compared as well.
+        let listed: Vec<String> =
+            statuses.iter().map(|member| self.endpoints.url_of(&member.address)).collect();
+        let unlisted =
+            self.endpoints.addresses().filter(|address| !listed.contains(&self.endpoints.url_of(address)));
+        let responding =
+            statuses.iter().filter(|member| matches!(member.status, Ok(_) | Err(Error::Refused { .. })));
+        let addresses: Vec<String> =
+            responding.map(|member| member.address.clone()).chain(unlisted.map(str::to_owned)).collect();
+
+        if addresses.len() > 1 {
+            for problem in doctor::find_splits(&self.endpoints, &addresses).await {
+                warn(&format!(
+                    "{problem}, so clients that use these endpoints can hold the same lock twice; run `tenure \
+                     doctor`"
+                ));
+            }
         }
         Ok(statuses)
     }
@@ -93,8 +107,6 @@ impl EndpointArgs {
     /// Prints the status of each member. Fails if any member is unreachable.
     async fn print_status(&self) -> Result<(), Failure> {
         let statuses = self.statuses().await?;
-        let unreachable = statuses.iter().filter(|member| member.status.is_err());
-        let unreachable: Vec<&str> = unreachable.map(|member| member.address.as_str()).collect();
 
         let requests = statuses.iter().map(|member| self.status_metadata(member));
         let metadata = futures::future::join_all(requests).await;
@@ -107,7 +119,7 @@ impl EndpointArgs {
             |(member, metadata): (_, Option<_>)| describe_status(member, &metadata.unwrap_or_default());
         let (rows, json) = statuses.iter().zip(metadata).map(describe).unzip();
         output::print_all(self.output, header, rows, Value::Array(json))?;
-        require_reachable(&unreachable)
+        require_statuses(&statuses)
     }
 
     /// Fetches the metadata of a member's status, in which Tenure reports what etcd's message has no
@@ -144,11 +156,9 @@ impl EndpointArgs {
         let json = checks.iter().map(|check| check.json()).collect();
         output::print_all(self.output, header, rows, Value::Array(json))?;
 
-        let failed = checks.iter().filter(|check| check.error.is_some());
-        let unreachable: Vec<&str> =
-            failed.clone().filter(|check| !check.reachable).map(|check| check.address).collect();
-        require_reachable(&unreachable)?;
+        require_statuses(&statuses)?;
 
+        let failed = checks.iter().filter(|check| check.error.is_some());
         let unhealthy: Vec<&str> = failed.map(|check| check.address).collect();
         if !unhealthy.is_empty() {
             return Err(Failure::failed(format!("not healthy: {}", unhealthy.join(", "))));
@@ -157,29 +167,21 @@ impl EndpointArgs {
     }
 }
 
-/// Returns a warning unless all endpoints, given as address and cluster ID, belong to one cluster.
-fn mixed_clusters_warning(endpoints: &[(&str, u64)]) -> Option<String> {
-    let (_, first_id) = endpoints.first()?;
-    if endpoints.iter().all(|(_, id)| id == first_id) {
-        return None;
+/// Returns an error if any member did not return its status. A waiting member refuses the login.
+fn require_statuses(statuses: &[MemberStatus]) -> Result<(), Failure> {
+    let mut unreachable: Vec<&str> = Vec::new();
+    let mut problems = Vec::new();
+    for member in statuses.iter().filter(|member| member.status.is_err()) {
+        match waiting_reason_of(member) {
+            Some(reason) => problems.push(describe_waiting(&member.address, &reason)),
+            None => unreachable.push(&member.address),
+        }
     }
 
-    let described: Vec<String> =
-        endpoints.iter().map(|(address, id)| format!("{address} in cluster {id:x}")).collect();
-    Some(format!(
-        "the endpoints belong to different clusters ({}), so clients that use them can hold the same lock \
-         twice; run `tenure doctor` and correct the list of endpoints",
-        described.join(", ")
-    ))
-}
-
-/// Returns an error if any member did not respond.
-fn require_reachable(unreachable: &[&str]) -> Result<(), Failure> {
-    if unreachable.is_empty() {
-        Ok(())
-    } else {
-        Err(Failure::unreachable(format!("no response from {}", unreachable.join(", "))))
+    if !unreachable.is_empty() {
+        problems.insert(0, format!("no response from {}", unreachable.join(", ")));
     }
+    if problems.is_empty() { Ok(()) } else { Err(Failure::unreachable(problems.join("; "))) }
 }
 
 /// Returns a client for all members of the cluster, at the client URLs that they advertise.
@@ -197,8 +199,10 @@ pub fn metadata_value<T: FromStr>(metadata: &MetadataMap, key: &str) -> Option<T
 /// Returns a member's table row and its JSON.
 fn describe_status(member: &MemberStatus, metadata: &MetadataMap) -> (Vec<String>, Value) {
     let Ok(status) = &member.status else {
-        let row = vec![member.address.clone(), "unreachable".into()];
-        return (row, json!({ "endpoint": member.address, "answers": false }));
+        let waiting = waiting_reason_of(member);
+        let row =
+            vec![member.address.clone(), if waiting.is_some() { "waiting" } else { "unreachable" }.into()];
+        return (row, json!({ "endpoint": member.address, "answers": false, "waiting": waiting }));
     };
 
     let member_id = status.header.as_ref().map_or(0, |header| header.member_id);
@@ -238,6 +242,7 @@ fn describe_status(member: &MemberStatus, metadata: &MetadataMap) -> (Vec<String
         "raftTerm": status.raft_term,
         "raftApplied": status.raft_applied_index,
         "errors": status.errors,
+        "waiting": waiting_reason_of(member),
         "tenureVersion": text("tenure-version"),
         "featureLevel": number("tenure-feature-level"),
         "featureLevelLimit": number("tenure-feature-level-limit"),
@@ -261,7 +266,6 @@ fn describe_errors(errors: &str) -> String {
 /// The result of one member's health check.
 struct Health<'a> {
     address: &'a str,
-    reachable: bool,
     elapsed: Duration,
     /// The reason why the member is not healthy.
     error: Option<String>,
@@ -285,12 +289,7 @@ impl Health<'_> {
             },
         };
 
-        Health {
-            address: &member.address,
-            reachable: member.status.is_ok(),
-            elapsed: started.elapsed(),
-            error,
-        }
+        Health { address: &member.address, elapsed: started.elapsed(), error }
     }
 
     fn table_row(&self) -> Vec<String> {

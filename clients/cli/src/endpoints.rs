@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
-use tenure_client::{Client, Options, TlsFiles, endpoint_url};
+use tenure_client::{Client, MemberStatus, Options, TlsFiles, endpoint_url};
 use tenure_grpc::health::health_client::HealthClient;
 use tenure_proto::health::HealthCheckRequest;
 use tonic::service::interceptor::InterceptedService;
@@ -14,6 +14,7 @@ use crate::certificates::Certificates;
 use crate::failure::Failure;
 use crate::handshake;
 use crate::login::{Login, Token};
+use crate::running::warn;
 
 /// Time limit for finding a first member that accepts a connection.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -25,6 +26,9 @@ static CLIENT: OnceLock<Client> = OnceLock::new();
 static TARGET: OnceLock<(String, Option<TlsFiles>)> = OnceLock::new();
 
 const UNREACHABLE: &str = "no member is reachable";
+
+/// The text that precedes a waiting member's reason, in its status and in its refusals.
+const NOT_SERVING: &str = "this member is not serving clients yet: ";
 
 /// Connection flags.
 #[derive(Args)]
@@ -50,6 +54,14 @@ pub struct Endpoints {
 
 /// A connection to one member, whose calls carry the user's token.
 pub type MemberChannel = InterceptedService<Channel, Token>;
+
+/// The reaction of a member that has accepted a connection.
+enum Probe {
+    Responds,
+    /// It does not serve clients yet, for this reason.
+    Waits(String),
+    Silent,
+}
 
 impl Endpoints {
     /// Returns a client whose calls go to any member that is reachable.
@@ -110,6 +122,11 @@ impl Endpoints {
         self.endpoints.iter().flat_map(|address| address.split_whitespace())
     }
 
+    /// Returns the URL of an address, so that its different forms compare equal.
+    pub fn url_of(&self, address: &str) -> String {
+        endpoint_url(address, self.certificates.is_configured()).unwrap_or_else(|_| address.to_owned())
+    }
+
     /// Returns the endpoint for an address in any form that [`endpoint_url`] understands.
     /// Also records the connection flags for [`add_hint`].
     fn endpoint(&self, address: &str) -> Result<Endpoint, Failure> {
@@ -168,42 +185,76 @@ impl Endpoints {
         Ok(endpoint_url(&address, self.certificates.is_configured())?)
     }
 
-    /// Returns whether a member sends any response within the dial timeout. The port of a paused
-    /// member still accepts connections.
-    async fn responds(&self, channel: Channel) -> bool {
+    /// Checks that a member responds within the dial timeout, which a paused one does not although
+    /// its port accepts connections.
+    async fn probe(&self, channel: Channel) -> Probe {
         let mut client = HealthClient::new(channel);
         let request = client.check(HealthCheckRequest::default());
-        tokio::time::timeout(self.timeout_options().connect_timeout, request).await.is_ok()
+        match tokio::time::timeout(self.timeout_options().connect_timeout, request).await {
+            Ok(Ok(_)) => Probe::Responds,
+            Ok(Err(status)) => waiting_reason(status.message())
+                .map_or(Probe::Responds, |reason| Probe::Waits(reason.to_owned())),
+            Err(_) => Probe::Silent,
+        }
     }
 
-    /// Connects to the first member that responds, without logging in. If none responds, returns
-    /// the first that accepted the connection.
+    /// Connects to the first member that responds and serves clients, without logging in. If there
+    /// is none, returns the first that accepted the connection without responding.
     async fn connect_first(&self) -> Result<(String, Channel), Failure> {
         let mut errors = Vec::new();
+        let mut waiting = Vec::new();
         let mut first_unresponsive = None;
         for address in self.addresses() {
             match self.dial(self.endpoint(address)?).await {
-                Ok(channel) if self.responds(channel.clone()).await => {
-                    return Ok((address.to_owned(), channel));
-                }
-                Ok(channel) => {
-                    first_unresponsive = first_unresponsive.or(Some((address.to_owned(), channel)))
-                }
+                Ok(channel) => match self.probe(channel.clone()).await {
+                    Probe::Responds => return Ok((address.to_owned(), channel)),
+                    Probe::Waits(reason) => waiting.push(describe_waiting(address, &reason)),
+                    Probe::Silent => {
+                        first_unresponsive = first_unresponsive.or(Some((address.to_owned(), channel)));
+                    }
+                },
                 Err(cause) => errors.push(format!("{address} ({cause})")),
             }
         }
 
         // Without a better choice, wait for a member that may only be slow.
         if let Some(connection) = first_unresponsive {
+            waiting.iter().for_each(|text| warn(text));
             return Ok(connection);
         }
 
+        if !waiting.is_empty() {
+            waiting.extend(errors.iter().map(|error| format!("no response from {error}")));
+            return Err(Failure::unreachable(waiting.join("; ")));
+        }
         if errors.is_empty() {
             Err(Failure::failed("--endpoints is empty; expected host:port"))
         } else {
             Err(Failure::unreachable(unreachable_message(&errors.join(", "))))
         }
     }
+}
+
+/// Returns the reason from a waiting member's refusal, or from the error in its status. Unlike the
+/// `ErrorInfo` of a refusal, the text is also part of the errors that wrap it.
+pub fn waiting_reason(error: &str) -> Option<&str> {
+    error.split_once(NOT_SERVING).map(|(_, reason)| reason)
+}
+
+/// Returns the reason why a member waits, from its status or from the failed login.
+pub fn waiting_reason_of(member: &MemberStatus) -> Option<String> {
+    match &member.status {
+        Ok(status) => status.errors.iter().find_map(|error| waiting_reason(error)).map(str::to_owned),
+        // The library appends the address.
+        Err(error) => {
+            let text = error.to_string();
+            waiting_reason(text.trim_end_matches(&format!(" ({})", member.address))).map(str::to_owned)
+        }
+    }
+}
+
+pub fn describe_waiting(address: &str, reason: &str) -> String {
+    format!("{address} is not serving clients yet: {reason}")
 }
 
 /// Adds a hint to a failure: why TLS failed, or how many members are reachable.
@@ -237,14 +288,19 @@ async fn explain_tls_failure(failure: &Failure) -> Option<String> {
 }
 
 /// Queries the members' status after a call without a response, which does not reveal the cause.
-/// Returns a new message if no member is reachable or there is no leader.
+/// Returns a new message if no member is reachable or serves clients, or if there is no leader.
 async fn explain_outage(failure: &Failure) -> Option<String> {
     let client = CLIENT.get()?;
     if !failure.had_no_response() {
         return None;
     }
 
-    let Some(availability) = client.try_availability().await else {
+    let (availability, statuses) = tokio::join!(client.try_availability(), client.status());
+    if let Some(reasons) = explain_waiting(&statuses) {
+        return Some(format!("{reasons} ({failure})"));
+    }
+
+    let Some(availability) = availability else {
         return Some(unreachable_message(&failure.to_string()));
     };
     if availability.leader {
@@ -264,6 +320,19 @@ async fn explain_outage(failure: &Failure) -> Option<String> {
         "an election is in progress: retry".into()
     };
     Some(format!("no leader: {reachable} of {voters} voters reachable, {hint} ({failure})"))
+}
+
+/// Returns the reasons of the members that wait, if there are any and no other member responds.
+fn explain_waiting(statuses: &[MemberStatus]) -> Option<String> {
+    let mut reasons = Vec::new();
+    for member in statuses {
+        match waiting_reason_of(member) {
+            Some(reason) => reasons.push(describe_waiting(&member.address, &reason)),
+            None if member.status.is_ok() => return None,
+            None => {}
+        }
+    }
+    (!reasons.is_empty()).then(|| reasons.join("; "))
 }
 
 /// Adds advice to the connection errors of all endpoints.

@@ -2,15 +2,24 @@
 
 mod replace;
 
-use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use tenure_client::Client;
-use tenure_client::proto::etcdserverpb::Member as MemberInfo;
+use std::time::Duration;
 
-use crate::endpoints::Endpoints;
+use clap::{Args, Subcommand};
+use futures::future::join_all;
+use serde_json::{Value, json};
+use tenure_client::proto::etcdserverpb::Member as MemberInfo;
+use tenure_client::proto::etcdserverpb::{MemberListRequest, MemberListResponse};
+use tenure_client::{Client, Error};
+use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
+use tonic::Response;
+
+use crate::endpoints::{Endpoints, describe_waiting};
 use crate::failure::Failure;
 use crate::output::{self, Format, print_line};
 use crate::running::warn;
+
+/// Time limit for each call that reads a member's own list.
+const OWN_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Subcommand)]
 pub enum Member {
@@ -75,7 +84,7 @@ impl Member {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
             Member::Ls(ls) => {
-                let members = ls.endpoints.client()?.members().list().await?;
+                let members = list(&ls.endpoints).await?;
                 let rows = members.iter().map(table_row).collect();
                 let json = members.iter().map(member_json).collect();
                 let header = &["ID", "NAME", "PEER-URLS", "CLIENT-URLS", "ROLE"];
@@ -119,6 +128,41 @@ impl Member {
             }
         }
     }
+}
+
+/// Returns the members as a quorum confirms them. If none does in time, warns and returns the own
+/// list of the first endpoint that has one.
+pub async fn list(endpoints: &Endpoints) -> Result<Vec<MemberInfo>, Failure> {
+    let error = match endpoints.client()?.members().list().await {
+        Err(error @ (Error::Unavailable(_) | Error::Unknown(_))) => error,
+        result => return Ok(result?),
+    };
+
+    let responses = join_all(endpoints.addresses().map(|address| own_list(endpoints, address))).await;
+    let mut lists = endpoints.addresses().zip(responses).filter_map(|(address, list)| Some((address, list?)));
+    let (address, response) = lists.next().ok_or(error)?;
+
+    warn(&format!("no quorum has confirmed the member list; that of {address} may be outdated"));
+    if let Some(reason) = response.metadata().get("tenure-waiting") {
+        warn(&describe_waiting(address, &String::from_utf8_lossy(reason.as_bytes())));
+    }
+    Ok(response.into_inner().members)
+}
+
+/// Fetches the list that one member knows, which needs no quorum.
+async fn own_list(endpoints: &Endpoints, address: &str) -> Option<Response<MemberListResponse>> {
+    let channel = endpoints.open_channel(address).await.ok()?;
+    let login = tokio::time::timeout(OWN_LIST_TIMEOUT, endpoints.authenticate(channel.clone())).await;
+
+    let request = MemberListRequest { linearizable: false };
+    let call = async {
+        match login {
+            Ok(Ok(authenticated)) => ClusterClient::new(authenticated).member_list(request).await,
+            // A login needs a quorum, but a member without a cluster needs no login.
+            _ => ClusterClient::new(channel).member_list(request).await,
+        }
+    };
+    tokio::time::timeout(OWN_LIST_TIMEOUT, call).await.ok()?.ok()
 }
 
 /// Asks the cluster for the ID of the member with this name or ID.

@@ -45,6 +45,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "tenure-proto",
             "tenure-recipes",
             "tenure-grpc",
+            "tenure-state",
             "tenure-disk",
             "tenure-data",
             "tenure-health",

@@ -4,8 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
+use tenure_state::Revision;
+use tenure_state::raise::{self, Skip};
 
-use super::survey::{Report, Survey};
+use super::report::Report;
+use super::splits::DIFFERENT_CLUSTERS;
+use super::survey::Survey;
 use crate::duration::{self, format_duration, now_unix_ms};
 use crate::output::format_bytes;
 
@@ -15,6 +19,11 @@ const QUOTA_WARNING_PERCENT: i64 = 80;
 const FSYNC_SAMPLES_MIN: f64 = 10.0;
 /// Time for which a pending write must have waited to count as stalled, in seconds.
 const STALL_SECONDS: f64 = 2.0;
+/// Share of a file system above which its free space is never reported. It is twice the share that
+/// scheduled backups leave.
+const DISK_FREE_SHARE: f64 = 0.2;
+/// Time by which this host's clock may be behind the one that raised the revision.
+const CLOCK_SKEW_MS: u64 = 60_000;
 
 #[derive(Args)]
 pub struct Thresholds {
@@ -24,6 +33,9 @@ pub struct Thresholds {
     /// Maximum average duration of an fsync
     #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = duration::parse)]
     max_fsync: Duration,
+    /// Minimum free space on a disk that is more than 80 % full; 0 disables this check
+    #[arg(long, value_name = "SIZE", default_value = "10GiB", value_parser = tenure_units::parse_bytes)]
+    min_disk_space: u64,
     /// Maximum age of the latest backup; 0 disables this check
     #[arg(long, value_name = "DURATION", default_value = "26h", value_parser = duration::parse)]
     max_backup_age: Duration,
@@ -69,15 +81,19 @@ pub fn run(survey: &Survey, thresholds: &Thresholds) -> Vec<Finding> {
     let now_s = now_unix_ms() as f64 / 1e3;
 
     let mut findings = Vec::new();
-    findings.extend(foreign_cluster(survey));
+    findings.extend(splits(survey));
+    findings.extend(refusing_endpoints(survey));
     findings.extend(missing_leader(survey));
+    findings.extend(waiting_members(survey));
     findings.extend(missing_members(survey));
     findings.extend(even_voters(survey));
     findings.extend(lagging_members(survey, thresholds.max_lag));
     findings.extend(alarms(survey));
     findings.extend(low_space(survey));
+    findings.extend(full_disks(survey, thresholds.min_disk_space));
     findings.extend(slow_disks(survey, thresholds.max_fsync));
     findings.extend(unfinished_upgrade(survey));
+    findings.extend(revision_ahead(survey, now_unix_ms().unsigned_abs()));
     findings.extend(old_backup(survey, thresholds.max_backup_age, now_s));
     findings.extend(expiring_certificates(survey, thresholds.min_validity, now_s));
     findings.extend(missing_metrics(survey));
@@ -86,16 +102,35 @@ pub fn run(survey: &Survey, thresholds: &Thresholds) -> Vec<Finding> {
     findings
 }
 
-fn foreign_cluster(survey: &Survey) -> Option<Finding> {
-    let addresses = survey.foreign_addresses.join(", ");
-    (!addresses.is_empty()).then(|| {
+fn splits(survey: &Survey) -> impl Iterator<Item = Finding> {
+    survey.splits.iter().map(|split| {
+        let remedy = if split.code == DIFFERENT_CLUSTERS {
+            "correct the list of endpoints; clients that mix two clusters can hold the same lock twice"
+        } else {
+            "clients can hold the same lock twice: compare the sides with `tenure endpoint status`, stop the \
+             members of all but one side, and move their data directories aside; see docs/recovery.md"
+        };
+        error(split.code, split.problem.clone(), remedy)
+    })
+}
+
+/// Reports the endpoints that respond, but not with the status that would show their cluster.
+fn refusing_endpoints(survey: &Survey) -> impl Iterator<Item = Finding> {
+    survey.refusals.iter().map(|(address, reason)| {
         error(
-            "different-clusters",
-            format!(
-                "the endpoints belong to more than one cluster; {addresses} is not part of the examined \
-                 cluster"
-            ),
-            "correct the list of endpoints; clients that mix two clusters can hold the same lock twice",
+            "endpoint-refused",
+            format!("{address} may belong to another cluster, because it refuses the queries: {reason}"),
+            "correct the list of endpoints, or run `tenure doctor` with this endpoint alone",
+        )
+    })
+}
+
+fn waiting_members(survey: &Survey) -> impl Iterator<Item = Finding> {
+    survey.waiting.iter().map(|(subject, reason)| {
+        error(
+            "member-waiting",
+            format!("{subject} is not serving clients yet: {reason}"),
+            "the member starts to serve once this reason is gone; see \"A member waits\" in docs/recovery.md",
         )
     })
 }
@@ -103,10 +138,9 @@ fn foreign_cluster(survey: &Survey) -> Option<Finding> {
 /// Reports the loss of the quorum, or else each running member that cannot reach a leader.
 fn missing_leader(survey: &Survey) -> Vec<Finding> {
     let responding = survey.responding_voters();
-    // A leader ID of 0 means that the member knows no leader.
-    let has_leader = survey.reports().any(|(_, report)| report.status.leader != 0);
-    if !has_leader && responding < survey.quorum() {
+    if !survey.has_leader && responding < survey.quorum() {
         let cause = match survey.voters() {
+            0 if !survey.waiting.is_empty() => "no member serves clients yet".to_owned(),
             0 => "the members cannot be listed, because authentication requires a leader".to_owned(),
             voters => {
                 format!("{responding} of {voters} voters respond, but a quorum needs {}", survey.quorum())
@@ -120,7 +154,7 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
         )];
     }
 
-    let cut_off = survey.reports().filter(|(_, report)| is_cut_off(report));
+    let cut_off = survey.reports().filter(|(member, report)| !member.is_waiting && is_cut_off(report));
     let findings = cut_off.map(|(member, _)| {
         error(
             "no-leader",
@@ -141,7 +175,7 @@ fn is_cut_off(report: &Report) -> bool {
 
 /// Reports each member without a status: a warning if it has never started, otherwise an error.
 fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
-    survey.members.iter().filter_map(|member| {
+    survey.members.iter().filter(|member| !member.is_waiting).filter_map(|member| {
         let reason = member.report.as_ref().err()?;
         let label = member.label();
         let tolerated = survey.tolerated_failures();
@@ -245,6 +279,56 @@ fn low_space(survey: &Survey) -> Option<Finding> {
                 format_bytes(report.status.db_size_in_use.unsigned_abs())
             ),
             "run `tenure compact` and set --auto-compaction-retention, or raise --quota-backend-bytes",
+        )
+    })
+}
+
+/// Reports each file system whose free space is below both `min_bytes` and [`DISK_FREE_SHARE`]. It
+/// is an error below a quarter of that limit. The alert `TenureDiskLowSpace` has the same limits.
+fn full_disks(survey: &Survey, min_bytes: u64) -> Vec<Finding> {
+    const REMEDY: &str = "delete old backups and lower --keep, move the backups to another disk, or enlarge \
+                          the disk; a member stops when its disk is full";
+
+    let mut findings = Vec::new();
+    for (member, metrics) in survey.metrics() {
+        let capacities: BTreeMap<&str, f64> =
+            metrics.by_label("tenure_disk_capacity_bytes", "disk").collect();
+        for (disk, available) in metrics.by_label("tenure_disk_available_bytes", "disk") {
+            let capacity = capacities.get(disk).copied().unwrap_or(0.0);
+            let limit = (capacity * DISK_FREE_SHARE).min(min_bytes as f64);
+            if available >= limit {
+                continue;
+            }
+
+            let problem = format!(
+                "the disk of the {} directory of member {} has {} of {} free",
+                if disk == "wal" { "log" } else { "data" },
+                member.label(),
+                format_bytes(available as u64),
+                format_bytes(capacity as u64)
+            );
+            let severity = if available < limit / 4.0 { Severity::Error } else { Severity::Warning };
+            findings.push(Finding { severity, code: "low-disk-space", problem, remedy: REMEDY.to_owned() });
+        }
+    }
+    findings
+}
+
+/// Reports a revision that the next recovery could not exceed with the help of the clock.
+fn revision_ahead(survey: &Survey, now_ms: u64) -> Option<Finding> {
+    let revisions = survey.reports().filter_map(|(_, report)| Some(report.status.header.as_ref()?.revision));
+    let revision = revisions.max().filter(|revision| *revision >= raise::TICKS.start)?;
+    let target = raise::target(Revision(revision), now_ms + CLOCK_SKEW_MS, Skip::Clock);
+
+    (!target.from_clock).then(|| {
+        warning(
+            "revision-ahead",
+            format!(
+                "the revision {revision} is ahead of the clock that a recovery uses, so fencing tokens could \
+                 repeat after the next recovery"
+            ),
+            "check the clocks of this host and of the members; if they are right, see \"Revisions and \
+             fencing tokens\" in docs/recovery.md",
         )
     })
 }
@@ -383,4 +467,55 @@ fn missing_metrics(survey: &Survey) -> impl Iterator<Item = Finding> {
             "pass the address of the Tenure member itself in --endpoints, not that of a gRPC proxy",
         ))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::doctor::metrics::Metrics;
+    use crate::doctor::survey::Member;
+
+    fn survey_of(report: Report) -> Survey {
+        let member =
+            Member { id: 1, name: "m1".to_owned(), is_voter: true, is_waiting: false, report: Ok(report) };
+        Survey { members: vec![member], ..Survey::default() }
+    }
+
+    #[test]
+    fn disk_is_reported_only_if_both_share_and_size_are_low() {
+        let severity = |available_mib: u64, capacity_mib: u64| {
+            let page = format!(
+                "tenure_disk_available_bytes{{disk=\"wal\"}} {}\ntenure_disk_capacity_bytes{{disk=\"wal\"}} {}",
+                available_mib << 20,
+                capacity_mib << 20
+            );
+            let report = Report { metrics: Ok(Metrics::parse(&page)), ..Report::example(1, 1, &[1]) };
+            full_disks(&survey_of(report), 10 << 30).first().map(|finding| finding.severity.name())
+        };
+
+        assert_eq!([40, 39, 9].map(|mib| severity(mib, 200)), [None, Some("warning"), Some("error")]);
+        let large = [50_000, 10_000, 2_000].map(|mib| severity(mib, 500_000));
+        assert_eq!(large, [None, Some("warning"), Some("error")]);
+    }
+
+    #[test]
+    fn revision_is_compared_with_the_clock_of_its_scale() {
+        // 2027-01-01 in milliseconds since 1970, and in ticks.
+        const NOW_MS: u64 = 1_798_761_600_000;
+        const TICK: i64 = 3_153_600_000_000;
+        let is_ahead = |revision: i64, now_ms: u64| {
+            let mut report = Report::example(1, 1, &[1]);
+            report.status.header.as_mut().unwrap().revision = revision;
+            revision_ahead(&survey_of(report), now_ms).is_some()
+        };
+
+        let microsecond = NOW_MS as i64 * 1_000;
+        for revision in [5, TICK, TICK + 100_000, microsecond] {
+            assert!(!is_ahead(revision, NOW_MS), "{revision}");
+        }
+        for revision in [TICK + 100_000_000, 500_000_000_000_000, microsecond + 1_000_000_000] {
+            assert!(is_ahead(revision, NOW_MS), "{revision}");
+        }
+        assert!(!is_ahead(1_000_000_005, 0));
+    }
 }

@@ -14,6 +14,7 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 
 /// The series of a page in Prometheus' text format, without histogram buckets. Each has its name
 /// with labels, and its value.
+#[derive(Clone)]
 pub struct Metrics(Vec<(String, f64)>);
 
 impl Metrics {
@@ -35,7 +36,7 @@ impl Metrics {
     }
 
     /// Parses the Prometheus text format. Skips histogram buckets and lines that it cannot parse.
-    fn parse(page: &str) -> Metrics {
+    pub fn parse(page: &str) -> Metrics {
         let samples = page.lines().filter(|line| !line.starts_with('#') && !line.contains("_bucket{"));
         let series = samples.filter_map(|line| {
             let (series, value) = line.rsplit_once(' ')?;

@@ -1,25 +1,25 @@
 //! Collects the state of all members. Only the login needs a quorum, and each call has a time limit.
 
-use std::time::Duration;
-
 use futures::future::join_all;
-use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
-use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
-use tenure_proto::etcdserverpb::{self, MemberListRequest, StatusRequest, StatusResponse};
-use tonic::Code;
+use tenure_proto::etcdserverpb;
 
 use super::metrics::Metrics;
-use crate::endpoints::Endpoints;
+use super::report::{CALL_TIMEOUT, Report};
+use super::splits::{self, Split};
+use crate::endpoints::{Endpoints, waiting_reason};
 use crate::failure::Failure;
 
-/// Time limit for each call to a member.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-
+#[derive(Default)]
 pub struct Survey {
-    /// Empty if the lack of a leader prevented the login.
+    /// Empty if no member has a cluster yet, or if none accepted the login.
     pub members: Vec<Member>,
-    /// Addresses in `--endpoints` at which a member of another cluster responds.
-    pub foreign_addresses: Vec<String>,
+    pub has_leader: bool,
+    /// Covers all members that responded, also those that `members` lacks.
+    pub splits: Vec<Split>,
+    /// The members that do not serve clients yet, each as a description with its reason.
+    pub waiting: Vec<(String, String)>,
+    /// The endpoints that refused the queries and belong to no listed member, each with its error.
+    pub refusals: Vec<(String, String)>,
 }
 
 pub struct Member {
@@ -27,69 +27,78 @@ pub struct Member {
     /// Empty until the member has started once.
     pub name: String,
     pub is_voter: bool,
+    /// True if the member does not serve clients yet. It may then have no report.
+    pub is_waiting: bool,
     /// The member's state, or the reason why it could not be read.
     pub report: Result<Report, String>,
 }
 
-/// The responses at one address.
-pub struct Report {
-    pub address: String,
-    pub status: StatusResponse,
-    pub metrics: Result<Metrics, String>,
-    /// The members that this one knows. A learner lists none.
-    members: Vec<etcdserverpb::Member>,
+/// The result of the queries at one address.
+struct Response {
+    address: String,
+    /// The address in a form that can be compared.
+    url: String,
+    result: Result<Report, Failure>,
 }
 
 impl Survey {
     /// Queries the configured addresses, then the advertised addresses of the remaining members.
-    /// Fails if no endpoint returns the member list, unless the reason is the lack of a leader.
+    /// Fails if no endpoint returns the member list, unless members wait or lack a leader.
     pub async fn collect(endpoints: &Endpoints) -> Result<Survey, Failure> {
-        let results = join_all(endpoints.addresses().map(|address| Report::fetch(endpoints, address))).await;
-        let mut reports = Vec::new();
-        let mut first_failure = None;
-        for result in results {
-            match result {
-                Ok(report) => reports.push(report),
-                Err(failure) => first_failure = first_failure.or(Some(failure)),
-            }
-        }
-
-        // The member that has applied the most has the newest list of members.
-        let with_members = reports.iter().filter(|report| !report.members.is_empty());
-        let Some(newest) = with_members.max_by_key(|report| report.status.raft_applied_index) else {
-            return Survey::without_member_list(endpoints, first_failure).await;
+        let mut responses = Response::fetch_all(endpoints, endpoints.addresses()).await;
+        let Some(newest) = Report::with_newest_list(responses.iter().filter_map(Response::report)) else {
+            return Survey::without_member_list(endpoints, responses).await;
         };
-
-        // Set aside the endpoints of other clusters, then match the reports to the members.
         let cluster_id = newest.cluster_id();
         let listed = newest.members.clone();
-        let foreign = reports.extract_if(.., |report| report.cluster_id() != cluster_id);
-        let foreign_addresses = foreign.map(|report| report.address).collect();
 
-        let examinations = listed.into_iter().map(|member| {
-            let known = reports.extract_if(.., |report| report.member_id() == member.id).next();
-            Member::examine(endpoints, member, cluster_id, known)
-        });
-        let mut members = join_all(examinations).await;
-        members.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Survey { members, foreign_addresses })
+        let remaining = listed
+            .iter()
+            .filter(|member| !responses.iter().any(|response| response.is_from(cluster_id, member)));
+        let mut urls: Vec<&str> =
+            remaining.flat_map(|member| &member.client_urls).map(String::as_str).collect();
+        urls.retain(|url| responses.iter().all(|response| response.url != endpoints.url_of(url)));
+        responses.extend(Response::fetch_all(endpoints, urls.into_iter()).await);
+
+        let examinations =
+            listed.iter().map(|member| Member::examine(endpoints, member, cluster_id, &responses));
+        let mut survey = Survey { members: join_all(examinations).await, ..Survey::default() };
+        survey.members.sort_by(|a, b| a.name.cmp(&b.name));
+        // A leader ID of 0 means that the member knows no leader.
+        let has_leader = survey.reports().any(|(_, report)| report.status.leader != 0);
+
+        for response in &responses {
+            let member = listed.iter().find(|member| {
+                response.is_from(cluster_id, member) || response.is_advertised_by(endpoints, member)
+            });
+            let name = member.map(|member| member.name.as_str()).filter(|name| !name.is_empty());
+            match (response.waiting(name), &response.result) {
+                (Some(waiting), _) => survey.waiting.push(waiting),
+                (None, Err(failure)) if member.is_none() && !failure.may_be_caused_by_tls() => {
+                    survey.refusals.push((response.address.clone(), failure.to_string()));
+                }
+                (None, _) => {}
+            }
+        }
+        Ok(Survey { has_leader, splits: confirm_splits(endpoints, &responses).await, ..survey })
     }
 
-    /// Returns a survey without members if an endpoint has no leader, which the checks report as a
-    /// lost quorum. Otherwise fails, with `first_failure` if there is one.
-    async fn without_member_list(
-        endpoints: &Endpoints,
-        first_failure: Option<Failure>,
-    ) -> Result<Survey, Failure> {
+    /// Returns a survey without members if an endpoint waits, or if the endpoints have no leader.
+    /// Otherwise fails, with the first failure if there is one.
+    async fn without_member_list(endpoints: &Endpoints, responses: Vec<Response>) -> Result<Survey, Failure> {
         // A login needs a quorum, but the metrics do not.
-        let probes = endpoints.addresses().map(|address| is_leaderless(endpoints, address));
-        let leaderless = join_all(probes).await;
-        if leaderless.contains(&true) {
-            return Ok(Survey { members: Vec::new(), foreign_addresses: Vec::new() });
+        let leaders = join_all(endpoints.addresses().map(|address| has_leader(endpoints, address))).await;
+        let has_leader = leaders.contains(&Some(true));
+        let waiting: Vec<(String, String)> =
+            responses.iter().filter_map(|response| response.waiting(None)).collect();
+
+        if !waiting.is_empty() || (!has_leader && leaders.contains(&Some(false))) {
+            let splits = confirm_splits(endpoints, &responses).await;
+            return Ok(Survey { has_leader, splits, waiting, ..Survey::default() });
         }
 
         let no_list = || Failure::failed("no endpoint returned the member list; pass a voter in --endpoints");
-        Err(first_failure.unwrap_or_else(no_list))
+        Err(responses.into_iter().find_map(|response| response.result.err()).unwrap_or_else(no_list))
     }
 
     /// Returns the members that responded, each with its report.
@@ -120,90 +129,90 @@ impl Survey {
     }
 }
 
-/// Returns whether a member responds at `address` and reports that it has no leader.
-async fn is_leaderless(endpoints: &Endpoints, address: &str) -> bool {
-    let Ok(channel) = endpoints.open_channel(address).await else { return false };
-    let metrics = tokio::time::timeout(CALL_TIMEOUT, Metrics::fetch(channel)).await;
-    matches!(metrics, Ok(Ok(metrics)) if metrics.value("etcd_server_has_leader") == Some(0.0))
+async fn confirm_splits(endpoints: &Endpoints, responses: &[Response]) -> Vec<Split> {
+    splits::confirm(endpoints, responses.iter().filter_map(Response::report).cloned().collect()).await
+}
+
+/// Returns whether the member at `address` has a leader, or `None` if its metrics cannot be read.
+async fn has_leader(endpoints: &Endpoints, address: &str) -> Option<bool> {
+    let channel = endpoints.open_channel(address).await.ok()?;
+    let metrics = tokio::time::timeout(CALL_TIMEOUT, Metrics::fetch(channel)).await.ok()?.ok()?;
+    Some(metrics.value("etcd_server_has_leader")? > 0.0)
+}
+
+impl Response {
+    async fn fetch_all<'a>(endpoints: &Endpoints, addresses: impl Iterator<Item = &'a str>) -> Vec<Response> {
+        let fetch = |address| async move {
+            Response {
+                address: str::to_owned(address),
+                url: endpoints.url_of(address),
+                result: Report::fetch(endpoints, address).await,
+            }
+        };
+        join_all(addresses.map(fetch)).await
+    }
+
+    fn report(&self) -> Option<&Report> {
+        self.result.as_ref().ok()
+    }
+
+    fn is_from(&self, cluster_id: u64, member: &etcdserverpb::Member) -> bool {
+        self.report()
+            .is_some_and(|report| (report.cluster_id(), report.member_id()) == (cluster_id, member.id))
+    }
+
+    /// Returns whether the response has no IDs, and comes from a client URL of `member`.
+    fn is_advertised_by(&self, endpoints: &Endpoints, member: &etcdserverpb::Member) -> bool {
+        self.report().is_none_or(|report| report.cluster_id() == 0) && self.is_at_url_of(endpoints, member)
+    }
+
+    fn is_at_url_of(&self, endpoints: &Endpoints, member: &etcdserverpb::Member) -> bool {
+        member.client_urls.iter().any(|url| endpoints.url_of(url) == self.url)
+    }
+
+    /// Returns the reason why the member waits, from its status or from the failed login.
+    fn waiting_reason(&self) -> Option<String> {
+        match &self.result {
+            Ok(report) => report.waiting_reason().map(str::to_owned),
+            Err(failure) => waiting_reason(&failure.to_string()).map(str::to_owned),
+        }
+    }
+
+    /// Returns the entry for [`Survey::waiting`], if the member waits.
+    fn waiting(&self, name: Option<&str>) -> Option<(String, String)> {
+        let subject = name.map_or_else(|| "the member".to_owned(), |name| format!("member {name}"));
+        Some((format!("{subject} at {}", self.address), self.waiting_reason()?))
+    }
 }
 
 impl Member {
-    /// Completes a listed member with its report, which is fetched unless it is `known`. Tries the
-    /// advertised URLs in order, and keeps the error of the last one if all fail.
+    /// Completes a listed member with its report, or else with the error at its advertised URLs.
     async fn examine(
         endpoints: &Endpoints,
-        listed: etcdserverpb::Member,
+        listed: &etcdserverpb::Member,
         cluster_id: u64,
-        known: Option<Report>,
+        responses: &[Response],
     ) -> Member {
-        let mut report = known.ok_or_else(|| "it advertises no client URL".to_owned());
-        for url in &listed.client_urls {
-            if report.is_ok() {
-                break;
+        let own = responses.iter().find(|response| response.is_from(cluster_id, listed));
+        let advertised = || responses.iter().rfind(|response| response.is_at_url_of(endpoints, listed));
+        let response = own.or_else(advertised);
+        let reason = response.and_then(Response::waiting_reason);
+
+        let report = match (response.map(|response| (&response.address, &response.result)), &reason) {
+            (None, _) => Err("it advertises no client URL".to_owned()),
+            (Some((_, Ok(report))), _) if own.is_some() => Ok(report.clone()),
+            (Some(_), Some(reason)) => Err(reason.clone()),
+            (Some((url, Ok(_))), None) => Err(format!("another member responds at its advertised URL {url}")),
+            (Some((url, Err(failure))), None) => {
+                Err(endpoints.tls_problem(url).await.unwrap_or_else(|| failure.to_string()))
             }
-            report = match Report::fetch(endpoints, url).await {
-                Ok(found) if (found.cluster_id(), found.member_id()) == (cluster_id, listed.id) => Ok(found),
-                Ok(_) => Err(format!("another member responds at its advertised URL {url}")),
-                Err(failure) => Err(endpoints.tls_problem(url).await.unwrap_or_else(|| failure.to_string())),
-            };
-        }
-        Member { id: listed.id, name: listed.name, is_voter: !listed.is_learner, report }
+        };
+        let name = listed.name.clone();
+        Member { id: listed.id, name, is_voter: !listed.is_learner, is_waiting: reason.is_some(), report }
     }
 
     /// Returns the name, or the ID of a member without one.
     pub fn label(&self) -> String {
         if self.name.is_empty() { format!("{:x}", self.id) } else { self.name.clone() }
-    }
-}
-
-impl Report {
-    /// Queries a member's status, member list and metrics. Only the status is required: a failed
-    /// member list is left empty, and a metrics error is stored in the report.
-    async fn fetch(endpoints: &Endpoints, address: &str) -> Result<Report, Failure> {
-        let no_response = || {
-            Failure::unreachable(format!(
-                "{address} accepts connections but does not respond: the member is paused, or has not found a \
-                 quorum since its start"
-            ))
-        };
-        let channel = endpoints.open_channel(address).await?;
-        let authenticated = tokio::time::timeout(CALL_TIMEOUT, endpoints.authenticate(channel.clone())).await;
-        let authenticated = authenticated.map_err(|_| no_response())??;
-
-        let mut maintenance = MaintenanceClient::new(authenticated.clone());
-        let mut cluster = ClusterClient::new(authenticated);
-        let (status, members, metrics) = tokio::join!(
-            tokio::time::timeout(CALL_TIMEOUT, maintenance.status(StatusRequest {})),
-            tokio::time::timeout(
-                CALL_TIMEOUT,
-                cluster.member_list(MemberListRequest { linearizable: false })
-            ),
-            tokio::time::timeout(CALL_TIMEOUT, Metrics::fetch(channel)),
-        );
-
-        let Ok(status_result) = status else { return Err(no_response()) };
-        let status = status_result.map_err(|error| match error.code() {
-            Code::Unavailable | Code::Unknown | Code::Cancelled => no_response(),
-            _ if error.message().ends_with("user name is empty") => {
-                Failure::failed("authentication is required: pass --user, or --cert and --key")
-            }
-            _ => Failure::failed(format!("{address}: {}", error.message())),
-        })?;
-        let member_list = members.ok().and_then(Result::ok);
-
-        Ok(Report {
-            address: address.to_owned(),
-            status: status.into_inner(),
-            metrics: metrics.unwrap_or_else(|_| Err("the request timed out".to_owned())),
-            members: member_list.map(|list| list.into_inner().members).unwrap_or_default(),
-        })
-    }
-
-    fn cluster_id(&self) -> u64 {
-        self.status.header.as_ref().map_or(0, |header| header.cluster_id)
-    }
-
-    fn member_id(&self) -> u64 {
-        self.status.header.as_ref().map_or(0, |header| header.member_id)
     }
 }

@@ -10,9 +10,10 @@ use crate::fixture::{Client, TIMEOUT, run_err, run_ok, tenure};
 
 /// Runs `tenure doctor` until it reports exactly the findings `codes`. Returns them as text.
 fn expect_findings(endpoints: &str, flags: &[&str], codes: &[&str]) -> String {
-    // The disk of a test machine may be slow.
+    // The disk of a test machine may be slow or full.
     let fsync: &[&str] = if flags.contains(&"--max-fsync") { &[] } else { &["--max-fsync", "1m"] };
-    let args = [&["doctor", "-o", "json", "--endpoints", endpoints], fsync, flags].concat();
+    let args =
+        [&["doctor", "-o", "json", "--min-disk-space=0", "--endpoints", endpoints], fsync, flags].concat();
 
     eventually(&format!("the findings are {codes:?}"), TIMEOUT, || {
         let output = tenure(&args);
@@ -31,7 +32,7 @@ fn doctor_follows_a_cluster_from_healthy_to_no_quorum() {
     let mut cluster = Cluster::start(3);
     let endpoint = cluster.members[0].endpoint();
     expect_findings(&endpoint, &[], &[]);
-    let healthy = run_ok(&["doctor", "--max-fsync", "1m", "--endpoints", &endpoint]);
+    let healthy = run_ok(&["doctor", "--max-fsync", "1m", "--min-disk-space=0", "--endpoints", &endpoint]);
     assert_eq!(healthy, "no problems found (members: 3, failures tolerated: 1)\n");
 
     // A paused member accepts connections but never responds.
@@ -42,6 +43,10 @@ fn doctor_follows_a_cluster_from_healthy_to_no_quorum() {
     cluster.members[2].kill();
     cluster.members[1].kill();
     expect_findings(&endpoint, &[], &["no-quorum", "member-unreachable", "member-unreachable"]);
+
+    let output = tenure(&["member", "ls", "--endpoints", &endpoint]);
+    assert!(output.status.success() && String::from_utf8(output.stderr).unwrap().contains("no quorum"));
+    assert_eq!(String::from_utf8(output.stdout).unwrap().matches("voter").count(), 3);
 
     cluster.members[0].kill();
     assert_eq!(run_err(&["doctor", "--endpoints", &endpoint]).0, 3);
@@ -114,6 +119,50 @@ fn doctor_finds_unstarted_members_and_foreign_endpoints() {
     expect_findings(&endpoint, &[], &["member-unstarted"]);
 }
 
+#[test]
+fn doctor_tells_two_processes_with_one_id_from_two_addresses() {
+    let server = Server::start();
+    let endpoint = server.endpoint();
+    expect_findings(&format!("{endpoint},{endpoint},localhost:{}", server.launch.client_port), &[], &[]);
+
+    // The IDs are derived from the advertised peer URL.
+    let home = tempfile::tempdir().unwrap();
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    let peer_url = server.launch.peer_url();
+    launch.initial_cluster = Some(format!("default={peer_url}"));
+    launch.extra_flags.push(format!("--initial-advertise-peer-urls={peer_url}"));
+    let twin = Server::start_as(launch, home);
+
+    let both = format!("{endpoint},{}", twin.endpoint());
+    expect_findings(&both, &[], &["duplicate-member"]);
+    let output = tenure(&["endpoint", "status", "--cluster", "--endpoints", &both]);
+    assert!(String::from_utf8(output.stderr).unwrap().contains("different processes respond as member"));
+}
+
+#[test]
+fn doctor_finds_an_endpoint_that_refuses_the_queries() {
+    let server = Server::start();
+    let secured = Server::start();
+    run_ok(&["user", "add", "root:secret", "--role", "root", "--endpoints", &secured.endpoint()]);
+    run_ok(&["auth", "enable", "--endpoints", &secured.endpoint()]);
+
+    expect_findings(&format!("{},{}", server.endpoint(), secured.endpoint()), &[], &["endpoint-refused"]);
+}
+
+#[test]
+fn doctor_reads_the_disk_space_from_the_metrics() {
+    let server = Server::start();
+    let output = tenure(&["doctor", "-o", "json", "--endpoints", &server.endpoint()]);
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let bytes =
+        |name: &str| report["members"][0]["metrics"][format!("{name}{{disk=\"store\"}}")].as_f64().unwrap();
+
+    let stats = rustix::fs::statvfs(&server.launch.data_dir).unwrap();
+    let capacity = stats.f_blocks as f64 * stats.f_frsize as f64;
+    assert!((bytes("tenure_disk_capacity_bytes") / capacity - 1.0).abs() < 0.1);
+    assert!((1.0..capacity).contains(&bytes("tenure_disk_available_bytes")));
+}
+
 #[tokio::test]
 async fn doctor_finds_low_space_and_alarms() {
     let cluster = Cluster::start_with(1, &["--quota-backend-bytes", "100000"]);
@@ -158,7 +207,9 @@ fn doctor_finds_slow_disks_and_old_backups() {
     let dir = tempfile::tempdir().unwrap();
     eventually("a backup clears the finding", TIMEOUT, || {
         run_ok(&["snapshot", "save", dir.path().to_str().unwrap(), "--keep", "1", "--endpoints", &endpoint]);
-        let args = [&["doctor", "--max-fsync", "1m", "--endpoints", &endpoint], &limit[..]].concat();
+        let args =
+            [&["doctor", "--max-fsync", "1m", "--min-disk-space=0", "--endpoints", &endpoint], &limit[..]]
+                .concat();
         tenure(&args).status.success().then_some(())
     });
 }

@@ -29,3 +29,4 @@ mod subcommands;
 mod text;
 mod tls;
 mod undo;
+mod waiting;

@@ -1,0 +1,106 @@
+//! Queries one member for everything that it reports about itself and its cluster.
+
+use std::time::Duration;
+
+use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_proto::etcdserverpb::{self, MemberListRequest, StatusRequest, StatusResponse};
+use tonic::Code;
+
+use super::metrics::Metrics;
+use crate::endpoints::{Endpoints, waiting_reason};
+use crate::failure::Failure;
+
+/// Time limit for each call to a member.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The responses at one address.
+#[derive(Clone)]
+pub struct Report {
+    pub address: String,
+    pub status: StatusResponse,
+    pub metrics: Result<Metrics, String>,
+    /// The members that this one knows. A learner lists none.
+    pub members: Vec<etcdserverpb::Member>,
+}
+
+impl Report {
+    /// Queries a member's status, member list and metrics. Only the status is required: a failed
+    /// member list is left empty, and a metrics error is stored in the report.
+    pub async fn fetch(endpoints: &Endpoints, address: &str) -> Result<Report, Failure> {
+        let no_response = || {
+            Failure::unreachable(format!(
+                "{address} accepts connections but does not respond: the member is paused, or has not found a \
+                 quorum since its start"
+            ))
+        };
+        let channel = endpoints.open_channel(address).await?;
+        let authenticated = tokio::time::timeout(CALL_TIMEOUT, endpoints.authenticate(channel.clone())).await;
+        let authenticated = authenticated.map_err(|_| no_response())??;
+
+        let mut maintenance = MaintenanceClient::new(authenticated.clone());
+        let mut cluster = ClusterClient::new(authenticated);
+        let (status, members, metrics) = tokio::join!(
+            tokio::time::timeout(CALL_TIMEOUT, maintenance.status(StatusRequest {})),
+            tokio::time::timeout(
+                CALL_TIMEOUT,
+                cluster.member_list(MemberListRequest { linearizable: false })
+            ),
+            tokio::time::timeout(CALL_TIMEOUT, Metrics::fetch(channel)),
+        );
+
+        let Ok(status_result) = status else { return Err(no_response()) };
+        let status = status_result.map_err(|error| match error.code() {
+            Code::Unavailable | Code::Unknown | Code::Cancelled => no_response(),
+            _ if error.message().ends_with("user name is empty") => {
+                Failure::failed("authentication is required: pass --user, or --cert and --key")
+            }
+            _ => Failure::failed(format!("{address}: {}", error.message())),
+        })?;
+        let member_list = members.ok().and_then(Result::ok);
+
+        Ok(Report {
+            address: address.to_owned(),
+            status: status.into_inner(),
+            metrics: metrics.unwrap_or_else(|_| Err("the request timed out".to_owned())),
+            members: member_list.map(|list| list.into_inner().members).unwrap_or_default(),
+        })
+    }
+
+    pub fn cluster_id(&self) -> u64 {
+        self.status.header.as_ref().map_or(0, |header| header.cluster_id)
+    }
+
+    pub fn member_id(&self) -> u64 {
+        self.status.header.as_ref().map_or(0, |header| header.member_id)
+    }
+
+    /// Returns the reason why the member does not serve clients yet.
+    pub fn waiting_reason(&self) -> Option<&str> {
+        self.status.errors.iter().find_map(|error| waiting_reason(error))
+    }
+
+    /// Returns the report with the newest member list: that of the member that has applied the
+    /// most, preferably among those that serve. Ignores members that have no cluster yet.
+    pub fn with_newest_list<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<&'a Report> {
+        let with_list = reports.filter(|report| report.cluster_id() != 0 && !report.members.is_empty());
+        with_list.max_by_key(|report| (report.waiting_reason().is_none(), report.status.raft_applied_index))
+    }
+
+    /// Returns the report of a member of cluster 1 that has applied 100 entries.
+    #[cfg(test)]
+    pub fn example(member_id: u64, leader: u64, listed: &[u64]) -> Report {
+        let header = etcdserverpb::ResponseHeader { cluster_id: 1, member_id, ..Default::default() };
+        Report {
+            address: format!("host{member_id}"),
+            status: StatusResponse {
+                header: Some(header),
+                leader,
+                raft_applied_index: 100,
+                ..Default::default()
+            },
+            metrics: Err("not read".to_owned()),
+            members: listed.iter().map(|&id| etcdserverpb::Member { id, ..Default::default() }).collect(),
+        }
+    }
+}
