@@ -240,6 +240,8 @@ fn maintenance_service(headers: Headers, node: &Node) -> maintenance::Maintenanc
         readiness: node.readiness.clone(),
         sweeper: node.sweeper.clone(),
         backups: node.meters.backups.clone(),
+        read_index: node.read_index.clone(),
+        election_timeout: node.peers.response_timeout(),
         full_scans: Arc::new(tokio::sync::Semaphore::new(FULL_SCANS_MAX)),
     }
 }

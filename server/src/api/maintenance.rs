@@ -12,7 +12,7 @@ use tenure_grpc::etcdserverpb::maintenance_server::Maintenance;
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::internal::command::Operation;
-use tenure_proto::internal::{Applied, BackupHead, Command};
+use tenure_proto::internal::{Applied, BackupHead, Command, Freshness};
 use tenure_state::level::LATEST;
 use tenure_state::{Fatal, Response as Outcome, Revision};
 use tokio::sync::{Semaphore, mpsc};
@@ -25,7 +25,9 @@ use super::{authentication, status};
 use crate::clock::Clock;
 use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::Backups;
-use crate::node::{Authorizer, DatabaseSize, Error, Levels, Members, Quota, Sweeper, View, Writer, hash};
+use crate::node::{
+    Authorizer, DatabaseSize, Error, Levels, Members, Quota, ReadIndex, Sweeper, View, Writer, hash,
+};
 use crate::raft::Consensus;
 use crate::readiness::Readiness;
 use crate::simulation;
@@ -48,6 +50,8 @@ pub struct MaintenanceService {
     pub readiness: Readiness,
     pub sweeper: Sweeper,
     pub backups: Backups,
+    pub read_index: ReadIndex,
+    pub election_timeout: Duration,
     /// Limits concurrent reads of the whole store; further ones wait.
     pub full_scans: Arc<Semaphore>,
 }
@@ -170,10 +174,22 @@ impl Maintenance for MaintenanceService {
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
     /// Streams a backup of this member's store. Waits while too many full scans are running.
+    ///
+    /// The backup's head and the metadata `tenure-freshness` say whether a quorum confirmed that it
+    /// is current. An unconfirmed backup is still sent, as in etcd, because it may be the only one.
     async fn snapshot(
         &self,
         _request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
+        let confirmation = tokio::time::timeout(2 * self.election_timeout, self.read_index.confirm()).await;
+        let is_confirmed = matches!(confirmation, Ok(Ok(())));
+        if !is_confirmed {
+            tracing::warn!(
+                "sending a backup that may lack acknowledged writes, because this member cannot reach a \
+                 quorum or lags behind it; save one from another member"
+            );
+        }
+
         let permit = self.full_scans.clone().acquire_owned().await;
 
         // Wait for pending writes to the store, so that the snapshot includes them.
@@ -182,7 +198,8 @@ impl Maintenance for MaintenanceService {
         let snapshot = simulation::blocking(move || store.snapshot()).await.map_err(|_| status::stopped())?;
         let snapshot = snapshot.map_err(|fatal| status::from_error(fatal.into()))?;
         let total_bytes = self.view.machine().index().record_bytes();
-        let head = self.encode_backup_head(&snapshot).map_err(status::from_error)?;
+        let freshness = if is_confirmed { Freshness::Confirmed } else { Freshness::Unconfirmed };
+        let head = self.encode_backup_head(&snapshot, freshness).map_err(status::from_error)?;
 
         let chunks = encode_in_background(snapshot, head, permit)?;
 
@@ -201,11 +218,19 @@ impl Maintenance for MaintenanceService {
             })
         });
 
-        // The metric of the last backup advances only if the client has read all of it.
+        // The metric of the last backup advances only if it is confirmed and the client has read it.
         let clock = self.clock.clone();
         let last_sent = self.backups.last_sent.clone();
-        let record_backup = move || last_sent.set(clock.unix_seconds() as f64);
-        Ok(Response::new(Box::pin(on_success(stream, record_backup))))
+        let record_backup = move || {
+            if is_confirmed {
+                last_sent.set(clock.unix_seconds() as f64);
+            }
+        };
+
+        let mut response = Response::new(on_success(stream, record_backup).boxed());
+        let freshness = if is_confirmed { "confirmed" } else { "unconfirmed" };
+        response.metadata_mut().insert("tenure-freshness", MetadataValue::from_static(freshness));
+        Ok(response)
     }
 
     async fn move_leader(
@@ -239,8 +264,8 @@ impl Maintenance for MaintenanceService {
 
 impl MaintenanceService {
     /// Encodes the header of a backup file: the source cluster and member, the applied index, the
-    /// current time and the server version.
-    fn encode_backup_head(&self, snapshot: &Snapshot) -> Result<Vec<u8>, Error> {
+    /// current time, the server version and the freshness.
+    fn encode_backup_head(&self, snapshot: &Snapshot, freshness: Freshness) -> Result<Vec<u8>, Error> {
         let decoded = snapshot.applied().map(|bytes| Applied::decode(bytes.clone())).transpose();
         let applied =
             decoded.map_err(|error| Fatal(format!("cannot decode the store's applied index: {error}")))?;
@@ -254,7 +279,7 @@ impl MaintenanceService {
             member_name: machine.members().get(member).map(|member| member.name.clone()).unwrap_or_default(),
             taken_unix_seconds: self.clock.unix_seconds(),
             version: env!("CARGO_PKG_VERSION").into(),
-            freshness: tenure_proto::internal::Freshness::Unconfirmed.into(),
+            freshness: freshness.into(),
         };
         Ok(head.encode_to_vec())
     }
