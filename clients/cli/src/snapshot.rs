@@ -4,6 +4,7 @@
 mod restore;
 mod rotation;
 mod save;
+mod source;
 mod status;
 mod stopped;
 mod target;

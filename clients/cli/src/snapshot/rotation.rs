@@ -1,5 +1,6 @@
 //! A directory of scheduled backups, for `tenure snapshot save DIR --keep N`. Only files that have
-//! the exact form of a generated name, with the same cluster ID, are ever deleted.
+//! the exact form of a generated name, with the same cluster ID, are ever deleted. The
+//! directory often shares its file system with a member, for which a reserve is kept free.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -10,7 +11,7 @@ use tenure_data::ids::ClusterId;
 use time::OffsetDateTime;
 
 use crate::failure::Failure;
-use crate::output::print_line;
+use crate::output::{format_bytes, print_line};
 use crate::running::warn;
 
 /// Start and end of the name of a backup that is being written.
@@ -20,6 +21,24 @@ const PARTIAL_SUFFIX: &str = ".part";
 const ABANDONED_AFTER: Duration = Duration::from_secs(30 * 60);
 /// The form of the UTC time in a name, with `0` for each digit.
 const TIME_PATTERN: &str = "00000000T000000.000Z";
+/// The part of a name that marks an unconfirmed backup.
+const UNCONFIRMED_MARK: &str = "-unconfirmed";
+/// Bounds of the reserve: the largest segment of a member's log, and room to rewrite a large store.
+const RESERVE_BYTES_MIN: u64 = 64 << 20;
+const RESERVE_BYTES_MAX: u64 = 16 << 30;
+/// Space that a run needs to start. A smaller backup fits into the connection's buffers, so the
+/// member would count it as sent even if it could not be stored.
+const START_BYTES: u64 = 4 << 20;
+
+/// The role of a backup in the rotation.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    /// Counts toward the number to keep.
+    Regular,
+    /// From a running member that may be stale. It never displaces a regular backup, and is deleted
+    /// once any later backup has reached its revision.
+    Unconfirmed,
+}
 
 /// The parts of a backup's file name. Names of one cluster sort by time.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -27,16 +46,17 @@ pub struct BackupName {
     cluster: String,
     time: String,
     revision: i64,
+    standing: Standing,
 }
 
 impl BackupName {
     /// Returns the name for a backup that is completed now.
-    pub fn new(cluster: u64, revision: i64) -> BackupName {
+    pub fn new(cluster: u64, revision: i64, standing: Standing) -> BackupName {
         let now = OffsetDateTime::from(SystemTime::now());
         let date = format!("{:04}{:02}{:02}", now.year(), u8::from(now.month()), now.day());
         let (hour, minute, second, millisecond) = now.to_hms_milli();
         let time = format!("{date}T{hour:02}{minute:02}{second:02}.{millisecond:03}Z");
-        BackupName { cluster: ClusterId(cluster).to_string(), time, revision }
+        BackupName { cluster: ClusterId(cluster).to_string(), time, revision, standing }
     }
 
     /// Parses a file name. Returns `None` unless it is exactly in the form that this module
@@ -44,15 +64,19 @@ impl BackupName {
     fn parse(file_name: &str) -> Option<BackupName> {
         let (cluster, rest) = file_name.strip_prefix("tenure-")?.strip_suffix(".db")?.split_once('-')?;
         let (time, revision) = rest.split_once('-')?;
-        let name =
-            BackupName { cluster: cluster.into(), time: time.into(), revision: revision.parse().ok()? };
+        let (revision, standing) = match revision.strip_suffix(UNCONFIRMED_MARK) {
+            Some(revision) => (revision.parse().ok()?, Standing::Unconfirmed),
+            None => (revision.parse().ok()?, Standing::Regular),
+        };
+        let name = BackupName { cluster: cluster.into(), time: time.into(), revision, standing };
 
         let has_time = time.replace(|character: char| character.is_ascii_digit(), "0") == TIME_PATTERN;
         (has_time && name.file_name() == file_name).then_some(name)
     }
 
     pub fn file_name(&self) -> String {
-        format!("tenure-{}-{}-{}.db", self.cluster, self.time, self.revision)
+        let mark = if self.standing == Standing::Unconfirmed { UNCONFIRMED_MARK } else { "" };
+        format!("tenure-{}-{}-{}{mark}.db", self.cluster, self.time, self.revision)
     }
 }
 
@@ -75,6 +99,7 @@ impl<'a> Rotation<'a> {
     }
 
     /// Removes the partial files of killed runs, and returns a path that no concurrent run uses.
+    /// Fails if space is short and [`Rotation::make_room`] would have nothing to delete.
     pub fn prepare_partial_file(&self) -> Result<PathBuf, Failure> {
         for name in self.file_names()? {
             let path = self.directory.join(&name);
@@ -90,27 +115,76 @@ impl<'a> Rotation<'a> {
             }
         }
 
+        let regular = self.backups(Standing::Regular)?;
+        let mut clusters = regular.chunk_by(|left, right| left.cluster == right.cluster);
+        if clusters.all(|backups| backups.len() <= self.keep) {
+            self.require_room(START_BYTES)?;
+        }
+
         Ok(self.directory.join(format!("{PARTIAL_PREFIX}{:016x}{PARTIAL_SUFFIX}", rand::random::<u64>())))
     }
 
-    /// Deletes the oldest backups of the cluster, so that `keep` remain. Only backups older than
-    /// `saved` are deleted, so concurrent runs cannot delete each other's, and neither can a run
-    /// whose clock was set back. A backup with a higher revision than `saved` is kept, with a
-    /// warning.
-    pub fn prune(&self, saved: &BackupName) -> Result<(), Failure> {
-        let file_names = self.file_names()?;
-        let names = file_names.iter().filter_map(|name| BackupName::parse(name));
-        let mut others: Vec<BackupName> =
-            names.filter(|name| name.cluster == saved.cluster && name != saved).collect();
-        others.sort();
+    /// Checks that `bytes` more of the backup `upcoming` fit above the reserve. If not, first
+    /// deletes the cluster's backups beyond the newest `keep`, which exist if `keep` was lowered.
+    pub fn make_room(&self, bytes: u64, upcoming: &BackupName) -> Result<(), Failure> {
+        let room = self.require_room(bytes);
+        if room.is_ok() || upcoming.standing == Standing::Unconfirmed {
+            return room;
+        }
 
-        // Select the oldest backups beyond the limit, toward which the new one counts.
-        let excess = (others.len() + 1).saturating_sub(self.keep);
-        others.truncate(excess);
-        others.retain(|name| name < saved);
+        let mut excess = self.backups(Standing::Regular)?;
+        excess.retain(|name| name.cluster == upcoming.cluster && name < upcoming);
+        excess.truncate(excess.len().saturating_sub(self.keep));
+        self.delete_superseded(excess, upcoming)?;
+        self.require_room(bytes)
+    }
+
+    /// Fails if writing `bytes` would use the reserve. A file system that reports no size, as some
+    /// for object stores do, has no reserve.
+    fn require_room(&self, bytes: u64) -> Result<(), Failure> {
+        let Ok(stats) = rustix::fs::statvfs(self.directory) else { return Ok(()) };
+        let total = stats.f_blocks.saturating_mul(stats.f_frsize);
+        let available = stats.f_bavail.saturating_mul(stats.f_frsize);
+        let reserve = reserve_bytes(total);
+        if total == 0 || available >= reserve.saturating_add(bytes) {
+            return Ok(());
+        }
+
+        Err(Failure::failed(format!(
+            "not enough space for a backup in {}: {} is available, the backup needs about {} more, and {} \
+             must stay free for a member on the same file system; set --keep below the number of backups \
+             there ({}), delete those of earlier cluster IDs or other files, or use a larger volume",
+            self.directory.display(),
+            format_bytes(available),
+            format_bytes(bytes),
+            format_bytes(reserve),
+            self.backups(Standing::Regular)?.len()
+        )))
+    }
+
+    /// Deletes the cluster's unconfirmed backups and, if `saved` is regular, its oldest regular
+    /// ones, so that `keep` remain.
+    pub fn prune(&self, saved: &BackupName) -> Result<(), Failure> {
+        let mut excess = Vec::new();
+        if saved.standing == Standing::Regular {
+            excess = self.backups(Standing::Regular)?;
+            excess.retain(|name| name.cluster == saved.cluster && name != saved);
+            // The new backup counts toward the limit.
+            excess.truncate((excess.len() + 1).saturating_sub(self.keep));
+        }
+
+        excess.extend(self.backups(Standing::Unconfirmed)?);
+        self.delete_superseded(excess, saved)
+    }
+
+    /// Deletes those of `names` that belong to the cluster of `saved` and are older, so concurrent
+    /// runs cannot delete each other's, and neither can a run whose clock was set back. A backup
+    /// with a higher revision than `saved` is kept, with a warning.
+    fn delete_superseded(&self, mut names: Vec<BackupName>, saved: &BackupName) -> Result<(), Failure> {
+        names.retain(|name| name.cluster == saved.cluster && name < saved);
 
         let mut result = Ok(());
-        for name in others {
+        for name in names {
             let path = self.directory.join(name.file_name());
             if name.revision > saved.revision {
                 warn(&format!(
@@ -128,6 +202,15 @@ impl<'a> Rotation<'a> {
         result
     }
 
+    /// Returns the directory's backups with this standing, sorted by cluster and time.
+    fn backups(&self, standing: Standing) -> Result<Vec<BackupName>, Failure> {
+        let file_names = self.file_names()?;
+        let names = file_names.iter().filter_map(|name| BackupName::parse(name));
+        let mut backups: Vec<BackupName> = names.filter(|name| name.standing == standing).collect();
+        backups.sort();
+        Ok(backups)
+    }
+
     /// Returns the names of the directory's regular files.
     fn file_names(&self) -> Result<Vec<String>, Failure> {
         let failed = |error| Failure::failed(format!("cannot list {}: {error}", self.directory.display()));
@@ -143,6 +226,12 @@ impl<'a> Rotation<'a> {
     }
 }
 
+/// Returns the space that backups leave free on a file system of `total` bytes. Half of a tiny one
+/// remains usable, because it cannot hold a member anyway.
+fn reserve_bytes(total: u64) -> u64 {
+    (total / 10).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX).min(total / 2)
+}
+
 /// Deletes a file, unless a concurrent run has already done so.
 fn remove(path: &Path) -> Result<(), Failure> {
     match fs::remove_file(path) {
@@ -150,5 +239,41 @@ fn remove(path: &Path) -> Result<(), Failure> {
             Err(Failure::failed(format!("cannot delete {}: {error}", path.display())))
         }
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserve_is_a_tenth_within_bounds() {
+        let reserves_mib = [32, 200, 10_000, 4_000_000].map(|total_mib| reserve_bytes(total_mib << 20) >> 20);
+        assert_eq!(reserves_mib, [16, 64, 1_000, 16_384]);
+    }
+
+    #[test]
+    fn lack_of_space_deletes_only_backups_beyond_the_limit() {
+        let home = tempfile::tempdir().unwrap();
+        let rotation = Rotation::open(home.path(), 2).unwrap();
+        let names = [
+            "tenure-a-20200101T000000.000Z-1.db",
+            "tenure-a-20200102T000000.000Z-2.db",
+            "tenure-a-20200103T000000.000Z-3.db",
+            "tenure-a-20200104T000000.000Z-3-unconfirmed.db",
+            "tenure-a-29990101T000000.000Z-3.db",
+            "tenure-b-20200101T000000.000Z-1.db",
+        ];
+        for name in names {
+            fs::write(home.path().join(name), "").unwrap();
+        }
+        let remaining_after = |standing| {
+            let failure = rotation.make_room(u64::MAX, &BackupName::new(0xa, 4, standing)).unwrap_err();
+            assert!(failure.to_string().contains("set --keep below"), "{failure}");
+            names.into_iter().filter(|name| home.path().join(name).exists()).collect::<Vec<_>>()
+        };
+
+        assert_eq!(remaining_after(Standing::Unconfirmed), names);
+        assert_eq!(remaining_after(Standing::Regular), names[1..]);
     }
 }

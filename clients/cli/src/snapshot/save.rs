@@ -2,13 +2,12 @@
 //! stopped one.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use clap::Args;
-use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
-use tenure_proto::etcdserverpb::SnapshotRequest;
 
-use super::rotation::Rotation;
+use super::rotation::{BackupName, Rotation, Standing};
+use super::source::{self, Download, IDLE_TIMEOUT};
 use super::stopped::OfflineState;
 use super::target::{Saved, Target};
 use crate::endpoints::Endpoints;
@@ -20,8 +19,14 @@ const EXAMPLES: &str = "\
 The backup is written to a temporary file, verified and then renamed. Only its owner can read it,
 because it contains all values. A pipe or device is written directly and verified while streaming.
 
+It comes from the first endpoint that a quorum confirms to be current. If there is none, it comes
+from the one with the highest revision, with a warning. Logging in with a password needs a quorum;
+without one, use a client certificate or --data-dir.
+
 With --keep, FILE is an existing directory, and the backup is named after the cluster ID, the UTC
 time and the revision. Once it is verified, the cluster's oldest backups with such names are deleted.
+An unconfirmed backup does not count toward N, and replaces only earlier unconfirmed ones. The command
+fails rather than use the last tenth of the file system (at least 64 MiB, at most 16 GiB).
 
 With --data-dir, the backup is created offline from a stopped member, even if no other member
 survives. The directory is not modified. Writes that had not been replicated to this member are not
@@ -33,9 +38,6 @@ Examples:
   tenure snapshot save /backup --keep 48
   tenure snapshot save - | gzip > backup.db.gz
   tenure snapshot save backup.db --data-dir /var/lib/tenure";
-
-/// Longest pause between two messages of a snapshot before the member counts as unreachable.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -60,20 +62,26 @@ struct WrittenBackup {
     /// Description of the member that the backup came from.
     source: String,
     bytes: u64,
-    target: Target,
+    standing: Standing,
 }
 
 impl Save {
     pub async fn run(self) -> Result<(), Failure> {
         let started = Instant::now();
         let rotation = self.keep.map(|keep| Rotation::open(&self.file, keep as usize)).transpose()?;
-        let WrittenBackup { source, bytes, target } = match &self.data_dir {
-            Some(data_dir) => self.copy_directory(data_dir, rotation.as_ref()).await?,
-            None => self.download(rotation.as_ref()).await?,
+
+        // A member counts a backup once it is sent, so local problems must show before the request.
+        let mut target = match &rotation {
+            Some(rotation) => Target::unnamed(rotation.prepare_partial_file()?)?,
+            None => Target::open(&self.file)?,
+        };
+        let WrittenBackup { source, bytes, standing } = match &self.data_dir {
+            Some(data_dir) => self.copy_directory(data_dir, &mut target, rotation.as_ref())?,
+            None => self.download(&mut target, rotation.as_ref()).await?,
         };
 
         let report = target.reporter();
-        let Saved { revision, name } = target.finish()?;
+        let Saved { revision, name } = target.finish(standing)?;
         // Only a rotated backup has a generated name. `self.file` is then its directory.
         let path = name.as_ref().map_or_else(|| self.file.clone(), |name| self.file.join(name.file_name()));
         report(&format!(
@@ -83,6 +91,13 @@ impl Save {
             started.elapsed().as_secs_f64()
         ))?;
 
+        if standing == Standing::Unconfirmed {
+            warn(&format!(
+                "the backup may lack acknowledged writes, because no quorum confirmed that {source} is \
+                 current; list all members in --endpoints, and check them with `tenure doctor`"
+            ));
+        }
+
         if let Some(rotation) = rotation
             && let Some(name) = name
         {
@@ -91,22 +106,22 @@ impl Save {
         Ok(())
     }
 
-    fn open_target(&self, rotation: Option<&Rotation<'_>>) -> Result<Target, Failure> {
-        match rotation {
-            Some(rotation) => Target::unnamed(rotation.prepare_partial_file()?),
-            None => Target::open(&self.file),
-        }
-    }
-
     /// Writes a backup from the data directory of a stopped member.
-    async fn copy_directory(
+    fn copy_directory(
         &self,
         data_dir: &Path,
+        target: &mut Target,
         rotation: Option<&Rotation<'_>>,
     ) -> Result<WrittenBackup, Failure> {
         let stopped = OfflineState::open(data_dir, self.wal_dir.as_deref())?;
-        let mut target = self.open_target(rotation)?;
-        let bytes = stopped.write(&mut target)?;
+        let (cluster, revision) = stopped.position();
+        let upcoming = BackupName::new(cluster, revision, Standing::Regular);
+        let bytes = stopped.write(|chunk| {
+            if let Some(rotation) = rotation {
+                rotation.make_room(chunk.len() as u64, &upcoming)?;
+            }
+            target.write(chunk)
+        })?;
 
         warn(
             "this backup contains only one member's state; if other members still have data, save a backup \
@@ -120,45 +135,48 @@ impl Save {
         }
 
         let source = format!("the stopped member in {}", data_dir.display());
-        Ok(WrittenBackup { source, bytes, target })
+        Ok(WrittenBackup { source, bytes, standing: Standing::Regular })
     }
 
-    /// Streams a backup from the first reachable member to the output file.
-    async fn download(&self, rotation: Option<&Rotation<'_>>) -> Result<WrittenBackup, Failure> {
-        let (endpoint, channel) = self.endpoints.connect().await?;
-        let mut target = self.open_target(rotation)?;
-        let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
-        let request_failed = |status: tonic::Status| {
-            Failure::failed(format!("snapshot request to {endpoint} failed: {}", status.message()))
-        };
-        let response = tokio::time::timeout(IDLE_TIMEOUT, client.snapshot(SnapshotRequest {})).await;
-        let response = response.map_err(|_| Failure::unreachable(format!("no response from {endpoint}")))?;
-        let mut stream = response.map_err(request_failed)?.into_inner();
+    /// Streams a backup from a running member to `target`.
+    async fn download(
+        &self,
+        target: &mut Target,
+        rotation: Option<&Rotation<'_>>,
+    ) -> Result<WrittenBackup, Failure> {
+        let Download { address, header, is_confirmed, mut stream } = source::open(&self.endpoints).await?;
+        let standing = if is_confirmed { Standing::Regular } else { Standing::Unconfirmed };
+        let upcoming = BackupName::new(header.cluster_id, header.revision, standing);
 
         let bar = progress::ByteProgress::start("saving", 0);
         let mut received = 0;
         loop {
             let chunk = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await.map_err(|_| {
                 Failure::unreachable(format!(
-                    "the snapshot stream from {endpoint} stalled after {}; try another member",
+                    "the snapshot stream from {address} stalled after {}; try another member",
                     output::format_bytes(received)
                 ))
             })?;
             let stream_failed = |status: tonic::Status| {
                 let text = status.message();
                 Failure::unreachable(format!(
-                    "the snapshot stream from {endpoint} failed after {}: {text}",
+                    "the snapshot stream from {address} failed after {}: {text}",
                     output::format_bytes(received)
                 ))
             };
             let Some(chunk) = chunk.map_err(stream_failed)? else { break };
 
+            // The space is checked for each chunk, because other processes use the file system too.
+            if let Some(rotation) = rotation {
+                rotation
+                    .make_room(chunk.remaining_bytes.saturating_add(chunk.blob.len() as u64), &upcoming)?;
+            }
             target.write(&chunk.blob)?;
             received += chunk.blob.len() as u64;
             bar.set_progress(received, received + chunk.remaining_bytes);
         }
 
         drop(bar);
-        Ok(WrittenBackup { source: endpoint, bytes: received, target })
+        Ok(WrittenBackup { source: address, bytes: received, standing })
     }
 }

@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::Args;
 use tenure_data::backup::VerifiedBackup;
 use tenure_data::ids::{ClusterId, MemberId};
+use tenure_proto::internal::Freshness;
 
 use super::BackupFile;
 use crate::failure::Failure;
@@ -15,6 +16,9 @@ use crate::progress;
 
 const EXAMPLES: &str = "\
 The hash matches that of `etcdctl endpoint hashkv --rev REVISION` for the same history.
+
+The freshness is `confirmed` if a quorum confirmed that the backup had all acknowledged writes when
+it was taken, `unconfirmed` if not, and `unknown` for a backup of version 0.2.0 or earlier.
 
 Examples:
   tenure snapshot status backup.db
@@ -49,6 +53,11 @@ fn summary_fields(backup: &VerifiedBackup, hash: u32) -> Vec<Field> {
     let leases = machine.leases().len();
     let position = head.applied.clone().unwrap_or_default().position.unwrap_or_default();
     let sha256: String = summary.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
+    let (freshness, freshness_note) = match head.freshness() {
+        Freshness::Confirmed => ("confirmed", "(by a quorum)"),
+        Freshness::Unconfirmed => ("unconfirmed", "(the member was stopped, cut off or lagging)"),
+        Freshness::Unknown => ("unknown", "(the member's version does not record it)"),
+    };
 
     vec![
         Field::new("hash", "hash", hash).note(format!("({hash:08x})")),
@@ -66,6 +75,7 @@ fn summary_fields(backup: &VerifiedBackup, hash: u32) -> Vec<Field> {
         Field::new("index", "raft index", position.index),
         Field::new("takenAt", "taken", head.taken_unix_seconds).note(format_age(head.taken_unix_seconds)),
         Field::new("sha256", "sha256", sha256),
+        Field::new("freshness", "freshness", freshness).note(freshness_note),
     ]
 }
 

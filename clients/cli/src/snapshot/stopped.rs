@@ -15,7 +15,6 @@ use tenure_disk::store::{Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions, Workers};
 use tenure_proto::internal::{Applied, BackupHead};
 
-use super::target::Target;
 use crate::failure::Failure;
 
 /// Directories of the store whose files are never changed after they are written.
@@ -64,8 +63,13 @@ impl OfflineState {
         Ok(OfflineState { member, uncommitted: state.uncommitted, state, _copy: copy })
     }
 
-    /// Writes the state to `target` in the backup format. Returns the number of bytes written.
-    pub fn write(&self, target: &mut Target) -> Result<u64, Failure> {
+    /// Returns the member's cluster ID and revision.
+    pub fn position(&self) -> (u64, i64) {
+        (self.member.identity.cluster.0, self.state.machine.revision().0)
+    }
+
+    /// Passes the state to `write` in the backup format. Returns the number of bytes written.
+    pub fn write(&self, mut write: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<u64, Failure> {
         let failed =
             |error: &dyn std::fmt::Display| Failure::failed(format!("cannot read the state: {error}"));
         let snapshot = self.state.store.snapshot().map_err(|error| failed(&error))?;
@@ -90,7 +94,7 @@ impl OfflineState {
         let mut written = Ok(());
         let send = |chunk: prost::bytes::Bytes| {
             size += chunk.len() as u64;
-            written = target.write(&chunk);
+            written = write(&chunk);
             written.is_ok()
         };
         tenure_disk::backup::write(&snapshot, &head.encode_to_vec(), send).map_err(|error| failed(&error))?;

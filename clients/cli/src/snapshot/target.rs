@@ -12,7 +12,7 @@ use tenure_disk::backup::Reader;
 use tenure_proto::internal::BackupHead;
 
 use super::BackupFile;
-use super::rotation::BackupName;
+use super::rotation::{BackupName, Standing};
 use crate::failure::Failure;
 use crate::output;
 use crate::progress;
@@ -90,8 +90,8 @@ impl Target {
         }
     }
 
-    /// Verifies the written backup and makes it final.
-    pub fn finish(self) -> Result<Saved, Failure> {
+    /// Verifies the written backup and makes it final. `standing` is part of a generated name.
+    pub fn finish(self, standing: Standing) -> Result<Saved, Failure> {
         match self {
             Target::File(partial_file) => {
                 let head = partial_file.verify()?;
@@ -101,7 +101,7 @@ impl Target {
             // A rotated backup is named after its cluster and revision, which are known only now.
             Target::Unnamed(mut partial_file) => {
                 let head = partial_file.verify()?;
-                let name = BackupName::new(head.cluster, revision(&head));
+                let name = BackupName::new(head.cluster, revision(&head), standing);
                 partial_file.target.set_file_name(name.file_name());
                 partial_file.finish()?;
                 Ok(Saved { revision: revision(&head), name: Some(name) })

@@ -4,8 +4,11 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::SystemTime;
 
-use crate::fixture::run_ok;
+use tenure_harness::{Cluster, Server};
+
+use crate::fixture::running::until;
 use crate::fixture::single::{Single, printed};
+use crate::fixture::{run_err, run_ok, tenure};
 
 fn file_names(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).unwrap();
@@ -15,8 +18,8 @@ fn file_names(directory: &Path) -> Vec<String> {
     names
 }
 
-fn last_backup(member: &Single) -> f64 {
-    let (_, page) = tenure_harness::http::get(member.server.launch.client_port, "/metrics");
+fn last_backup(server: &Server) -> f64 {
+    let (_, page) = tenure_harness::http::get(server.launch.client_port, "/metrics");
     let value = page.lines().find_map(|line| line.strip_prefix("tenure_last_backup_timestamp_seconds "));
     value.unwrap().parse().unwrap()
 }
@@ -27,10 +30,10 @@ fn rotation_deletes_only_the_oldest_backups_of_the_same_cluster() {
     let home = tempfile::tempdir().unwrap();
     let directory = home.path();
     let save = format!("snapshot save {} --keep 2", directory.display());
-    assert_eq!(last_backup(&member), 0.0);
+    assert_eq!(last_backup(&member.server), 0.0);
 
     member.ok(&save);
-    assert!(last_backup(&member) > 1e9);
+    assert!(last_backup(&member.server) > 1e9);
     let first = file_names(directory).remove(0);
     let cluster = first.split('-').nth(1).unwrap();
     let unrelated = [
@@ -116,5 +119,96 @@ fn save_skips_a_paused_member() {
     let home = tempfile::tempdir().unwrap();
 
     run_ok(&["snapshot", "save", home.path().to_str().unwrap(), "--keep", "1", "--endpoints", &endpoints]);
-    assert!(last_backup(&running) > 0.0);
+    assert!(last_backup(&running.server) > 0.0);
+}
+
+/// Runs `snapshot save --keep 2`, which must succeed, and returns all that it printed.
+fn save(directory: &Path, members: &[&Server]) -> String {
+    let endpoints = members.iter().map(|member| member.endpoint()).collect::<Vec<_>>().join(",");
+    let directory = directory.to_str().unwrap();
+    let output = tenure(&["snapshot", "save", directory, "--keep", "2", "--endpoints", &endpoints]);
+    assert!(output.status.success(), "{}", printed(&output));
+    printed(&output)
+}
+
+fn freshness(file: &Path) -> String {
+    let status = run_ok(&["snapshot", "status", file.to_str().unwrap(), "-o", "json"]);
+    serde_json::from_str::<serde_json::Value>(&status).unwrap()["freshness"].as_str().unwrap().to_owned()
+}
+
+/// Starts two members, runs the commands `setup`, and kills the second member.
+fn lose_quorum(setup: &[&str]) -> Cluster {
+    let mut cluster = Cluster::start_with(2, &["--bcrypt-cost=4"]);
+    let endpoint = cluster.members[0].endpoint();
+    for line in setup {
+        run_ok(&line.split(' ').chain(["--endpoints", &endpoint]).collect::<Vec<_>>());
+    }
+
+    cluster.members[1].kill();
+    cluster
+}
+
+#[test]
+fn save_prefers_a_confirmed_member_and_then_the_highest_revision() {
+    // Separate clusters stand for members that were cut off at different times.
+    let behind = lose_quorum(&[]);
+    let ahead = lose_quorum(&["put key 1", "put key 2"]);
+    let current = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+
+    let text = save(home.path(), &[&ahead.members[0], &current.server]);
+    assert!(text.contains(&current.address()) && !text.contains("may lack"), "{text}");
+    assert_eq!(freshness(&home.path().join(&file_names(home.path())[0])), "confirmed");
+
+    let text = save(home.path(), &[&behind.members[0], &ahead.members[0]]);
+    assert!(text.contains("revision 3,") && text.contains("may lack acknowledged writes"), "{text}");
+    assert_eq!(last_backup(&ahead.members[0]), 0.0);
+    assert!(ahead.members[0].log().contains("may lack acknowledged writes"));
+}
+
+#[test]
+fn backups_without_a_quorum_neither_displace_others_nor_accumulate() {
+    let mut cluster = Cluster::start(2);
+    let home = tempfile::tempdir().unwrap();
+    let directory = home.path();
+    save(directory, &[&cluster.members[0]]);
+    save(directory, &[&cluster.members[0]]);
+    let before = file_names(directory);
+
+    cluster.members[1].kill();
+    save(directory, &[&cluster.members[0]]);
+    save(directory, &[&cluster.members[0]]);
+    let during = file_names(directory);
+    assert!(during.len() == 3 && during[..2] == before, "{during:?}");
+    assert!(during[2].ends_with("-unconfirmed.db"), "{during:?}");
+    assert_eq!(freshness(&directory.join(&during[2])), "unconfirmed");
+
+    cluster.members[1].restart();
+    until("a backup is confirmed", || !save(directory, &[&cluster.members[0]]).contains("may lack"));
+    let after = file_names(directory);
+    assert!(after.len() == 2 && after[0] == before[1] && !during.contains(&after[1]), "{after:?}");
+}
+
+#[test]
+fn learner_confirms_its_backup() {
+    let mut cluster = Cluster::start(1);
+    let learner = cluster.prepare_member(&[0], &[]);
+    let peer_url = cluster.members[learner].launch.peer_url();
+    let endpoint = cluster.members[0].endpoint();
+    run_ok(&["member", "add", "m1", "--peer-urls", &peer_url, "--learner", "--endpoints", &endpoint]);
+    cluster.members[learner].restart();
+    let home = tempfile::tempdir().unwrap();
+
+    let text = save(home.path(), &[&cluster.members[learner]]);
+    assert!(!text.contains("may lack") && last_backup(&cluster.members[learner]) > 0.0, "{text}");
+}
+
+#[test]
+fn login_without_a_quorum_suggests_an_offline_backup() {
+    let cluster = lose_quorum(&["user add root:secret --role root", "auth enable"]);
+    let endpoint = cluster.members[0].endpoint();
+
+    let (_, stderr) =
+        run_err(&["snapshot", "save", "/dev/null", "--user", "root:secret", "--endpoints", &endpoint]);
+    assert!(stderr.contains("needs a quorum") && stderr.contains("--data-dir"), "{stderr}");
 }

@@ -1,0 +1,182 @@
+//! Chooses the running member from which a backup is saved.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use tenure_grpc::etcdserverpb::kv_client::KvClient;
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_proto::etcdserverpb::{
+    RangeRequest, ResponseHeader, SnapshotRequest, SnapshotResponse, StatusRequest,
+};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use crate::endpoints::{Endpoints, MemberChannel};
+use crate::failure::Failure;
+
+/// Longest pause between two messages of a snapshot before the member counts as unreachable.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which a member that has not responded, or not completed a read, is tried last.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Parts of the errors with which a login fails for lack of a quorum.
+const NO_QUORUM: [&str; 3] = ["request timed out", "no leader", "leader changed"];
+
+/// A backup that a member has begun to send.
+pub struct Download {
+    pub address: String,
+    /// The member's cluster ID and revision before the backup.
+    pub header: ResponseHeader,
+    /// The backup has all writes that were acknowledged before this command started.
+    pub is_confirmed: bool,
+    pub stream: Streaming<SnapshotResponse>,
+}
+
+/// Requests a backup from the first member that a quorum confirms to be current, or else from the
+/// one with the highest revision.
+pub async fn open(endpoints: &Endpoints) -> Result<Download, Failure> {
+    let mut unconfirmed = Vec::new();
+    let mut slow = Vec::new();
+    let mut failures = Vec::new();
+
+    for address in endpoints.addresses() {
+        let Ok(channel) = endpoints.open_channel(address).await else { continue };
+        match Member::contact(endpoints, address, channel.clone(), PROBE_TIMEOUT).await {
+            Some(Ok(member)) if member.read == Read::Unavailable => unconfirmed.push(member),
+            Some(Ok(member)) => match member.download().await {
+                Ok(download) if download.is_confirmed => return Ok(download),
+                Ok(_) => unconfirmed.push(member),
+                Err(failure) => failures.push(failure),
+            },
+            Some(Err(failure)) => failures.push(failure),
+            None => slow.push((address, channel)),
+        }
+    }
+
+    unconfirmed.sort_by_key(|member| Reverse(member.header.revision));
+    for member in unconfirmed {
+        match member.download().await {
+            Ok(download) => return Ok(download),
+            Err(failure) => failures.push(failure),
+        }
+    }
+
+    for (address, channel) in slow {
+        let contacted = Member::contact(endpoints, address, channel, IDLE_TIMEOUT).await;
+        let download = async { contacted.ok_or_else(|| no_response(address))??.download().await };
+        match download.await {
+            Ok(download) => return Ok(download),
+            Err(failure) => failures.push(failure),
+        }
+    }
+
+    let mut messages: Vec<String> = failures.iter().map(Failure::message).collect();
+    messages.dedup();
+    match failures.into_iter().next() {
+        Some(first) => Err(first.with_message(messages.join("; "))),
+        // No member accepted a connection. `url` has the causes and the advice for that.
+        None => Err(Failure::unreachable(format!("{} has only just started; retry", endpoints.url().await?))),
+    }
+}
+
+/// A member that serves clients.
+struct Member<'a> {
+    address: &'a str,
+    channel: MemberChannel,
+    header: ResponseHeader,
+    read: Read,
+}
+
+/// The result of a linearizable read. It is the only evidence for servers up to version 0.2.0, and
+/// spares later ones a backup that would be discarded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Read {
+    Confirmed,
+    Unavailable,
+    /// A learner refuses the read, but can confirm its backup.
+    Refused,
+}
+
+impl<'a> Member<'a> {
+    /// Logs in, queries the member's status and tries a read. Returns `None` if the status has not
+    /// arrived within `limit`.
+    async fn contact(
+        endpoints: &Endpoints,
+        address: &'a str,
+        channel: Channel,
+        limit: Duration,
+    ) -> Option<Result<Member<'a>, Failure>> {
+        let query = async {
+            let login = endpoints.authenticate(channel).await;
+            let channel = login.map_err(|failure| explain_login(address, failure))?;
+            let response = MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await;
+            let response = response.map_err(|status| request_failure(address, &status))?;
+            if response.metadata().contains_key("tenure-waiting") {
+                return Err(Failure::unreachable(format!(
+                    "{address}: {}",
+                    response.get_ref().errors.join(", ")
+                )));
+            }
+            Ok((channel, response.into_inner()))
+        };
+
+        // The first poll of `query` may prompt for a password, so the timer starts after it.
+        let (channel, status) = tokio::select! {
+            biased;
+            result = query => match result {
+                Ok(contacted) => contacted,
+                Err(failure) => return Some(Err(failure)),
+            },
+            () = async { tokio::time::sleep(limit).await } => return None,
+        };
+
+        let read = if status.leader == 0 { Read::Unavailable } else { read(channel.clone()).await };
+        Some(Ok(Member { address, channel, header: status.header.unwrap_or_default(), read }))
+    }
+
+    /// Requests a backup.
+    async fn download(&self) -> Result<Download, Failure> {
+        let mut client = MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
+        let response = timeout(IDLE_TIMEOUT, client.snapshot(SnapshotRequest {})).await;
+        let response = response.map_err(|_| no_response(self.address))?;
+        let response = response.map_err(|status| request_failure(self.address, &status))?;
+
+        let is_confirmed = match response.metadata().get("tenure-freshness") {
+            Some(freshness) => freshness == "confirmed",
+            None => self.read == Read::Confirmed,
+        };
+        let stream = response.into_inner();
+        Ok(Download { address: self.address.to_owned(), header: self.header, is_confirmed, stream })
+    }
+}
+
+/// Makes a linearizable read, after which the member has applied all acknowledged writes.
+async fn read(channel: MemberChannel) -> Read {
+    let request = RangeRequest { key: vec![0].into(), count_only: true, ..RangeRequest::default() };
+    match timeout(PROBE_TIMEOUT, KvClient::new(channel).range(request)).await {
+        Ok(Ok(_)) => Read::Confirmed,
+        Ok(Err(status)) if status.code() != Code::Unavailable => Read::Refused,
+        Ok(Err(_)) | Err(_) => Read::Unavailable,
+    }
+}
+
+/// Adds the remedy to a login that failed for lack of a quorum.
+fn explain_login(address: &str, failure: Failure) -> Failure {
+    let text = failure.to_string();
+    if !NO_QUORUM.iter().any(|symptom| text.contains(symptom)) {
+        return failure;
+    }
+
+    failure.with_message(format!(
+        "cannot log in at {address} ({text}): a login with a password needs a quorum; use a client \
+         certificate, or stop the member and save with --data-dir"
+    ))
+}
+
+fn request_failure(address: &str, status: &Status) -> Failure {
+    Failure::failed(format!("snapshot request to {address} failed: {}", status.message()))
+}
+
+fn no_response(address: &str) -> Failure {
+    Failure::unreachable(format!("no response from {address}"))
+}
