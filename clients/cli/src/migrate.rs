@@ -6,6 +6,7 @@
 //! copy follow              one pass over both sides; later changes until the cutover
 //! leases revisions         copy leases and keep them alive; raise the target's revision
 //! cluster_wide rules       what belongs to no prefix: users (users, accounts) and policies
+//! identity v2              detect a shared cluster ID, and keys that the v3 API does not show
 //! bolt etcd_file           read a bbolt database; interpret etcd's data in it
 //! ```
 //!
@@ -17,6 +18,7 @@ mod cluster_wide;
 mod copy;
 mod etcd_file;
 mod follow;
+mod identity;
 mod leases;
 mod policies;
 mod revisions;
@@ -24,6 +26,7 @@ mod rules;
 mod source;
 mod target;
 mod users;
+mod v2;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -45,14 +48,15 @@ use follow::{FollowOutcome, interrupted};
 use leases::Leases;
 use revisions::Revisions;
 use rules::Existing;
-use source::{KeyRange, ScanError, Source, with_retries};
+use source::{KeyRange, ScanError, Source};
 
 const EXAMPLES: &str = "\
 Copies users, roles, policies, keys and leases at one revision, then replicates each change. Ctrl-C or SIGTERM
 starts the cutover: pending changes are written and both sides are compared. The target assigns its
 own revisions and versions. A Tenure target first raises its revision above the source's, so that
 fencing tokens keep increasing. It also compacts its history, unless --prefix or --keep-others
-preserves existing data.
+preserves existing data. The new revision has at most 14 digits; for clients that keep revisions in
+32 bits, first start all members of the target with --revision-skip N.
 
 Leases keep their IDs unless the target already uses them. They get their remaining TTL, or the full
 TTL if more than half remains, and are renewed for as long as they are renewed at the source.
@@ -108,6 +112,10 @@ pub struct Migrate {
     /// Overwrite differing keys, but keep keys and permissions that are not in the source
     #[arg(long, conflicts_with = "again")]
     keep_others: bool,
+    /// Do not raise the target's revision or compact its history. Fencing tokens may go backwards, so
+    /// resources that check them must be reset
+    #[arg(long)]
+    no_raise: bool,
     #[command(flatten)]
     certificates: Certificates,
     #[command(flatten)]
@@ -133,6 +141,12 @@ struct SourceCredentials {
     from_key: Option<PathBuf>,
 }
 
+impl SourceCredentials {
+    fn certificates(&self) -> Certificates {
+        Certificates::new(self.from_cacert.clone(), self.from_cert.clone(), self.from_key.clone())
+    }
+}
+
 impl Migrate {
     /// Copies the source to the target, replicates later changes until the cutover, and verifies
     /// that both sides are equal. A signal starts the cutover while changes are followed, and fails
@@ -143,9 +157,17 @@ impl Migrate {
         let source = self.open_source(&target)?;
 
         check_reachable(&target, "target").await?;
+        let mut has_v2_keys = false;
         if let Source::Live(source) = &source {
             check_reachable(source, "source").await?;
-            interruptible(&mut signals, require_distinct_clusters(source, &target)).await?;
+            has_v2_keys = v2::has_keys(source, &self.access.certificates()).await;
+        }
+        interruptible(&mut signals, identity::check(&source, &target)).await?;
+        if has_v2_keys {
+            warn(
+                "the source has v2 keys, which are not copied; move their clients to the v3 API, and write \
+                 the keys that they need at the target",
+            );
         }
 
         let range = KeyRange::from_prefix(&self.prefix);
@@ -157,7 +179,8 @@ impl Migrate {
         let cluster_wide = interruptible(&mut signals, self.copy_cluster_wide(&migration)).await?;
 
         let replaces_all = self.prefix.is_empty() && !self.keep_others;
-        let mut revisions = interruptible(&mut signals, Revisions::new(&migration, replaces_all)).await?;
+        let revisions = Revisions::new(&migration, replaces_all, !self.no_raise);
+        let mut revisions = interruptible(&mut signals, revisions).await?;
 
         // Copy, then follow the changes until the cutover. Start again if following misses any.
         let revision = loop {
@@ -181,7 +204,8 @@ impl Migrate {
             }
         };
 
-        interruptible(&mut signals, self.finish(&migration, revision, &mut revisions, cluster_wide)).await
+        let finish = self.finish(&migration, revision, &mut revisions, cluster_wide, has_v2_keys);
+        interruptible(&mut signals, finish).await
     }
 
     /// Copies users and policies. Returns `None` for a partial migration, which omits them.
@@ -207,9 +231,8 @@ impl Migrate {
             return Ok(Source::File(Arc::new(open_snapshot(file)?)));
         }
 
-        let SourceCredentials { from_user, from_cacert, from_cert, from_key } = &self.access;
-        let certificates = Certificates::new(from_cacert.clone(), from_cert.clone(), from_key.clone());
-        let login = Login::new(from_user.clone());
+        let certificates = self.access.certificates();
+        let login = Login::new(self.access.from_user.clone());
         let source = new_client(self.from.as_deref().unwrap_or_default(), &certificates, &login)?;
         Ok(Source::Live(require_distinct(source, target)?))
     }
@@ -292,6 +315,7 @@ impl Migrate {
         mut revision: i64,
         revisions: &mut Revisions,
         mut cluster_wide: Option<ClusterWide>,
+        has_v2_keys: bool,
     ) -> Result<(), Failure> {
         let mut repairs = 0;
         let (comparison, later_change) = loop {
@@ -331,7 +355,7 @@ impl Migrate {
         migration.leases.revoke_expired().await?;
         comparison.report()?;
         let omissions = cluster_wide.map_or_else(Vec::new, |cluster_wide| cluster_wide.report());
-        self.print_verdict(comparison.revision, later_change, &omissions)
+        self.print_verdict(comparison.revision, later_change, &omissions, has_v2_keys)
     }
 
     /// Prints the last line, for a target whose keys are those of the source at `revision`. Fails if
@@ -341,8 +365,10 @@ impl Migrate {
         revision: i64,
         later_change: Option<String>,
         omissions: &[String],
+        has_v2_keys: bool,
     ) -> Result<(), Failure> {
-        let verdict = match later_change {
+        let mut verdict = match later_change {
+            None if has_v2_keys => "the v3 data agrees".to_owned(),
             None => "both sides agree".to_owned(),
             Some(key) if self.once => {
                 warn(&format!(
@@ -358,10 +384,13 @@ impl Migrate {
             }
         };
 
-        if omissions.is_empty() {
-            return output::print_line(&verdict);
+        if !omissions.is_empty() {
+            verdict = format!("{verdict}, except for {}", omissions.join(" and "));
         }
-        output::print_line(&output::escape(&format!("{verdict}, except for {}", omissions.join(" and "))))
+        if has_v2_keys {
+            verdict.push_str("; the v2 keys were not copied");
+        }
+        output::print_line(&output::escape(&verdict))
     }
 }
 
@@ -465,33 +494,6 @@ fn require_distinct(source: Client, target: &Client) -> Result<Client, Failure> 
         Some(address) => Err(Failure::failed(format!("{address} is both source and target; set --to"))),
         None => Ok(source),
     }
-}
-
-/// Fails if both clients reach the same cluster through different addresses. If the cluster IDs are
-/// equal, grants and revokes a lease at the target to find out.
-async fn require_distinct_clusters(source: &Client, target: &Client) -> Result<(), Failure> {
-    let cluster_id = async |client: &Client| {
-        let mut statuses = client.status().await.into_iter();
-        statuses.find_map(|member| member.status.ok()?.header).map(|header| header.cluster_id)
-    };
-    if cluster_id(source).await != cluster_id(target).await {
-        return Ok(());
-    }
-
-    // Clusters that were founded with the same flags have the same ID, so a lease must decide.
-    let target_leases = target.leases();
-    let source_leases = source.leases();
-    let probe_ttl_s = 60;
-    let (probe, _) = with_retries(|| target_leases.grant(probe_ttl_s)).await?;
-    let is_shared = with_retries(|| source_leases.time_to_live(probe)).await?.is_some();
-    with_retries(|| target_leases.revoke(probe)).await?;
-
-    if is_shared {
-        return Err(Failure::failed(
-            "--from and --to are members of the same cluster; set --to to a member of the target cluster",
-        ));
-    }
-    Ok(())
 }
 
 fn open_snapshot(path: &std::path::Path) -> Result<EtcdFile, Failure> {

@@ -13,8 +13,12 @@ use crate::running::warn;
 
 /// Revision of a cluster in which no key was ever written.
 const INITIAL_REVISION: i64 = 1;
+/// Lowest revision with more than the 14 digits that Lua's JSON encoders write.
+const LONG_REVISION: i64 = 100_000_000_000_000;
 
 pub struct Revisions {
+    /// False with `--no-raise`.
+    may_raise: bool,
     /// Allows compacting the target's history, which rejects watches that resume from a
     /// revision of the source.
     compact: bool,
@@ -22,14 +26,53 @@ pub struct Revisions {
     raised_to: i64,
     /// The source's revision in the last warning, or 0.
     warned_at: i64,
+    has_warned_of_length: bool,
 }
 
 impl Revisions {
     /// Creates the state for raising the target's revision. Enables compaction only if the target
     /// has never been written or `replaces_all` is set, because other clients may need its history.
-    pub async fn new(migration: &Migration, replaces_all: bool) -> Result<Revisions, Failure> {
-        let compact = replaces_all || target_revision(migration).await? == INITIAL_REVISION;
-        Ok(Revisions { compact, raised_to: 0, warned_at: 0 })
+    pub async fn new(
+        migration: &Migration,
+        replaces_all: bool,
+        may_raise: bool,
+    ) -> Result<Revisions, Failure> {
+        let revision = target_revision(migration).await?;
+        if !may_raise {
+            warn(&format!(
+                "left the target at revision {revision}, so fencing tokens may go backwards; before clients \
+                 move from the source to the target, reset the resources that check their tokens, and \
+                 restart the clients"
+            ));
+        }
+
+        let compact = replaces_all || revision == INITIAL_REVISION;
+        Ok(Revisions { may_raise, compact, raised_to: 0, warned_at: 0, has_warned_of_length: false })
+    }
+
+    /// Raises the target's revision if that is allowed, and warns once if it is too long for some
+    /// clients.
+    pub async fn raise(&mut self, migration: &Migration) -> Result<(), Failure> {
+        if self.may_raise {
+            self.raise_above_source(migration).await?;
+        }
+
+        let revision = target_revision(migration).await?;
+        if revision < LONG_REVISION || self.has_warned_of_length {
+            return Ok(());
+        }
+
+        let remedy = if migration.source.revision().await? < LONG_REVISION {
+            "migrate into a new, empty cluster of a version after 0.2.0, without --revision-skip microseconds"
+        } else {
+            "migrate into a new, empty cluster with --no-raise, and reset the resources that check fencing tokens"
+        };
+        warn(&format!(
+            "the target's revision {revision} has more than 14 digits, which Lua clients such as Apache APISIX \
+             round, so that they miss changes; for such clients, {remedy}"
+        ));
+        self.has_warned_of_length = true;
+        Ok(())
     }
 
     /// Raises the target's revision above the source's, so that fencing tokens keep increasing.
@@ -37,7 +80,7 @@ impl Revisions {
     /// Also compacts the target's history if `compact` is set. A rejected request is not an error,
     /// because the target may be etcd or the user may not be root; it causes a warning if the
     /// target is behind.
-    pub async fn raise(&mut self, migration: &Migration) -> Result<(), Failure> {
+    async fn raise_above_source(&mut self, migration: &Migration) -> Result<(), Failure> {
         let source_revision = migration.source.revision().await?.max(INITIAL_REVISION);
         // An earlier call has already raised the revision far enough.
         if source_revision.saturating_add(1) < self.raised_to {

@@ -4,10 +4,11 @@ use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
-use tenure_harness::NEW;
+use tenure_harness::{Launch, NEW, OLD, Server};
 use tenure_proto::etcdserverpb::*;
+use tenure_proto::tenure::v1::RaiseRevisionRequest;
 
-use crate::fixture::etcd::Etcd;
+use crate::fixture::etcd::{Etcd, etcdctl};
 use crate::fixture::running::until;
 use crate::fixture::single::{Single, printed};
 use crate::fixture::{Client, Cluster, free_ports, run_err, run_ok};
@@ -247,4 +248,79 @@ fn migration_refuses_two_addresses_of_one_cluster() {
     assert!(run_err(&["migrate", "--from", &first, "--to", &second, "--once"]).1.contains("same cluster"));
     assert_eq!(run_ok(&["get", "key", "--rev", "2", "--endpoints", &first]), "old\n", "the history is kept");
     cluster.stop();
+}
+
+#[tokio::test]
+async fn long_revisions_cause_a_warning_and_no_raise_avoids_them() {
+    let source = Single::start(&[]);
+    source.ok("put key value");
+    let migrate = |flags: &str| {
+        let target = Single::start(&[]);
+        let text = printed(&target.run(&format!("migrate --from {} --once {flags}", source.address())));
+        assert!(text.contains("both sides agree") && !text.contains("cluster ID"), "{text}");
+        (target, text)
+    };
+    let (target, text) = migrate("");
+    assert!(
+        target.client().put("key", "", 0).await < 100_000_000_000_000 && !text.contains("APISIX"),
+        "{text}"
+    );
+
+    let admin = tenure_client::Client::connect(&source.address()).unwrap().admin();
+    admin
+        .raise_revision(RaiseRevisionRequest { above: 1_800_000_000_000_000, compact: false })
+        .await
+        .unwrap();
+    let (_, text) = migrate("");
+    assert!(text.matches("APISIX").count() == 1 && text.contains("with --no-raise"), "{text}");
+
+    let (target, text) = migrate("--no-raise");
+    assert!(text.contains("reset the resources") && !text.contains("APISIX"), "{text}");
+    assert_eq!(target.client().put("key", "", 0).await, 3);
+}
+
+#[test]
+fn migration_warns_if_the_target_has_the_cluster_id_of_the_source() {
+    // A single member never connects to its advertised peer URL, which determines the cluster ID.
+    let peer_url = format!("http://127.0.0.1:{}", free_ports(1));
+    let advertise = format!("--initial-advertise-peer-urls={peer_url}");
+    let start = |program, token: &str| {
+        let home = tempfile::tempdir().unwrap();
+        let mut launch = Launch::single_member(program, home.path());
+        launch.initial_cluster = Some(format!("{}={peer_url}", launch.name));
+        launch.extra_flags = vec![advertise.clone(), format!("--initial-cluster-token={token}")];
+        Single { server: Server::start_as(launch, home) }
+    };
+
+    let source = start(NEW.server(), "old");
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("etcd.db").display().to_string();
+    let save = etcdctl(NEW).args(["--endpoints", &source.address(), "snapshot", "save", &file]).output();
+    assert!(save.unwrap().status.success());
+
+    for token in ["old", "new"] {
+        let target = start(Launch::program_under_test(), token);
+        for flags in [format!("--from-snapshot {file}"), format!("--from {} --once", source.address())] {
+            let text = printed(&target.run(&format!("migrate {flags}")));
+            assert!(text.contains("both sides agree"), "{text}");
+            assert_eq!(text.contains("--initial-cluster-token"), token == "old", "{text}");
+        }
+    }
+}
+
+#[test]
+fn migration_reports_v2_keys_instead_of_agreement() {
+    let home = tempfile::tempdir().unwrap();
+    let mut launch = Launch::single_member(NEW.server(), home.path());
+    launch.extra_flags = vec!["--enable-v2=true".to_owned()];
+    let source = Single { server: Server::start_as(launch, home) };
+    let target = Single::start(&[]);
+    let migrate = format!("migrate --from {} --once", source.address());
+    assert!(target.ok(&migrate).ends_with("both sides agree\n"));
+
+    let mut set = etcdctl(OLD);
+    set.env("ETCDCTL_API", "2").args(["--endpoints", &format!("http://{}", source.address())]);
+    assert!(set.args(["set", "/service/config", "{}"]).output().unwrap().status.success());
+    let text = printed(&target.run(&migrate));
+    assert!(text.contains("the v2 keys were not copied\n") && !text.contains("both sides agree"), "{text}");
 }
