@@ -171,7 +171,8 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     startup.listen_to_peers().await?;
 
     let ids = (identity.cluster, identity.member);
-    let scrape = Scrape::new(&node, &config, ids, registry.clone(), ports.traffic.clone(), tls.metrics(&registry));
+    let scrape =
+        Scrape::new(&node, &config, ids, registry.clone(), ports.traffic.clone(), tls.metrics(&registry));
     let frontend = Frontend {
         pages: Arc::new(Pages::new(&node, scrape, &registry)),
         grpc: Arc::new(Grpc::new(&registry, config.warning_unary_request_duration)),

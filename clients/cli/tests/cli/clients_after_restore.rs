@@ -172,11 +172,6 @@ async fn login_of_the_lost_history_is_dropped() {
 
     setup.restore();
 
-    // Pass the log index and the auth revision of the tokens, so that neither is refused for those.
-    let admin = setup.client().as_user("root", "saved");
-    for _ in 0..30 {
-        admin.kv().put("key", "value").await.unwrap();
-    }
     with_saved_password.kv().get("key").await.unwrap();
     let refusal = with_lost_password.kv().get("key").await.unwrap_err().to_string();
     assert!(refusal.contains("authentication failed"), "{refusal}");

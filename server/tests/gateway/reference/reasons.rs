@@ -26,6 +26,7 @@ pub const MEANINGS: &[(&str, &str)] = &[
     ("LEASE_EXISTS", "A lease with this id already exists."),
     ("NAME_INVALID", "The name of a lock, election or service is empty, too long or malformed."),
     ("NOT_FOUND", "No object with this name or id exists."),
+    ("NOT_SERVING", "The member is starting, and the text says what it waits for. Nothing was executed."),
     ("NO_LEADER", "The member knows no Raft leader. Retry on this or another member."),
     ("NO_QUORUM", "Too few members responded in time. Retry on this or another member."),
     ("OUTCOME_UNKNOWN", "The request may have taken effect. Repeat it unchanged to learn the outcome."),
