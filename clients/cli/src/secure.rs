@@ -3,11 +3,13 @@
 //!
 //! ```text
 //! ca       loads or generates the CA, and signs
+//! data_dir chooses the data directory for new configuration files
 //! verify   checks a certificate as a TLS handshake would
 //! files    reads existing files, and writes the new ones once all checks have passed
 //! ```
 
 mod ca;
+mod data_dir;
 mod files;
 mod verify;
 
@@ -44,6 +46,7 @@ const CLIENT_PORT: u16 = 2379;
 /// client's certificate comes from the same CA.
 const MEMBER_COMMON_NAME: &str = "tenure-member";
 const ROOT: &str = "root";
+const CONFIG_FILE: &str = "tenured.yml";
 /// Names that are added to a member's certificate if the CA's name constraints permit, in the order
 /// in which they are tried.
 const LOOPBACK_NAMES: [&[&str]; 4] = [&["localhost", "127.0.0.1"], &["127.0.0.1"], &["localhost"], &[]];
@@ -66,9 +69,10 @@ pub struct Secure {
     /// Directory in which a member's files will be installed on its host
     #[arg(long, value_name = "DIR", default_value = "/etc/tenure")]
     installed_in: PathBuf,
-    /// Data directory on each host
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/tenure")]
-    data_dir: PathBuf,
+    /// Data directory on each host [default: that of earlier runs in the output directory, or
+    /// /var/lib/tenure/data]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
     /// Lifetime of the certificates, in days
     #[arg(long, value_name = "DAYS", default_value_t = 1825, value_parser = clap::value_parser!(u32).range(1..=i64::from(ca::VALIDITY_DAYS)))]
     days: u32,
@@ -114,6 +118,7 @@ impl Secure {
             }
         };
         let ca = Ca::parse(&self.out, &ca_files)?;
+        let data_dir = data_dir::choose(&self.out, self.data_dir.as_deref(), &mut pending)?;
 
         // If an earlier run has set up any of the hosts, the new ones join that cluster.
         let joins_existing = self.hosts.iter().any(|host| self.out.join(&host.name).exists());
@@ -124,7 +129,7 @@ impl Secure {
 
             self.prepare_key_files(&directory.join("server"), &subject, &ca, &mut pending)?;
             prepare_trust_file(&directory.join("ca.crt"), &ca, &ca_files.certificate, &mut pending)?;
-            self.prepare_config(host, joins_existing && !directory.exists(), &mut pending)?;
+            self.prepare_config(host, &data_dir, joins_existing && !directory.exists(), &mut pending)?;
         }
 
         let users: BTreeSet<&str> = self.users.iter().map(String::as_str).chain([ROOT]).collect();
@@ -223,14 +228,15 @@ impl Secure {
     fn prepare_config(
         &self,
         host: &Host,
+        data_dir: &str,
         joins_existing: bool,
         pending: &mut PendingFiles,
     ) -> Result<(), Failure> {
-        let path = self.out.join(&host.name).join("tenured.yml");
+        let path = self.out.join(&host.name).join(CONFIG_FILE);
         let peer_url = host.peer_url(&host.address);
 
         match files::read(&path)? {
-            None => pending.add(path, &self.render_config(host, joins_existing)),
+            None => pending.add(path, &self.render_config(host, data_dir, joins_existing)),
             Some(existing) if existing.contains(&peer_url) => {}
             Some(_) => {
                 return Err(Failure::failed(format!(
@@ -243,7 +249,7 @@ impl Secure {
     }
 
     /// Returns the contents of a member's `tenured.yml`.
-    fn render_config(&self, host: &Host, joins_existing: bool) -> String {
+    fn render_config(&self, host: &Host, data_dir: &str, joins_existing: bool) -> String {
         // A JSON string is also a valid YAML scalar.
         let quoted = |text: &str| serde_json::Value::from(text).to_string();
         let file = |name: &str| quoted(&self.installed_in.join(name).to_string_lossy());
@@ -253,7 +259,7 @@ impl Secure {
 
         let mut lines = vec![
             format!("name: {}", quoted(&host.name)),
-            format!("data-dir: {}", quoted(&self.data_dir.to_string_lossy())),
+            format!("data-dir: {}", quoted(data_dir)),
             format!("listen-client-urls: {}", quoted(&host.client_url(wildcard))),
             format!("advertise-client-urls: {}", quoted(&host.client_url(&host.address))),
             format!("listen-peer-urls: {}", quoted(&host.peer_url(wildcard))),
@@ -293,7 +299,11 @@ impl Secure {
         for host in &self.hosts {
             print_line(&format!("  {out}/{}/ -> {}:{installed}/", host.name, host.address))?;
         }
-        print_line(&format!("  tenured --config-file {installed}/tenured.yml\n"))?;
+        print_line(&format!("  tenured --config-file {installed}/{CONFIG_FILE}\n"))?;
+        print_line(
+            "A member that has data stays in its cluster, with authentication as it was. For a new\n\
+             cluster, first move aside the data of any earlier server, such as the package's.\n",
+        )?;
 
         print_line("Then, as the administrator:")?;
         print_line(&format!(

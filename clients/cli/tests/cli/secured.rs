@@ -185,6 +185,60 @@ fn secure_configures_added_host_to_join_existing_cluster() {
     assert!(settings("c").contains("a=https://a:2380,b=https://b:2380,c=https://c:2380"));
 }
 
+/// Runs `tenure secure` in `out`, and returns the data directory of the last of the hosts.
+fn secured_data_dir(out: &Path, hosts: &str, flags: &[&str]) -> String {
+    run_ok(&[&["secure", "--out", path_str(out), "--hosts", hosts], flags].concat());
+    let last_host = hosts.rsplit(',').next().unwrap();
+    data_dir_setting(&fs::read_to_string(out.join(last_host).join("tenured.yml")).unwrap())
+}
+
+fn data_dir_setting(config: &str) -> String {
+    let value = config.lines().find_map(|line| line.strip_prefix("data-dir: ")).unwrap();
+    value.trim_matches('"').to_owned()
+}
+
+#[test]
+fn secure_uses_the_data_directory_of_the_packages() {
+    let packaged = data_dir_setting(include_str!("../../../../server/packages/tenured.yml"));
+    let home = tempfile::tempdir().unwrap();
+    let out = home.path();
+    run_ok(&["secure", "--out", path_str(out), "--users", "app"]);
+    assert_eq!(secured_data_dir(out, "a", &[]), packaged);
+
+    fs::remove_dir_all(out.join("a")).unwrap();
+    assert_eq!(secured_data_dir(out, "a", &[]), packaged);
+}
+
+#[test]
+fn secure_keeps_the_data_directory_of_release_0_2() {
+    let home = tempfile::tempdir().unwrap();
+    let out = home.path();
+    secured_data_dir(out, "a", &["--data-dir", "/var/lib/tenure"]);
+    let forget_default = || fs::remove_file(out.join(".data-dir")).unwrap();
+
+    forget_default();
+    assert_eq!(secured_data_dir(out, "a,b", &[]), "/var/lib/tenure");
+
+    forget_default();
+    fs::remove_dir_all(out.join("a")).unwrap();
+    fs::remove_dir_all(out.join("b")).unwrap();
+    assert_eq!(secured_data_dir(out, "a,b", &[]), "/var/lib/tenure");
+}
+
+#[test]
+fn secure_follows_edited_configurations_unless_they_disagree() {
+    let home = tempfile::tempdir().unwrap();
+    let out = home.path();
+    let first = secured_data_dir(out, "a", &[]);
+    let config = out.join("a/tenured.yml");
+    let edited = fs::read_to_string(&config).unwrap().replace(&format!("{first:?}"), "/srv/tenure # SSD");
+    fs::write(config, edited).unwrap();
+
+    assert_eq!(secured_data_dir(out, "a,b", &[]), "/srv/tenure");
+    assert_eq!(secured_data_dir(out, "a,b,c", &["--data-dir", "/mnt/c"]), "/mnt/c");
+    assert_eq!(secured_data_dir(out, "a,b,c,d", &[]), first);
+}
+
 #[test]
 fn secure_rejects_invalid_settings() {
     let home = tempfile::tempdir().unwrap();
