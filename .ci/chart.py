@@ -7,26 +7,41 @@ import subprocess
 import sys
 import tempfile
 import threading
+from collections.abc import Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 INSTALLED_ARGS = ["--name=a", "--initial-cluster=a=https://a:1,b=https://b:1,c=https://c:1"]
 
-#: The part of the Kubernetes API that `lookup` reads, with three members scaled down to none.
-API = {
-    "/apis/apps/v1": {
-        "groupVersion": "apps/v1",
-        "resources": [{"name": "statefulsets", "kind": "StatefulSet", "namespaced": True}],
-    },
-    "/apis/apps/v1/namespaces/default/statefulsets/installed": {
-        "apiVersion": "apps/v1",
-        "kind": "StatefulSet",
-        "spec": {
-            "replicas": 0,
-            "template": {"spec": {"containers": [{"name": "tenured", "args": INSTALLED_ARGS}]}},
-        },
+#: Group and version, and name in URLs, of the kinds that `lookup` reads.
+KINDS = {
+    "StatefulSet": ("apps/v1", "statefulsets"),
+    "Job": ("batch/v1", "jobs"),
+    "PersistentVolumeClaim": ("v1", "persistentvolumeclaims"),
+}
+
+#: Three members, scaled down to none.
+STOPPED = {
+    "spec": {
+        "replicas": 0,
+        "template": {"spec": {"containers": [{"name": "tenured", "args": INSTALLED_ARGS}]}},
     },
 }
+
+#: Kind, name and fields of the objects in the namespace. Each release is in another state.
+OBJECTS: list[tuple[str, str, Mapping[str, object]]] = [
+    ("StatefulSet", "installed", STOPPED),
+    ("PersistentVolumeClaim", "data-uninstalled-0", {}),
+    ("PersistentVolumeClaim", "data-uninstalled-4", {}),
+    ("StatefulSet", "restoring", STOPPED),
+    ("PersistentVolumeClaim", "data-restoring-0", {}),
+    ("Job", "restoring-restore", {"status": {"active": 1}}),
+    ("StatefulSet", "restored", STOPPED),
+    ("PersistentVolumeClaim", "data-restored-0", {}),
+    ("Job", "restored-restore", {"status": {"succeeded": 1}}),
+]
+
+RESTORE = "restore.file=a.db,backup.claim=b,clusterState=existing"
 
 #: Release, values, whether helm accepts them, and a text in its output.
 CASES = [
@@ -36,7 +51,7 @@ CASES = [
     ("fresh", "clusterState=old", False, "clusterState must be new or existing"),
     ("fresh", "flags={--log-outputs=/a: #b}", True, '- "--log-outputs=/a: #b"'),
     ("fresh", "env[0].name=PRIORITY,env[0].value=high", True, "- name: PRIORITY"),
-    ("fresh", "backup=null,history=null,clusterState=null", True, "--initial-cluster-state=new"),
+    ("fresh", "backup=null,restore=null,history=null,clusterState=null", True, "cluster-state=new"),
     ("fresh", "backup.schedule=@daily", False, "backup.claim must name"),
     ("fresh", "backup.schedule=@daily,backup.claim=b,backup.keep=0", False, "backup.keep must be"),
     ("fresh", "backup.schedule=@daily,backup.claim=b,backup.keep=7", True, "--keep=7"),
@@ -46,15 +61,41 @@ CASES = [
     ("installed", "members=1,clusterState=existing", False, "cannot change members from 3 to 1"),
     ("installed", "members=4,clusterState=existing", True, "--initial-cluster-state=existing"),
     ("installed", "members=2,clusterState=existing", True, "replicas: 2"),
+    ("fresh", RESTORE, True, "replicas: 0"),
+    ("fresh", RESTORE, True, "helm.sh/resource-policy: keep"),
+    ("fresh", f"{RESTORE},backup.schedule=@daily", True, "suspend: true"),
+    ("fresh", f"{RESTORE},restore.file=/backups/b.db", True, '- "/backups/b.db"'),
+    ("fresh", f"{RESTORE},backup.claim=", False, "backup.claim must name"),
+    ("fresh", f"{RESTORE},clusterState=new", False, "a restore needs clusterState=existing"),
+    ("installed", f"{RESTORE},members=5", True, "kind: Job"),
+    ("uninstalled", RESTORE, False, "have volumes (data-uninstalled-0 data-uninstalled-4)"),
+    ("restoring", RESTORE, True, "replicas: 0"),
+    ("restoring", "clusterState=existing", False, "the restore has not succeeded"),
+    ("restored", "clusterState=new", False, "a restore needs clusterState=existing"),
+    ("restored", "clusterState=existing", True, "replicas: 3"),
 ]
 
 
+def find(path: str) -> object:
+    """Return what the Kubernetes API has at a path: a list of kinds, an object, or None."""
+    for kind, (version, plural) in KINDS.items():
+        root = "/api/v1" if version == "v1" else f"/apis/{version}"
+        if path == root:
+            resource = {"name": plural, "kind": kind, "namespaced": True}
+            return {"groupVersion": version, "resources": [resource]}
+
+        for object_kind, name, fields in OBJECTS:
+            if object_kind == kind and path == f"{root}/namespaces/default/{plural}/{name}":
+                return {"apiVersion": version, "kind": kind, **fields}
+    return None
+
+
 class ApiHandler(BaseHTTPRequestHandler):
-    """Serves `API`."""
+    """Serves `OBJECTS`."""
 
     def do_GET(self) -> None:
         """Send the object at the requested path."""
-        found = API.get(self.path.partition("?")[0])
+        found = find(self.path.partition("?")[0])
         self.send_response(200 if found else 404)
         self.send_header("Content-Type", "application/json")
         self.end_headers()

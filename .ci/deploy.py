@@ -11,6 +11,8 @@ import yaml
 KINDS = {
     ("v1", "Service"): "V1Service",
     ("apps/v1", "StatefulSet"): "V1StatefulSet",
+    ("v1", "PersistentVolumeClaim"): "V1PersistentVolumeClaim",
+    ("batch/v1", "Job"): "V1Job",
     ("batch/v1", "CronJob"): "V1CronJob",
     ("policy/v1", "PodDisruptionBudget"): "V1PodDisruptionBudget",
 }
@@ -25,16 +27,16 @@ def check_object(item, kind):
         faults.append(f"{item['kind']}: {error}")
 
 
-def check_backup(job: dict, services: dict) -> None:
-    """Check that no service sends clients to a backup pod, and that its volumes exist."""
-    template = job["spec"]["jobTemplate"]["spec"]["template"]
+def check_job(job: dict, services: dict) -> None:
+    """Check that no service sends clients to the pod of a Job or CronJob, and that its volumes exist."""
+    template = job["spec"].get("jobTemplate", job)["spec"]["template"]
     for name, service in services.items():
         if service["spec"]["selector"].items() <= template["metadata"]["labels"].items():
-            faults.append(f"the service {name} selects backup pods")
+            faults.append(f"the service {name} selects the pods of {job['metadata']['name']}")
 
     volumes = {volume["name"] for volume in template["spec"]["volumes"]}
     if not {mount["name"] for mount in template["spec"]["containers"][0]["volumeMounts"]} <= volumes:
-        faults.append("a volume that the backup mounts does not exist")
+        faults.append(f"a volume that {job['metadata']['name']} mounts does not exist")
 
 
 def check_agreement(objects):
@@ -60,8 +62,14 @@ def check_agreement(objects):
         if template["spec"].get("enableServiceLinks", True):
             faults.append("the server would read the variables of services as settings")
         for other in objects:
-            if other["kind"] == "CronJob":
-                check_backup(other, services)
+            if other["kind"] in ("Job", "CronJob"):
+                check_job(other, services)
+                continue
+            if other["kind"] == "PersistentVolumeClaim":
+                claim = spec["volumeClaimTemplates"][0]
+                name = f"{claim['metadata']['name']}-{stateful['metadata']['name']}-0"
+                if (other["metadata"]["name"], other["spec"]) != (name, claim["spec"]):
+                    faults.append(f"the claim {other['metadata']['name']} differs from that of the first member")
                 continue
             selector = other["spec"]["selector"].get("matchLabels", labels)
             if not selector.items() <= labels.items():

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the packages as users do: in a fresh Debian, an upgrade from the former version with its
 # data, purge; name lookups with the libraries of another distribution; the image unpacked and run;
-# the chart rendered and checked.
+# the chart rendered and checked, and its backup and restore run as processes.
 #
 #   .ci/packages.sh          packs debug binaries, which it links statically like those for users
 #   .ci/packages.sh FOLDER   packs the static binaries in that folder
@@ -131,4 +131,8 @@ helm="$cache/packages-2/bin/helm"
 "$helm" template other examples/deploy/chart --set members=5 --set storage.class=fast \
   --set backup.schedule=@hourly --set backup.claim=backups > "$home/other.yaml"
 "$cache/deploy/bin/python" .ci/deploy.py "$server" "$home/other.yaml"
+"$helm" template other examples/deploy/chart --set storage.class=fast,clusterState=existing \
+  --set backup.schedule=@hourly,backup.claim=backups,restore.file=backup.db > "$home/restore.yaml"
+"$cache/deploy/bin/python" .ci/deploy.py "$server" "$home/restore.yaml"
 python3 .ci/chart.py "$helm" "dist/tenure-$version.tgz"
+"$cache/deploy/bin/python" .ci/chart-restore.py "$helm" "dist/tenure-$version.tgz" "$home/current/usr/bin"

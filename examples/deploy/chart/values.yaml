@@ -41,3 +41,8 @@ backup:
   claim: ""
   # Secret with ca.crt, root.crt and root.key of `tenure secure`.
   certificates: tenure-backup-certificates
+
+restore:
+  # A backup on `backup.claim` to restore onto the first member's volume. No member runs while this
+  # is set. Follow docs/recovery.md.
+  file: ""

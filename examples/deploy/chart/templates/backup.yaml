@@ -19,6 +19,10 @@ metadata:
 spec:
   schedule: {{ quote .Values.backup.schedule }}
   concurrencyPolicy: Forbid
+  {{- if (.Values.restore).file }}
+  # The restore needs the claim, which perhaps only one node can mount.
+  suspend: true
+  {{- end }}
   jobTemplate:
     spec:
       backoffLimit: 3

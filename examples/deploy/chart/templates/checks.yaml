@@ -15,9 +15,11 @@ New pods with another --initial-cluster could found a second cluster behind the 
 installed size is read from that flag, because `kubectl scale` may have changed the replicas.
 `lookup` finds nothing under `helm template`.
 */}}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $restoring := (.Values.restore).file }}
+{{- if and $statefulSet (not $restoring) }}
 {{- $installed := $members }}
-{{- range .spec.template.spec.containers }}
+{{- range $statefulSet.spec.template.spec.containers }}
 {{- if eq .name "tenured" }}
 {{- range .args }}
 {{- if hasPrefix "--initial-cluster=" . }}
@@ -31,4 +33,31 @@ installed size is read from that flag, because `kubectl scale` may have changed 
 {{- if and (ne $step 0) (or (ne $state "existing") (gt $step 1) (lt $step -1)) }}
 {{- fail (printf "cannot change members from %d to %d: run `tenure member add` or `tenure member remove` for one member, then change members by one and set clusterState=existing; see docs/operating.md" $installed $members) }}
 {{- end }}
+{{- end }}
+
+{{- /* The Job of a restore that has begun. Other upgrades need no permission to read Jobs. */}}
+{{- $jobName := printf "%s-restore" .Release.Name }}
+{{- $job := dict }}
+{{- if and $statefulSet (not $statefulSet.spec.replicas) }}
+{{- $job = lookup "batch/v1" "Job" .Release.Namespace $jobName }}
+{{- end }}
+
+{{- if and (or $restoring $job) (ne $state "existing") }}
+{{- fail "a restore needs clusterState=existing, or the members without data could found an empty cluster; see docs/recovery.md" }}
+{{- end }}
+
+{{- if $restoring }}
+{{- /* Members with their old data would continue the old cluster. This also protects one that runs. */}}
+{{- $claims := list }}
+{{- range $number := untilStep (ternary 0 1 (empty $job)) 9 1 }}
+{{- $claim := printf "data-%s-%d" $.Release.Name $number }}
+{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}
+{{- $claims = append $claims $claim }}
+{{- end }}
+{{- end }}
+{{- if $claims }}
+{{- fail (printf "cannot restore while members have volumes (%s): to replace the whole cluster, stop it and delete these claims as docs/recovery.md describes; otherwise unset restore.file" (join " " $claims)) }}
+{{- end }}
+{{- else if and $job (not ($job.status).succeeded) }}
+{{- fail (printf "cannot start the members, because the restore has not succeeded: wait for it, or see `kubectl logs job/%s` and docs/recovery.md" $jobName) }}
 {{- end }}

@@ -62,7 +62,8 @@ metadata:
     app.kubernetes.io/name: {{ .Chart.Name }}
     app.kubernetes.io/instance: {{ .Release.Name }}
 spec:
-  replicas: {{ .Values.members }}
+  {{- /* No member runs during a restore, so the value cannot stay set in a cluster that serves. */}}
+  replicas: {{ if (.Values.restore).file }}0{{ else }}{{ .Values.members }}{{ end }}
   serviceName: {{ .Release.Name }}-members
   # Starts all members at once. The first one would otherwise wait for the others forever.
   podManagementPolicy: Parallel

@@ -1,0 +1,79 @@
+{{- /* `restore` is missing after `helm upgrade --reuse-values` from an older chart. */ -}}
+{{- if (.Values.restore).file -}}
+# The first member's claim, which the StatefulSet finds by its name. It must outlive the restore.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: data-{{ .Release.Name }}-0
+  labels:
+    app.kubernetes.io/name: {{ .Chart.Name }}
+    app.kubernetes.io/instance: {{ .Release.Name }}
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+spec:
+  accessModes: ["ReadWriteOnce"]
+  resources:
+    requests:
+      storage: {{ .Values.storage.size }}
+  {{- with .Values.storage.class }}
+  storageClassName: {{ . }}
+  {{- end }}
+---
+# Restores a backup once. It fails without a change if the volume has a member's data.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ .Release.Name }}-restore
+  # Not the members' labels, by which the services and the disruption budget select pods.
+  labels: &labels
+    app.kubernetes.io/name: {{ .Chart.Name }}-restore
+    app.kubernetes.io/instance: {{ .Release.Name }}
+spec:
+  # A second attempt would find the files of the first, and its error would hide the cause.
+  backoffLimit: 0
+  template:
+    metadata:
+      labels: *labels
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: restore
+          image: {{ .Values.image }}:{{ .Values.tag | default .Chart.AppVersion }}
+          command: ["/usr/local/bin/tenure", "snapshot", "restore"]
+          args:
+            {{- /* The log of a backup names the file with its directory. */}}
+            - {{ toString .Values.restore.file | trimPrefix "/backups/" | printf "/backups/%s" | quote }}
+            - --data-dir=/var/lib/tenure/data
+          # Like a member, the restore holds all keys in memory.
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
+          volumeMounts:
+            - name: data
+              mountPath: /var/lib/tenure
+            - name: backups
+              mountPath: /backups
+              readOnly: true
+      volumes:
+        - name: data
+          persistentVolumeClaim:
+            claimName: data-{{ .Release.Name }}-0
+        - name: backups
+          persistentVolumeClaim:
+            claimName: {{ required "backup.claim must name the PersistentVolumeClaim that holds restore.file" (.Values.backup).claim | quote }}
+{{- end }}
