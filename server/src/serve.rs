@@ -105,6 +105,13 @@ pub enum Error {
          mistake, stop member {successor}, start the others again, and replace it (tenure member replace)"
     )]
     Replaced { member: MemberId, successor: MemberId },
+    #[error(
+        "{} belongs to a cluster of one member at {url}, which --initial-cluster does not list; move it aside to \
+         found the listed cluster, after `tenure snapshot save FILE --data-dir DIR` if you want to restore its data \
+         there",
+        path.display()
+    )]
+    Standalone { path: PathBuf, url: String },
     #[error("this member stopped after a fatal error: {0}")]
     Failed(String),
 }

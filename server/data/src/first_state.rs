@@ -16,6 +16,8 @@ use tenure_disk::wal::{LogId, Vote, Wal};
 use tenure_proto::internal::{Applied, LogPosition, Membership, Node, StoredMember, VoterSet};
 use tenure_state::stored;
 
+use crate::ids::MemberId;
+
 /// Returns the store's applied position. All `members` are voters.
 pub(crate) fn applied(position: LogPosition, members: &[Node], revision: i64, compacted: i64) -> Applied {
     let voters = VoterSet { ids: members.iter().map(|node| node.id).collect() };
@@ -48,10 +50,10 @@ pub(crate) fn reset_log(wal: &Wal, position: LogPosition) -> io::Result<()> {
     receiver.recv().unwrap_or_else(|_| Err(io::Error::other("the log was closed")))
 }
 
-/// Returns whether the log is as a restore or a timeline left it: its member has neither voted nor
-/// received an entry.
-pub fn is_untouched(wal: &Wal) -> bool {
+/// Returns whether `member` has promised nothing since a timeline began its log: it has neither
+/// received an entry nor voted for another member.
+pub fn is_untouched(wal: &Wal, member: MemberId) -> bool {
     let state = wal.state();
     let is_first_state = state.last == state.last_purged && state.last.is_some_and(|last| last.node == 0);
-    is_first_state && wal.vote().is_none_or(|vote| vote.node == 0)
+    is_first_state && wal.vote().is_none_or(|vote| vote.node == 0 || vote.node == member.0)
 }

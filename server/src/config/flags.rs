@@ -42,10 +42,10 @@ Examples:
   One member, for local testing:
     tenured
   One member that accepts remote clients:
-    tenured --name a --data-dir /var/lib/tenure \\
+    tenured --name a --data-dir /var/lib/tenure/data \\
       --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://10.0.0.1:2379
   The first of three members (start the others with their own names and addresses):
-    tenured --name a --data-dir /var/lib/tenure \\
+    tenured --name a --data-dir /var/lib/tenure/data \\
       --listen-client-urls http://10.0.0.1:2379 --advertise-client-urls http://10.0.0.1:2379 \\
       --listen-peer-urls http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.1:2380 \\
       --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380

@@ -55,7 +55,7 @@ pub async fn open_incarnations(
     }
 
     // A member that is restored again has forgotten its votes, like an empty one.
-    let is_new_seed = peers.timeline().is_some() && first_state::is_untouched(wal);
+    let is_new_seed = peers.timeline().is_some() && first_state::is_untouched(wal, local_id);
     let stage = if is_used && !is_new_seed { Stage::Admitted } else { Stage::Unregistered };
     peers.incarnations().restore(table, stage);
 

@@ -92,6 +92,11 @@ impl Incarnations {
         });
     }
 
+    /// Returns whether this member has been admitted, even if it was refused later.
+    pub fn was_admitted(&self) -> bool {
+        self.was_admitted.load(Ordering::SeqCst)
+    }
+
     /// Waits until this member reaches the stage `wanted`.
     pub async fn reached(&self, wanted: Stage) {
         // Cannot fail, because `self` holds the sender.
@@ -111,7 +116,7 @@ impl Incarnations {
             Stage::Registering | Stage::Admitted => false,
             // Raft runs until the member has stopped. Without the conflicting incarnation, peers
             // would accept its entries.
-            Stage::Refused => !self.was_admitted.load(Ordering::SeqCst),
+            Stage::Refused => !self.was_admitted(),
         };
 
         let mut table = self.known.borrow().clone();

@@ -185,6 +185,11 @@ impl AckRecorder {
 
 impl Connection {
     fn client(&self, lane: Lane) -> Result<ReplicationClient<Channel>, Unreachable<TypeConfig>> {
+        // Unlike an empty member, a seed has a membership from the start, so openraft campaigns.
+        if self.peers.timeline().is_some() && !self.peers.incarnations().was_admitted() {
+            return Err(self.unreachable("this member has not been admitted yet"));
+        }
+
         let channel = self
             .peers
             .channel(self.target, lane)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tenure_data::data_dir::{DataDir, Identity, Marker, Origin};
 use tenure_data::recovery::stored_timeline;
+use tenure_data::urls::Address;
 use tenure_disk::Files;
 use tenure_disk::store::{OpenError, Store, StoreEvent, StoreOptions};
 use tenure_disk::wal::{self, Wal, WalOptions};
@@ -188,6 +189,27 @@ impl Startup<'_> {
         Ok(())
     }
 
+    /// Reports the data of a standalone server under flags for several other members. It would serve
+    /// alone on each of their hosts. This stops only a start with `--initial-auth`, which expects a
+    /// new cluster; otherwise a member with data starts whatever its `--initial-*` flags say.
+    fn check_not_standalone(&self, node: &Node) -> Result<(), Error> {
+        let Ok(configured) = self.config.initial_members().map(|bootstrap| bootstrap.addresses()) else {
+            return Ok(());
+        };
+        let [only] = &node.members.list()[..] else { return Ok(()) };
+        let stored = Address::parse(&only.peer_urls);
+        if configured.len() == 1 || configured.iter().any(|address| address.overlaps(&stored)) {
+            return Ok(());
+        }
+
+        let error = Error::Standalone { path: self.config.data_dir.clone(), url: stored.to_string() };
+        if self.config.auth.initial.is_some() && !node.view.auth_enabled() {
+            return Err(error);
+        }
+        tracing::warn!("{error}");
+        Ok(())
+    }
+
     /// Completes startup: joins the cluster, catches up with it and sets up the root user.
     pub async fn wait_until_ready(
         &self,
@@ -195,6 +217,8 @@ impl Startup<'_> {
         node: &Node,
         identity: &Identity,
     ) -> Result<(), Error> {
+        self.check_not_standalone(node)?;
+
         let catch_up = async {
             node.join_cluster(identity, &self.net, || self.claim(identity)).await?;
             Ok::<(), Error>(node.ready(identity.member).await?)

@@ -43,7 +43,7 @@ fn settings(member: MemberId) -> Settings {
         watch_progress_interval: Duration::from_secs(2),
         corruption_check_interval: Duration::ZERO,
         first_proposal_number: 1,
-        recovery: None,
+        readiness: tenured::readiness::Readiness::default(),
         meters: Meters::unregistered(),
     }
 }

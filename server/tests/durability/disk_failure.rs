@@ -47,7 +47,7 @@ fn settings() -> Settings {
         watch_progress_interval: Duration::from_secs(600),
         corruption_check_interval: Duration::ZERO,
         first_proposal_number: 1,
-        recovery: None,
+        readiness: tenured::readiness::Readiness::default(),
         meters: Meters::unregistered(),
     }
 }

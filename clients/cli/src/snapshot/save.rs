@@ -37,7 +37,7 @@ Examples:
   tenure snapshot save /backup/$(date +%F).db --endpoints 10.0.0.1:2379,10.0.0.2:2379
   tenure snapshot save /backup --keep 48
   tenure snapshot save - | gzip > backup.db.gz
-  tenure snapshot save backup.db --data-dir /var/lib/tenure";
+  tenure snapshot save backup.db --data-dir /var/lib/tenure/data";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]

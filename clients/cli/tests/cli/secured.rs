@@ -185,6 +185,34 @@ fn secure_configures_added_host_to_join_existing_cluster() {
     assert!(settings("c").contains("a=https://a:2380,b=https://b:2380,c=https://c:2380"));
 }
 
+#[test]
+fn secured_member_refuses_the_data_of_a_standalone_server() {
+    let mut standalone = tenure_harness::Server::start();
+    standalone.stop();
+
+    let home = tempfile::tempdir().unwrap();
+    let port = free_ports(2);
+    let hosts = format!("a=127.0.0.1:{port},b=127.0.0.1:{}", port + 10);
+    let data_dir = path_str(&standalone.launch.data_dir);
+    run_ok(&[
+        "secure",
+        "--out",
+        path_str(home.path()),
+        "--installed-in",
+        ".",
+        "--data-dir",
+        data_dir,
+        "--hosts",
+        &hosts,
+    ]);
+
+    let directory = home.path().join("a");
+    let mut member = Member::start(&directory);
+    let status = eventually("the member exits", TIMEOUT, || member.0.try_wait().unwrap());
+    let log = fs::read_to_string(directory.join("log")).unwrap();
+    assert!(status.code() == Some(1) && log.contains("belongs to a cluster of one member"), "{log}");
+}
+
 /// Runs `tenure secure` in `out`, and returns the data directory of the last of the hosts.
 fn secured_data_dir(out: &Path, hosts: &str, flags: &[&str]) -> String {
     run_ok(&[&["secure", "--out", path_str(out), "--hosts", hosts], flags].concat());
