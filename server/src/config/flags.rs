@@ -178,8 +178,8 @@ pub(super) struct ClusteringFlags {
     /// priority once that voter has stayed in sync for ten election timeouts. Not in etcd.
     #[arg(long, default_value = "0", value_name = "NUMBER")]
     pub leader_priority: u32,
-    /// How a recovery or a migration raises the revision: `clock` (below 10^14), `microseconds` (16
-    /// digits), or a number of revisions to skip, for clients that keep them in 32 bits. Not in etcd.
+    /// Revision after a recovery or a migration: `clock` (below 10^14), `microseconds` (16 digits), or
+    /// a number of revisions to skip, for clients that keep them in 32 bits. Not in etcd.
     #[arg(long, default_value = "clock", value_name = "RULE")]
     pub revision_skip: tenure_state::raise::Skip,
     /// Time that a recovered cluster waits before it serves, so that former holders have stopped. Not

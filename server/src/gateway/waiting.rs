@@ -30,8 +30,13 @@ use crate::transport::Staged;
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
-/// Ends of the paths of those methods in the JSON gateway.
-const JSON_PATHS: [&str; 2] = ["/maintenance/status", "/cluster/member/list"];
+/// Paths of those methods in the JSON gateway.
+const JSON_PATHS: [&str; 4] = [
+    "/v3/maintenance/status",
+    "/v3/cluster/member/list",
+    "/v3beta/maintenance/status",
+    "/v3beta/cluster/member/list",
+];
 /// Header and metadata with the reason why this member waits.
 const WAITING: &str = "tenure-waiting";
 /// Maximum size of a request for the status or the member list, in bytes.
@@ -84,10 +89,7 @@ impl Gate {
 }
 
 fn is_diagnostic(path: &str) -> bool {
-    let json_path = path.strip_prefix("/v3beta").or_else(|| path.strip_prefix("/v3"));
-    pages::is_monitoring_path(path)
-        || [STATUS, MEMBER_LIST].contains(&path)
-        || json_path.is_some_and(|path| JSON_PATHS.contains(&path))
+    pages::is_monitoring_path(path) || [STATUS, MEMBER_LIST].contains(&path) || JSON_PATHS.contains(&path)
 }
 
 fn refuse(request: &Request<Body>, message: String) -> Response<Body> {
