@@ -4,6 +4,7 @@
 //!
 //! | file        | content                                                     |
 //! |-------------|-------------------------------------------------------------|
+//! | `server`    | fails queries until the node runs                           |
 //! | `listener`  | receives queries over UDP and TCP                           |
 //! | `udp`       | responds from the address that was queried                  |
 //! | `message`   | decodes queries, and encodes responses within a size limit  |
@@ -25,6 +26,7 @@ mod listener;
 mod message;
 mod names;
 mod patroni;
+mod server;
 mod target;
 mod udp;
 
@@ -46,11 +48,13 @@ use crate::ids::Rng;
 use crate::metrics::{Counter, Gauge, Registry};
 use crate::node::Node;
 use crate::raft::{Leadership, View};
+use crate::readiness::Readiness;
 use directory::Directory;
 use hosts::Hosts;
 pub use listener::DnsListener;
 use message::{Request, Response, Transport};
 use names::Subject;
+pub use server::DnsServer;
 use target::{Host, Target, Targets};
 
 /// Time that clients may cache an answer about a service, in seconds.
@@ -59,6 +63,10 @@ const SERVICE_TTL_S: u32 = 5;
 const LEADER_TTL_S: u32 = 1;
 /// Time for which a starting member waits for a leader before it answers from its stored state.
 const STARTUP_WAIT_S: u64 = 3;
+const AGE: (&str, &str) = (
+    "tenure_dns_age_seconds",
+    "Time since this member lost its leader, which bounds the staleness of DNS responses.",
+);
 
 pub struct Dns {
     settings: config::Dns,
@@ -67,8 +75,7 @@ pub struct Dns {
     view: Arc<View>,
     clock: Arc<dyn Clock>,
     leadership: watch::Receiver<Leadership>,
-    /// True once this member has caught up after its start.
-    ready: watch::Receiver<bool>,
+    readiness: Readiness,
     /// When this member lost the leader, by its clock.
     lost_since: Mutex<Option<u64>>,
     rng: Mutex<Rng>,
@@ -82,12 +89,7 @@ struct Metrics {
 }
 
 impl Dns {
-    pub fn new(
-        settings: &config::Dns,
-        node: &Node,
-        ready: watch::Receiver<bool>,
-        registry: &Registry,
-    ) -> Dns {
+    pub fn new(settings: &config::Dns, node: &Node, registry: &Registry) -> Dns {
         let counter = |name, help| registry.counter((name, help), &[]);
         Dns {
             settings: settings.clone(),
@@ -96,7 +98,7 @@ impl Dns {
             view: node.view.clone(),
             clock: node.clock.clone(),
             leadership: node.consensus.leadership(),
-            ready,
+            readiness: node.readiness.clone(),
             lost_since: Mutex::default(),
             rng: Mutex::new(Rng::from_system()),
             metrics: Metrics {
@@ -105,21 +107,9 @@ impl Dns {
                     "tenure_dns_answers_cut_total",
                     "DNS responses that were truncated even over TCP.",
                 ),
-                age: registry.gauge(
-                    (
-                        "tenure_dns_age_seconds",
-                        "Time since this member lost its leader, which bounds the staleness of DNS responses.",
-                    ),
-                    &[],
-                ),
+                age: registry.gauge(AGE, &[]),
             },
         }
-    }
-
-    /// Answers queries at these addresses until this future is dropped.
-    pub async fn serve(self: Arc<Dns>, listeners: Vec<DnsListener>) {
-        let listeners = listeners.into_iter().map(|listener| listener.serve(&self));
-        futures::future::join(self.track_leader_loss(), futures::future::join_all(listeners)).await;
     }
 
     /// Returns the response to a packet, or `None` if the packet is ignored.
@@ -161,7 +151,7 @@ impl Dns {
     /// cannot catch up, and serves what it stored before the restart.
     fn can_answer(&self) -> bool {
         let has_stored_state = || self.view.machine().members().iter().any(|member| !member.name.is_empty());
-        *self.ready.borrow() || (self.age_s() >= STARTUP_WAIT_S && has_stored_state())
+        self.readiness.is_serving() || (self.age_s() >= STARTUP_WAIT_S && has_stored_state())
     }
 
     /// Returns the records of a name in this server's domain.

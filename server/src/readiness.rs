@@ -42,6 +42,8 @@ enum Phase {
     Waiting,
     /// It has waited for longer than an ordinary start takes.
     Blocked,
+    /// It lets a known time pass, during which no member of its cluster serves.
+    Delayed,
     Serving,
 }
 
@@ -55,10 +57,15 @@ impl Readiness {
     pub fn set_waiting(&self, reason: impl ToString) {
         self.0.state.send_modify(|state| {
             state.reason = reason.to_string();
-            if state.phase == Phase::Working {
+            if matches!(state.phase, Phase::Working | Phase::Delayed) {
                 state.phase = Phase::Waiting;
             }
         });
+    }
+
+    /// Records a deliberate delay, after which the cluster starts.
+    pub fn set_delayed(&self, reason: impl ToString) {
+        self.0.state.send_replace(State { phase: Phase::Delayed, reason: reason.to_string() });
     }
 
     pub fn set_serving(&self) {
@@ -81,11 +88,23 @@ impl Readiness {
         self.reason().map(|reason| format!("tenure: {NOT_SERVING}: {reason}"))
     }
 
-    /// Waits until this member serves clients or is blocked.
+    /// Waits until this member serves clients, or will not do so soon.
     pub async fn settled(&self) {
-        let is_settled = |state: &State| matches!(state.phase, Phase::Blocked | Phase::Serving);
+        self.wait_for(|phase| matches!(phase, Phase::Blocked | Phase::Delayed | Phase::Serving)).await;
+    }
+
+    /// Waits until this member serves clients, or needs help to do so.
+    pub async fn serving_or_blocked(&self) {
+        self.wait_for(|phase| matches!(phase, Phase::Blocked | Phase::Serving)).await;
+    }
+
+    pub fn is_delayed(&self) -> bool {
+        self.0.state.borrow().phase == Phase::Delayed
+    }
+
+    async fn wait_for(&self, condition: impl Fn(Phase) -> bool) {
         // Cannot fail, because `self` holds the sender.
-        let _ = self.0.state.subscribe().wait_for(is_settled).await;
+        let _ = self.0.state.subscribe().wait_for(|state| condition(state.phase)).await;
     }
 
     /// Logs the reason if the start takes longer than `election_timeout`, and notices that the member
@@ -101,7 +120,7 @@ impl Readiness {
             elapsed += CHECK_INTERVAL;
             waited = match phase {
                 Phase::Serving => return,
-                Phase::Working => Duration::ZERO,
+                Phase::Working | Phase::Delayed => Duration::ZERO,
                 Phase::Waiting | Phase::Blocked => waited + CHECK_INTERVAL,
             };
 
@@ -110,7 +129,7 @@ impl Readiness {
             }
 
             let is_due = reason != logged.0 || elapsed >= logged.1 + LOG_INTERVAL;
-            if is_due && waited >= election_timeout {
+            if is_due && (waited >= election_timeout || phase == Phase::Delayed) {
                 tracing::warn!("not serving clients yet: {reason}");
             } else if is_due && phase == Phase::Working && elapsed >= LOG_INTERVAL {
                 tracing::info!("not serving clients yet: {reason}");

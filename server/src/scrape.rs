@@ -80,6 +80,13 @@ impl Scrape {
         Scrape { collectors: Arc::new(Mutex::new(collectors)), registry, served }
     }
 
+    /// Renders the few metrics of a member whose node does not run yet.
+    pub fn page_before_node(registry: &Registry) -> String {
+        // Registering is enough, because the gauge starts at 0.
+        drop(registry.gauge(member::HAS_LEADER, &[]));
+        registry.render()
+    }
+
     /// Collects the metrics and renders the `/metrics` page. Returns `None` during shutdown.
     pub async fn page(&self) -> Option<String> {
         // An owned guard, because the blocking task keeps running if the request is cancelled.

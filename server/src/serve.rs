@@ -29,7 +29,7 @@ use crate::api;
 use crate::checks::Checks;
 use crate::clock::{Clock, SystemClock};
 use crate::config::{Config, ListenUrl, Trust};
-use crate::gateway::Pages;
+use crate::gateway::{Pages, Starting};
 use crate::joining;
 use crate::metrics::{Grpc, Meters, Registry};
 use crate::node::Node;
@@ -153,9 +153,11 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     // The ports respond from here on, so that operators can see why this member does not serve.
     let (stop, stopping) = watch::channel(false);
     let readiness = Readiness::default();
+    let registry = Arc::new(Registry::default());
+    let starting = Starting::new(&config, readiness.clone(), registry.clone());
     let mut servers = Servers::new();
-    let ports = serve_ports(&config, &tls.clients, &readiness, &threads, &stopping, &mut servers)?;
-    let dns_listeners = dns::open(&config.dns.listen)?;
+    let ports = serve_ports(&config, &tls.clients, starting, &threads, &stopping, &mut servers)?;
+    let dns_server = dns::serve(&config, &clock, &registry, &stopping, &mut servers)?;
     tokio::spawn(readiness.clone().supervise(config.raft.election_timeout));
 
     let net = Arc::new(Tcp { ports_shared: config.listen.reuse_port, tls: tls.peers.clone() });
@@ -165,7 +167,6 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
 
     // One future for the whole run, so that no signal is lost between two phases.
     let mut signal = pin!(signal());
-    let registry = Arc::new(Registry::default());
     let meters = Arc::new(Meters::new(&registry, config.warning_apply_duration));
     let (identity, node) = tokio::select! {
         biased;
@@ -188,7 +189,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
         checks: checks.results(),
     };
     open_services(&config, &node, &identity, frontend, &ports, &stopping, &mut servers);
-    let dns_ready = dns::serve(&config, &node, &registry, dns_listeners, &stopping, &mut servers);
+    dns::open(dns_server, &config, &node, &registry);
 
     // `None` means that the member is ready. Otherwise this is the result to exit with.
     let early_exit = tokio::select! {
@@ -204,7 +205,6 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     }
 
     node.readiness.set_serving();
-    dns_ready.send_replace(true);
     servers.spawn(checks.run_until(stopped(stopping.clone())));
     log_ready(&config, &identity, &node);
     supervisor.ready();

@@ -297,7 +297,8 @@ async fn explain_outage(failure: &Failure) -> Option<String> {
 
     let (availability, statuses) = tokio::join!(client.try_availability(), client.status());
     if let Some(reasons) = explain_waiting(&statuses) {
-        return Some(format!("{reasons} ({failure})"));
+        let is_repeated = waiting_reason(&failure.to_string()).is_some();
+        return Some(if is_repeated { reasons } else { format!("{reasons} ({failure})") });
     }
 
     let Some(availability) = availability else {

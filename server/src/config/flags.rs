@@ -493,7 +493,7 @@ const LISTS: &[&str] =
     &["ADDRESSES", "URLS", "NAME=URL,...", "ORIGINS", "HOSTS", "NAMES", "NETWORKS", "OUTPUTS"];
 
 /// Value names of flags that take a whole number, for some with a unit.
-const NUMBERS: &[&str] = &["AMOUNT", "COST", "COUNT", "MS", "NUMBER", "SECONDS", "SIZE"];
+const NUMBERS: &[&str] = &["RULE", "AMOUNT", "COST", "COUNT", "MS", "NUMBER", "SECONDS", "SIZE"];
 
 /// Returns every flag's name and kind.
 pub(super) fn names() -> Vec<(String, Kind)> {

@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::Dns;
+use super::DnsServer;
 use super::message::Transport;
 use super::udp::{Route, Socket};
 use crate::offload::{self, Lane};
@@ -48,13 +48,13 @@ impl DnsListener {
     }
 
     /// Serves queries until this future is dropped.
-    pub(super) async fn serve(self, dns: &Arc<Dns>) {
+    pub(super) async fn serve(self, dns: &Arc<DnsServer>) {
         futures::future::join(serve_udp(dns, &self.udp), serve_tcp(dns, &self.tcp)).await;
     }
 }
 
 /// Serves UDP queries, up to [`UDP_QUERIES_MAX`] at a time.
-async fn serve_udp(dns: &Arc<Dns>, socket: &Socket) {
+async fn serve_udp(dns: &Arc<DnsServer>, socket: &Socket) {
     let queries = stream::unfold(vec![0; QUERY_BYTES_MAX], |mut buffer| async move {
         loop {
             // Yield, because each query may take a millisecond and hundreds may be waiting.
@@ -77,7 +77,7 @@ async fn serve_udp(dns: &Arc<Dns>, socket: &Socket) {
 }
 
 /// Accepts TCP connections. Those beyond [`CONNECTIONS_MAX`] are closed immediately.
-async fn serve_tcp(dns: &Arc<Dns>, listener: &TcpListener) {
+async fn serve_tcp(dns: &Arc<DnsServer>, listener: &TcpListener) {
     let mut connections = JoinSet::new();
     loop {
         let Ok((socket, client)) = listener.accept().await else {
@@ -97,7 +97,7 @@ async fn serve_tcp(dns: &Arc<Dns>, listener: &TcpListener) {
 /// Serves the length-prefixed queries of a TCP connection. An error means that the client has
 /// disconnected or timed out. A query that is too large also fails the connection. An ignored
 /// packet closes it without an error.
-async fn serve_connection(dns: Arc<Dns>, mut socket: TcpStream, client: IpAddr) -> io::Result<()> {
+async fn serve_connection(dns: Arc<DnsServer>, mut socket: TcpStream, client: IpAddr) -> io::Result<()> {
     loop {
         let read_query = async {
             let length = usize::from(socket.read_u16().await?);
@@ -123,7 +123,12 @@ async fn serve_connection(dns: Arc<Dns>, mut socket: TcpStream, client: IpAddr) 
 }
 
 /// Runs [`Dns::respond`] as a job that leaves the runtime thread if it reads much data.
-async fn respond(dns: &Arc<Dns>, packet: Vec<u8>, client: IpAddr, transport: Transport) -> Option<Vec<u8>> {
+async fn respond(
+    dns: &Arc<DnsServer>,
+    packet: Vec<u8>,
+    client: IpAddr,
+    transport: Transport,
+) -> Option<Vec<u8>> {
     let dns = dns.clone();
     offload::run(Lane::Bulk, async move { dns.respond(&packet, client.to_canonical(), transport).await })
         .await

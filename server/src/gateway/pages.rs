@@ -293,7 +293,7 @@ pub(super) fn is_monitoring_path(path: &str) -> bool {
 }
 
 /// Serves a monitoring path before the node runs, when the member is alive but not ready.
-pub(super) fn before_node(uri: &Uri, reason: &str) -> Response<Body> {
+pub(super) fn before_node(uri: &Uri, reason: &str, registry: &Registry) -> Response<Body> {
     let problem = format!("{NOT_SERVING}: {reason}");
     let unavailable = |text| text_response(StatusCode::SERVICE_UNAVAILABLE, text);
     let health = |health, reason| json!({ "health": health, "reason": reason }).to_string();
@@ -308,7 +308,7 @@ pub(super) fn before_node(uri: &Uri, reason: &str) -> Response<Body> {
         path if path.starts_with("/readyz") => {
             unavailable(format!("[-]serving failed: {problem}\nreadyz check failed\n"))
         }
-        "/metrics" => unavailable(format!("{problem}\n")),
+        "/metrics" => typed_response(StatusCode::OK, CONTENT_TYPE, Scrape::page_before_node(registry)),
         _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
 }

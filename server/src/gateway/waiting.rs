@@ -7,6 +7,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
 use prost::Message;
@@ -24,6 +25,7 @@ use super::routes::Routes;
 use super::{call, is_grpc, pages};
 use crate::api::not_serving_status as not_serving;
 use crate::config::{Config, ETCD_COMPATIBILITY_VERSION};
+use crate::metrics::Registry;
 use crate::on_demand::OnDemand;
 use crate::readiness::Readiness;
 use crate::transport::Staged;
@@ -41,6 +43,8 @@ const JSON_PATHS: [&str; 4] = [
 const WAITING: &str = "tenure-waiting";
 /// Maximum size of a request for the status or the member list, in bytes.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
+/// Maximum time that `/health` waits for a recovered cluster to start.
+const HEALTH_DELAY_MAX: Duration = Duration::from_secs(5);
 /// The only message after which etcd's Go client repeats a write at another endpoint.
 const NO_CONNECTION: &str = "there is no connection available";
 
@@ -70,8 +74,17 @@ impl Service<Request<Body>> for Gate {
 
 impl Gate {
     async fn call_while_waiting(mut self, request: Request<Body>) -> Result<Response<Body>, Infallible> {
-        if !is_diagnostic(request.uri().path()) {
-            self.readiness.settled().await;
+        let path = request.uri().path();
+        if path == "/health" && self.readiness.is_delayed() && request.uri().query().is_none() {
+            // Scripts that start a restored member count on each attempt to take its time.
+            let _ = tokio::time::timeout(HEALTH_DELAY_MAX, self.readiness.serving_or_blocked()).await;
+        } else if !is_diagnostic(path) {
+            // gRPC clients retry a refusal. A plain HTTP client may have only this attempt.
+            if is_grpc(&request) {
+                self.readiness.settled().await;
+            } else {
+                self.readiness.serving_or_blocked().await;
+            }
             if let Some(message) = self.readiness.message() {
                 return Ok(refuse(&request, message));
             }
@@ -104,7 +117,8 @@ fn refuse(request: &Request<Body>, message: String) -> Response<Body> {
 /// Serves the diagnostic requests before the node runs. It reveals only the flags and the reason to
 /// wait, and nothing from the store, so it needs no authentication.
 pub struct Starting {
-    readiness: Readiness,
+    pub readiness: Readiness,
+    registry: Arc<Registry>,
     /// The members in `--initial-cluster`. They have no client URLs, so that no client that syncs
     /// its endpoints takes them over.
     members: Vec<Member>,
@@ -113,7 +127,7 @@ pub struct Starting {
 }
 
 impl Starting {
-    pub fn new(config: &Config, readiness: Readiness) -> Arc<Starting> {
+    pub fn new(config: &Config, readiness: Readiness, registry: Arc<Registry>) -> Arc<Starting> {
         let configured = config.initial_members().map(|bootstrap| bootstrap.members).unwrap_or_default();
         let members = configured.into_iter().map(|(name, urls)| Member {
             name,
@@ -122,7 +136,7 @@ impl Starting {
         });
 
         let routes = config.http.gateway.then(|| OnDemand::new(Routes::new));
-        Arc::new(Starting { readiness, members: members.collect(), routes })
+        Arc::new(Starting { readiness, registry, members: members.collect(), routes })
     }
 
     /// Serves a request on a client listener.
@@ -145,7 +159,7 @@ impl Starting {
 
     /// Serves a monitoring endpoint.
     pub fn page(&self, uri: &Uri) -> Response<Body> {
-        pages::before_node(uri, &self.readiness.reason().unwrap_or_default())
+        pages::before_node(uri, &self.readiness.reason().unwrap_or_default(), &self.registry)
     }
 
     /// Serves a gRPC call. The ids in the header are 0.

@@ -51,7 +51,7 @@ impl Survey<'_> {
                         return (decision, responses);
                     }
                     founding_since_ms = Some(since_ms);
-                    self.readiness.set_waiting(holding_reason(hold));
+                    self.report_hold(hold);
                 }
                 Decision::Wait(wait) => self.readiness.set_waiting(wait),
                 Decision::Refuse(cluster, addresses)
@@ -67,6 +67,19 @@ impl Survey<'_> {
             tokio::time::sleep(delay).await;
             delay = (2 * delay).min(DELAY_MAX);
         }
+    }
+
+    fn report_hold(&self, hold: Duration) {
+        if hold.is_zero() {
+            return self
+                .readiness
+                .set_waiting("waiting briefly for the remaining members before founding the cluster");
+        }
+        self.readiness.set_delayed(format!(
+            "waiting {} s before the recovered cluster starts, so that all former holders of locks and leaders of \
+             elections have stopped; --recovery-wait sets this time",
+            hold.as_secs_f64()
+        ));
     }
 
     /// Queries every address that the candidate or a response names, once. Omits silent members.
@@ -111,15 +124,4 @@ impl Survey<'_> {
         });
         join_all(calls).await.into_iter().flatten().collect()
     }
-}
-
-fn holding_reason(hold: Duration) -> String {
-    if hold.is_zero() {
-        return "waiting briefly for the remaining members before founding the cluster".to_owned();
-    }
-    format!(
-        "waiting {} s before the recovered cluster starts, so that all former holders of locks and leaders of \
-         elections have stopped; --recovery-wait sets this time",
-        hold.as_secs_f64()
-    )
 }

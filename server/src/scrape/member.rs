@@ -13,6 +13,8 @@ use crate::metrics::{Counter, Gauge, Registry};
 use crate::node::{Leases, Levels, Node, Writer};
 use crate::raft::{Consensus, Leadership};
 
+pub const HAS_LEADER: (&str, &str) = ("etcd_server_has_leader", "Whether this member has a leader.");
+
 pub struct MemberMetrics {
     leadership: Receiver<Leadership>,
     learner_flag: Arc<AtomicBool>,
@@ -61,7 +63,7 @@ impl MemberMetrics {
                 "Whether this member's record of lease deadlines is complete. If a majority's records are \
                  incomplete at a leader election, leases may last up to one TTL longer.",
             ),
-            has_leader: gauge("etcd_server_has_leader", "Whether this member has a leader."),
+            has_leader: registry.gauge(HAS_LEADER, &[]),
             is_leader: gauge("etcd_server_is_leader", "Whether this member is the leader."),
             is_learner: gauge("etcd_server_is_learner", "Whether this member is a learner."),
             term: gauge("tenure_raft_term", "Current Raft term of this member."),

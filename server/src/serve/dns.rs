@@ -1,6 +1,5 @@
 //! Opens the sockets of the DNS server, and runs it beside the other servers.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -8,48 +7,51 @@ use tokio::sync::watch;
 use super::addresses::socket_addresses;
 use super::listeners::Servers;
 use super::{Error, stopped};
+use crate::clock::Clock;
 use crate::config::{Config, Names};
-use crate::dns::{Dns, DnsListener};
+use crate::dns::{Dns, DnsListener, DnsServer};
 use crate::metrics::Registry;
 use crate::node::Node;
 
-pub fn open(addresses: &[SocketAddr]) -> Result<Vec<DnsListener>, Error> {
+/// Binds the DNS listeners, and starts a server that fails all queries until [`open`]. Returns `None`
+/// if there are no listeners.
+pub fn serve(
+    config: &Config,
+    clock: &Arc<dyn Clock>,
+    registry: &Arc<Registry>,
+    stopping: &watch::Receiver<bool>,
+    servers: &mut Servers,
+) -> Result<Option<Arc<DnsServer>>, Error> {
     let mut listeners = Vec::new();
-    for address in socket_addresses(addresses) {
+    for address in socket_addresses(&config.dns.listen) {
         let listener = DnsListener::bind(address);
         listeners.push(listener.map_err(|source| Error::Listen { address, flag: "listen-dns", source })?);
     }
-    Ok(listeners)
-}
-
-/// Starts the DNS server and returns its readiness flag. Set the flag once this member has caught
-/// up. Starts nothing if there are no listeners.
-pub fn serve(
-    config: &Config,
-    node: &Node,
-    registry: &Registry,
-    listeners: Vec<DnsListener>,
-    stopping: &watch::Receiver<bool>,
-    servers: &mut Servers,
-) -> watch::Sender<bool> {
-    let (ready_sender, ready_receiver) = watch::channel(false);
     if listeners.is_empty() {
         if config.dns.patroni.is_some() {
             tracing::warn!("--dns-patroni has no effect without --listen-dns");
         }
-        return ready_sender;
+        return Ok(None);
     }
 
-    log_start(config, node);
-    let dns = Arc::new(Dns::new(&config.dns, node, ready_receiver, registry));
+    let server = Arc::new(DnsServer::default());
+    let serving = server.clone().serve(listeners, clock.clone(), registry.clone());
     let stopping = stopped(stopping.clone());
     servers.spawn(async move {
         tokio::select! {
-            () = dns.serve(listeners) => {}
+            () = serving => {}
             () = stopping => {}
         }
     });
-    ready_sender
+    Ok(Some(server))
+}
+
+/// Lets the server answer from the node's state.
+pub fn open(server: Option<Arc<DnsServer>>, config: &Config, node: &Node, registry: &Registry) {
+    if let Some(server) = server {
+        log_start(config, node);
+        server.open(Dns::new(&config.dns, node, registry));
+    }
 }
 
 fn log_start(config: &Config, node: &Node) {

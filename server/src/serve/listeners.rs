@@ -60,15 +60,15 @@ pub struct Ports {
 pub fn serve_ports(
     config: &Config,
     tls: &Option<Arc<Acceptor>>,
-    readiness: &Readiness,
+    starting: Arc<Starting>,
     threads: &Arc<ServingThreads>,
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
 ) -> Result<Ports, Error> {
-    let for_clients = Starting::new(config, readiness.clone());
-    let for_monitoring = for_clients.clone();
+    let readiness = starting.readiness.clone();
+    let for_monitoring = starting.clone();
     let ports = Ports {
-        clients: Staged::new(move |request| for_clients.clone().respond(request)),
+        clients: Staged::new(move |request| starting.clone().respond(request)),
         monitoring: Staged::new(move |request| std::future::ready(for_monitoring.page(request.uri()))),
         traffic: Arc::default(),
     };

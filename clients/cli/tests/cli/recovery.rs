@@ -176,6 +176,7 @@ fn assert_waits(member: &Server, reason: &str) {
     eventually("the status has the reason", TIMEOUT, || {
         call(member, "/v3/maintenance/status", "{}")["errors"].to_string().contains(reason).then_some(())
     });
+    assert!(get(port, "/metrics").1.contains("\netcd_server_has_leader "));
     assert!(!member.latest_log().contains("ready to serve"));
 }
 
@@ -243,7 +244,8 @@ async fn partial_migration_raises_the_revision_and_keeps_the_history() {
 
 #[tokio::test]
 async fn revision_skip_keeps_revisions_within_32_bits() {
-    const SKIP: &str = "--revision-skip=100000000";
+    // Helm writes the number like this.
+    const SKIP: &str = "--revision-skip=1e+08";
     let original = Server::start();
     let revision = client(&original).put("key", "value", 0).await;
 

@@ -67,22 +67,14 @@ fn explore(model: &mut Model, cases: impl Iterator<Item = State>) -> Result<usiz
     Ok(count)
 }
 
-fn assert_holds(result: Result<usize, String>, states_min: usize) {
-    let states = result.unwrap_or_else(|violation| panic!("{violation}"));
-    assert!(states >= states_min, "only {states} states were reached");
-}
-
+/// With `TENURE_LONG=1`, the sample has all cases.
 #[test]
 fn invariants_hold_in_a_sample_of_all_cases() {
-    let cases = sample(3_000, CASES).map(|number| case(number, 3));
-    assert_holds(explore(&mut Model::new(3, None), cases), 100_000);
-}
+    let count = if std::env::var_os("TENURE_LONG").is_some() { CASES } else { 10_000 };
+    let cases = sample(count, CASES).map(|number| case(number, 3));
 
-#[test]
-#[ignore = "needs several minutes"]
-fn invariants_hold_in_all_cases_long_form() {
-    let cases = (0..CASES).map(|number| case(number, 3));
-    assert_holds(explore(&mut Model::new(3, None), cases), CASES);
+    let states = explore(&mut Model::new(3, None), cases).unwrap_or_else(|violation| panic!("{violation}"));
+    assert!(states >= 10 * count, "only {states} states were reached");
 }
 
 #[test]

@@ -116,3 +116,17 @@ async fn earlier_release_runs_on_a_recovered_directory_whose_level_is_held() {
     assert_eq!(cluster_id(&server), id);
     assert!(token(&server) > previous);
 }
+
+#[test]
+#[ignore = "needs an earlier tenured in TENURE_EARLIER"]
+fn member_starts_on_the_log_that_aborted_an_earlier_release() {
+    let mut server = Server::start_program(earlier_program());
+    let longest = "n".repeat(65_534);
+    run_ok(&["role", "add", &longest, "--endpoints", &server.endpoint()]);
+    crate::fixture::tenure(&["role", "add", &format!("{longest}n"), "--endpoints", &server.endpoint()]);
+    server.wait_for_exit();
+
+    server.launch.program = Launch::program_under_test();
+    server.restart();
+    assert_eq!(call(&server, "/v3/auth/role/list", "{}")["roles"], serde_json::json!([longest]));
+}

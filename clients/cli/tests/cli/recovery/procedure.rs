@@ -157,6 +157,8 @@ async fn recovered_cluster_waits_for_the_longest_session() {
     eventually("the wait is logged", TIMEOUT, || {
         server.latest_log().contains("waiting 4 s before").then_some(())
     });
-    server.wait_until_ready();
+
+    // A plain HTTP request outlasts the wait, as it outlasts any other start.
+    assert!(call(&server, "/v3/kv/range", sessions).get("kvs").is_some());
     assert!(started.elapsed() >= TTL);
 }
