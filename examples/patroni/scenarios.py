@@ -13,6 +13,7 @@ import random
 import re
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import threading
@@ -20,7 +21,7 @@ import time
 from pathlib import Path
 
 import writers
-from cluster import Cluster, Failure, add_arguments, call, wait_for
+from cluster import HERE, Cluster, Failure, Program, add_arguments, call, wait_for
 
 TTL, LOOP_WAIT = 20, 2
 FAILOVER_SECONDS_MAX = TTL + LOOP_WAIT + 5
@@ -267,9 +268,127 @@ def rolling(trial):
     return f"6 restarts under {len(accepted)} other writes, {trial.unmoved(primary):.1f} s without writes"
 
 
-SCENARIOS = [bootstrap, switchover, kill, pause, outage, failsafe, rolling, both]
+class Holder(Program):
+    """A Python client, or a loop around `tenure lock` or `tenure elect`, that logs in with a password."""
+
+    def __init__(self, cluster: Cluster, kind: str, client: str, number: int) -> None:
+        name = f"{kind}-{client}{number}"
+        super().__init__(name, cluster.directory / name, None)
+        self.cluster, self.kind, self.client = cluster, kind, client
+
+    def command(self) -> list:
+        # The recovered cluster waits for the sessions' TTL, which thus covers Patroni's lease too.
+        environment = ["env", f"TTL={TTL}", f"PYTHONPATH={HERE}/../../clients/python/src", "TENURE_USER=app:app-password",
+                       "TENURE_CACERT=../ca.crt", "TENURE_CERT=../patroni.crt", "TENURE_KEY=../patroni.key",
+                       "TENURE_ENDPOINTS=" + ",".join(member.address for member in self.cluster.members)]
+        script = [sys.executable, HERE / "holders.py"]
+        if self.client == "python":
+            return [*environment, *script, self.kind, self.name]
+
+        loop = ["sh", "-c", 'while :; do setpriv --pdeathsig TERM "$@" || sleep 0.2; done', "sh"]
+        identity = ["--id", self.name] if self.kind == "elect" else []
+        return [*environment, *loop, os.environ["TENURE"], self.kind, f"app/{self.kind}", f"--ttl={TTL}s", *identity,
+                "--", *script, "command", self.name]
+
+
+def grants(cluster: Cluster, kind: str, since: float = 0.0) -> list[tuple[str, int]]:
+    """Returns the holder and token of each stretch of work. Fails unless each token exceeds the one before."""
+    lines = (cluster.directory / "work").read_text(encoding="utf-8").split("\n")[:-1]
+    steps = sorted((float(now), name, int(token), float(began)) for now, name, token, began in map(str.split, lines))
+    stretches = [grant for grant, _ in itertools.groupby(step[1:] for step in steps if step[1].startswith(kind))]
+
+    # If two holders work together, their steps alternate, and the token falls.
+    for earlier, later in zip(stretches, stretches[1:]):
+        if not earlier[1] < later[1] < 10**14:
+            raise Failure(f"{later[0]} worked with token {later[1]} after {earlier[0]} with {earlier[1]}")
+    return [(name, token) for name, token, began in stretches if began > since]
+
+
+def wait_turns(cluster: Cluster, holders: list[Holder]) -> None:
+    """Waits until each holder has worked under a new grant."""
+    since = time.monotonic()
+    for holder in holders:
+        wait_for(f"a grant for {holder.name}", lambda: holder.name in dict(grants(cluster, holder.kind, since)), 60)
+
+
+def recover(trial: Trial, backup: Path, first: Program) -> float:
+    """Destroys the members' data, follows docs/recovery.md, and returns the seconds until PostgreSQL writes again."""
+    cluster = trial.cluster
+    (cluster.directory / "keep").touch()
+    trial.pass_time(2)
+    destroyed = time.monotonic()
+    for member in cluster.members:
+        member.signal(signal.SIGKILL)
+    for member in cluster.members:
+        member.wait()
+        shutil.rmtree(member.directory / "data")
+
+    subprocess.run([os.environ["TENURE"], "snapshot", "restore", backup, "--data-dir", first.directory / "data"],
+                   capture_output=True, check=True)
+    for member in sorted(cluster.members, key=lambda member: member is not first):
+        member.start()
+    cluster.wait_members()
+    trial.written_by(cluster.nodes, time.monotonic())
+    took = time.monotonic() - destroyed
+
+    # The former holders work for as long as they may.
+    wait_for("a new holder of the lock", lambda: grants(cluster, "lock", destroyed), 60)
+    wait_for("a new leader of the election", lambda: grants(cluster, "elect", destroyed), 60)
+    (cluster.directory / "keep").unlink()
+    return took
+
+
+def restore(trial: Trial) -> str:
+    """All members lose their data, twice, and are restored from one backup while no client restarts."""
+    cluster, backup = trial.cluster, trial.cluster.directory / "backup.db"
+    cluster.tenure("user", "add", "app:app-password")
+    cluster.tenure("grant", "app", "lock", "app/lock")
+    cluster.tenure("grant", "app", "election", "app/elect")
+    (cluster.directory / "work").touch()
+    candidates, lockers = ([Holder(cluster, kind, client, number) for client in ("python", "cli") for number in (1, 2)]
+                           for kind in ("elect", "lock"))
+    holders = candidates + lockers
+    ending = threading.Event()
+    primaries = set()
+
+    def count_primaries() -> None:
+        while not ending.wait(0.2):
+            primaries.add(sum(node.state().get("role") == "primary" for node in cluster.nodes))
+    threading.Thread(target=count_primaries, daemon=True).start()
+
+    try:
+        # The backup shows the election as held and the lock as free.
+        for holder in candidates:
+            holder.start()
+        wait_turns(cluster, candidates)
+        cluster.tenure("snapshot", "save", str(backup))
+        for holder in lockers:
+            holder.start()
+        wait_turns(cluster, holders)
+
+        took = []
+        for first in (cluster.members[0], cluster.members[2]):
+            took.append(recover(trial, backup, first))
+            wait_turns(cluster, holders)
+            cluster.wait_whole()
+            cluster.tenure("doctor")
+        if ended := [part.name for part in holders + cluster.nodes if not part.running()]:
+            raise Failure(f"{', '.join(ended)} ended")
+    finally:
+        ending.set()
+        for holder in holders:
+            holder.signal(signal.SIGTERM)
+            holder.wait()
+
+    if max(primaries) != 1:
+        raise Failure(f"{max(primaries)} primaries at once")
+    tokens = [token for kind in ("elect", "lock") for _, token in grants(cluster, kind)]
+    return f"written again after {took[0]:.1f} and {took[1]:.1f} s; {len(tokens)} grants, tokens {min(tokens)} to {max(tokens)}"
+
+
+SCENARIOS = [bootstrap, switchover, kill, pause, outage, failsafe, rolling, both, restore]
 # Scenarios in which a demotion is expected. A switchover is a requested demotion.
-MAY_DEMOTE = {switchover, outage}
+MAY_DEMOTE = {switchover, outage, restore}
 
 
 def run_round(options, number, chosen):
@@ -317,6 +436,8 @@ def main():
     if unknown:
         parser.error(f"no such scenario: {', '.join(unknown)}")
     chosen = [known[name] for name in options.scenarios] or SCENARIOS
+    # A restore invalidates login tokens, which Patroni has only with a password.
+    options.password |= "restore" in options.scenarios
     if chosen[0] is not bootstrap:
         chosen.insert(0, bootstrap)
 
