@@ -55,7 +55,8 @@ pub enum Error {
         "member {0} has already been bootstrapped: its data directory has lost its data; check \
          --data-dir and its mount, or run `tenure member replace {0}` (or etcdctl member remove and member add), then \
          start it with an empty --data-dir and --initial-cluster-state=existing. If a majority lost its \
-         data, first start a member that still has its data with --force-new-cluster"
+         data, recover the cluster (docs/recovery.md). If you are restoring a backup, stop the members that \
+         still have their old data, start the restored one, and start this one again"
     )]
     AlreadyBootstrapped(MemberId),
     #[error(
@@ -99,7 +100,7 @@ pub enum Error {
     NoMatch { local: String, cluster: String },
     #[error(
         "another member in --initial-cluster has recovered data, so this one must not found an empty cluster; \
-         start it again with an empty --data-dir"
+         start it again to join that member"
     )]
     Recovering,
     #[error(
@@ -151,9 +152,9 @@ pub async fn resolve_identity(
     }
 
     let mut attempts = 0;
+    let mut awaited = None;
     loop {
-        let responses = survey.query(&candidate).await;
-        let decision = candidate.decide(&responses);
+        let (decision, responses) = survey.round(&candidate, &mut awaited).await;
         match (&decision, assigned_identity(bootstrap, &relevant_descriptions(&decision, responses))) {
             (Decision::Wait(wait @ Wait::Seed(_)), _) => {
                 survey.readiness.set_waiting(wait);

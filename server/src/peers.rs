@@ -303,7 +303,10 @@ impl Peers {
 
         let cluster = field(CLUSTER)?;
         if cluster != self.table.cluster.0 {
-            if !self.timeline().is_some_and(|timeline| timeline.predecessors.contains(&cluster)) {
+            // A cluster that has replaced this member calls another id, and has carried on.
+            let is_predecessor =
+                self.timeline().is_some_and(|timeline| timeline.predecessors.contains(&cluster));
+            if !is_predecessor || field(TO)? != self.table.local_id.0 {
                 return Err(cluster_mismatch());
             }
 
@@ -449,10 +452,10 @@ mod tests {
         let forced = peers(0xf, 1);
         forced.set_timeline(Timeline { predecessors: vec![0xc], ..Timeline::default() });
 
-        for (cluster, successor) in [(0xc, Some(MemberId(1))), (0xd, None)] {
+        for (cluster, target, successor) in [(0xc, 1, Some(MemberId(1))), (0xd, 1, None), (0xc, 4, None)] {
             let caller = peers(cluster, 2);
             let refusal =
-                forced.caller(caller.request_to(1, ()).metadata()).expect_err("the cluster differs");
+                forced.caller(caller.request_to(target, ()).metadata()).expect_err("the cluster differs");
             caller.detect_removal(&refusal);
             assert_eq!((*caller.removal().borrow(), caller.successor()), (successor.is_some(), successor));
         }

@@ -175,6 +175,7 @@ impl Migrate {
         let leases = Leases::new(source.clone(), target.clone(), replaced_range);
         let migration = Migration { source, target, leases, range, keep_others: self.keep_others };
 
+        interruptible(&mut signals, migration.source.check_access()).await?;
         let mut target_is_empty = interruptible(&mut signals, self.check_target(&migration)).await?;
         let cluster_wide = interruptible(&mut signals, self.copy_cluster_wide(&migration)).await?;
 

@@ -163,6 +163,12 @@ pub enum Error {
         found.display()
     )]
     Misplaced { path: PathBuf, found: PathBuf },
+    #[error(
+        "{} contains the Raft log of an earlier member or another one: {found}, not {expected}; check --wal-dir and \
+         its mount, or move that log aside if the member was restored or replaced",
+        dir.display()
+    )]
+    ForeignLog { dir: PathBuf, found: String, expected: String },
     #[error("{} is not a member's data directory: the file IDENTITY is missing; check the path", .0.display())]
     NoMember(PathBuf),
     #[error(

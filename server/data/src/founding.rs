@@ -339,8 +339,8 @@ impl fmt::Display for Wait {
         match self {
             Wait::Seed(address) => write!(
                 f,
-                "waiting for the member at {address}, which has recovered data, to start the cluster; its log \
-                 and its /readyz say what it waits for"
+                "waiting for the member at {address}, which has recovered data, to start the cluster; start \
+                 it if it is down, and read its log or its /readyz for what it waits for"
             ),
             Wait::OtherData { address, ours, theirs } => write!(
                 f,

@@ -22,6 +22,7 @@ pub mod founding;
 pub mod ids;
 pub mod incarnations;
 pub mod load;
+pub mod log_owner;
 pub mod recovery;
 pub mod restore;
 pub mod stopped;

@@ -52,17 +52,21 @@ impl<'a> Admission<'a> {
 
     /// Waits until a quorum has stored this member's incarnation (the random id of its Raft log).
     /// Calls `claim` once to claim the data directory, before sending the incarnation to any peer.
-    pub async fn run<E: From<Error>>(mut self, claim: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+    pub async fn run<E: From<Error>>(
+        mut self,
+        grace: Duration,
+        claim: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
         let mut claim = Some(claim);
         let mut known_incarnations = self.peers.incarnations().known();
         let mut delay = DELAY_MIN;
-        let grace_ends_ms = self.clock.now_ms() + self.peers.response_timeout().as_millis() as u64;
+        let grace_ends_ms = self.clock.now_ms() + grace.as_millis() as u64;
 
         loop {
             let mut responses = self.query_members().await?;
 
             // The slowest member to start may be the only one with data. Before bootstrapping a
-            // cluster, wait up to one election timeout for all members to respond.
+            // cluster, wait up to `grace` for all members to respond.
             let have_all_responded = self.members.keys().all(|id| self.is_present(*id, &responses));
             let is_cluster_running = responses.values().any(|response| !response.voters.is_empty());
             let may_proceed =

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tenure_data::founding::{Candidate, Data, Decision, Response};
+use tenure_data::founding::{Candidate, Data, Decision, Response, Wait};
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::urls::Address;
 use tenure_proto::internal::DescribeRequest;
@@ -18,6 +18,8 @@ use crate::transport::net::Net;
 /// The delay between two rounds of requests doubles from the first value to the second.
 const DELAY_MIN: Duration = Duration::from_millis(10);
 const DELAY_MAX: Duration = Duration::from_millis(250);
+/// Number of election timeouts for which a decision waits for silent members.
+const GRACE_TIMEOUTS: u32 = 2;
 
 /// The means to query other members before this one has an identity.
 pub struct Survey<'a> {
@@ -32,35 +34,37 @@ impl Survey<'_> {
     /// Repeats the survey until the decision is not to wait. A seed is refused only if it is the
     /// sole member of its list; one of several waits for the operator to stop the others.
     ///
-    /// The decision to found a cluster must last for `hold`. If a member is silent, it must also last
-    /// for an election timeout, because the slowest member to start may be the one with the data.
+    /// The decision to found a cluster must last for `hold`. While a member is silent, it must also
+    /// last for a grace period, and so must the refusal of an empty member: the slowest member to
+    /// start may be the one with the data.
     pub async fn decide(&self, candidate: &Candidate, hold: Duration) -> (Decision, Vec<Response>) {
+        let is_empty = matches!(candidate.data, Data::Empty);
         let mut delay = DELAY_MIN;
-        let mut founding_since_ms = None;
+        let mut decided_since_ms = None;
+        let mut awaited = None;
 
         loop {
-            let responses = self.query(candidate).await;
-            let decision = candidate.decide(&responses);
-            let since_ms = founding_since_ms.take().unwrap_or_else(|| self.clock.now_ms());
+            let (decision, responses) = self.round(candidate, &mut awaited).await;
+            let since_ms = decided_since_ms.take().unwrap_or_else(|| self.clock.now_ms());
+            let grace = if candidate.has_heard_all(&responses) {
+                Duration::ZERO
+            } else {
+                GRACE_TIMEOUTS * self.timeout
+            };
 
             match &decision {
-                Decision::Found => {
-                    let needed =
-                        if candidate.has_heard_all(&responses) { hold } else { hold.max(self.timeout) };
-                    if Duration::from_millis(self.clock.now_ms() - since_ms) >= needed {
-                        return (decision, responses);
-                    }
-                    founding_since_ms = Some(since_ms);
-                    self.report_hold(hold);
-                }
-                Decision::Wait(wait) => self.readiness.set_waiting(wait),
-                Decision::Refuse(cluster, addresses)
-                    if candidate.members.len() > 1 && !matches!(candidate.data, Data::Empty) =>
-                {
+                Decision::Wait(wait) => self.readiness.set_waiting(explain(candidate, wait)),
+                Decision::Refuse(cluster, addresses) if !is_empty && candidate.members.len() > 1 => {
                     self.readiness.set_waiting(Error::cluster_running(candidate, *cluster, addresses));
                 }
-                Decision::Adopt(_) | Decision::Join(_) | Decision::Refuse(..) => {
-                    return (decision, responses);
+                Decision::Refuse(..) if !is_empty => return (decision, responses),
+                Decision::Adopt(_) | Decision::Join(_) => return (decision, responses),
+                Decision::Found | Decision::Refuse(..) => {
+                    if Duration::from_millis(self.clock.now_ms() - since_ms) >= hold.max(grace) {
+                        return (decision, responses);
+                    }
+                    decided_since_ms = Some(since_ms);
+                    self.report_hold(hold);
                 }
             }
 
@@ -69,11 +73,30 @@ impl Survey<'_> {
         }
     }
 
+    /// Queries the members and decides once. An empty member that has seen a seed notes it in
+    /// `awaited`, and keeps waiting while that is silent, because it may only be paused or restarting.
+    pub(super) async fn round(
+        &self,
+        candidate: &Candidate,
+        awaited: &mut Option<Address>,
+    ) -> (Decision, Vec<Response>) {
+        let responses = self.query(candidate).await;
+        let decision = candidate.decide(&responses);
+        if !matches!(candidate.data, Data::Empty) || matches!(decision, Decision::Join(_)) {
+            return (decision, responses);
+        }
+
+        if let Decision::Wait(Wait::Seed(address)) = &decision {
+            *awaited = Some(address.clone());
+            return (decision, responses);
+        }
+        awaited.take_if(|seed| responses.iter().any(|response| response.address == *seed));
+        (awaited.clone().map_or(decision, |seed| Decision::Wait(Wait::Seed(seed))), responses)
+    }
+
     fn report_hold(&self, hold: Duration) {
         if hold.is_zero() {
-            return self
-                .readiness
-                .set_waiting("waiting briefly for the remaining members before founding the cluster");
+            return self.readiness.set_waiting("waiting briefly for the members that have not responded");
         }
         self.readiness.set_delayed(format!(
             "waiting {} s before the recovered cluster starts, so that all former holders of locks and leaders of \
@@ -83,7 +106,7 @@ impl Survey<'_> {
     }
 
     /// Queries every address that the candidate or a response names, once. Omits silent members.
-    pub(super) async fn query(&self, candidate: &Candidate) -> Vec<Response> {
+    async fn query(&self, candidate: &Candidate) -> Vec<Response> {
         let mut queried = Vec::new();
         let mut responses = Vec::new();
         loop {
@@ -115,13 +138,21 @@ impl Survey<'_> {
                 Ok(description) if description.seed.is_some() => "has recovered data of its own".to_owned(),
                 Ok(description) if description.cluster == 0 => "has an empty data directory".to_owned(),
                 Ok(description) => format!(
-                    "belongs to cluster {}, not {cluster} (the member that is out of date needs an empty data \
-                     directory)",
+                    "belongs to cluster {}, not {cluster} (keep the cluster that was recovered last, and empty the \
+                     data directories of the other one)",
                     ClusterId(description.cluster)
                 ),
             };
             Some(format!("member {member} at {address} {problem}"))
         });
         join_all(calls).await.into_iter().flatten().collect()
+    }
+}
+
+/// Returns the text of `wait`. A seed that lacks a majority adds what data it has.
+fn explain(candidate: &Candidate, wait: &Wait) -> String {
+    match (wait, candidate.description().seed) {
+        (Wait::Majority { .. }, Some(seed)) => format!("{wait}; this member has {}", seed.source),
+        _ => wait.to_string(),
     }
 }

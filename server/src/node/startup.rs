@@ -22,16 +22,18 @@ const EXPLANATION_INTERVAL: Duration = Duration::from_millis(250);
 impl Node {
     /// Waits until the cluster admits this member, then enables Raft. Does nothing if the member is
     /// already admitted. The peer services must be running. `claim` persists the member's identity.
+    /// `grace` is the time to wait for silent members before founding a cluster without them.
     pub async fn join_cluster<E: From<joining::Error>>(
         &self,
         identity: &Identity,
         net: &Arc<dyn Net>,
+        grace: Duration,
         claim: impl FnOnce() -> Result<(), E>,
     ) -> Result<(), E> {
         if self.peers.incarnations().stage() == Stage::Admitted {
             return Ok(());
         }
-        Admission::new(identity, &self.peers, net, &*self.clock).run(claim).await?;
+        Admission::new(identity, &self.peers, net, &*self.clock).run(grace, claim).await?;
 
         // Bootstrap before accepting Raft calls, because openraft cannot bootstrap after a vote.
         if identity.origin == Origin::Founded {

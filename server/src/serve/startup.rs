@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tenure_data::data_dir::{DataDir, Identity, Marker, Origin};
+use tenure_data::log_owner;
 use tenure_data::recovery::stored_timeline;
 use tenure_data::urls::Address;
 use tenure_disk::Files;
@@ -62,11 +64,15 @@ impl Startup<'_> {
         let (identity, storage) = match self.data_dir.identity().cloned() {
             Some(stored) => {
                 let storage = self.open_storage(&caches, &meters).await?;
+                log_owner::check(&storage.log_dir, &stored, &storage.wal)?;
                 (self.recover(stored, &storage).await?, storage)
             }
             None => self.start_empty(&caches, &meters).await?,
         };
         self.readiness.set_working(LOADING);
+        if config.wal_dir.is_some() {
+            log_owner::record(&Files, &storage.log_dir, &identity)?;
+        }
 
         let peers = self.open_peers(&identity, &storage).await?;
         recovery::remember_force_flag(config, &self.data_dir, was_forced)?;
@@ -91,8 +97,18 @@ impl Startup<'_> {
 
         // A separate --wal-dir can outlive the data directory of a member that was replaced.
         let storage = self.open_storage(caches, meters).await?;
-        if identity.origin == Origin::Joined && storage.wal.state().last.is_some() {
-            return Err(joining::Error::ForeignLog { member: identity.member, dir: storage.log_dir }.into());
+        if storage.wal.state().last.is_some() {
+            if identity.origin == Origin::Joined {
+                return Err(
+                    joining::Error::ForeignLog { member: identity.member, dir: storage.log_dir }.into()
+                );
+            }
+            log_owner::check(&storage.log_dir, &identity, &storage.wal)?;
+            tracing::warn!(
+                dir = %storage.log_dir.display(),
+                "the data directory is empty, but the Raft log is not, so this member returns to its old cluster; \
+                 if you are restoring a backup, stop it and move both directories aside"
+            );
         }
         Ok((identity, storage))
     }
@@ -220,7 +236,10 @@ impl Startup<'_> {
         self.check_not_standalone(node)?;
 
         let catch_up = async {
-            node.join_cluster(identity, &self.net, || self.claim(identity)).await?;
+            // An empty member has already waited for slow members, in its survey.
+            let grace =
+                if self.data_dir.was_claimed() { self.config.raft.election_timeout } else { Duration::ZERO };
+            node.join_cluster(identity, &self.net, grace, || self.claim(identity)).await?;
             Ok::<(), Error>(node.ready(identity.member).await?)
         };
         tokio::select! {

@@ -40,8 +40,16 @@ fn waiting_founder_logs_missing_peers_and_serves_probes() {
 #[test]
 fn founder_killed_during_registration_can_restart() {
     let mut cluster = Cluster::prepared(3, &[]);
+
+    // Member 2 responds without founding anything, which lets member 0 create its log.
+    cluster.members[2].launch.extra_flags.push("--initial-cluster-state=existing".to_owned());
     cluster.members[0].spawn();
     wait_for_log(&cluster.members[0], WAITING);
+    cluster.members[2].spawn();
+    wait_for_log(&cluster.members[0], "starting for the first time");
+    if cluster.members[2].is_running() {
+        cluster.members[2].kill();
+    }
 
     // Member 0 learns the incarnation but cannot store it, so it never confirms the registration.
     let obstacle = cluster.members[0].launch.data_dir.join("INCARNATIONS.new");

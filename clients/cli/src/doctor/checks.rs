@@ -141,17 +141,19 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
     if !survey.has_leader && responding < survey.quorum() {
         let cause = match survey.voters() {
             0 if !survey.waiting.is_empty() => "no member serves clients yet".to_owned(),
-            0 => "the members cannot be listed, because authentication requires a leader".to_owned(),
+            0 => "the members cannot be listed, because a login needs a leader or only learners respond"
+                .to_owned(),
             voters => {
                 format!("{responding} of {voters} voters respond, but a quorum needs {}", survey.quorum())
             }
         };
-        return vec![error(
-            "no-quorum",
-            format!("the cluster has no leader: {cause}"),
-            "start the other members; if their data is permanently lost, restart one survivor with \
-             --force-new-cluster, or restore a backup",
-        )];
+        // Members without a cluster are being founded or recovered, and must not be forced.
+        let remedy = if survey.voters() == 0 && !survey.waiting.is_empty() {
+            "see what the members wait for, in the findings `member-waiting`"
+        } else {
+            "start the other members; if their data is permanently lost, follow docs/recovery.md"
+        };
+        return vec![error("no-quorum", format!("the cluster has no leader: {cause}"), remedy)];
     }
 
     let cut_off = survey.reports().filter(|(member, report)| !member.is_waiting && is_cut_off(report));

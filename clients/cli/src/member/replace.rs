@@ -108,7 +108,7 @@ impl Replace {
             Error::Unavailable(_) | Error::Unknown(_) => {
                 let text = format!(
                     "cannot list the members: {error}; nothing was changed. Replacing a member needs a quorum; if a \
-                     majority has lost its data, start a surviving member with --force-new-cluster"
+                     majority has lost its data, follow docs/recovery.md"
                 );
                 Failure::unreachable(text)
             }

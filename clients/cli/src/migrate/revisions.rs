@@ -40,9 +40,9 @@ impl Revisions {
         let revision = target_revision(migration).await?;
         if !may_raise {
             warn(&format!(
-                "left the target at revision {revision}, so fencing tokens may go backwards; before clients \
-                 move from the source to the target, reset the resources that check their tokens, and \
-                 restart the clients"
+                "left the target at revision {revision}, so fencing tokens may go backwards for clients \
+                 that move from the source to the target; if any do, reset the resources that check their \
+                 tokens, and restart them"
             ));
         }
 

@@ -52,6 +52,18 @@ pub enum Source {
 }
 
 impl Source {
+    /// Fails if the source needs credentials. The usual error would name the flags for the target.
+    pub async fn check_access(&self) -> Result<(), Failure> {
+        let Source::Live(client) = self else { return Ok(()) };
+        match latest_revision(client).await {
+            Err(Error::Refused { text, .. }) if text.ends_with("user name is empty") => Err(Failure::failed(
+                "the source requires authentication: pass --from-user NAME, or --from-cert and --from-key",
+            )),
+            Err(error @ (Error::Unavailable(_) | Error::Unknown(_))) => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the newest revision.
     pub async fn revision(&self) -> Result<i64, Failure> {
         match self {

@@ -9,6 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use prost::Message;
 use tempfile::TempDir;
 use tenure_data::data_dir::{self, StoppedMember};
+use tenure_data::log_owner;
 use tenure_data::stopped::{self, Recovered};
 use tenure_disk::Files;
 use tenure_disk::store::{Store, StoreOptions};
@@ -57,6 +58,7 @@ impl OfflineState {
         let options = WalOptions { workers: Workers::Caller, ..WalOptions::default() };
         let wal = Wal::open(Arc::new(Files), &copy.path().join("wal"), options)
             .map_err(|error| read_failure(&error))?;
+        log_owner::check(&log, &member.identity, &wal).map_err(Failure::failed)?;
         let store = Store::open(&copy.path().join("state"), StoreOptions::default())
             .map_err(|error| read_failure(&error))?;
         let state = stopped::recover(&wal, store).map_err(|error| read_failure(&error))?;

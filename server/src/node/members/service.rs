@@ -95,7 +95,8 @@ pub async fn check_removal(peers: &Peers, peer: u64) {
     let description = response.into_inner();
 
     let cluster = peers.cluster().0;
-    if description.timeline.is_some_and(|timeline| timeline.predecessors.contains(&cluster)) {
+    let is_successor = description.timeline.is_some_and(|timeline| timeline.predecessors.contains(&cluster));
+    if is_successor && description.member == peer {
         peers.mark_replaced(MemberId(description.member));
     } else if description.cluster == cluster && description.removed.contains(&peers.local_id().0) {
         peers.mark_removed();

@@ -180,6 +180,49 @@ async fn restored_member_refuses_the_log_of_an_earlier_member() {
 }
 
 #[tokio::test]
+async fn log_of_another_cluster_is_neither_applied_nor_saved() {
+    let log_dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let flags = log_dirs.each_ref().map(|dir| format!("--wal-dir={}", dir.path().display()));
+    let [mut server, other] = flags.each_ref().map(|flag| Cluster::start_with(1, &[flag]).members.remove(0));
+    client(&other).put("foreign", "value", 0).await;
+    drop(other);
+    server.stop();
+
+    let file = log_dirs[0].path().join("backup.db");
+    let data_dir = server.launch.data_dir.to_str().unwrap();
+    let (_, error) =
+        run_err(&["snapshot", "save", file.to_str().unwrap(), "--data-dir", data_dir, &flags[1]]);
+    assert!(error.contains("check --wal-dir"), "{error}");
+    server.launch.extra_flags = vec![flags[1].clone()];
+    assert_exits(&mut server, &["check --wal-dir"]);
+
+    // The member's own log stays its own through a change of its cluster ID.
+    restart_with(&mut server, &[&flags[0], FORCE]);
+    restart_with(&mut server, &[&flags[0]]);
+}
+
+#[tokio::test]
+async fn empty_members_keep_waiting_for_a_seed_that_has_gone_silent() {
+    let (mut members, [_, backup]) = lost_cluster().await;
+    restore_in_place(&members[0], &backup, &[]);
+    members[0].launch.extra_flags = vec!["--recovery-wait=1h".to_owned()];
+    members[0].spawn();
+    assert_waits(&members[0], "is waiting for a quorum");
+    members[1..].iter_mut().for_each(Server::spawn);
+    members[1..].iter().for_each(|member| assert_waits(member, "which has recovered data"));
+
+    // The reason is logged again after ten seconds, long after they could have founded a cluster.
+    members[0].kill();
+    eventually("the reason is repeated", TIMEOUT, || {
+        (members[1].latest_log().matches("which has recovered data").count() > 1).then_some(())
+    });
+
+    restart_with(&mut members[0], &[]);
+    members[1].wait_until_ready();
+    assert_eq!(client(&members[1]).get_all().await.count, 1);
+}
+
+#[tokio::test]
 async fn member_without_a_quorum_says_why_after_its_restart() {
     let mut members = Cluster::start(3).members;
     members.iter_mut().for_each(Server::kill);
