@@ -4,7 +4,6 @@
 //! That flag takes effect once. Later starts with the flag ignore it, so that a flag left in a unit
 //! file does not remove members that were added since.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_data::data_dir::{DataDir, Identity, Marker, token_matches};
@@ -179,38 +178,42 @@ pub(super) fn remember_force_flag(
 }
 
 /// Completes a recovery that version 0.2.0 has begun, which raised the revision through the log.
-pub(super) async fn complete_earlier(
-    config: &Config,
-    data_dir: &Arc<DataDir>,
-    node: &Node,
-) -> Result<(), Error> {
+pub(super) async fn complete_earlier(config: &Config, data_dir: &DataDir, node: &Node) -> Result<(), Error> {
     let completes_restore = data_dir.has_marker(Marker::RaiseAfterRestore);
     // With other members left, the forced start was interrupted before anything was lost.
     let was_forced = data_dir.has_marker(Marker::RaiseAfterForce) && node.members.list().len() == 1;
 
-    while completes_restore || was_forced {
-        if node.levels.current() < level::REVISION_RAISE {
-            tracing::warn!(
-                "cannot raise the revision at this feature level, so fencing tokens may repeat; complete the \
-                 upgrade, then POST the highest token in use as `above` to /v1/raise-revision"
-            );
-            break;
-        }
-
-        let known = node.view.machine().revision();
-        let target = raise::target(known, node.members.median_unix_ms().await, config.recovery.revision_skip);
-        let raise = RevisionRaise { revision: target.revision.0, compact: true, completes_restore };
-        let command = Command { operation: Some(Operation::RevisionRaise(raise)), ..Command::default() };
-        match node.writer.write_internal(command).await {
-            Ok(_) => break,
-            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
-        }
+    if completes_restore || was_forced {
+        raise_through_log(node, config.recovery.revision_skip, completes_restore).await;
     }
 
     for marker in [Marker::Restored, Marker::RaiseAfterRestore, Marker::RaiseAfterForce] {
         data_dir.remove_marker(&Files, marker)?;
     }
     Ok(())
+}
+
+/// Proposes a raise of the revision until it is applied. With `completes_restore`, only the first
+/// member's proposal has an effect.
+async fn raise_through_log(node: &Node, skip: raise::Skip, completes_restore: bool) {
+    if node.levels.current() < level::REVISION_RAISE {
+        return tracing::warn!(
+            "cannot raise the revision at this feature level, so fencing tokens may repeat; complete the \
+             upgrade, then POST the highest token in use as `above` to /v1/raise-revision"
+        );
+    }
+
+    let known = node.view.machine().revision();
+    let target = raise::target(known, node.members.median_unix_ms().await, skip);
+    if !target.from_clock && !matches!(skip, raise::Skip::By(_)) {
+        warn_of_wrong_clock();
+    }
+
+    let raise = RevisionRaise { revision: target.revision.0, compact: true, completes_restore };
+    let command = Command { operation: Some(Operation::RevisionRaise(raise)), ..Command::default() };
+    while node.writer.write_internal(command.clone()).await.is_err() {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
 }
 
 fn warn_of_wrong_clock() {
