@@ -81,7 +81,8 @@ pub enum Error {
     Removed(MemberId),
     #[error(
         "cluster {found} runs at {urls}, but the flags describe cluster {expected}; to join the running one, first add this member \
-         (tenure member add); to bootstrap a new one, remove these URLs from --initial-cluster"
+         (tenure member add), or only start it again if that cluster has just been recovered; to bootstrap a \
+         new one, remove these URLs from --initial-cluster"
     )]
     AnotherCluster { found: ClusterId, expected: ClusterId, urls: String },
     #[error(
@@ -105,7 +106,8 @@ pub enum Error {
     Recovering,
     #[error(
         "cannot start a recovered cluster: cluster {cluster} still has a quorum at {urls}, and both would grant \
-         the same locks; to replace that cluster, stop its members first; {remedy}"
+         the same locks; to replace that cluster, stop its members and move their data directories aside; \
+         {remedy}"
     )]
     ClusterRunning { cluster: ClusterId, urls: String, remedy: &'static str },
 }
@@ -120,7 +122,8 @@ impl Error {
             }
             _ => {
                 "to join it, start this member with an empty --data-dir and without --force-new-cluster, after \
-                 `tenure member replace` if it has been part of that cluster before"
+                 `tenure member replace` if it has been part of that cluster, or `tenure member add` if that does \
+                 not list it"
             }
         };
         Error::ClusterRunning { cluster, urls: Address::join(addresses), remedy }

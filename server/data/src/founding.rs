@@ -346,7 +346,7 @@ impl fmt::Display for Wait {
                 f,
                 "the members were recovered from different data: this one has {ours}, and the one at {address} \
                  has {theirs}; keep the data on one member, and restart the others with an empty data \
-                 directory and without --force-new-cluster"
+                 directory and without --force-new-cluster (after `tenure member add` if the first one is forced)"
             ),
             Wait::OtherMembers { address, ours, theirs } => write!(
                 f,
@@ -361,7 +361,8 @@ impl fmt::Display for Wait {
                     let silent = Address::join(silent);
                     write!(
                         f,
-                        "; no response from {silent}: start the members there with the same --initial-cluster"
+                        "; no response from {silent}: start the members there with the same \
+                         --initial-cluster, or check the network and the peer certificates"
                     )?;
                 }
                 for (address, cluster) in taken {
