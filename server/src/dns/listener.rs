@@ -122,7 +122,7 @@ async fn serve_connection(dns: Arc<DnsServer>, mut socket: TcpStream, client: Ip
     }
 }
 
-/// Runs [`Dns::respond`] as a job that leaves the runtime thread if it reads much data.
+/// Runs [`DnsServer::respond`] as a job that leaves the runtime thread if it reads much data.
 async fn respond(
     dns: &Arc<DnsServer>,
     packet: Vec<u8>,
