@@ -130,7 +130,7 @@ impl Client {
     }
 
     /// Asks every member for its status. Members that do not respond are included, with an error.
-    /// So are members of other clusters, which have no effect on later calls.
+    /// A member of another cluster returns its status, without an effect on later calls.
     pub async fn status(&self) -> Vec<MemberStatus> {
         let queries = self.shared.pool.members().iter().map(|member| async {
             if self.lifecycle().is_closed() {
