@@ -124,7 +124,10 @@ fn member_starts_on_the_log_that_aborted_an_earlier_release() {
     let longest = "n".repeat(65_534);
     run_ok(&["role", "add", &longest, "--endpoints", &server.endpoint()]);
     crate::fixture::tenure(&["role", "add", &format!("{longest}n"), "--endpoints", &server.endpoint()]);
-    server.wait_for_exit();
+
+    // A release build aborts. In a debug build, only the store's thread ends.
+    eventually("the earlier release's panic", TIMEOUT, || server.log().contains("65535 bytes").then_some(()));
+    server.kill();
 
     server.launch.program = Launch::program_under_test();
     server.restart();
