@@ -145,7 +145,7 @@ impl TermTracker {
     /// Creates a tracker that reports terms from `epoch` on, or from the current term if `epoch` is
     /// 0.
     pub(super) fn starting_at(epoch: i64) -> TermTracker {
-        TermTracker { epoch: (epoch - 1).max(0), from_now: epoch <= 0, ..TermTracker::default() }
+        TermTracker { epoch: epoch.max(1) - 1, from_now: epoch <= 0, ..TermTracker::default() }
     }
 
     /// Returns the first epoch whose record is still to be reported.

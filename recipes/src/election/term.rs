@@ -130,7 +130,7 @@ impl<P: Primitives> Elections<P> {
         let range = RangeRequest {
             key: from.into(),
             range_end: to.into(),
-            min_mod_revision: token + 1,
+            min_mod_revision: token.saturating_add(1),
             limit: 1,
             ..RangeRequest::default()
         };

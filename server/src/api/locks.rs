@@ -260,11 +260,13 @@ impl Locks for LocksService {
         let owner = explicit_owner(session_id, owner_id);
         let store = claims::on_behalf(&self.store, &author, claims::to_administer()).await?;
 
-        tracing::info!(name, token, reason, by, "breaking a lock at an operator's request");
         let break_request = lock::BreakRequest { reason, by, skip_delay, unix_ms: self.store.unix_ms() };
         let broken =
             lock::break_grant(&*store, &self.root, &name, token, owner.as_ref(), &break_request).await;
         let broken = broken.map_err(reason::from_error)?.is_some();
+        // Only now are the texts known to be within their limits.
+        let lock::BreakRequest { reason, by, .. } = break_request;
+        tracing::info!(name, token, reason, by, "breaking a lock at an operator's request");
 
         // Report how long the revoked grant may still block its successors.
         let max_wait_s = lock::revocation_wait_s(&self.store, &self.root, &name, token, owner.as_ref()).await;

@@ -67,8 +67,7 @@ impl Election for ElectionService {
         self.store.check_quota(request.get_ref()).await.map_err(status::from_failure)?;
         let author = authentication::author(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
-        let LeaderKey { key, rev, .. } = leader.ok_or_else(no_leader_key)?;
-        reserved::check(&key)?;
+        let LeaderKey { key, rev, .. } = checked(leader)?;
         let store = claims::on_behalf(&self.store, &author, claims::to_write_key(&key)).await?;
 
         let proclaimed = election::proclaim(&*store, &key, rev, value).await;
@@ -125,8 +124,7 @@ impl Election for ElectionService {
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let author = authentication::author(&request)?;
-        let LeaderKey { key, rev, .. } = request.into_inner().leader.ok_or_else(no_leader_key)?;
-        reserved::check(&key)?;
+        let LeaderKey { key, rev, .. } = checked(request.into_inner().leader)?;
         let store = claims::on_behalf(&self.store, &author, claims::to_write_key(&key)).await?;
 
         let revision = election::resign(&*store, &key, rev).await.map_err(status::from_failure)?;
@@ -138,6 +136,12 @@ fn not_leader() -> Status {
     Status::unknown("election: not leader")
 }
 
-fn no_leader_key() -> Status {
-    Status::unknown("\"leader\" field must be provided")
+/// Checks that a request names a key that clients may write.
+fn checked(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
+    let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
+    if leader.key.is_empty() {
+        return Err(Status::unknown("etcdserver: key is not provided"));
+    }
+    reserved::check(&leader.key)?;
+    Ok(leader)
 }

@@ -476,6 +476,12 @@ fn can_take_over(follower: &Follower, max_silence: Duration, last_index: u64) ->
 
 /// Checks peer URLs from a client. Returns them sorted and without duplicates.
 fn normalize_peer_urls(peer_urls: &[String]) -> Result<Vec<String>, Refused> {
+    const URLS_MAX: usize = 32;
+    const URL_BYTES_MAX: usize = 512;
+    if peer_urls.len() > URLS_MAX || peer_urls.iter().any(|url| url.len() > URL_BYTES_MAX) {
+        return Err(Refused::BadPeerUrls);
+    }
+
     let mut urls = peer_urls
         .iter()
         .map(|url| Url::parse_peer(url).map(|url| url.to_string()))

@@ -11,8 +11,8 @@ use std::future::Future;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use tenure_proto::internal::{Author, Claims, KeyClaim};
-use tenure_recipes::Root;
 use tenure_recipes::etcd::line;
+use tenure_recipes::{Root, check};
 use tonic::Status;
 
 use crate::api::status;
@@ -26,12 +26,12 @@ pub const SERVICE: &str = "registry";
 
 /// Returns the permission to read all keys of a lock, election or service.
 pub fn to_read(kind: &str, name: &str) -> Claims {
-    for_keys(vec![read_claim(Root::server().below(&[kind, name]))])
+    for_keys(vec![read_claim(Root::server().below(&[kind, bounded(name)]))])
 }
 
 /// Returns the permission to write all keys of a lock, election or service.
 pub fn to_write(kind: &str, name: &str) -> Claims {
-    for_keys(vec![write_claim(Root::server().below(&[kind, name]))])
+    for_keys(vec![write_claim(Root::server().below(&[kind, bounded(name)]))])
 }
 
 /// Returns the permission to write the keys of several locks, elections or services.
@@ -41,7 +41,7 @@ pub fn to_write_all<'a>(kind: &str, names: impl IntoIterator<Item = &'a str>) ->
 
 /// Returns the permission to read the keys of all names that start with `prefix`.
 pub fn to_list(kind: &str, prefix: &str) -> Claims {
-    for_keys(vec![read_claim(Root::server().starting(&[kind], prefix))])
+    for_keys(vec![read_claim(Root::server().starting(&[kind], bounded(prefix)))])
 }
 
 /// Returns the permission for administrative operations, which require the role `root`.
@@ -69,6 +69,12 @@ pub fn to_write_key(key: &Bytes) -> Claims {
 /// Extends `claims` to also require that the caller may use the lease of `session`.
 pub fn with_session(claims: Claims, session: i64) -> Claims {
     Claims { leases: vec![session], ..claims }
+}
+
+/// Shortens a name that is too long for any lock, election or service, and that its recipe will
+/// refuse. Its keys would take six times its size, before the caller is authorized.
+fn bounded(name: &str) -> &str {
+    &name[..name.floor_char_boundary(2 * check::NAME_BYTES_MAX)]
 }
 
 fn for_keys(keys: Vec<KeyClaim>) -> Claims {
