@@ -8,6 +8,7 @@
 //! |------------------|----------------------------------------------------------------------|
 //! | `authentication` | identifies the caller by token, password or certificate              |
 //! | `authorization`  | checks the method's requirement; handlers check permissions for keys |
+//! | `limited`        | checks the size and memory of requests and responses                 |
 //! | `admission`      | rejects calls for another cluster, on a learner, or without a leader |
 
 mod admission;
@@ -22,10 +23,11 @@ mod health;
 mod keys;
 mod kv;
 mod lease;
+mod limited;
 mod locks;
 mod maintenance;
 mod measured;
-mod message_size;
+mod methods;
 mod offloaded;
 mod reason;
 mod reflection;
@@ -69,8 +71,8 @@ pub use admission::Admission;
 pub use audit::{AuditLayer, log_startup_change};
 pub use authentication::{AuthenticationLayer, Credentials, lacks_credentials};
 use header::Headers;
+pub use limited::{LimitedLayer, RequestLimits};
 pub use measured::MeasuredLayer;
-pub use message_size::MessageSizeLayer;
 use offloaded::Offloaded;
 pub use reason::{not_serving as not_serving_status, stopping as stopping_status};
 pub use reply::charged_body;
@@ -96,9 +98,10 @@ impl Limits {
         self.request_bytes_max + MESSAGE_OVERHEAD
     }
 
-    /// Returns a layer that rejects oversized messages with etcd's error.
-    pub fn message_size(&self) -> MessageSizeLayer {
-        MessageSizeLayer { bytes_max: self.message_bytes_max() }
+    /// Returns the layer that applies the limits of all methods.
+    pub fn layer(&self) -> LimitedLayer {
+        let requests = RequestLimits::new(self.message_bytes_max(), self.txn_operations_max);
+        LimitedLayer { requests, budget: self.budget.clone() }
     }
 }
 
@@ -147,44 +150,44 @@ pub fn services(
         credentials,
     };
 
-    // Applies the message size limits, and the wrapper if one is named. This is a macro because the
-    // generated server types share no trait for these settings.
-    macro_rules! with_limits {
+    // Lifts tonic's size limits in favour of `limited`, and applies the wrapper if one is named. This
+    // is a macro because the generated server types share no trait for these settings.
+    macro_rules! entry {
         ($server:ident, $service:expr $(, $wrapper:ident)?) => {
             ServiceEntry::new($($wrapper)?(
                 $server::new($service)
-                    .max_decoding_message_size(limits.message_bytes_max())
+                    .max_decoding_message_size(usize::MAX)
                     .max_encoding_message_size(usize::MAX)
             ))
         };
     }
     let services = Services::new([
-        with_limits!(KvServer, kv),
-        with_limits!(WatchServer, watch),
-        with_limits!(LeaseServer, lease),
-        with_limits!(LocksServer, locks, Offloaded),
-        with_limits!(SessionsServer, sessions, Offloaded),
-        with_limits!(ElectionsServer, elections, Offloaded),
-        with_limits!(RegistryServer, registry, Offloaded),
-        with_limits!(LockServer, v3lock, Offloaded),
-        with_limits!(ElectionServer, v3election, Offloaded),
-        with_limits!(ClusterServer, cluster),
-        with_limits!(MaintenanceServer, maintenance),
-        with_limits!(AuthServer, auth),
-        with_limits!(KeysServer, keys),
-        with_limits!(RevisionsServer, revisions),
+        entry!(KvServer, kv),
+        entry!(WatchServer, watch),
+        entry!(LeaseServer, lease),
+        entry!(LocksServer, locks, Offloaded),
+        entry!(SessionsServer, sessions, Offloaded),
+        entry!(ElectionsServer, elections, Offloaded),
+        entry!(RegistryServer, registry, Offloaded),
+        entry!(LockServer, v3lock, Offloaded),
+        entry!(ElectionServer, v3election, Offloaded),
+        entry!(ClusterServer, cluster),
+        entry!(MaintenanceServer, maintenance),
+        entry!(AuthServer, auth),
+        entry!(KeysServer, keys),
+        entry!(RevisionsServer, revisions),
         // For generic gRPC tools.
         ServiceEntry::new(HealthServer::new(health::HealthService::new(node, stopping.clone()))),
         ServiceEntry::lazy(reflection::V1_NAME, || ServiceEntry::new(reflection::v1_service())),
         ServiceEntry::lazy(reflection::V1ALPHA_NAME, || ServiceEntry::new(reflection::v1alpha_service())),
     ]);
 
-    admission(services, headers, node, limits)
+    admission(services, headers, node)
 }
 
-fn admission(services: Services, headers: Headers, node: &Node, limits: &Limits) -> Admission {
+fn admission(services: Services, headers: Headers, node: &Node) -> Admission {
     let view = node.view.clone();
-    Admission::new(services, headers, move || view.machine().revision(), limits.message_bytes_max())
+    Admission::new(services, headers, move || view.machine().revision())
 }
 
 fn kv_service(headers: Headers, node: &Node, limits: &Limits) -> kv::KvService {

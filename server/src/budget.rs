@@ -1,14 +1,17 @@
-//! The memory budget for responses in flight. A read reserves the size of its response before it
-//! loads any value, and the memory returns as the bytes leave. docs/limits.md has the rules.
+//! The memory budgets for requests and for responses in flight. A read reserves the size of its
+//! response before it loads any value, and the memory returns as the bytes leave. docs/limits.md has
+//! the rules.
 //!
-//! | file     | content                                                |
-//! |----------|--------------------------------------------------------|
-//! | `client` | the connection that a reservation is charged to        |
-//! | `ledger` | what is reserved, and the order of those that wait     |
-//! | `stalls` | takes memory back from clients that do not read        |
+//! | file       | content                                                   |
+//! |------------|-----------------------------------------------------------|
+//! | `client`   | the connection that memory is charged to                  |
+//! | `requests` | the budget for requests                                   |
+//! | `ledger`   | what responses have reserved, and the order of those that wait |
+//! | `stalls`   | takes memory back from clients that do not read           |
 
 mod client;
 mod ledger;
+mod requests;
 mod stalls;
 #[cfg(test)]
 mod tests;
@@ -22,8 +25,9 @@ use parking_lot::Mutex;
 use crate::metrics::Responses;
 pub use client::Client;
 use ledger::{Ledger, Ticket};
+pub use requests::{Charge, Exhausted, RequestBudget};
 
-/// Size up to which a response is not counted. Its request takes about as much memory.
+/// Size up to which a message is not counted. Its call takes about as much memory.
 pub const FREE_BYTES: usize = 4 << 10;
 /// Approximate size of the frames in which a counted response is sent.
 pub const FRAME_BYTES: usize = 64 << 10;
@@ -51,7 +55,7 @@ pub enum Refused {
     Congested,
 }
 
-/// A member's budget. Clones share it.
+/// A member's budget for responses. Clones share it.
 #[derive(Clone)]
 pub struct Budget(Arc<Shared>);
 
@@ -141,7 +145,7 @@ impl Budget {
         meters.cancelled.increment(outcome.cancelled.len() as u64);
         if let Some((client, _)) = outcome.cancelled.first() {
             tracing::warn!(
-                "remote-addr" = client.address(),
+                "remote-addr" = client.address_text(),
                 responses = outcome.cancelled.len(),
                 "cancelled responses that their clients did not read, or read too slowly while others \
                  waited for memory (--response-budget-bytes)"

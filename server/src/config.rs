@@ -254,6 +254,8 @@ pub struct Limits {
     pub txn_ops_max: usize,
     /// 1 to [`Limits::REQUEST_BYTES_LIMIT`].
     pub request_bytes_max: usize,
+    /// Memory for all requests in flight. `None`: follows the available memory.
+    pub request_budget_bytes: Option<u64>,
     /// Memory for one response, and for all in flight. `None`: follows the available memory.
     pub response_bytes_max: Option<u64>,
     pub response_budget_bytes: Option<u64>,
@@ -268,6 +270,12 @@ impl Limits {
     pub const REQUEST_BYTES_LIMIT: u64 = 1 << 30;
     /// Upper bound of `response_bytes_max`. gRPC clients accept no larger message.
     pub const RESPONSE_BYTES_LIMIT: u64 = 2 << 30;
+
+    /// Returns the smallest request budget in which the largest request fits, in every encoding and
+    /// beside HTTP/2's buffers.
+    pub fn request_budget_min(request_bytes_max: u64) -> u64 {
+        4 * request_bytes_max + (10 << 20)
+    }
 }
 
 /// HTTP/2 pings between server and client.

@@ -7,7 +7,9 @@
 //! | file         | content                                                                    |
 //! |--------------|----------------------------------------------------------------------------|
 //! | `routes`     | maps paths to RPCs, as declared in the descriptors                         |
-//! | `json`       | converts messages to JSON and back, with etcd's conventions                |
+//! | `body`       | reads a unary request's body within the request budget                     |
+//! | `parse`      | converts JSON requests to protobuf                                         |
+//! | `json`       | converts messages to JSON, with etcd's conventions                         |
 //! | `transcode`  | converts responses to JSON as their bytes arrive                           |
 //! | `text`       | reads a response's body as pieces of JSON                                  |
 //! | `split`      | splits a body into JSON objects                                            |
@@ -25,6 +27,7 @@
 //! | `monitoring` | serves those pages at an address of their own                               |
 //! | `waiting`    | responds while this member does not serve clients yet                      |
 
+mod body;
 mod call;
 mod console;
 mod errors;
@@ -34,6 +37,7 @@ mod keys;
 mod monitoring;
 mod multiplexer;
 mod pages;
+mod parse;
 mod prometheus;
 mod routes;
 mod split;
@@ -50,6 +54,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use http_body::Body as _;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::header::{
@@ -230,13 +235,14 @@ async fn dispatch<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Requ
         text_response(StatusCode::NOT_FOUND, "Not Found\n")
     } else {
         let (head, _) = request.into_parts();
-        serve_page(&shared.pages, service, &head).await
+        serve_page(shared, service, &head).await
     }
 }
 
 /// Serves a monitoring endpoint such as `/health` or `/metrics`. Only Prometheus service discovery
 /// requires a permission.
-async fn serve_page<S: GrpcRoutes>(pages: &Pages, service: S, head: &Parts) -> Response<Body> {
+async fn serve_page<S: GrpcRoutes>(shared: &Shared, service: S, head: &Parts) -> Response<Body> {
+    let pages = &shared.pages;
     let is_discovery = head.uri.path() == prometheus::PATH;
     let check_error = if is_discovery { prometheus::authorize(service, head).await.err() } else { None };
     if let Some(status) = &check_error
@@ -255,6 +261,11 @@ async fn serve_page<S: GrpcRoutes>(pages: &Pages, service: S, head: &Parts) -> R
         Some(status) if reveals_data && pages.auth_enabled() => {
             let text = format!("cannot check permissions: {}; try another member\n", status.message());
             text_response(StatusCode::SERVICE_UNAVAILABLE, text)
+        }
+        _ if is_discovery
+            && let Err(error) = shared.budget.check(page.body().size_hint().lower() as usize) =>
+        {
+            text_response(StatusCode::TOO_MANY_REQUESTS, format!("{error}\n"))
         }
         _ => page,
     }

@@ -15,6 +15,7 @@
 //! | `consensus` | leaders, applied entries, responses of other members          |
 //! | `changes`   | changes of keys, and the events that they stand for           |
 //! | `leases`    | grants, renewals, ends, delays                                |
+//! | `requests`  | the memory budget for requests                                |
 //! | `responses` | the memory budget for responses                               |
 //! | `backups`   | the time of the last backup                                   |
 //! | `process`   | figures of the operating system about this process            |
@@ -29,6 +30,7 @@ mod grpc;
 mod leases;
 mod process;
 mod registry;
+mod requests;
 mod responses;
 mod slow;
 
@@ -46,6 +48,7 @@ pub use grpc::{Call, Grpc, Kind, Method};
 pub use leases::Leases;
 pub use process::Process;
 pub use registry::{CONTENT_TYPE, Descriptor, Labels, Registry};
+pub use requests::Requests;
 pub use responses::Responses;
 use slow::SlowLog;
 

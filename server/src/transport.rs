@@ -14,6 +14,7 @@
 //! | `limits`    | HTTP/1 and HTTP/2 limits, each with the client that needs it           |
 //! | `threads`   | serves connections on several threads                                  |
 //! | `requests`  | runs a connection's requests in its own task                           |
+//! | `intake`    | charges the headers and unread bytes of HTTP/2 requests                |
 //! | `turns`     | limits the time for which a connection keeps its thread                |
 //! | `deadline`  | ends a call whose `grpc-timeout` has passed                            |
 //! | `services`  | passes a gRPC call to the service that it names                        |
@@ -26,6 +27,7 @@ pub mod authority;
 mod connection;
 mod deadline;
 mod held;
+mod intake;
 mod limits;
 pub mod net;
 mod requests;
@@ -42,6 +44,7 @@ use std::convert::Infallible;
 use std::error::Error;
 use std::future::{Future, poll_fn};
 use std::io;
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
@@ -57,12 +60,13 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response, Version};
 use tonic::transport::server::Connected;
 
-use crate::budget::Client;
+use crate::budget::{Client, RequestBudget};
 pub use accept::AcceptFailures;
 pub use admission::Admission;
 pub use connection::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
 pub use deadline::DeadlineLayer;
 pub use held::HeldHandshake;
+pub use intake::HEADER_BYTES;
 pub use limits::HttpLimits;
 use requests::RequestExecutor;
 pub use services::{ServiceEntry, Services};
@@ -135,8 +139,15 @@ pub async fn serve<O, C, S, B>(
                 // Opening fails if the client has disconnected or file descriptors have run out.
                 if let Ok(connection) = open() {
                     // Only client connections have a `RequestOrigin` as their connect info.
-                    let origin = <dyn Any>::downcast_ref(&connection.connect_info()).cloned();
-                    run(origin, Box::pin(serve_connection(connection, service, &limits, closing))).await;
+                    let origin: Option<RequestOrigin> =
+                        <dyn Any>::downcast_ref(&connection.connect_info()).cloned();
+                    let mut served = Box::pin(serve_connection(connection, service, &limits, closing));
+                    match origin {
+                        Some(origin) => {
+                            run_client(origin.connection.address, limits.request_budget.clone(), served).await
+                        }
+                        None => in_turns(Remote::Member, served.as_mut()).await,
+                    }
                 }
             });
         }
@@ -148,13 +159,13 @@ pub async fn serve<O, C, S, B>(
     close.closed().await;
 }
 
-/// Drives a connection, yielding regularly to other tasks. A client connection is also subject to
-/// the response budget. `origin` is `None` for a peer connection.
-pub async fn run(origin: Option<RequestOrigin>, mut connection: Pin<Box<impl Future>>) {
-    match origin.map(|origin| origin.connection.address) {
-        Some(address) => Client::serve(address, in_turns(Remote::Client, connection.as_mut())).await,
-        None => in_turns(Remote::Member, connection.as_mut()).await,
-    }
+/// Drives a client's connection, subject to the budgets and yielding regularly to other tasks.
+pub async fn run_client(
+    address: Option<SocketAddr>,
+    request_budget: Option<RequestBudget>,
+    mut connection: Pin<Box<impl Future>>,
+) {
+    Client::serve(address, request_budget, in_turns(Remote::Client, connection.as_mut())).await;
 }
 
 /// Serves HTTP on one connection, with all its requests in the current task. Shuts the connection
@@ -171,14 +182,18 @@ async fn serve_connection<C, S, B>(
 {
     let connect_info = connection.connect_info();
     let client = Client::current();
+    let requests = RequestExecutor::default();
+    let executor = requests.clone();
+    let window = limits.stream_window as usize;
     let handler = service_fn(move |request: Request<Incoming>| {
-        if request.version() == Version::HTTP_2 {
-            client.set_multiplexed();
-        }
-
         let mut service = service.clone();
         let mut request = request.map(|body| Body::new(Paced::new(body)));
         request.extensions_mut().insert(connect_info.clone());
+
+        if request.version() == Version::HTTP_2 && client.request_budget().is_some() {
+            client.set_multiplexed();
+            request = intake::charge(request, window, &executor);
+        }
         async move {
             poll_fn(|context| service.poll_ready(context)).await?;
             service.call(request).await.map(|response| response.map(Paced::new))
@@ -186,7 +201,6 @@ async fn serve_connection<C, S, B>(
     });
 
     let connection = TokioIo::new(Paced::new(connection));
-    let requests = RequestExecutor::default();
     let builder = limits.builder(requests.clone());
     if limits.http1 {
         let connection = builder.serve_connection_with_upgrades(connection, handler);

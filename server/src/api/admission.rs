@@ -9,8 +9,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use http_body_util::{BodyExt, Limited};
-use prost_reflect::DescriptorPool;
+use http_body_util::BodyExt;
+use prost_reflect::MethodDescriptor;
 use tenure_state::Revision;
 use tonic::Status;
 use tonic::body::Body;
@@ -19,7 +19,7 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::metadata::MetadataMap;
 
 use super::header::Headers;
-use super::reason;
+use super::{methods, reason};
 use crate::on_demand::OnDemand;
 use crate::transport::Services;
 
@@ -39,9 +39,7 @@ struct Shared {
     headers: Headers,
     /// Returns the revision that this member has applied.
     revision: Box<dyn Fn() -> Revision + Send + Sync>,
-    message_bytes_max: usize,
-    /// Maps the path of each method to whether its request is a stream.
-    client_streaming: OnDemand<BTreeMap<String, bool>>,
+    methods: OnDemand<BTreeMap<String, MethodDescriptor>>,
 }
 
 impl Admission {
@@ -49,10 +47,9 @@ impl Admission {
         services: Services,
         headers: Headers,
         revision: impl Fn() -> Revision + Send + Sync + 'static,
-        message_bytes_max: usize,
     ) -> Admission {
-        let client_streaming = OnDemand::new(client_streaming_by_path);
-        let shared = Shared { headers, revision: Box::new(revision), message_bytes_max, client_streaming };
+        let shared =
+            Shared { headers, revision: Box::new(revision), methods: OnDemand::new(methods::by_path) };
         Admission { services, shared: Arc::new(shared) }
     }
 
@@ -75,16 +72,15 @@ impl Admission {
 
     /// Responds with `status`, unless the method is unknown.
     async fn reject(mut self, request: Request<Body>, status: Status) -> Result<Response<Body>, Infallible> {
-        let client_streaming = self.shared.client_streaming.get().await;
-        let Some(&is_stream) = client_streaming.get(request.uri().path()) else {
+        let Some(method) = self.shared.methods.get().await.get(request.uri().path()) else {
             // No handler exists. Clients detect missing features by the status `Unimplemented`.
             return self.services.call(request).await;
         };
 
         // Drain a unary request, because the audit log records only what was read. A client stream
         // is not drained, because it may never end.
-        if !is_stream {
-            let mut body = Limited::new(request.into_body(), self.shared.message_bytes_max);
+        if !method.is_client_streaming() {
+            let mut body = request.into_body();
             while let Some(Ok(_)) = body.frame().await {}
         }
 
@@ -178,20 +174,6 @@ pub fn no_leader() -> Status {
     Status::unavailable("etcdserver: no leader")
 }
 
-/// Maps the path of each gRPC method to whether the method is client-streaming.
-fn client_streaming_by_path() -> BTreeMap<String, bool> {
-    let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
-
-    let mut methods = BTreeMap::new();
-    for service in pool.services() {
-        for method in service.methods() {
-            let path = format!("/{}/{}", service.full_name(), method.name());
-            methods.insert(path, method.is_client_streaming());
-        }
-    }
-    methods
-}
-
 #[cfg(test)]
 mod tests {
     use futures::{StreamExt, stream};
@@ -219,12 +201,12 @@ mod tests {
 
     /// Returns the admitted methods, except those of gRPC's own services.
     fn admitted_methods(metadata: &HeaderMap, headers: &Headers) -> Vec<String> {
-        let paths = client_streaming_by_path().into_keys().filter(|path| !path.starts_with("/grpc."));
+        let paths = methods::by_path().into_keys().filter(|path| !path.starts_with("/grpc."));
         paths.filter(|path| check(path, metadata, headers).is_ok()).collect()
     }
 
     async fn call_learner(path: &str, body: Body) -> Code {
-        let mut admission = Admission::new(Services::new([]), leaderless_learner(), || Revision(1), 1_024);
+        let mut admission = Admission::new(Services::new([]), leaderless_learner(), || Revision(1));
         let response = admission.call(Request::post(path).body(body).unwrap()).await.unwrap();
         Status::from_header_map(response.headers()).unwrap().code()
     }

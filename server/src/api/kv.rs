@@ -132,6 +132,7 @@ impl Kv for KvService {
 
         let command = new_command(author, Operation::Put(request), guards);
         self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
+        self.reader.check_response_size(&self.budget, &command).await.map_err(status::from_error)?;
         let Written { response, revision, .. } =
             self.writer.write(command).await.map_err(status::from_error)?;
 

@@ -11,6 +11,8 @@ use tenure_state::Revision;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+use crate::budget::Exhausted;
+
 const DOMAIN: &str = "tenure";
 /// Retry delay suggested to clients when the cluster cannot answer: about the duration of an
 /// election.
@@ -82,6 +84,12 @@ pub fn not_serving(text: String) -> Status {
     unavailable("NOT_SERVING", text)
 }
 
+impl From<Exhausted> for Status {
+    fn from(error: Exhausted) -> Status {
+        unavailable(reason_name(Cause::Overloaded), format!("tenure: {error}"))
+    }
+}
+
 /// Returns the status that ends a stream when this member stops.
 pub fn stopping() -> Status {
     from_failure(Failure::Unavailable(Cause::Stopping.into()))
@@ -115,6 +123,14 @@ pub fn invalid(text: impl Into<String>) -> Status {
 /// Returns the status of a write to keys that belong to the server's own services.
 pub fn reserved(text: impl Into<String>) -> Status {
     with_reason(Code::PermissionDenied, "RESERVED", text, HashMap::new())
+}
+
+/// Returns a status with another text. Keeps its code and reason, and the metadata values of at most
+/// `value_bytes_max` bytes.
+pub fn with_text(status: &Status, text: String, value_bytes_max: usize) -> Status {
+    let Some(mut info) = status.get_details_error_info() else { return Status::new(status.code(), text) };
+    info.metadata.retain(|_, value| value.len() <= value_bytes_max);
+    with_reason(status.code(), &info.reason, text, info.metadata)
 }
 
 fn reason_name(cause: Cause) -> &'static str {

@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::FutureExt;
 use futures::future::{AbortHandle, Abortable};
 
+use super::RequestBudget;
+
 tokio::task_local! {
     static CURRENT: Client;
 }
@@ -20,14 +22,24 @@ pub struct Client(Arc<Connection>);
 struct Connection {
     address: Option<SocketAddr>,
     abort: Option<AbortHandle>,
+    request_budget: Option<RequestBudget>,
     is_multiplexed: AtomicBool,
 }
 
 impl Client {
     /// Runs a connection until it ends or the budget disconnects it.
-    pub fn serve(address: Option<SocketAddr>, connection: impl Future) -> impl Future<Output = ()> {
+    pub fn serve(
+        address: Option<SocketAddr>,
+        request_budget: Option<RequestBudget>,
+        connection: impl Future,
+    ) -> impl Future<Output = ()> {
         let (abort, registration) = AbortHandle::new_pair();
-        let client = Client(Arc::new(Connection { address, abort: Some(abort), ..Connection::default() }));
+        let client = Client(Arc::new(Connection {
+            address,
+            abort: Some(abort),
+            request_budget,
+            ..Connection::default()
+        }));
 
         client.scope(Abortable::new(connection, registration)).map(drop)
     }
@@ -57,7 +69,16 @@ impl Client {
         Arc::as_ptr(&self.0).addr()
     }
 
-    pub(super) fn address(&self) -> String {
+    pub fn request_budget(&self) -> Option<&RequestBudget> {
+        self.0.request_budget.as_ref()
+    }
+
+    /// Returns `None` for a Unix socket.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.0.address
+    }
+
+    pub(super) fn address_text(&self) -> String {
         self.0.address.map(|address| address.to_string()).unwrap_or_default()
     }
 

@@ -163,7 +163,7 @@ fn multiplexed_connection_is_closed_only_if_it_buffers_too_much() {
 
     for (buffered, is_closed) in [(MIB, false), (33 * MIB, true)] {
         let budget = budget();
-        let mut connection = Box::pin(Client::serve(None, async {
+        let mut connection = Box::pin(Client::serve(None, None, async {
             Client::current().set_multiplexed();
             let read = Read::on(&budget, &Client::current(), 50 * MIB);
             read.send();
@@ -176,4 +176,32 @@ fn multiplexed_connection_is_closed_only_if_it_buffers_too_much() {
         assert_eq!(connection.now_or_never().is_some(), is_closed);
         assert!(budget.0.ledger.lock().accounts.is_empty());
     }
+}
+
+#[tokio::test]
+async fn exhausted_request_budget_admits_small_requests_and_renewals() {
+    const CAPACITY: usize = 1 << 20;
+    let budget = RequestBudget::new(CAPACITY, crate::metrics::Requests::new(&Default::default()));
+
+    let requests = async {
+        let mut put = Charge::new("/etcdserverpb.KV/Put");
+        put.raise(CAPACITY).unwrap();
+        put.complete();
+        assert_eq!(put.sibling().raise(FREE_BYTES), Ok(()));
+        assert_eq!(put.sibling().raise(FREE_BYTES + 1), Err(Exhausted));
+
+        for path in
+            ["/tenure.v1.Sessions/Beat", "/v1/registry/heartbeat", "/etcdserverpb.Lease/LeaseKeepAlive"]
+        {
+            assert_eq!(Charge::new(path).raise(CAPACITY / 4), Ok(()));
+            assert_eq!(Charge::new(path).raise(CAPACITY / 4 + 1), Err(Exhausted));
+        }
+
+        // The bytes hold the charge.
+        let (mut next, bytes) = (put.sibling(), put.attach(Vec::new()));
+        assert_eq!(next.raise(CAPACITY), Err(Exhausted));
+        drop(bytes);
+        assert_eq!(next.raise(CAPACITY), Ok(()));
+    };
+    Client::serve(None, Some(budget), requests).await;
 }

@@ -315,7 +315,15 @@ fn parse_limit_flags(flags: &LimitFlags) -> Result<Limits, Error> {
         }
     }
 
+    let budget_min = Limits::request_budget_min(flags.max_request_bytes);
+    if let Some(bytes) = flags.request_budget_bytes.filter(|bytes| *bytes < budget_min) {
+        return Err(Error::check(format!(
+            "--request-budget-bytes[{bytes}] must be at least {budget_min}: four times --max-request-bytes, plus 10MiB"
+        )));
+    }
+
     Ok(Limits {
+        request_budget_bytes: flags.request_budget_bytes,
         response_bytes_max: flags.max_response_bytes,
         response_budget_bytes: flags.response_budget_bytes,
         quota_bytes: match flags.quota_backend_bytes {

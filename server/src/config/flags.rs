@@ -200,6 +200,10 @@ pub(super) struct LimitFlags {
     /// Maximum size of a request.
     #[arg(long, default_value = "1572864", value_name = "SIZE", value_parser = parse_bytes)]
     pub max_request_bytes: u64,
+    /// Memory budget for all in-flight requests; larger requests are refused while it is exhausted.
+    /// Defaults to an eighth of the machine's or container's memory, at most 256MiB. Not in etcd.
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    pub request_budget_bytes: Option<u64>,
     /// Maximum memory for one response; larger reads must use paging. Defaults to a quarter of the
     /// machine's or container's memory, at most 2GiB. Not in etcd.
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]

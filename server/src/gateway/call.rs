@@ -1,9 +1,9 @@
 //! Executes one call: converts an HTTP request to the gRPC request that it maps to, and the
 //! response back.
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use http_body_util::{BodyExt, BodyStream, Full, Limited, StreamBody};
+use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use prost_reflect::MessageDescriptor;
 use tonic::body::Body;
 use tonic::codegen::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, TE};
@@ -11,12 +11,14 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, Method, Request, Response, Uri};
 use tonic::{Code, Status};
 
+use super::body::{self, Unread};
 use super::frames::{Unframer, frame};
-use super::json::Decoded;
+use super::parse::{Parsed, parse};
 use super::routes::Route;
 use super::split::{Malformed, Splitter};
 use super::text::Text;
-use super::{GrpcRoutes, errors, json, typed_response, unknown};
+use super::{GrpcRoutes, errors, typed_response, unknown};
+use crate::budget::{Charge, Exhausted};
 use crate::transport::{Paced, RequestOrigin};
 use crate::{bulk, simulation};
 
@@ -44,25 +46,36 @@ pub async fn call<S: GrpcRoutes>(
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     let strict = unknown::is_strict(&head.headers);
+    let charge = Charge::new(head.uri.path());
     if route.client_streaming {
-        let messages = StreamBody::new(Box::pin(request_frames(route, body, body_bytes_max, strict)));
+        let messages = StreamBody::new(Box::pin(request_frames(route, body, charge, body_bytes_max, strict)));
         return forward(route, service, &head, Body::new(Paced::new(messages))).await;
     }
 
-    let message = match read_unary(route, body, body_bytes_max).await {
-        Ok(message) => message,
+    let Parsed { bytes, unknown } = match read_unary(route, &head, body, body_bytes_max).await {
+        Ok(parsed) => parsed,
         Err(status) => return unary_error(&status),
     };
-    if strict && !message.unknown.is_empty() {
-        return unary_error(&unknown::to_status(&message.unknown));
+    if strict && !unknown.is_empty() {
+        return unary_error(&unknown::to_status(&unknown));
     }
+    let body = match charged_frame(bytes, charge) {
+        Ok(frame) => Body::new(Full::from(frame)),
+        Err(exhausted) => return unary_error(&exhausted.into()),
+    };
 
-    let body = Body::new(Full::from(frame(&message.bytes)));
     let mut response = forward(route, service, &head, body).await;
-    if let Some(names) = unknown::header_value(&message.unknown) {
+    if let Some(names) = unknown::header_value(&unknown) {
         response.headers_mut().insert(unknown::UNKNOWN_FIELDS, names);
     }
     response
+}
+
+/// Prepends gRPC's prefix to a request message, which is charged until the service has read it.
+pub fn charged_frame(message: impl AsRef<[u8]>, mut charge: Charge) -> Result<Bytes, Exhausted> {
+    charge.raise(message.as_ref().len())?;
+    charge.complete();
+    Ok(charge.attach(frame(message.as_ref()).into()))
 }
 
 /// Calls the route's gRPC method, and converts the response to JSON.
@@ -113,19 +126,21 @@ pub fn grpc_request(method: &str, head: &Parts, messages: Body) -> Request<Body>
 }
 
 /// Reads and parses the body of a unary request, on a blocking thread if it is large.
-async fn read_unary(route: &Route, body: Body, bytes_max: usize) -> Result<Decoded, Status> {
-    let body = Limited::new(body, bytes_max).collect().await.map_err(|error| {
-        Status::invalid_argument(format!(
-            "the request body is unreadable or exceeds the limit of {bytes_max} bytes: {error}"
-        ))
+async fn read_unary(route: &Route, head: &Parts, body: Body, bytes_max: usize) -> Result<Parsed, Status> {
+    let text = body::read(head, body, bytes_max).await.map_err(|error| match error {
+        Unread::Failed(status) if status.code() == Code::Unavailable => status,
+        Unread::Failed(status) => {
+            Status::invalid_argument(format!("the request body is unreadable: {}", status.message()))
+        }
+        Unread::TooLarge => Status::invalid_argument(format!(
+            "the request body exceeds the limit of {bytes_max} bytes; see --max-request-bytes"
+        )),
     })?;
 
-    let mut body = body.aggregate();
-    let length = body.remaining();
+    let is_small = text.len() <= INLINE_BYTES_MAX;
     let descriptor = route.input.clone();
-    let mut read =
-        move || json::read(&body.copy_to_bytes(length), &descriptor).map_err(Status::invalid_argument);
-    if length <= INLINE_BYTES_MAX {
+    let read = move || parse(&text, &descriptor, bytes_max).map_err(Status::invalid_argument);
+    if is_small {
         return read();
     }
     bulk::run(read).await.map_err(|error| Status::unavailable(error.to_string()))?
@@ -133,11 +148,17 @@ async fn read_unary(route: &Route, body: Body, bytes_max: usize) -> Result<Decod
 
 /// Parses one JSON message of a client stream. A large message is parsed on a blocking thread, but
 /// bypasses the bulk work queue, because it may carry time-critical session renewals.
-async fn read_streamed(object: Bytes, descriptor: MessageDescriptor) -> Result<Decoded, String> {
+async fn read_streamed(
+    object: Bytes,
+    descriptor: MessageDescriptor,
+    bytes_max: usize,
+) -> Result<Parsed, String> {
     if object.len() <= INLINE_BYTES_MAX {
-        return json::read(&object, &descriptor);
+        return parse(&object, &descriptor, bytes_max);
     }
-    simulation::blocking(move || json::read(&object, &descriptor)).await.map_err(|error| error.to_string())?
+    simulation::blocking(move || parse(&object, &descriptor, bytes_max))
+        .await
+        .map_err(|error| error.to_string())?
 }
 
 type Frame = http_body::Frame<Bytes>;
@@ -147,40 +168,53 @@ type Frame = http_body::Frame<Bytes>;
 fn request_frames(
     route: &Route,
     body: Body,
+    charge: Charge,
     bytes_max: usize,
     strict: bool,
 ) -> impl Stream<Item = Result<Frame, Status>> + Send + use<> {
     let descriptor = route.input.clone();
-    let initial = (BodyStream::new(body), Splitter::new(bytes_max));
+    let objects = Objects { body: BodyStream::new(body), splitter: Splitter::new(bytes_max), charge };
 
-    stream::try_unfold(initial, move |(mut body, mut splitter)| {
+    stream::try_unfold(objects, move |mut objects| {
         let descriptor = descriptor.clone();
         async move {
-            let Some(object) = next_object(&mut body, &mut splitter).await? else { return Ok(None) };
-            let message = read_streamed(object, descriptor).await.map_err(Status::invalid_argument)?;
+            let Some(object) = objects.next().await? else { return Ok(None) };
+            let message =
+                read_streamed(object, descriptor, bytes_max).await.map_err(Status::invalid_argument)?;
             if strict && !message.unknown.is_empty() {
                 return Err(unknown::to_status(&message.unknown));
             }
-            Ok(Some((Frame::data(frame(&message.bytes)), (body, splitter))))
+            Ok(Some((Frame::data(frame(&message.bytes)), objects)))
         }
     })
 }
 
-/// Reads from `body` until a JSON object is complete. Returns `None` at the end of the body.
-async fn next_object(body: &mut BodyStream<Body>, splitter: &mut Splitter) -> Result<Option<Bytes>, Status> {
-    let to_status = |error: Malformed| Status::invalid_argument(error.to_string());
-    loop {
-        if let Some(object) = splitter.next().map_err(to_status)? {
-            return Ok(Some(object));
-        }
+/// The JSON objects of a streaming request.
+struct Objects {
+    body: BodyStream<Body>,
+    splitter: Splitter,
+    /// Covers the splitter's buffer.
+    charge: Charge,
+}
 
-        let Some(chunk) = body.next().await.transpose()? else {
-            // The body must not end in the middle of an object.
-            splitter.end().map_err(to_status)?;
-            return Ok(None);
-        };
-        if let Some(data) = chunk.data_ref() {
-            splitter.push(data);
+impl Objects {
+    /// Reads until an object is complete. Returns `None` at the end of the body.
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let to_status = |error: Malformed| Status::invalid_argument(error.to_string());
+        loop {
+            if let Some(object) = self.splitter.next().map_err(to_status)? {
+                return Ok(Some(object));
+            }
+
+            let Some(chunk) = self.body.next().await.transpose()? else {
+                // The body must not end in the middle of an object.
+                self.splitter.end().map_err(to_status)?;
+                return Ok(None);
+            };
+            if let Some(data) = chunk.data_ref() {
+                self.charge.raise(self.splitter.buffered_bytes() + data.len())?;
+                self.splitter.push(data);
+            }
         }
     }
 }

@@ -13,10 +13,9 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{StreamExt, stream};
-use http_body::Body as _;
-use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
+use http_body_util::{BodyStream, Full, StreamBody};
 use percent_encoding::percent_decode_str;
 use prost::Message;
 use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -31,13 +30,14 @@ use tenure_proto::etcdserverpb::{
 use tenure_proto::mvccpb::KeyValue;
 use tonic::body::Body;
 use tonic::codegen::http::header::{
-    ALLOW, CONTENT_LENGTH, CONTENT_TYPE, ETAG, EXPECT, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH,
+    ALLOW, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH,
     WWW_AUTHENTICATE,
 };
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tonic::{Code, Status};
 
+use super::body::{self, Unread};
 use super::frames::{Unframer, frame};
 use super::{GrpcRoutes, call, errors, text_response};
 use crate::api;
@@ -46,8 +46,6 @@ use crate::budget::Budget;
 pub const PATH: &str = "/v1/keys/";
 /// Maximum time that a request waits for a change. Proxies end longer ones.
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// Number of bytes after which the rest of a too large value is not read.
-const DROPPED_BYTES_MAX: usize = 64 << 20;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -90,9 +88,20 @@ pub async fn handle<S: GrpcRoutes>(
     let client = KeyClient { service, head: &head };
     let result = match head.method {
         Method::GET | Method::HEAD => client.read(&key_request, budget).await,
-        Method::PUT => match read_value(&head, body, value_bytes_max).await {
+        Method::PUT => match body::read(&head, body, value_bytes_max).await {
             Ok(value) => client.write(&key_request, value).await,
-            Err((status, text)) => return text_response(status, text),
+            Err(Unread::Failed(status)) if status.code() == Code::Unavailable => Err(status),
+            Err(Unread::Failed(status)) => {
+                return text_response(
+                    StatusCode::BAD_REQUEST,
+                    format!("the value cannot be read: {status}\n"),
+                );
+            }
+            Err(Unread::TooLarge) => {
+                let text =
+                    format!("the value is larger than {value_bytes_max} bytes; see --max-request-bytes\n");
+                return text_response(StatusCode::PAYLOAD_TOO_LARGE, text);
+            }
         },
         Method::DELETE => client.delete(&key_request).await,
         _ => {
@@ -102,36 +111,6 @@ pub async fn handle<S: GrpcRoutes>(
         }
     };
     result.unwrap_or_else(|status| error_response(&status))
-}
-
-/// Reads the value to write. An oversized body is drained, because many clients read the response
-/// only after sending everything. A client that sends `Expect` is rejected immediately.
-async fn read_value(head: &Parts, mut body: Body, bytes_max: usize) -> Result<Bytes, (StatusCode, String)> {
-    let too_large = || {
-        let text = format!("the value is larger than {bytes_max} bytes; see --max-request-bytes\n");
-        (StatusCode::PAYLOAD_TOO_LARGE, text)
-    };
-
-    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    if announced > bytes_max && head.headers.contains_key(EXPECT) {
-        return Err(too_large());
-    }
-
-    let mut value = BytesMut::new();
-    let mut length = 0;
-    while let Some(frame) = body.frame().await {
-        let frame = frame
-            .map_err(|error| (StatusCode::BAD_REQUEST, format!("the value cannot be read: {error}\n")))?;
-        let Ok(data) = frame.into_data() else { continue };
-        length += data.len();
-        if length <= bytes_max {
-            value.extend_from_slice(&data);
-        } else if length > DROPPED_BYTES_MAX {
-            break;
-        }
-    }
-
-    if length > bytes_max { Err(too_large()) } else { Ok(value.freeze()) }
 }
 
 impl KeyRequest {

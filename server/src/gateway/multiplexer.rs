@@ -22,9 +22,9 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{self, HeaderMap, HeaderName, HeaderValue, Request, Response, Uri};
 use tonic::{Status, Streaming};
 
-use super::frames::frame;
 use super::{GrpcRoutes, call};
-use crate::api;
+use crate::api::{self, RequestLimits};
+use crate::budget::Charge;
 use crate::transport::{self, RequestOrigin};
 
 const PATH: &str = "/tenure.v1.Multiplexer/Run";
@@ -39,17 +39,18 @@ const STREAM_METADATA_MAX: usize = 1_024;
 pub struct Multiplexed<S> {
     service: S,
     server: MultiplexerServer<Handler>,
+    limits: RequestLimits,
 }
 
 impl<S: GrpcRoutes> Multiplexed<S> {
     /// Wraps `service`. Streams end when `stopping` becomes true, once their calls have finished.
-    pub fn new(service: S, message_bytes_max: usize, stopping: watch::Receiver<bool>) -> Multiplexed<S> {
+    pub fn new(service: S, limits: RequestLimits, stopping: watch::Receiver<bool>) -> Multiplexed<S> {
         let routes = service.clone();
         let dispatch = Arc::new(move |request| call::send(routes.clone(), request).boxed());
         let server = MultiplexerServer::new(Handler { dispatch, stopping })
-            .max_decoding_message_size(message_bytes_max)
+            .max_decoding_message_size(usize::MAX)
             .max_encoding_message_size(usize::MAX);
-        Multiplexed { service, server }
+        Multiplexed { service, server, limits }
     }
 }
 
@@ -64,6 +65,7 @@ impl<S: GrpcRoutes> Service<Request<Body>> for Multiplexed<S> {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if request.uri().path() == PATH {
+            let (request, _) = self.limits.apply(request);
             return self.server.call(request).right_future();
         }
         self.service.call(request).left_future()
@@ -99,6 +101,7 @@ impl Multiplexer for Handler {
             dispatch: self.dispatch.clone(),
             headers,
             origin: extensions.get().cloned().unwrap_or_default(),
+            _headers_charge: extensions.get().cloned(),
             input: Input::Open { requests: Box::new(requests), stopped: stopped.boxed() },
             running: FuturesUnordered::new(),
             aborts: HashMap::new(),
@@ -115,6 +118,7 @@ struct Calls {
     dispatch: Dispatch,
     /// The stream's metadata, which each call inherits.
     headers: HeaderMap,
+    _headers_charge: Option<Arc<Charge>>,
     origin: RequestOrigin,
     input: Input,
     running: FuturesUnordered<BoxFuture<'static, MultiplexedResponse>>,
@@ -174,7 +178,10 @@ impl Calls {
             return Poll::Ready(Ok(None));
         }
 
-        let request = std::task::ready!(requests.poll_next_unpin(context)).transpose()?;
+        // Drop the reason, which would tell the client that the running calls were not executed.
+        let request = std::task::ready!(requests.poll_next_unpin(context))
+            .transpose()
+            .map_err(|status| Status::new(status.code(), status.message()))?;
         if request.is_none() {
             self.input = Input::Closed(None);
         }
@@ -232,8 +239,14 @@ impl Calls {
             return Err(Status::resource_exhausted(text));
         }
 
-        let mut headers = self.headers.clone();
+        // The copy of the stream's metadata shares its names and values.
         check_metadata_count(request.metadata.len(), METADATA_MAX)?;
+        let own_bytes: usize = request.metadata.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let mut charge = Charge::new(path);
+        let message = call::charged_frame(&request.message, charge.sibling())?;
+        charge.raise(self.headers.len() * transport::HEADER_BYTES + own_bytes)?;
+
+        let mut headers = self.headers.clone();
         for (name, value) in request.metadata {
             let invalid = || Status::invalid_argument("a call's metadata has an invalid name or value");
             let name = HeaderName::try_from(name).map_err(|_| invalid())?;
@@ -241,11 +254,12 @@ impl Calls {
             headers.insert(name, value);
         }
 
-        let mut unary = Request::new(Body::new(Full::new(frame(&request.message))));
+        let mut unary = Request::new(Body::new(Full::new(message)));
         *unary.method_mut() = http::Method::POST;
         *unary.uri_mut() = Uri::from_static(path);
         *unary.headers_mut() = headers;
         unary.extensions_mut().insert(self.origin.clone());
+        charge.hold_in(unary.extensions_mut());
         Ok(unary)
     }
 }

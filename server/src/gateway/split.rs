@@ -46,6 +46,10 @@ impl Splitter {
         self.bytes.extend_from_slice(chunk);
     }
 
+    pub fn buffered_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// Returns the next object, or `None` if more bytes are needed.
     pub fn next(&mut self) -> Result<Option<Bytes>, Malformed> {
         // Between objects, skip whitespace and expect an opening brace.

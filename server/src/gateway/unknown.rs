@@ -19,16 +19,36 @@ const NAME_CHARS_MAX: usize = 64;
 /// Minimum similarity of a suggested field name, from 0 (nothing in common) to 1 (equal).
 const SIMILARITY_MIN: f64 = 0.8;
 
-/// A field that the server ignores.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnknownField {
+/// The fields of a request that the server ignores.
+#[derive(Debug, Default)]
+pub struct UnknownFields {
+    /// The first [`REPORTED_FIELDS_MAX`].
+    named: Vec<UnknownField>,
+    count: usize,
+}
+
+impl UnknownFields {
+    pub fn add(&mut self, name: &str, message: &MessageDescriptor) {
+        if self.named.len() < REPORTED_FIELDS_MAX {
+            self.named.push(UnknownField::new(name, message));
+        }
+        self.count += 1;
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+}
+
+#[derive(Debug)]
+struct UnknownField {
     name: String,
     nearest: Option<String>,
 }
 
 impl UnknownField {
     /// Records an unknown field, and suggests the most similar field of `message`.
-    pub fn new(name: &str, message: &MessageDescriptor) -> UnknownField {
+    fn new(name: &str, message: &MessageDescriptor) -> UnknownField {
         // The name is echoed in a response header, so sanitize and truncate it.
         let characters =
             name.chars().map(|character| if character.is_ascii_graphic() { character } else { '?' });
@@ -58,20 +78,21 @@ pub fn is_strict(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the value of [`UNKNOWN_FIELDS`], or `None` if all fields are known.
-pub fn header_value(fields: &[UnknownField]) -> Option<HeaderValue> {
+pub fn header_value(fields: &UnknownFields) -> Option<HeaderValue> {
     if fields.is_empty() { None } else { HeaderValue::try_from(format_list(fields)).ok() }
 }
 
-pub fn to_status(fields: &[UnknownField]) -> Status {
+pub fn to_status(fields: &UnknownFields) -> Status {
     Status::invalid_argument(format!("unknown fields: {}", format_list(fields)))
 }
 
 /// Formats up to [`REPORTED_FIELDS_MAX`] fields as a comma-separated list, with "N more" for the
 /// rest.
-fn format_list(fields: &[UnknownField]) -> String {
-    let mut names: Vec<String> = fields.iter().take(REPORTED_FIELDS_MAX).map(ToString::to_string).collect();
-    if fields.len() > REPORTED_FIELDS_MAX {
-        names.push(format!("{} more", fields.len() - REPORTED_FIELDS_MAX));
+fn format_list(fields: &UnknownFields) -> String {
+    let mut names: Vec<String> = fields.named.iter().map(ToString::to_string).collect();
+    names.sort();
+    if fields.count > REPORTED_FIELDS_MAX {
+        names.push(format!("{} more", fields.count - REPORTED_FIELDS_MAX));
     }
     names.join(", ")
 }
@@ -95,10 +116,11 @@ mod tests {
         assert_eq!(describe("color"), "color");
         assert_eq!(describe("a\r\nSet-Cookie: ü"), "a??Set-Cookie:??");
 
-        let many = vec![UnknownField::new(&"x".repeat(1_000), &put); 1_000];
+        let mut many = UnknownFields::default();
+        (0..1_000).for_each(|_| many.add(&"x".repeat(1_000), &put));
         let value = header_value(&many).unwrap();
         assert!(value.len() < 1_000 && value.to_str().unwrap().ends_with("x, 992 more"), "{value:?}");
-        assert_eq!(header_value(&[]), None);
+        assert_eq!(header_value(&UnknownFields::default()), None);
     }
 
     #[test]

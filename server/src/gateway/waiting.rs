@@ -118,7 +118,7 @@ fn refuse(request: &Request<Body>, message: String) -> Response<Body> {
 /// wait, and nothing from the store, so it needs no authentication.
 pub struct Starting {
     pub readiness: Readiness,
-    registry: Arc<Registry>,
+    pub registry: Arc<Registry>,
     /// The members in `--initial-cluster`. They have no client URLs, so that no client that syncs
     /// its endpoints takes them over.
     members: Vec<Member>,

@@ -4,20 +4,22 @@
 //! the client's first message.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use futures::{Sink, SinkExt, StreamExt, stream};
+use futures::{FutureExt, Sink, SinkExt, StreamExt, stream};
 use http_body::Body as _;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
-use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+use tokio_util::io::InspectReader;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
@@ -25,10 +27,13 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, Request, Response, StatusCode};
 
 use super::{GrpcRoutes, Shared, call, text_response};
-use crate::transport::{self, Paced, RequestOrigin};
+use crate::budget::{Charge, Client};
+use crate::transport::{self, Paced};
 
 /// Buffer size per socket and direction, in bytes. Most sockets carry few and short messages.
 const BUFFER_BYTES: usize = 4 << 10;
+/// Size of a client's control frame without its payload, in bytes.
+const CONTROL_HEAD_BYTES: usize = 6;
 /// Scheme of a token in the list of WebSocket protocols: `Bearer, TOKEN`. Like etcd, the gateway
 /// accepts the token there, because pages cannot set headers of a WebSocket.
 const BEARER: &str = "Bearer";
@@ -56,8 +61,9 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
         response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
 
-    let origin = head.extensions.get::<RequestOrigin>().cloned();
-    tokio::spawn(transport::run(origin, Box::pin(serve_socket(shared.clone(), service, head, upgrade))));
+    let client = Client::current();
+    let socket = Box::pin(serve_socket(shared.clone(), service, head, upgrade));
+    tokio::spawn(transport::run_client(client.address(), client.request_budget().cloned(), socket));
     response
 }
 
@@ -76,12 +82,21 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
     let Ok(connection) = upgrade.await else { return };
     let Some(route) = shared.route(head.uri.path()).await else { return };
 
+    // The library buffers a message until it is complete, so charge the bytes as it reads them.
+    let (message_bytes, exhausted) = (AtomicUsize::new(0), Notify::new());
+    let mut charge = Charge::new(head.uri.path());
+    let connection = InspectReader::new(TokioIo::new(connection), |bytes| {
+        if charge.raise(message_bytes.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len()).is_err() {
+            exhausted.notify_one();
+        }
+    });
+
     let config = WebSocketConfig::default()
         .read_buffer_size(BUFFER_BYTES)
         .write_buffer_size(BUFFER_BYTES)
         .max_message_size(Some(shared.body_bytes_max))
         .max_frame_size(Some(shared.body_bytes_max));
-    let socket = WebSocketStream::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config)).await;
+    let socket = WebSocketStream::from_raw_socket(Paced::new(connection), Role::Server, Some(config)).await;
     let (mut sink, mut messages) = socket.split();
     let (request_sender, request_receiver) = mpsc::channel::<Bytes>(1);
 
@@ -90,8 +105,14 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
         let mut open_sender = Some(request_sender);
         while let Some(Ok(message)) = messages.next().await {
             if !matches!(message, Message::Text(_) | Message::Binary(_)) {
+                // A ping may come between the fragments of a message.
+                let rest =
+                    message_bytes.load(Ordering::Relaxed).saturating_sub(CONTROL_HEAD_BYTES + message.len());
+                message_bytes.store(rest, Ordering::Relaxed);
                 continue;
             }
+
+            message_bytes.store(0, Ordering::Relaxed);
             if let Some(sender) = &open_sender {
                 // Sending fails if the RPC has stopped reading requests. The RPC's response reports
                 // why.
@@ -121,6 +142,12 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
     tokio::select! {
         () = receive_requests => {}
         () = send_responses => {}
+        () = exhausted.notified() => {
+            let reason = "the request memory budget is exhausted; retry, or raise --request-budget-bytes";
+            let close = CloseFrame { code: CloseCode::Again, reason: reason.into() };
+            // One attempt, because the memory must be freed even if the client does not read.
+            let _ = sink.send(Message::Close(Some(close))).now_or_never();
+        }
     }
 }
 

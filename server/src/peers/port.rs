@@ -83,6 +83,7 @@ impl Port {
             streams_max: u32::MAX,
             ping_interval: Some(self.timeout),
             ping_timeout: Some(self.timeout),
+            request_budget: None,
         };
 
         let Port { services, peers, .. } = self;

@@ -17,7 +17,7 @@ use crate::config::{Config, Listen, ListenAddress, ListenUrl};
 use crate::credentials::{Passwords, Tokens};
 use crate::gateway::{Gate, GatewayLayer, Monitor, MonitoringLayer, Multiplexed, Pages, Starting};
 use crate::ids::Rng;
-use crate::metrics::Grpc;
+use crate::metrics::{Grpc, Requests};
 use crate::node::Node;
 use crate::readiness::Readiness;
 use crate::transport::authority::AuthorityFix;
@@ -66,6 +66,7 @@ pub fn serve_ports(
     servers: &mut Servers,
 ) -> Result<Ports, Error> {
     let readiness = starting.readiness.clone();
+    let limits = http_limits(config, Requests::new(&starting.registry));
     let for_monitoring = starting.clone();
     let ports = Ports {
         clients: Staged::new(move |request| starting.clone().respond(request)),
@@ -77,14 +78,14 @@ pub fn serve_ports(
         let connections = incoming(bound, ports.traffic.clone(), Some(readiness.clone()));
         let service = Gate { readiness: readiness.clone(), service: ports.clients.clone() };
         let stopping = stopped(stopping.clone());
-        servers.spawn(transport::serve(connections, threads.clone(), service, http_limits(config), stopping));
+        servers.spawn(transport::serve(connections, threads.clone(), service, limits.clone(), stopping));
     }
 
     for bound in listen(&config.listen, &config.listen.metrics, tls, "listen-metrics-urls")? {
         let connections = incoming(bound, Arc::default(), None);
         let service = ports.monitoring.clone();
         let stopping = stopped(stopping.clone());
-        servers.spawn(transport::serve(connections, Arc::default(), service, http_limits(config), stopping));
+        servers.spawn(transport::serve(connections, Arc::default(), service, limits.clone(), stopping));
     }
     Ok(ports)
 }
@@ -131,11 +132,12 @@ pub fn open_services(
         api_limits.message_bytes_max(),
     );
     let measured = api::MeasuredLayer::new(frontend.grpc);
+    let limited = api_limits.layer();
 
     // From the innermost layer to the outermost: a request passes them in the reverse order.
-    let service = authentication.layer(api_limits.message_size().layer(services));
+    let service = authentication.layer(limited.layer(services));
     let service = DeadlineLayer.layer(frontend.audit.layer(service));
-    let service = Multiplexed::new(measured.layer(service), api_limits.message_bytes_max(), stopping.clone());
+    let service = Multiplexed::new(measured.layer(service), limited.requests, stopping.clone());
     ports.clients.advance(gateway.layer(service));
 }
 
@@ -172,7 +174,7 @@ fn listen(
     Ok(listeners)
 }
 
-fn http_limits(config: &Config) -> HttpLimits {
+fn http_limits(config: &Config, meters: Requests) -> HttpLimits {
     HttpLimits {
         http1: true,
         connection_window: CONNECTION_WINDOW,
@@ -181,6 +183,7 @@ fn http_limits(config: &Config) -> HttpLimits {
         streams_max: config.limits.concurrent_streams_max,
         ping_interval: config.keepalive.interval,
         ping_timeout: config.keepalive.timeout,
+        request_budget: Some(memory::request_budget(&config.limits, meters)),
     }
 }
 

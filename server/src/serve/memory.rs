@@ -1,16 +1,27 @@
-//! Sizes of the caches and of the budget for responses. The other caches shrink with the one for
-//! values, so that one flag fits a member to a small machine. Each takes memory only as it is used.
+//! Sizes of the caches and of the budgets for requests and responses. The other caches shrink with
+//! the one for values, so that one flag fits a member to a small machine. Each takes memory only as it
+//! is used.
 
 use std::path::Path;
 
-use crate::budget::Budget;
+use crate::budget::{Budget, RequestBudget};
 use crate::config::Limits;
-use crate::metrics::Responses;
+use crate::metrics::{Requests, Responses};
+
+const BUDGET_BYTES_MAX: u64 = 256 << 20;
+
+/// Creates the request budget. By default, it is an eighth of the available memory.
+pub fn request_budget(limits: &Limits, meters: Requests) -> RequestBudget {
+    let memory = available_memory(|path| std::fs::read_to_string(path).ok()).unwrap_or(u64::MAX);
+    let default =
+        (memory / 8).min(BUDGET_BYTES_MAX).max(Limits::request_budget_min(limits.request_bytes_max as u64));
+
+    let bytes = limits.request_budget_bytes.unwrap_or(default);
+    RequestBudget::new(usize::try_from(bytes).unwrap_or(usize::MAX), meters)
+}
 
 /// Creates the response budget. Limits that are not configured are derived from available memory.
 pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
-    const BUDGET_BYTES_MAX: u64 = 256 << 20;
-
     // By default, all responses share an eighth of the memory, and a single one may use a quarter.
     let memory = available_memory(|path| std::fs::read_to_string(path).ok()).unwrap_or(u64::MAX);
     let shared = limits.response_budget_bytes.unwrap_or((memory / 8).min(BUDGET_BYTES_MAX));

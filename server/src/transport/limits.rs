@@ -9,6 +9,7 @@ use hyper_util::rt::TokioTimer;
 use hyper_util::server::conn::auto::Builder;
 
 use super::requests::RequestExecutor;
+use crate::budget::RequestBudget;
 
 /// Maximum number of requests that were cancelled before the server had read them. Everything that
 /// arrives during a pause of this process is read at once afterwards. A full socket buffer (6 MiB)
@@ -32,7 +33,7 @@ const HTTP1_IDLE_MAX: Duration = Duration::from_secs(2 * 3600);
 const UNBOUNDED: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// Limits that differ between listeners.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct HttpLimits {
     /// Serves HTTP/1 in addition to HTTP/2.
     pub http1: bool,
@@ -47,6 +48,8 @@ pub struct HttpLimits {
     pub ping_interval: Option<Duration>,
     /// Time to wait for a ping's response before the connection is closed. `None` means no limit.
     pub ping_timeout: Option<Duration>,
+    /// `None` for the connections of members.
+    pub request_budget: Option<RequestBudget>,
 }
 
 impl HttpLimits {

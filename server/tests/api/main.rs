@@ -17,6 +17,7 @@ mod metrics;
 mod primitives;
 mod registry;
 mod renewal;
+mod requests;
 mod responses;
 mod sessions;
 mod tls;

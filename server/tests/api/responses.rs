@@ -155,3 +155,49 @@ async fn delete_with_oversized_prev_kvs_deletes_nothing() {
     let keys = kv.range(RangeRequest { keys_only: true, ..list() }).await.unwrap().into_inner();
     assert_eq!(keys.kvs.len(), usize::from(KEYS));
 }
+
+#[tokio::test]
+async fn every_way_to_read_obeys_the_limit() {
+    let server = start("--max-response-bytes=1MiB").await;
+    let post = |path: &str, body: String| http::Request::post(path, &body).send(server.launch.client_port);
+    let succeed = |path: &str, body: String| assert_eq!(post(path, body).status, 200, "{path}");
+
+    // Each list has a little more than 1 MiB.
+    succeed("/v3/lease/grant", r#"{"ID":7,"TTL":600}"#.into());
+    let labels: serde_json::Value = (0..32).map(|key| (key.to_string(), "v".repeat(250))).collect();
+    for number in 0..140 {
+        let name = format!("{number:x<8000}");
+        succeed("/v3/kv/put", format!(r#"{{"key":"{}","lease":7}}"#, BASE64_STANDARD.encode(&name)));
+        succeed("/v3/auth/role/add", format!(r#"{{"name":"{name}"}}"#));
+        succeed("/v1/sessions/open", format!(r#"{{"ttl":600,"labels":{labels}}}"#));
+        let instance =
+            format!(r#""service":"s","id":"{number}","incarnation":"1","ttl_s":600,"labels":{labels}"#);
+        let endpoints = r#""endpoints":[{"host":"127.0.0.1","port":1}]"#;
+        succeed("/v1/registry/register", format!(r#"{{"registration":{{{instance},{endpoints}}}}}"#));
+    }
+
+    let put = r#"{"key":"YTA=","prev_kv":true}"#;
+    for (path, body) in [
+        ("/v3/kv/put", put.to_owned()),
+        ("/v3/kv/txn", format!(r#"{{"success":[{{"request_put":{put}}}]}}"#)),
+        ("/v3/kv/txn", r#"{"success":[{"request_put":{"key":"YTA=","ignore_value":true}}]}"#.into()),
+        ("/v3/lease/timetolive", r#"{"ID":7,"keys":true}"#.into()),
+        ("/v3/auth/role/list", String::new()),
+        ("/v1/sessions/list", r#"{"limit":1000}"#.into()),
+        ("/v1/registry/lookup", r#"{"services":{"service":"s"},"limit":1000}"#.into()),
+    ] {
+        let response = post(path, body);
+        assert_eq!(response.status, 429, "{path}");
+        assert!(response.body.contains("--max-response-bytes"), "{path}: {}", response.body);
+    }
+    for path in ["/v1/keys/a0", "/v1/prometheus/sd"] {
+        let request = http::Request { host: "localhost", ..http::Request::get(path) };
+        assert_eq!(request.send(server.launch.client_port).status, 429, "{path}");
+    }
+
+    // The refused puts have changed nothing, and a page is within the limit.
+    assert!(
+        post("/v3/kv/range", r#"{"key":"YTA=","keys_only":true}"#.into()).body.contains(r#""version":"1""#)
+    );
+    succeed("/v1/sessions/list", r#"{"limit":100}"#.into());
+}

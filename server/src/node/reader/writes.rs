@@ -1,7 +1,7 @@
-//! Reads within writes: ranges in transactions, and the previous values of deleted keys.
+//! Reads within writes: ranges in transactions, and the previous values of keys.
 
 use tenure_proto::etcdserverpb::request_op::Request;
-use tenure_proto::etcdserverpb::{RangeRequest, RequestOp};
+use tenure_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp};
 use tenure_proto::internal::Command;
 use tenure_proto::internal::command::Operation;
 use tenure_state::{Response, Scan, txn};
@@ -20,6 +20,7 @@ impl Reader {
             Some(Operation::DeleteRange(delete)) if delete.prev_kv => {
                 [vec![txn::deleted_range(delete)], Vec::new()]
             }
+            Some(Operation::Put(put)) if put.prev_kv => [vec![current_value(put)], Vec::new()],
             Some(Operation::Txn(txn)) => [collect_ranges(&txn.success), collect_ranges(&txn.failure)],
             _ => return Ok(()),
         };
@@ -63,6 +64,10 @@ impl Reader {
     }
 }
 
+fn current_value(put: &PutRequest) -> RangeRequest {
+    RangeRequest { key: put.key.clone(), ..RangeRequest::default() }
+}
+
 /// Collects the ranges that a transaction branch may read, including in nested transactions.
 fn collect_ranges(branch: &[RequestOp]) -> Vec<RangeRequest> {
     let mut found = Vec::new();
@@ -71,6 +76,9 @@ fn collect_ranges(branch: &[RequestOp]) -> Vec<RangeRequest> {
             Some(Request::RequestRange(range)) => found.push(range.clone()),
             Some(Request::RequestDeleteRange(delete)) if delete.prev_kv => {
                 found.push(txn::deleted_range(delete))
+            }
+            Some(Request::RequestPut(put)) if put.prev_kv || put.ignore_value => {
+                found.push(current_value(put))
             }
             Some(Request::RequestTxn(nested)) => {
                 found.extend(collect_ranges(&nested.success));

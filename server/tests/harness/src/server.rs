@@ -238,6 +238,14 @@ impl Server {
         self.child.as_ref().expect("the server is not running").id()
     }
 
+    /// Returns the most memory that the running server has had resident, in bytes. Mapped files do not
+    /// count, since a debug build's program is large. Returns `None` on systems other than Linux.
+    pub fn peak_memory(&self) -> Option<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
+        let kib = |name| status.split_once(name)?.1.split_whitespace().next()?.parse::<u64>().ok();
+        Some(kib("VmHWM:")?.saturating_sub(kib("RssFile:")?) << 10)
+    }
+
     /// Returns the whole log, across all restarts.
     pub fn log(&self) -> String {
         self.log_from(0)
