@@ -41,4 +41,9 @@ systemd-analyze security --no-pager --offline=true --threshold="$exposure_max" "
 }
 tail -n 1 "$unit/exposure"
 
+if grep -E '^(After|Requires|BindsTo)=.*tenured' examples/deploy/tenure-backup.service >&2; then
+  echo "deploy.sh: the backup must not wait for tenured.service, whose start has no time limit" >&2
+  exit 1
+fi
+
 "$cache/bin/python" .ci/deploy.py "$server" examples/deploy/kubernetes.yaml
