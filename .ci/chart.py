@@ -28,9 +28,18 @@ STOPPED = {
     },
 }
 
+
+def running(ready: int) -> Mapping[str, object]:
+    """Return a StatefulSet of three members, of which some are ready."""
+    return {"spec": {**STOPPED["spec"], "replicas": 3}, "status": {"readyReplicas": ready} if ready else {}}
+
+
 #: Kind, name and fields of the objects in the namespace. Each release is in another state.
 OBJECTS: list[tuple[str, str, Mapping[str, object]]] = [
     ("StatefulSet", "installed", STOPPED),
+    ("StatefulSet", "healthy", running(3)),
+    ("StatefulSet", "degraded", running(2)),
+    ("StatefulSet", "down", running(0)),
     ("PersistentVolumeClaim", "data-uninstalled-0", {}),
     ("PersistentVolumeClaim", "data-uninstalled-4", {}),
     ("StatefulSet", "restoring", STOPPED),
@@ -61,6 +70,18 @@ CASES = [
     ("installed", "members=1,clusterState=existing", False, "cannot change members from 3 to 1"),
     ("installed", "members=4,clusterState=existing", True, "--initial-cluster-state=existing"),
     ("installed", "members=2,clusterState=existing", True, "replicas: 2"),
+    ("fresh", "updateStrategy=Recreate", False, "updateStrategy must be"),
+    ("fresh", "oneMemberPerNode=true", True, "podAntiAffinity"),
+    ("healthy", "updateStrategy=null,repairRevision=null,oneMemberPerNode=null", True, "RollingUpdate"),
+    ("healthy", "members=4,clusterState=existing", True, "replicas: 4"),
+    ("degraded", "tag=next", False, "only 2 of 3 members are ready"),
+    ("degraded", "updateStrategy=null,repairRevision=null", False, "--set repairRevision=1"),
+    ("degraded", "members=4,clusterState=existing", False, "only 2 of 3 members are ready"),
+    ("degraded", "repairRevision=1", True, "replicas: 3"),
+    ("degraded", "repairRevision=7", False, "only 2 of 3 members are ready"),
+    ("degraded", "updateStrategy=OnDelete", True, "type: OnDelete"),
+    ("degraded", "members=2,clusterState=existing", True, "replicas: 2"),
+    ("down", "tag=next", True, "replicas: 3"),
     ("fresh", RESTORE, True, "replicas: 0"),
     ("fresh", RESTORE, True, "helm.sh/resource-policy: keep"),
     ("fresh", f"{RESTORE},backup.schedule=@daily", True, "suspend: true"),

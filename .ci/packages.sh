@@ -125,10 +125,10 @@ dpkg-deb --extract "dist/tenure_${version}_amd64.deb" "$home/current"
 server="$home/current/usr/bin/tenured"
 .ci/deploy.sh "$server" > /dev/null
 helm="$cache/packages-2/bin/helm"
-"$helm" template tenure "dist/tenure-$version.tgz" > "$home/chart.yaml"
+"$helm" template tenure "dist/tenure-$version.tgz" --set updateStrategy=OnDelete > "$home/chart.yaml"
 "$cache/deploy/bin/python" .ci/deploy.py "$server" "$home/chart.yaml"
 "$cache/deploy/bin/python" .ci/same.py "$home/chart.yaml" examples/deploy/kubernetes.yaml
-"$helm" template other examples/deploy/chart --set members=5 --set storage.class=fast \
+"$helm" template other examples/deploy/chart --set members=5,oneMemberPerNode=true --set storage.class=fast \
   --set backup.schedule=@hourly --set backup.claim=backups > "$home/other.yaml"
 "$cache/deploy/bin/python" .ci/deploy.py "$server" "$home/other.yaml"
 "$helm" template other examples/deploy/chart --set storage.class=fast,clusterState=existing \

@@ -17,6 +17,9 @@
 #   kubectl apply -f kubernetes.yaml
 #
 # root.crt and root.key belong to the administrator.
+#
+# Applying a change restarts no member. Evict the pods afterwards, as docs/operating.md describes
+# under "Restart the members".
 apiVersion: v1
 kind: Service
 metadata:
@@ -73,8 +76,9 @@ spec:
   serviceName: tenure-members
   # Starts all members at once. The first one would otherwise wait for the others forever.
   podManagementPolicy: Parallel
+  # A rolling update of parallel pods would stop a member although another one is down.
   updateStrategy:
-    type: RollingUpdate
+    type: OnDelete
   selector:
     matchLabels: *labels
   template:
@@ -95,7 +99,14 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
-      # Two members on one machine would fail together.
+      # With three machines or more, enable this. It never puts two members on one machine.
+      # affinity:
+      #   podAntiAffinity:
+      #     requiredDuringSchedulingIgnoredDuringExecution:
+      #       - topologyKey: kubernetes.io/hostname
+      #         labelSelector:
+      #           matchLabels: *labels
+      # Spreads the members evenly. With fewer machines than members, some share one and fail together.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

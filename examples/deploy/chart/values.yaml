@@ -3,6 +3,17 @@ members: 3
 # With `new`, members without data may found a cluster. With `existing`, they only join one.
 clusterState: new
 
+# With `RollingUpdate`, an upgrade restarts the members, and is refused while one is not ready.
+# With `OnDelete`, you restart them as docs/operating.md describes. Choose that for Argo CD and other
+# users of `helm template`, under which the chart cannot see the members.
+updateStrategy: RollingUpdate
+# Allows one upgrade although a member is not ready. The refusal names the number to set.
+repairRevision: 0
+
+# Never puts two members on one machine, where they would fail together. It needs a machine for each
+# member. Otherwise, the members are spread evenly over the machines that exist.
+oneMemberPerNode: false
+
 # History to keep, for `tenure undo` and watches. It must fit into the quota (2 GiB by default).
 # 0 keeps all of it, for clients that compact by themselves.
 history: 24h

@@ -10,6 +10,11 @@
 {{- fail (printf "clusterState must be new or existing, got %v" $state) }}
 {{- end }}
 
+{{- $strategy := .Values.updateStrategy | default "RollingUpdate" }}
+{{- if not (has $strategy (list "RollingUpdate" "OnDelete")) }}
+{{- fail (printf "updateStrategy must be RollingUpdate or OnDelete, got %v" $strategy) }}
+{{- end }}
+
 {{- /*
 New pods with another --initial-cluster could found a second cluster behind the same service. The
 installed size is read from that flag, because `kubectl scale` may have changed the replicas.
@@ -32,6 +37,18 @@ installed size is read from that flag, because `kubectl scale` may have changed 
 {{- $step := sub $members $installed }}
 {{- if and (ne $step 0) (or (ne $state "existing") (gt $step 1) (lt $step -1)) }}
 {{- fail (printf "cannot change members from %d to %d: run `tenure member add` or `tenure member remove` for one member, then change members by one and set clusterState=existing; see docs/operating.md" $installed $members) }}
+{{- end }}
+
+{{- /*
+A rolling update of parallel pods stops the last one whatever the state of the others, and ignores
+the disruption budget. A pod that this upgrade removes need not be ready, and if none is, there is no
+quorum to lose. The override names one revision, so that --reuse-values does not keep it in force.
+*/}}
+{{- $ready := int ($statefulSet.status).readyReplicas }}
+{{- $staying := min $members (int $statefulSet.spec.replicas) }}
+{{- $isRepair := eq (int .Values.repairRevision) .Release.Revision }}
+{{- if and (eq $strategy "RollingUpdate") (gt $ready 0) (lt $ready $staying) (not $isRepair) }}
+{{- fail (printf "only %d of %d members are ready, and an upgrade would stop another one: repair the member first, or if this upgrade is the repair, add --set repairRevision=%d; see docs/operating.md" $ready $staying .Release.Revision) }}
 {{- end }}
 {{- end }}
 

@@ -68,7 +68,7 @@ spec:
   # Starts all members at once. The first one would otherwise wait for the others forever.
   podManagementPolicy: Parallel
   updateStrategy:
-    type: RollingUpdate
+    type: {{ .Values.updateStrategy | default "RollingUpdate" }}
   selector:
     matchLabels: *labels
   template:
@@ -89,7 +89,15 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
-      # Two members on one machine would fail together.
+      {{- if .Values.oneMemberPerNode }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: *labels
+      {{- end }}
+      # Spreads the members evenly. With fewer machines than members, some share one and fail together.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
