@@ -1,6 +1,7 @@
 //! Tests failures that leave a member running, with the server's default flags. All times are
 //! simulated.
 
+mod false_alarms;
 mod slow_apply;
 
 use std::sync::mpsc;

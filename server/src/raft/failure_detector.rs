@@ -7,22 +7,31 @@
 //! firewall that resets and rejects connections looks like an ended process, and a proxy hides one.
 //! A leader that is restarted before the voters have tried to connect tells them so itself.
 //!
-//! Each voter grants an early vote only if it has been refused itself. So a leader that a majority
-//! can reach stays, whatever a single member believes.
+//! A member that was refused *suspects* the leader, until it can reach the leader again or an
+//! election timeout has passed. Meanwhile it grants votes despite the leader's lease, and asks the
+//! voters for pre-votes. It campaigns only once a quorum has granted them. So a leader that a
+//! majority can reach stays, whatever a single member believes.
+//!
+//! openraft learns nothing of a suspicion. It could drop the leader's lease, but would not restore
+//! it for the rest of the term, so that false alarms would add up.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, ready};
+use futures::stream::{self, FuturesUnordered, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::Fatal;
-use openraft::raft::TransferLeaderRequest;
+use openraft::errors::{Fatal, RaftError};
+use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
+use parking_lot::Mutex;
 use tenure_data::ids::MemberId;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use super::Raft;
 use super::network::{self, Inbound};
-use super::types::{TypeConfig, Vote};
+use super::types::{Membership, TypeConfig, Vote};
 use crate::peers::Peers;
 
 /// Number of attempts to connect. The kernel may close a process's port some time after its
@@ -41,6 +50,9 @@ const STAGGER_DIVISOR: u32 = 10;
 pub struct FailureDetector {
     stream_ended: mpsc::Sender<()>,
     resigned: mpsc::Sender<Vote>,
+    raft: Raft,
+    /// The vote of the leader that is suspected.
+    suspected: Arc<Mutex<Option<Vote>>>,
 }
 
 /// Triggers a check of the leader when it is dropped.
@@ -58,6 +70,9 @@ impl FailureDetector {
     pub fn start(raft: Raft, peers: Peers, inbound: Inbound) -> FailureDetector {
         let (stream_ended, mut streams) = mpsc::channel(1);
         let (resigned, mut resignations) = mpsc::channel(1);
+        let detector =
+            FailureDetector { stream_ended, resigned, raft: raft.clone(), suspected: Arc::default() };
+        let suspected = detector.suspected.clone();
 
         tokio::spawn(async move {
             loop {
@@ -67,13 +82,41 @@ impl FailureDetector {
                     vote = wait_for_leader_exit(&raft, &peers, &mut streams) => vote,
                 };
                 let Some(leader_vote) = leader_vote else { return };
-                let replaced = replace_leader(&raft, &peers, leader_vote, inbound.is_stalled()).await;
-                if replaced.is_err() {
-                    return;
-                }
+
+                *suspected.lock() = Some(leader_vote);
+                replace_leader(&raft, &peers, &inbound, leader_vote).await;
+                *suspected.lock() = None;
             }
         });
-        FailureDetector { stream_ended, resigned }
+        detector
+    }
+
+    /// Responds to a request for a vote. The lease of a suspected leader does not count.
+    pub async fn vote(
+        &self,
+        mut request: VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+        // Candidates of earlier versions do not mark their requests themselves.
+        let vote = self.raft.metrics().borrow_watched().vote;
+        request.leadership_transfer |= self.suspects(vote);
+        self.raft.vote(request).await
+    }
+
+    /// Responds to a request for a pre-vote. The lease of a suspected leader does not count.
+    pub async fn pre_vote(
+        &self,
+        request: VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+        let mut response = self.raft.pre_vote(request.clone()).await?;
+
+        let is_eligible = request.vote.leader_id.term > response.vote.leader_id.term
+            && request.last_log_id >= response.last_log_id;
+        response.vote_granted |= is_eligible && self.suspects(response.vote);
+        Ok(response)
+    }
+
+    fn suspects(&self, leader_vote: Vote) -> bool {
+        *self.suspected.lock() == Some(leader_vote)
     }
 
     /// Returns a guard for an inbound stream. Dropping it triggers a check of the leader.
@@ -92,10 +135,7 @@ impl FailureDetector {
 /// hold an election immediately. Campaigns itself if none of them does, as with older versions.
 pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<(), Fatal<TypeConfig>> {
     let stored = raft.with_raft_state(|state| state.membership_state.effective().clone()).await?;
-    let voters: Vec<u64> = stored.membership().voter_ids().filter(|id| *id != peers.local_id().0).collect();
-    for (id, peer) in stored.membership().nodes().filter(|(id, _)| voters.contains(id)) {
-        peers.set_addresses(*id, &peer.peer_urls);
-    }
+    let voters = other_voters(&peers, stored.membership());
     join_all(voters.iter().map(|voter| network::resign(&peers, *voter, vote))).await;
 
     // Give each voter time to campaign first. A changed vote means that one of them has.
@@ -106,6 +146,15 @@ pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<()
         raft.trigger().elect(pre_vote).await?;
     }
     Ok(())
+}
+
+/// Returns the voters except this member, and tells `peers` their addresses.
+fn other_voters(peers: &Peers, membership: &Membership) -> Vec<u64> {
+    let voters: Vec<u64> = membership.voter_ids().filter(|id| *id != peers.local_id().0).collect();
+    for (id, peer) in membership.nodes().filter(|(id, _)| voters.contains(id)) {
+        peers.set_addresses(*id, &peer.peer_urls);
+    }
+    voters
 }
 
 /// Probes the leader each time an inbound stream ends. Returns the leader's vote once the leader
@@ -139,17 +188,12 @@ async fn has_exited(peers: &Peers, leader: u64) -> bool {
     false
 }
 
-/// Starts an early election after the leader has exited: drops the leader lease, then campaigns
-/// after a staggered delay. Gives up after one election timeout, when a normal election starts.
-async fn replace_leader(
-    raft: &Raft,
-    peers: &Peers,
-    leader_vote: Vote,
-    stalled: bool,
-) -> Result<(), Fatal<TypeConfig>> {
+/// Tries to replace a suspected leader. Returns when an election has begun, when the leader turns
+/// out to run, or after one election timeout, when a normal election starts.
+async fn replace_leader(raft: &Raft, peers: &Peers, inbound: &Inbound, leader_vote: Vote) {
     // A changed vote means that another election has already begun.
     if raft.metrics().borrow_watched().vote != leader_vote {
-        return Ok(());
+        return;
     }
 
     let leader = leader_vote.leader_id.node_id;
@@ -158,36 +202,88 @@ async fn replace_leader(
         "the leader's process has ended, or a firewall rejects connections to it; starting an election"
     );
 
-    // openraft drops a leader's lease when the leader resigns, so submit a resignation without a
-    // successor on the leader's behalf.
-    let resignation = TransferLeaderRequest::new(leader_vote, leader, None);
-    // A refusal means that there is a new leader already.
-    let _ = raft.handle_transfer_leader(resignation).await?;
-
-    // Voters campaign in the order of their IDs. Learners and stalled members do not campaign.
-    let voters: Vec<u64> = raft.voter_ids().filter(|id| *id != leader).collect();
-    let rank = voters.iter().position(|id| *id == peers.local_id().0);
-    let Some(rank) = rank.filter(|_| !stalled) else { return Ok(()) };
-
-    let election_timeout = peers.response_timeout();
-    let mut delay = election_timeout / DETECTION_DIVISOR + election_timeout / STAGGER_DIVISOR * rank as u32;
-
-    let campaign = async {
-        while !wait_for_new_vote(raft, leader_vote, delay).await {
-            let pre_vote = true;
-            raft.trigger().elect(pre_vote).await?;
-            delay = election_timeout / STAGGER_DIVISOR * voters.len() as u32;
+    let campaign_and_wait = async {
+        // A member with a stalled disk only votes.
+        if !inbound.is_stalled() {
+            campaign(raft, peers, leader_vote).await;
         }
-        Ok(())
+        std::future::pending().await
     };
-    timeout(election_timeout, campaign).await.unwrap_or(Ok(()))
+    tokio::select! {
+        biased;
+        () = wait_for_new_vote(raft, leader_vote) => {}
+        () = wait_for_leader_return(peers, inbound, leader) => {
+            tracing::info!(leader = %MemberId(leader), "the leader is reachable again; no election is needed");
+        }
+        () = sleep(peers.response_timeout()) => {}
+        () = campaign_and_wait => {}
+    }
 }
 
-/// Waits until this member has voted for or follows another leader. Returns false if that takes
-/// longer than `max_wait`.
-async fn wait_for_new_vote(raft: &Raft, leader_vote: Vote, max_wait: Duration) -> bool {
+/// Asks for pre-votes until a quorum grants them, then starts an election. The voters take turns in
+/// the order of their IDs. Does nothing on a learner.
+async fn campaign(raft: &Raft, peers: &Peers, leader_vote: Vote) {
+    let local_id = peers.local_id().0;
+    let voters: Vec<u64> = raft.voter_ids().filter(|id| *id != leader_vote.leader_id.node_id).collect();
+    let Some(rank) = voters.iter().position(|id| *id == local_id) else { return };
+
+    let turn = peers.response_timeout() / STAGGER_DIVISOR;
+    let first_delay = peers.response_timeout() / DETECTION_DIVISOR + turn * rank as u32;
+    let period = turn * voters.len() as u32;
+    let turns = stream::unfold(first_delay, |delay| async move {
+        sleep(delay).await;
+        Some(((), period))
+    });
+
+    // Rounds overlap, so that neither a distant nor a hung voter delays the next one.
+    let rounds =
+        turns.map(|()| wins_pre_vote(raft, peers, leader_vote)).buffer_unordered(STAGGER_DIVISOR as usize);
+    rounds.any(ready).await;
+
+    // Submit a transfer on the leader's behalf, which openraft ignores if the vote has changed.
+    // After a failure, the election timeout applies.
+    let _ = raft.handle_transfer_leader(TransferLeaderRequest::new(leader_vote, local_id, None)).await;
+}
+
+/// Returns whether a quorum would elect this member as the successor of the suspected leader.
+async fn wins_pre_vote(raft: &Raft, peers: &Peers, leader_vote: Vote) -> bool {
+    let local_id = peers.local_id().0;
+    let stored = raft.metrics().borrow_watched().membership_config.clone();
+    let last_log_id = raft.data_metrics().borrow_watched().last_log;
+    let request = &VoteRequest::new(Vote::new(leader_vote.leader_id.term + 1, local_id), last_log_id);
+
+    let mut responses: FuturesUnordered<_> = other_voters(peers, stored.membership())
+        .into_iter()
+        .filter(|voter| *voter != leader_vote.leader_id.node_id)
+        .map(|voter| async move { network::grants_pre_vote(peers, voter, request).await.then_some(voter) })
+        .collect();
+
+    let mut granted = BTreeSet::from([local_id]);
+    let is_quorum = |granted: &BTreeSet<u64>| {
+        let mut configurations = stored.membership().get_joint_config().iter();
+        configurations.all(|voters| voters.intersection(granted).count() > voters.len() / 2)
+    };
+    while !is_quorum(&granted) {
+        let Some(voter) = responses.next().await else { return false };
+        granted.extend(voter);
+    }
+    true
+}
+
+/// Waits until the leader sends a heartbeat and no longer refuses connections. Neither suffices: a
+/// heartbeat can outlive its sender, and a restarted leader accepts connections.
+async fn wait_for_leader_return(peers: &Peers, inbound: &Inbound, leader: u64) {
+    loop {
+        inbound.next_heartbeat().await;
+        if !peers.refuses_connections(leader).await {
+            return;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Waits until this member has voted for or follows another leader, or consensus has ended.
+async fn wait_for_new_vote(raft: &Raft, leader_vote: Vote) {
     let mut metrics = raft.server_metrics();
-    let replaced =
-        async { while metrics.borrow_watched().vote == leader_vote && metrics.changed().await.is_ok() {} };
-    timeout(max_wait, replaced).await.is_ok()
+    while metrics.borrow_watched().vote == leader_vote && metrics.changed().await.is_ok() {}
 }

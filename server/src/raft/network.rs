@@ -321,6 +321,18 @@ pub async fn resign(peers: &Peers, voter: u64, vote: Vote) {
     let _ = tokio::time::timeout(peers.response_timeout(), call).await;
 }
 
+/// Asks `voter` for a pre-vote. Returns false if it does not respond within an election timeout.
+pub async fn grants_pre_vote(peers: &Peers, voter: u64, request: &VoteRequest<TypeConfig>) -> bool {
+    let Some(channel) = peers.channel(voter, Lane::Control) else { return false };
+    let is_pre_vote = true;
+    let request = message::encode_ballot_request(request, is_pre_vote);
+    let mut client = ReplicationClient::new(channel);
+
+    let call = client.ballot(peers.request_to(voter, request));
+    let response = tokio::time::timeout(peers.response_timeout(), call).await;
+    matches!(response, Ok(Ok(response)) if response.get_ref().granted)
+}
+
 /// Returns the error for a stream of entries that worked and then broke.
 fn stream_error(target: u64, reason: impl std::fmt::Display) -> RPCError<TypeConfig> {
     Unreachable::from_string(format!("the stream of entries to member {target:x} ended: {reason}")).into()

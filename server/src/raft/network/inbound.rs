@@ -49,6 +49,12 @@ impl Inbound {
         Disk::stalled(&self.contacts.lock().disks, self.election_timeout.as_millis() as u64).is_some()
     }
 
+    /// Waits for the next heartbeat of the current leader.
+    pub async fn next_heartbeat(&self) {
+        // This cannot fail while `self` holds the sender.
+        let _ = self.latest.subscribe().changed().await;
+    }
+
     /// Validates an append request against the local log, and records the contact with the leader.
     pub(super) fn check_request(&self, request: &Request) -> io::Result<()> {
         if let Some(failure) = self.guard.failure() {

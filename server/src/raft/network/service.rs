@@ -140,8 +140,11 @@ impl Replication for Service {
             return Err(self.stopped(failure));
         }
 
-        let response =
-            if is_pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
+        let response = if is_pre_vote {
+            self.detector.pre_vote(request).await
+        } else {
+            self.detector.vote(request).await
+        };
         let response = response.map_err(|error| self.stopped(error))?;
         Ok(Response::new(message::encode_ballot_response(&response)))
     }
