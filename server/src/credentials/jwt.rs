@@ -236,8 +236,7 @@ fn read_signing_key(path: &Path, scheme: SignatureScheme) -> Result<Arc<dyn Sign
         format!("{} is not a valid private key for this sign-method: {cause}", path.display())
     };
     let key = PrivateKeyDer::from_pem_slice(&read_file(path)?).map_err(|error| invalid(error.to_string()))?;
-    let key =
-        rustls::crypto::ring::sign::any_supported_type(&key).map_err(|error| invalid(error.to_string()))?;
+    let key = tenure_tls::load_private_key(&key).map_err(|error| invalid(error.to_string()))?;
 
     match key.choose_scheme(&[scheme]) {
         Some(_) => Ok(key),

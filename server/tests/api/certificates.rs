@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateRevocationListDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ServerConfig, ServerConnection};
 use tempfile::TempDir;
 use tenure_harness::{CertificateAuthority, Launch, NEWEST, Server, cfssl_dir, eventually};
-use tenure_tls::{Revocations, TrustStore, Verifier};
+use tenure_tls::{Certificate, Revocations, TrustStore, Verifier};
 
 use Verdict::*;
 
@@ -102,16 +102,45 @@ const CERTIFICATES: &[(&str, Verdict)] = &[
     ("chain", Accepted),
     ("chain-missing", Refused("an intermediate certificate is missing")),
     ("chain-of-two", Accepted),
-    ("chain-expired", Refused("an intermediate certificate has expired")),
-    ("chain-future", Refused("an intermediate certificate is not valid yet")),
+    ("chain-expired", Refused("\"CN=chain-expired-ca\" expired on")),
+    ("chain-future", Refused("\"CN=chain-future-ca\" is not valid before")),
     ("chain-root-expired", Refused("\"CN=root-expired-ca\" expired on")),
     ("chain-not-ca", Refused("is not a CA")),
     ("chain-no-cert-sign", Refused("lacks keyCertSign")),
     ("chain-server-usage", ServerOnly("extended key usage")),
     ("chain-too-long", Refused("path length")),
-    ("chain-critical-policy", Unsupported("its direct issuer is in the CA file")),
-    ("chain-version-1", Unsupported("its direct issuer is in the CA file")),
+    ("chain-critical-policy", Accepted),
+    ("chain-explicit-policy", Unsupported("requires an explicit policy")),
+    ("chain-version-1", CallerOnly("not valid for any names")),
+    ("chain-ca-as-leaf", Accepted),
+    ("chain-renewed", Accepted),
+    ("chain-by-version-1", Refused("\"CN=version-1\" is not a CA")),
+    ("chain-impostor", Refused("has a different key")),
+    ("chain-forged", Refused("has a different key")),
     ("chain-trusted", Accepted),
+    // Name constraints.
+    ("names-permitted", Accepted),
+    ("dns-outside", Refused("do not permit \"DNSName(evilcorp.test)")),
+    ("dns-excluded", Refused("exclude \"DNSName(a.HR.corp.test)")),
+    ("dns-wildcard", Refused("exclude \"DNSName(*.corp.test)")),
+    ("dns-final-dot", Refused("cannot be checked against")),
+    ("uri-outside", Refused("do not permit \"URI(")),
+    ("uri-parent", Refused("do not permit \"URI(")),
+    ("uri-excluded", Refused("exclude \"URI(")),
+    ("uri-without-host", Refused("cannot be checked against")),
+    ("email-outside", Refused("do not permit \"RFC822Name(")),
+    ("email-excluded", Refused("exclude \"RFC822Name(")),
+    ("ip-excluded", Refused("exclude \"10.1.2.3")),
+    ("ip-mapped", Refused("exclude \"10.1.2.3")),
+    ("names-below-two", Refused("\"CN=names-ca\" do not permit")),
+    ("names-malformed", Refused("are malformed")),
+    ("other-name-absent", Accepted),
+    ("other-name", Unsupported("cannot be checked against \"OtherName(")),
+    ("directory-permitted", Accepted),
+    ("directory-outside", Unsupported("do not permit \"DirectoryName(O=other")),
+    // String types.
+    ("name-t61", Accepted),
+    ("name-bmp", Accepted),
     // cfssl.
     ("cfssl-256", Accepted),
     ("cfssl-521", Accepted),
@@ -166,8 +195,41 @@ fn tenure_accepts_and_rejects_the_expected_certificates() {
 }
 
 #[test]
-fn refusals_name_their_reason() {
-    assert_reasons(&Files::create());
+fn library_reads_all_forms_and_explains_its_refusals() {
+    let files = Files::create();
+    assert_reasons(&files);
+    assert_encodings_are_read(&files);
+    assert_search_is_bounded(&files);
+}
+
+fn assert_encodings_are_read(files: &Files) {
+    for name in ["name-t61", "name-bmp"] {
+        let pair = files.key_pair(name);
+        assert_eq!(Certificate::parse(&pair.cert[0]).unwrap().common_name().as_deref(), Some("zoë_1"));
+    }
+
+    for name in ["ordinary", "key-P-384"] {
+        for form in ["bare-sec1", "bare-pkcs8", "compressed"] {
+            let key = files.read(&format!("{name}.{form}"));
+            assert!(tenure_tls::parse_key_pair(files.key_pair(name).cert, &key).is_ok(), "{name}.{form}");
+            assert!(tenure_tls::parse_key_pair(files.key_pair("chain").cert, &key).is_err());
+
+            // The Rust library passes this form to tonic, which uses plain ring.
+            let completed = tenure_tls::complete_key_pem(String::from_utf8(key).unwrap());
+            let completed = PrivateKeyDer::from_pem_slice(completed.as_bytes()).unwrap();
+            let provider = rustls::crypto::ring::default_provider();
+            assert!(CertifiedKey::from_der(files.key_pair(name).cert, completed, &provider).is_ok());
+        }
+    }
+}
+
+fn assert_search_is_bounded(files: &Files) {
+    let verifier = Verifier::new(Arc::new(TrustStore::from_pem(&files.read("trusted.pem")).unwrap()));
+    let chain = files.key_pair("chain-forged").cert;
+
+    let intermediates: Vec<_> = chain[1..].iter().cycle().take(200).cloned().collect();
+    let error = verifier.verify_client_cert(&chain[0], &intermediates, UnixTime::now()).unwrap_err();
+    assert!(tenure_tls::explain(&error).contains("too many CAs"), "{error}");
 }
 
 #[test]
@@ -241,8 +303,8 @@ fn assert_table(files: &Files, program: &Path, is_etcd: bool) {
     let founders: Vec<_> = (0..4).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let _caller = files.start_founder(program, &founders);
     for (name, verdict) in CERTIFICATES {
-        // This test cannot sign with these keys, and version 1 has no names to verify a server by.
-        if ["key-P-521", "key-1024", "chain-version-1"].contains(name) {
+        // This test cannot sign with these keys.
+        if ["key-P-521", "key-1024"].contains(name) {
             continue;
         }
         let accepted = is_accepted_by_caller(&founders, files.key_pair(name));

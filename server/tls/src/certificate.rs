@@ -6,9 +6,10 @@ use std::time::Duration;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::{CertificateError, Error};
-use x509_parser::prelude::{ASN1Time, GeneralName, X509Certificate, X509Error, X509Version};
+use x509_parser::prelude::{ASN1Time, GeneralName, ParsedExtension, X509Certificate, X509Error, X509Version};
 use x509_parser::public_key::PublicKey;
 
+use crate::der;
 use crate::errors::refusal;
 
 /// The prefix 2.5.29 of the standard extensions' object identifiers, in DER.
@@ -57,8 +58,8 @@ impl<'a> Certificate<'a> {
     }
 
     /// Returns the last common name of the subject, as Go does.
-    pub fn common_name(&self) -> Option<&str> {
-        let name = self.0.subject().iter_common_name().last()?.as_str().ok()?;
+    pub fn common_name(&self) -> Option<String> {
+        let name = der::text(self.0.subject().iter_common_name().last()?.attr_value())?;
         (!name.is_empty()).then_some(name)
     }
 
@@ -82,11 +83,9 @@ impl<'a> Certificate<'a> {
 
     /// Returns the IP addresses among the subject alternative names.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.alternative_names().iter().filter_map(|name| {
-            let GeneralName::IPAddress(bytes) = name else { return None };
-            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-            let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok()?;
-            Some(address.to_canonical())
+        self.alternative_names().iter().filter_map(|name| match name {
+            GeneralName::IPAddress(bytes) => address(bytes),
+            _ => None,
         })
     }
 
@@ -117,9 +116,13 @@ impl<'a> Certificate<'a> {
         }
     }
 
-    fn alternative_names(&self) -> &[GeneralName<'a>] {
+    pub(crate) fn alternative_names(&self) -> &[GeneralName<'a>] {
         let extension = self.0.subject_alternative_name().ok().flatten();
         extension.map_or(&[], |extension| &extension.value.general_names)
+    }
+
+    pub(crate) fn is_self_issued(&self) -> bool {
+        self.0.subject().as_raw() == self.0.issuer().as_raw()
     }
 
     pub(crate) fn public_key(&self) -> SubjectPublicKeyInfoDer<'a> {
@@ -152,6 +155,25 @@ impl<'a> Certificate<'a> {
 
         self.check_extensions()?;
         if self.allows(usage)? { Ok(()) } else { Err(CertificateError::InvalidPurpose.into()) }
+    }
+
+    /// Checks the additional rules for an issuer that is not in the CA file.
+    pub(crate) fn check_as_intermediate(&self) -> Result<(), Error> {
+        let refuse = |reason: &str| Err(refusal(format!("the intermediate {} {reason}", self.subject())));
+        if self.0.version() != X509Version::V3 {
+            return refuse("is not a CA: it lacks X.509 version 3");
+        }
+
+        // Policies are not evaluated, so a CA that insists on them cannot be obeyed.
+        let requires_policy =
+            self.0.iter_extensions().filter(|extension| extension.critical).any(|extension| {
+                matches!(extension.parsed_extension(), ParsedExtension::PolicyConstraints(constraints)
+                if constraints.require_explicit_policy.is_some())
+            });
+        if requires_policy {
+            return refuse("requires an explicit policy, which is not supported; add it to the CA file");
+        }
+        Ok(())
     }
 
     /// Checks that the certificate may sign a chain that has `cas_below` further CAs.
@@ -218,6 +240,13 @@ impl<'a> Certificate<'a> {
         };
         Ok(is_listed || extension.value.any)
     }
+}
+
+/// Decodes the IP address in a subject alternative name.
+pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?;
+    Some(address.to_canonical())
 }
 
 fn malformed(_: X509Error) -> Error {

@@ -68,8 +68,7 @@ impl Revocations {
 /// example, encodes a CA's name anew when it writes a list.
 fn normalize(name: &X509Name<'_>) -> String {
     let attributes = name.iter_attributes().map(|attribute| {
-        let value = String::from_utf8_lossy(attribute.as_slice());
-        format!("{}={:?}", attribute.attr_type(), value.trim().to_lowercase())
+        format!("{}={}", attribute.attr_type(), crate::der::comparable_text(attribute.attr_value()))
     });
     attributes.collect::<BTreeSet<_>>().into_iter().collect()
 }

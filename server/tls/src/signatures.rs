@@ -13,8 +13,10 @@ use rustls::pki_types::alg_id::{
 use rustls::pki_types::{AlgorithmIdentifier, InvalidSignature, SignatureVerificationAlgorithm};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 use webpki::RawPublicKeyEntity;
+use x509_parser::asn1_rs::{FromDer, Oid};
 
 use crate::certificate::Certificate;
+use crate::errors::refusal;
 
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
@@ -25,7 +27,7 @@ static P521_SHA384: Ecdsa = Ecdsa { curve: ECDSA_P521, id: ECDSA_SHA384, hash: &
 static P521_SHA512: Ecdsa = Ecdsa { curve: ECDSA_P521, id: ECDSA_SHA512, hash: &SHA512, verify: verify_p521 };
 
 /// The algorithms for signatures of certificates.
-pub(crate) static ALGORITHMS: LazyLock<Vec<Algorithm>> = LazyLock::new(|| {
+static ALGORITHMS: LazyLock<Vec<Algorithm>> = LazyLock::new(|| {
     let added: [Algorithm; 5] = [&P256_SHA512, &P384_SHA512, &P521_SHA256, &P521_SHA384, &P521_SHA512];
     [ring_algorithms().all, &added[..]].concat()
 });
@@ -81,9 +83,30 @@ pub(crate) fn verify_handshake(
     }
 }
 
-pub(crate) fn is_signed_by(certificate: &Certificate<'_>, issuer: &Certificate<'_>) -> bool {
-    let certificate = &certificate.0;
-    verifies(&ALGORITHMS, issuer, certificate.tbs_certificate.as_ref(), &certificate.signature_value.data)
+/// Verifies that the key of `issuer` signed `certificate`, with the algorithm that this names.
+pub(crate) fn verify_certificate(
+    certificate: &Certificate<'_>,
+    issuer: &Certificate<'_>,
+) -> Result<(), Error> {
+    let signed = &certificate.0.tbs_certificate;
+    let is_named = |algorithm: &Algorithm| {
+        Oid::from_der(&algorithm.signature_alg_id()).is_ok_and(|(_, oid)| oid == signed.signature.algorithm)
+    };
+    let algorithms: Vec<_> = ALGORITHMS.iter().copied().filter(is_named).collect();
+    if algorithms.is_empty() {
+        return Err(refusal(
+            "unsupported signature algorithm; use SHA-256, SHA-384 or SHA-512 with RSA, P-256, P-384 or \
+             P-521, or use Ed25519",
+        ));
+    }
+
+    let signature = &certificate.0.signature_value;
+    let is_well_formed = signed.signature == certificate.0.signature_algorithm && signature.unused_bits == 0;
+    if is_well_formed && verifies(&algorithms, issuer, signed.as_ref(), &signature.data) {
+        Ok(())
+    } else {
+        Err(CertificateError::BadSignature.into())
+    }
 }
 
 /// Returns whether the key of `signer` signed `message` with one of `algorithms`.

@@ -1,65 +1,54 @@
 //! Trusted certificates, and the verification of a chain against them.
 //!
-//! webpki builds the path, and checks its signatures and name constraints. It knows only the name
-//! and the key of a trusted certificate, so each path that it finds must also pass the rules in
-//! `certificate`. Two cases need no path building and are decided here: a certificate that is
-//! itself trusted, and one that a trusted CA signed directly, in a form that webpki rejects.
+//! As in Go, a certificate is accepted if it is itself trusted, or if any path leads from it through
+//! the presented intermediates to a trusted CA. webpki's search is not used, because it refuses
+//! X.509 version 1, critical policies, and constraints on URIs, email addresses and directory names.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, DistinguishedName, Error};
-use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, VerifiedPath};
 
 use crate::certificate::{Certificate, Usage, parse_pem_chain};
 use crate::errors::refusal;
-use crate::signatures;
+use crate::{constraints, signatures};
+
+/// Maximum number of intermediates in a path.
+const INTERMEDIATES_MAX: usize = 8;
+/// Maximum number of issuers that a search tries, plus the signatures that it verifies.
+const STEPS_MAX: usize = 200;
 
 /// The contents of a CA file, or the system's CAs.
 #[derive(Debug, Default)]
 pub struct TrustStore {
-    // The three lists have the same order.
+    // Both lists have the same order.
     certificates: Vec<CertificateDer<'static>>,
-    anchors: Vec<TrustAnchor<'static>>,
     subjects: Vec<DistinguishedName>,
 }
 
 /// The issuers of a verified certificate, from its own up to the trusted one.
 pub(crate) type Issuers = Vec<CertificateDer<'static>>;
 
-/// Reason why a certificate has no acceptable path to a trusted CA.
-enum PathError {
-    /// A path exists, but one of its CAs breaks the rules in `certificate`.
-    IssuerRefused(Error),
-    Webpki(webpki::Error),
-}
-
 impl TrustStore {
     pub fn from_pem(pem: &[u8]) -> Result<TrustStore, String> {
+        Ok(TrustStore::from_certificates(parse_pem_chain(pem)?))
+    }
+
+    /// Trusts the certificates, except those that cannot be parsed.
+    pub fn from_certificates(certificates: Vec<CertificateDer<'static>>) -> TrustStore {
         let mut store = TrustStore::default();
-        for (index, der) in parse_pem_chain(pem)?.into_iter().enumerate() {
-            store.add(der).map_err(|error| format!("certificate {} is invalid: {error}", index + 1))?;
+        for der in certificates {
+            let Ok(certificate) = Certificate::parse(&der) else { continue };
+            store.subjects.push(certificate.0.subject().as_raw().to_vec().into());
+            store.certificates.push(der);
         }
-        Ok(store)
+        store
     }
 
     /// Loads the system's CAs. Returns `None` if there are none.
     pub fn system() -> Option<TrustStore> {
-        let mut store = TrustStore::default();
-        for der in rustls_native_certs::load_native_certs().certs {
-            // One unreadable certificate must not disable the others.
-            let _ = store.add(der);
-        }
+        let store = TrustStore::from_certificates(rustls_native_certs::load_native_certs().certs);
         (!store.certificates.is_empty()).then_some(store)
-    }
-
-    fn add(&mut self, der: CertificateDer<'static>) -> Result<(), webpki::Error> {
-        let anchor = webpki::anchor_from_trusted_cert(&der)?.to_owned();
-        self.subjects.push(DistinguishedName::in_sequence(&anchor.subject));
-        self.anchors.push(anchor);
-        self.certificates.push(der);
-        Ok(())
     }
 
     pub(crate) fn subjects(&self) -> &[DistinguishedName] {
@@ -98,150 +87,102 @@ impl TrustStore {
             return Ok(Vec::new());
         }
 
-        match self.find_path(der, intermediates, usage, now) {
-            Ok(issuers) => Ok(issuers),
-            Err(PathError::IssuerRefused(error)) => Err(error),
-            // webpki rejects some certificates that etcd accepts, so verify those without it.
-            Err(PathError::Webpki(
-                webpki::Error::UnsupportedCertVersion
-                | webpki::Error::CaUsedAsEndEntity
-                | webpki::Error::UnsupportedCriticalExtension,
-            )) => {
-                let has_intermediates = !intermediates.is_empty();
-                self.verify_directly(&leaf, has_intermediates, usage, now)
-            }
-            Err(PathError::Webpki(error)) => Err(convert_path_error(error)),
-        }
-    }
-
-    /// Searches with webpki for a path from `der` to a trusted CA in which every CA passes
-    /// [`check_issuers`]. Returns the CAs of that path.
-    fn find_path(
-        &self,
-        der: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        usage: Usage,
-        now: UnixTime,
-    ) -> Result<Issuers, PathError> {
-        let certificate = EndEntityCert::try_from(der).map_err(PathError::Webpki)?;
-
-        // webpki's callback can only return webpki's errors, so the reason is kept here.
-        let refused_path = Cell::new(None);
-        let check_path = |path: &VerifiedPath<'_>| {
-            check_issuers(&self.issuers(path), usage, now).map_err(|error| {
-                refused_path.set(Some(error));
-                webpki::Error::UnknownIssuer
-            })
-        };
-        // `Verifier` checks revocations itself.
-        let revocations = None;
-        let result = certificate.verify_for_usage(
-            &signatures::ALGORITHMS,
-            &self.anchors,
-            intermediates,
+        let intermediates: Vec<_> =
+            intermediates.iter().filter_map(|der| Certificate::parse(der).ok()).collect();
+        let mut search = Search {
+            trust: self,
+            intermediates: &intermediates,
+            usage,
             now,
-            AnyUsage,
-            revocations,
-            Some(&check_path),
-        );
-
-        match (result, refused_path.take()) {
-            (Ok(path), _) => Ok(self.issuers(&path)),
-            (Err(_), Some(error)) => Err(PathError::IssuerRefused(error)),
-            (Err(error), None) => Err(PathError::Webpki(error)),
-        }
-    }
-
-    /// Returns the CAs of a path: its intermediates, then the trusted certificate.
-    fn issuers(&self, path: &VerifiedPath<'_>) -> Issuers {
-        let anchor = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
-        let intermediates =
-            path.intermediate_certificates().map(|certificate| certificate.der().into_owned());
-        // An empty certificate does not parse, so a path with an unknown anchor would be refused.
-        let trusted =
-            anchor.map_or_else(|| Vec::<u8>::new().into(), |index| self.certificates[index].clone());
-        intermediates.chain([trusted]).collect()
-    }
-
-    /// Verifies that a trusted CA without name constraints signed `leaf`. Returns that CA.
-    /// `has_intermediates` only selects the error for an unknown issuer.
-    fn verify_directly(
-        &self,
-        leaf: &Certificate<'_>,
-        has_intermediates: bool,
-        usage: Usage,
-        now: UnixTime,
-    ) -> Result<Issuers, Error> {
-        let unsupported = || {
-            refusal(format!(
-                "the certificate {} or an intermediate has X.509 version 1, a critical extension such as \
-                 policies, or CA:TRUE on the leaf; such a certificate is accepted only if its direct issuer \
-                 is in the CA file and has no name constraints",
-                leaf.subject()
-            ))
+            steps: 0,
+            signature_error: None,
+            rule_error: None,
         };
-        // Several trusted CAs may have the issuer's name. Try each, and report the last failure.
-        let mut last_error =
-            if has_intermediates { unsupported() } else { CertificateError::UnknownIssuer.into() };
+        let issuers = search.extend(&[&leaf])?;
 
-        for (der, anchor) in self.certificates.iter().zip(&self.anchors) {
-            let Ok(issuer) = Certificate::parse(der) else { continue };
-            if issuer.0.subject().as_raw() != leaf.0.issuer().as_raw() {
-                continue;
-            }
+        // The reason of the path that came closest to being valid.
+        let error = search.rule_error.or(search.signature_error);
+        issuers.ok_or_else(|| error.unwrap_or(CertificateError::UnknownIssuer.into()))
+    }
+}
 
-            if !signatures::is_signed_by(leaf, &issuer) {
-                last_error = CertificateError::BadSignature.into();
-                continue;
-            }
-            if anchor.name_constraints.is_some() {
-                last_error = unsupported();
-                continue;
-            }
+/// A depth-first search for a valid path. It follows names, and verifies a path only once that has
+/// reached a trusted CA.
+struct Search<'a> {
+    trust: &'a TrustStore,
+    intermediates: &'a [Certificate<'a>],
+    usage: Usage,
+    now: UnixTime,
+    steps: usize,
+    signature_error: Option<Error>,
+    /// The reason for refusing a path whose signatures are valid.
+    rule_error: Option<Error>,
+}
 
-            let cas_below = 0;
-            match issuer.check_as_issuer(cas_below, usage, now) {
-                Ok(()) => return Ok(vec![der.clone()]),
-                Err(error) => last_error = error,
+impl<'a> Search<'a> {
+    /// Continues `path`, which starts with the leaf. Returns the issuers of the first valid path.
+    ///
+    /// # Errors
+    /// Fails after [`STEPS_MAX`] steps.
+    fn extend(&mut self, path: &[&Certificate<'a>]) -> Result<Option<Issuers>, Error> {
+        let Some(issuer_name) = path.last().map(|last| last.0.issuer().as_raw()) else { return Ok(None) };
+
+        let trust = self.trust;
+        let trusted = trust.certificates.iter().zip(&trust.subjects);
+        for (der, _) in trusted.filter(|(_, subject)| subject.as_ref() == issuer_name) {
+            let ca = Certificate::parse(der)?;
+            let complete = [path, &[&ca]].concat();
+            if self.is_valid(&complete)? {
+                return Ok(Some(complete[1..].iter().map(|ca| ca.0.as_raw().to_vec().into()).collect()));
             }
         }
-        Err(last_error)
-    }
-}
 
-fn check_issuers(issuers: &Issuers, usage: Usage, now: UnixTime) -> Result<(), Error> {
-    for (cas_below, der) in issuers.iter().enumerate() {
-        Certificate::parse(der)?.check_as_issuer(cas_below, usage, now)?;
-    }
-    Ok(())
-}
-
-/// Leaves the extended key usage to `certificate`, which also knows `anyExtendedKeyUsage`.
-struct AnyUsage;
-
-impl ExtendedKeyUsageValidator for AnyUsage {
-    fn validate(&self, mut purposes: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
-        // webpki requires that the extension is read to its end.
-        purposes.try_for_each(|purpose| purpose.map(drop))
-    }
-}
-
-/// Converts webpki's reason for finding no path. The leaf's own dates were checked before.
-fn convert_path_error(error: webpki::Error) -> Error {
-    use webpki::Error::*;
-
-    refusal(match error {
-        UnknownIssuer => return CertificateError::UnknownIssuer.into(),
-        InvalidSignatureForPublicKey => return CertificateError::BadSignature.into(),
-        CertExpired { .. } | InvalidCertValidity => "an intermediate certificate has expired",
-        CertNotValidYet { .. } => "an intermediate certificate is not valid yet",
-        EndEntityUsedAsCa => "an intermediate certificate is not a CA: it lacks basicConstraints CA:TRUE",
-        PathLenConstraintViolated => "the chain exceeds the path length constraint of an intermediate CA",
-        NameConstraintViolation => "the name constraints of a CA exclude one of its names",
-        UnsupportedSignatureAlgorithmContext(_) | UnsupportedSignatureAlgorithmForPublicKeyContext(_) => {
-            "unsupported signature algorithm; use SHA-256, SHA-384 or SHA-512 with RSA, P-256, P-384 or \
-             P-521, or use Ed25519"
+        if path.len() > INTERMEDIATES_MAX {
+            return Ok(None);
         }
-        other => return refusal(format!("cannot verify the chain: {other}")),
-    })
+        for ca in self.intermediates.iter().filter(|ca| ca.0.subject().as_raw() == issuer_name) {
+            let is_loop = path
+                .iter()
+                .any(|used| used.0.subject().as_raw() == issuer_name && used.public_key() == ca.public_key());
+            if is_loop {
+                continue;
+            }
+
+            self.count_step()?;
+            if let Some(issuers) = self.extend(&[path, &[ca]].concat())? {
+                return Ok(Some(issuers));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Verifies a path from the leaf to a trusted CA, and records the reason if it is invalid.
+    fn is_valid(&mut self, path: &[&Certificate<'_>]) -> Result<bool, Error> {
+        // Start at the top, so that no time is spent on keys that a stranger has chosen.
+        for pair in path.windows(2).rev() {
+            self.count_step()?;
+            if let Err(error) = signatures::verify_certificate(pair[0], pair[1]) {
+                self.signature_error = Some(error);
+                return Ok(false);
+            }
+        }
+
+        let checked = path.iter().enumerate().skip(1).try_for_each(|(position, ca)| {
+            if position < path.len() - 1 {
+                ca.check_as_intermediate()?;
+            }
+            let cas_below = position - 1;
+            ca.check_as_issuer(cas_below, self.usage, self.now)?;
+            constraints::check(ca, &path[..position])
+        });
+        Ok(checked.map_err(|error| self.rule_error = Some(error)).is_ok())
+    }
+
+    fn count_step(&mut self) -> Result<(), Error> {
+        self.steps += 1;
+        if self.steps > STEPS_MAX {
+            return Err(refusal("too many CAs of its chain or of the CA file have the same name"));
+        }
+        Ok(())
+    }
 }

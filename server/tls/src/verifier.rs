@@ -30,8 +30,7 @@ pub struct AllowedNames {
 impl AllowedNames {
     fn allows(&self, certificate: &Certificate<'_>) -> bool {
         let has_hostname = self.hostnames.iter().any(|name| certificate.is_valid_for(name));
-        let has_common_name =
-            self.common_names.iter().any(|name| certificate.common_name() == Some(name.as_str()));
+        let has_common_name = certificate.common_name().is_some_and(|name| self.common_names.contains(&name));
         (self.hostnames.is_empty() || has_hostname) && (self.common_names.is_empty() || has_common_name)
     }
 }
@@ -61,8 +60,7 @@ impl Verifier {
 
         // An intermediate in the CA file counts too, or a client could evade its revocation by not
         // sending it. Unlike a root, an intermediate has an issuer other than itself.
-        let mut intermediate_issuers =
-            issuers.iter().filter(|ca| ca.0.subject().as_raw() != ca.0.issuer().as_raw());
+        let mut intermediate_issuers = issuers.iter().filter(|ca| !ca.is_self_issued());
         if presented.iter().any(|certificate| revocations.contains(certificate, &issuers, &self.trust))
             || intermediate_issuers.any(|ca| revocations.contains(ca, &issuers, &self.trust))
         {

@@ -245,7 +245,7 @@ impl CaKey {
     fn parse(pem: &str) -> Result<(CaKey, Vec<u8>), String> {
         let unsupported =
             || "unsupported key; use RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519".to_owned();
-        let key = verify::provider().key_provider.load_private_key(files::parse_key(pem)?);
+        let key = tenure_tls::load_private_key(&files::parse_key(pem)?);
         let key = key.map_err(|_| unsupported())?;
 
         let public_key = key.public_key().ok_or_else(unsupported)?.to_vec();

@@ -2,13 +2,10 @@
 
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
+use rustls::CertificateError;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
-use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, RootCertStore};
+use tenure_tls::{Certificate, TrustStore, Usage, Verifier};
 use x509_parser::certificate::X509Certificate;
 
 use super::files::{self, KeyFiles};
@@ -18,10 +15,6 @@ pub struct Subject {
     pub common_name: String,
     /// Host names and addresses of a server. Empty for a client.
     pub hosts: Vec<String>,
-}
-
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 pub fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {
@@ -43,33 +36,25 @@ pub fn check(
     subject: &Subject,
     anchors: &[CertificateDer<'static>],
 ) -> Result<(), String> {
-    let provider = provider();
     let chain = files::parse_certificates(&contents.certificate)?;
-    CertifiedKey::from_der(chain.clone(), files::parse_key(&contents.key)?, &provider).map_err(describe)?;
     let (certificate, intermediates) = chain.split_first().ok_or("the file contains no certificate")?;
-
     let parsed = parse(certificate)?;
-    let common_name = parsed.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
-    if common_name != Some(&subject.common_name) {
+
+    let key = tenure_tls::load_private_key(&files::parse_key(&contents.key)?).map_err(describe)?;
+    if key.public_key().as_deref() != Some(parsed.public_key().raw) {
+        return Err("the key does not belong to the certificate".to_owned());
+    }
+    if Certificate::parse(certificate).map_err(describe)?.common_name().as_ref() != Some(&subject.common_name)
+    {
         return Err(format!("its subject is {}, not CN={}", parsed.subject(), subject.common_name));
     }
 
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(anchors.iter().cloned());
-    let roots = Arc::new(roots);
-    let now = UnixTime::now();
-
     // Members are also clients of each other.
-    let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
-        .build()
-        .map_err(|error| error.to_string())?;
-    client_verifier.verify_client_cert(certificate, intermediates, now).map_err(describe)?;
-
-    let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider)
-        .build()
-        .map_err(|error| error.to_string())?;
+    let verifier = Verifier::new(Arc::new(TrustStore::from_certificates(anchors.to_vec())));
+    let now = UnixTime::now();
+    verifier.verify_chain(certificate, intermediates, Usage::Client, now).map_err(describe)?;
     for host in &subject.hosts {
-        server_verifier
+        verifier
             .verify_server_cert(certificate, intermediates, &server_name(host)?, &[], now)
             .map_err(describe)?;
     }
@@ -79,17 +64,13 @@ pub fn check(
 /// Explains a verification error in an operator's terms, or else returns the text of rustls.
 fn describe(error: rustls::Error) -> String {
     match error {
-        rustls::Error::InconsistentKeys(_) => "the key does not belong to the certificate".to_owned(),
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
         ) => "it was not signed by the CA in ca.crt".to_owned(),
         rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. }) => {
             "it has expired".to_owned()
         }
-        // rustls has no variant for this error.
-        error if error.to_string().contains("NameConstraintViolation") => {
-            "the name constraints of the CA do not permit it".to_owned()
-        }
+        rustls::Error::InvalidCertificate(CertificateError::Other(reason)) => reason.to_string(),
         rustls::Error::InvalidCertificate(error) => error.to_string(),
         error => error.to_string(),
     }

@@ -23,6 +23,7 @@ const ACCEPTED: &[&str] = &[
     "key ca; root ca -addext subjectKeyIdentifier=none -addext authorityKeyIdentifier=none",
     r"key ca; root ca; sed -i 's/$/\r/' ca.crt ca.key",
     "key ca; root ca -addext 'nameConstraints=critical,permitted;DNS:example.test,permitted;IP:10.0.0.0/255.0.0.0'",
+    "key ca; root ca; openssl ec -in ca.key -no_public -out k; mv k ca.key",
     "intermediate; cat top.crt >> ca.crt",
     "intermediate; cat top.crt ca.crt > both; mv both ca.crt",
 ];

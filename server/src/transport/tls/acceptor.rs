@@ -198,7 +198,7 @@ impl Acceptor {
             && let Some(certificate) = certificate
         {
             let certificate = Certificate::parse(certificate).map_err(io::Error::other)?;
-            info.set_common_name(certificate.common_name().unwrap_or_default().to_owned());
+            info.set_common_name(certificate.common_name().unwrap_or_default());
         }
         Ok(Opened::Tls(Box::new(stream)))
     }

@@ -22,6 +22,7 @@ crlnumber = number
 default_md = sha256
 default_crl_days = 30
 [policy]
+organizationName = optional
 commonName = supplied
 CONFIG
 : > index
@@ -43,7 +44,7 @@ key() {
 
 request() {
   [ -e "$1.key" ] || key "$1"
-  openssl req -new -key "$1.key" -subj "/CN=${CN:-$1}" -out "$1.csr"
+  openssl req -new -key "$1.key" -subj "${O:+/O=$O}/CN=${CN:-$1}" -out "$1.csr"
 }
 
 # issue NAME ISSUER EXTENSIONS [OPTION...]: signs with `openssl ca`; NAME as ISSUER self-signs.
@@ -168,8 +169,73 @@ chain chain-too-long root-path-0-ca "$CA"
 chain chain-critical-policy ca "$CA certificatePolicies=critical,2.999.1"
 chain chain-trusted untrusted "$CA certificatePolicies=critical,2.999.1"
 trust chain-trusted-ca
+chain chain-explicit-policy ca "$CA policyConstraints=critical,requireExplicitPolicy:5"
 sign chain-version-1 chain-ca
-cat chain-ca.crt >> chain-version-1.crt
+plain chain-ca-as-leaf -CA chain-ca.crt -CAkey chain-ca.key
+cp chain-ca.key chain-renewed-ca.key
+CN=chain-ca issue chain-renewed-ca ca "$CA" "${PAST[@]}"
+issue chain-renewed chain-ca "$SAN"
+cat chain-renewed-ca.crt >> chain-renewed.crt
+for name in chain-version-1 chain-ca-as-leaf chain-renewed; do cat chain-ca.crt >> $name.crt; done
+issue chain-by-version-1 version-1 "$SAN"
+cat version-1.crt >> chain-by-version-1.crt
+chain chain-impostor impostor-ca "$CA"
+CN=chain-ca issue chain-forged-ca chain-forged-ca "$CA"
+issue chain-forged chain-forged-ca "$SAN"
+cat chain-forged-ca.crt chain-ca.crt >> chain-forged.crt
+
+# below NAME ISSUER [NAMES]: creates a certificate with further names, and appends its issuer.
+below() {
+  issue "$1" "$2" "$SAN${3:+,$3}"
+  cat "$2.crt" >> "$1.crt"
+}
+
+# Name constraints.
+PERMITTED='permitted;DNS:corp.test,permitted;URI:.corp.test,permitted;email:corp.test'
+EXCLUDED='excluded;DNS:hr.corp.test,excluded;URI:hr.corp.test,excluded;email:boss@corp.test'
+issue names-ca ca "$CA nameConstraints=critical,$PERMITTED,$EXCLUDED,excluded;IP:10.0.0.0/255.0.0.0"
+below names-permitted names-ca 'DNS:CORP.test,DNS:*.db.corp.test,URI:spiffe://u@a.corp.test:1/x,email:a@corp.test'
+below dns-outside names-ca DNS:evilcorp.test
+below dns-excluded names-ca DNS:a.HR.corp.test
+below dns-wildcard names-ca 'DNS:*.corp.test'
+below dns-final-dot names-ca DNS:hr.corp.test.
+below uri-outside names-ca URI:spiffe://a.corp.test@evil.test/a.corp.test
+below uri-parent names-ca URI:spiffe://corp.test/x
+below uri-excluded names-ca URI:spiffe://hr.corp.test:1/x
+below uri-without-host names-ca URI:urn:a.corp.test
+below email-outside names-ca email:corp.test@evil.test
+below email-excluded names-ca email:boss@CORP.test
+below ip-excluded names-ca IP:10.1.2.3
+below ip-mapped names-ca IP:::ffff:10.1.2.3
+issue names-sub-ca names-ca "$CA"
+below names-below-two names-sub-ca DNS:evil.test
+cat names-ca.crt >> names-below-two.crt
+
+# A list of permitted host names, and a damaged list of excluded ones.
+chain names-malformed ca "$CA nameConstraints=DER:300ca0053003820161a103300582"
+issue other-name-ca ca "$CA nameConstraints=permitted;otherName:2.999.1;UTF8:a"
+below other-name-absent other-name-ca
+below other-name other-name-ca 'otherName:2.999.1;UTF8:a'
+O=corp issue directory-ca directory-ca "$CA nameConstraints=permitted;dirName:name [name] O=Corp"
+trust directory-ca
+O=corp issue directory-permitted directory-ca "$SAN"
+O=other issue directory-outside directory-ca "$SAN"
+
+# Common names in old string types, which the masks select.
+for form in t61:0x4 bmp:0x800; do
+  name=name-${form%:*}
+  printf '[req]\ndistinguished_name=name\nstring_mask=MASK:%s\n[name]\n' "${form#*:}" > mask.cnf
+  key "$name"
+  openssl req -new -key "$name.key" -config mask.cnf -utf8 -subj /CN=zoë_1 |
+    openssl x509 -req -CA ca.crt -CAkey ca.key -extfile <(echo "$SAN") -out "$name.crt"
+done
+
+# Other encodings of private keys.
+for name in ordinary key-P-384; do
+  openssl ec -in $name.key -no_public -out $name.bare-sec1
+  openssl pkcs8 -topk8 -nocrypt -in $name.bare-sec1 -out $name.bare-pkcs8
+  openssl ec -in $name.key -conv_form compressed -out $name.compressed
+done
 
 # cfssl, with its default profile.
 cfssl_request() { echo "{\"CN\": \"$1\", \"key\": {\"algo\": \"$2\", \"size\": $3}}"; }
