@@ -168,7 +168,7 @@ impl Drop for AuditedFuture {
         // cancellation.
         if let Some(pending) = self.pending.take()
             && !pending.is_logged
-            && pending.call.is_administrative()
+            && pending.call.outlives_caller()
             && let Ok(runtime) = Handle::try_current()
             && let Ok(permit) = self.detached_calls.clone().try_acquire_owned()
         {

@@ -112,32 +112,39 @@ impl AuditedCall {
         state.request.push(data);
 
         // The owner must be looked up now, because the call may remove the session.
-        if self.class == Class::Session
+        if matches!(self.class, Class::Session | Class::Acquisition)
             && !was_complete
             && state.request.is_complete()
             && let Caller::User(author) = &state.caller
         {
-            let lease = methods::named_lease(&self.render(&state.request).json);
-            state.concerns_other_user = self.may_belong_to_other_user(author, lease);
+            let leases = methods::named_leases(&self.render(&state.request).json);
+            state.concerns_other_user = self.may_belong_to_other_user(author, &leases);
         }
     }
 
     /// Returns false if the session that a call acts on is certainly that of its author.
-    fn may_belong_to_other_user(&self, author: &Author, lease: Option<i64>) -> bool {
+    fn may_belong_to_other_user(&self, author: &Author, leases: &[i64]) -> bool {
         let machine = self.audit.view.machine();
-        match lease {
-            Some(id) => {
-                let owner = machine.leases().get(LeaseId(id)).map(|lease| &lease.owner);
-                !matches!(owner, Some(LeaseOwner::User(name)) if **name == *author.user)
-            }
-            // Only the role `root` may use the fencing token of another user.
-            None => machine.access(Some(author)) == Ok(Access::Full),
+        if leases.is_empty() {
+            // The call names a fencing token or an instance. Of these calls, log those of the role
+            // `root`, which alone may use the token of another user.
+            return self.class == Class::Session && machine.access(Some(author)) == Ok(Access::Full);
         }
+
+        leases.iter().any(|id| {
+            let owner = machine.leases().get(LeaseId(*id)).map(|lease| &lease.owner);
+            !matches!(owner, Some(LeaseOwner::User(name)) if **name == *author.user)
+        })
     }
 
     /// Returns whether the call is logged whatever its result and `--audit-log-calls` are.
-    pub(super) fn is_administrative(&self) -> bool {
+    fn is_administrative(&self) -> bool {
         self.class == Class::Administrative || self.state.lock().concerns_other_user
+    }
+
+    /// Returns whether the call runs to its end if its caller leaves, so that its result is logged.
+    pub(super) fn outlives_caller(&self) -> bool {
+        self.class != Class::Acquisition && self.is_administrative()
     }
 
     /// Logs the call if `--audit-log-calls` selects it. Failed logins, denials and administrative

@@ -9,14 +9,18 @@ use tempfile::TempDir;
 use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::lease_client::LeaseClient;
+use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::registry_client::RegistryClient;
+use tenure_grpc::v3electionpb::election_client::ElectionClient;
 use tenure_harness::{Cluster, Server, eventually, http};
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::tenure::v1::{
-    HealthCheck, ReleaseLockRequest, ServicePolicy, SetServicePolicyRequest, WatchLocksRequest,
+    CampaignRequest, ElectionLeaderRequest, ElectionProclaimRequest, HealthCheck, ReleaseLockRequest,
+    ServicePolicy, SetServicePolicyRequest, UpdateCandidateRequest, WatchLocksRequest,
 };
+use tenure_proto::v3electionpb;
 
 use super::TIMEOUT;
 use super::callers::{Change, User, basic_auth, enable_auth, start_server};
@@ -130,6 +134,53 @@ async fn only_changes_to_locks_of_other_users_are_logged() {
     log.wait_for("Locks/Release", json!({ "user": "root", "code": "Ok" }));
     log.wait_for("Lease/LeaseRevoke", json!({ "user": "root", "request": { "ID": session } }));
     assert_eq!(["Locks/Release", "Lease/LeaseRevoke"].map(|method| entries(&log.path, method).len()), [1, 1]);
+}
+
+#[tokio::test]
+async fn only_changes_to_candidacies_of_other_users_are_logged() {
+    let (server, log) = start_audited().await;
+    let root = User::login(&server, "root").await;
+    let app = User::login(&server, "app").await;
+    root.change(Change::Allow("app", "/_tenure/election/", "/_tenure/election0")).await;
+    let session_id = app.open_session().await;
+    let mut elections = ElectionsClient::new(app.channel.clone());
+    let mut etcd_elections = ElectionClient::new(app.channel.clone());
+
+    for (seq, user) in [(1, &app), (2, &root)] {
+        let name = "primary".to_owned();
+        let candidate_id = "a".to_owned();
+        let stand = CampaignRequest {
+            name: name.clone(),
+            session_id,
+            candidate_id: candidate_id.clone(),
+            ..Default::default()
+        };
+        elections.stand(user.request(stand)).await.unwrap();
+        let leader = ElectionLeaderRequest { name: name.clone(), detail: false };
+        let token = elections.leader(user.request(leader)).await.unwrap().into_inner().term.unwrap().token;
+        let proclaim = ElectionProclaimRequest { name: name.clone(), token, seq, value: "new".into() };
+        elections.proclaim(user.request(proclaim)).await.unwrap();
+        let update = UpdateCandidateRequest { name, session_id, candidate_id, seq, ..Default::default() };
+        // It is logged whatever its result is.
+        let _ = elections.update_candidate(user.request(update)).await;
+
+        let campaign =
+            v3electionpb::CampaignRequest { name: "/app/e".into(), lease: session_id, value: "old".into() };
+        let leader = etcd_elections.campaign(user.request(campaign)).await.unwrap().into_inner().leader;
+        let proclaim = v3electionpb::ProclaimRequest { leader, value: "new".into() };
+        etcd_elections.proclaim(user.request(proclaim)).await.unwrap();
+    }
+
+    for method in [
+        "Elections/Stand",
+        "Elections/Proclaim",
+        "Elections/UpdateCandidate",
+        "Election/Campaign",
+        "Election/Proclaim",
+    ] {
+        log.wait_for(method, json!({ "user": "root" }));
+        assert_eq!(entries(&log.path, method).len(), 1, "{method}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
