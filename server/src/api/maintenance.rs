@@ -108,7 +108,7 @@ impl Maintenance for MaintenanceService {
             header: Some(self.headers.at(machine.revision())),
             version: ETCD_COMPATIBILITY_VERSION.into(),
             db_size: saturating_i64(size.total),
-            db_size_in_use: saturating_i64(size.in_use),
+            db_size_in_use: saturating_i64(size.total),
             db_size_quota: self.quota.bytes_max().map_or(0, saturating_i64),
             // In etcd's API, 0 means that there is no leader.
             leader: leadership.leader.filter(|_| !leadership.lost).unwrap_or(0),

@@ -30,17 +30,18 @@ const EMPTY_DATABASE_BYTES: u64 = 4096;
 
 /// Size of the data in bytes, as reported in status responses and to Prometheus.
 pub struct DatabaseSize {
-    /// All records in the history.
+    /// All records in the history. etcd's tools take the part of it that is not "in use" for what a
+    /// defragmentation frees. There is no such part, so this is reported as the size in use too.
     pub total: u64,
     /// Records that are the current value of a key.
-    pub in_use: u64,
+    pub live: u64,
 }
 
 impl DatabaseSize {
     pub fn of(machine: &Machine) -> DatabaseSize {
         let index = machine.index();
         let with_overhead = |bytes| EMPTY_DATABASE_BYTES + bytes;
-        DatabaseSize { total: with_overhead(index.record_bytes()), in_use: with_overhead(index.live_bytes()) }
+        DatabaseSize { total: with_overhead(index.record_bytes()), live: with_overhead(index.live_bytes()) }
     }
 }
 

@@ -12,6 +12,7 @@ pub struct StoreMetrics {
     revision: Gauge,
     compacted: Gauge,
     bytes: Gauge,
+    in_use_bytes: Gauge,
     live_bytes: Gauge,
     disk_bytes: Gauge,
     pending_bytes: Gauge,
@@ -42,10 +43,11 @@ impl StoreMetrics {
                 "etcd_mvcc_db_total_size_in_bytes",
                 "Size of all records, including history. The quota applies to this size.",
             ),
-            live_bytes: gauge(
+            in_use_bytes: gauge(
                 "etcd_mvcc_db_total_size_in_use_in_bytes",
-                "Size of the current records, excluding history.",
+                "Equals the total size, which has no free space that a defragmentation could remove.",
             ),
+            live_bytes: gauge("tenure_store_live_bytes", "Size of the current records, excluding history."),
             disk_bytes: gauge(
                 "tenure_store_disk_bytes",
                 "Size of the store's tables on disk, including data not yet flushed to tables.",
@@ -80,7 +82,8 @@ impl StoreMetrics {
             let machine = self.view.machine();
             let size = DatabaseSize::of(&machine);
             self.bytes.set(size.total as f64);
-            self.live_bytes.set(size.in_use as f64);
+            self.in_use_bytes.set(size.total as f64);
+            self.live_bytes.set(size.live as f64);
             self.keys.set(machine.index().live_keys() as f64);
             self.revision.set(machine.revision().0 as f64);
             self.compacted.set(machine.compacted().0 as f64);

@@ -225,12 +225,13 @@ async fn kv_requests_are_counted() {
     assert_eq!(page.value("etcd_debugging_mvcc_keys_total"), 2.0);
     assert_eq!(page.value("etcd_debugging_mvcc_current_revision"), 12.0);
 
-    let in_use = page.value("etcd_mvcc_db_total_size_in_use_in_bytes");
-    assert!(in_use > 100.0 && page.value("etcd_mvcc_db_total_size_in_bytes") > 1_000.0 + in_use / 2.0);
+    let live = page.value("tenure_store_live_bytes");
+    assert!(live > 100.0 && page.value("etcd_mvcc_db_total_size_in_bytes") > 1_000.0 + live / 2.0);
     let status = MaintenanceClient::connect(endpoint).await.unwrap().status(StatusRequest {}).await;
     let status = status.unwrap().into_inner();
     assert_eq!(page.value("etcd_mvcc_db_total_size_in_bytes"), status.db_size as f64);
-    assert_eq!(in_use, status.db_size_in_use as f64);
+    assert_eq!(page.value("etcd_mvcc_db_total_size_in_use_in_bytes"), status.db_size_in_use as f64);
+    assert_eq!(status.db_size_in_use, status.db_size, "a defragmentation does not free history");
 
     for (name, min) in [
         ("etcd_disk_wal_fsync_duration_seconds_count", 10.0),
@@ -370,6 +371,30 @@ async fn peer_metrics_are_exported() {
         let round_trips = page.sum("etcd_network_peer_round_trip_time_seconds_count", &["To"]);
         assert!(round_trips > 0.0 || number != leader);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_member_is_no_known_peer_even_if_it_never_connected() {
+    use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
+    use tenure_proto::etcdserverpb::{MemberAddRequest, MemberRemoveRequest};
+
+    let cluster = Cluster::start(2);
+    let leader = cluster.leader().await;
+    let mut members = ClusterClient::connect(cluster.members[leader].endpoint()).await.unwrap();
+    let wait_for_peers = |count: f64| {
+        eventually(&format!("the follower knows {count} peers"), TIMEOUT, || {
+            let page = Page::fetch(cluster.members[1 - leader].launch.client_port);
+            (page.sum("etcd_network_known_peers", &["Remote"]) == count).then_some(())
+        });
+    };
+
+    let url = format!("http://127.0.0.1:{}", tenure_harness::free_port());
+    let added =
+        members.member_add(MemberAddRequest { peer_urls: vec![url], is_learner: true }).await.unwrap();
+    wait_for_peers(2.0);
+
+    members.member_remove(MemberRemoveRequest { id: added.into_inner().member.unwrap().id }).await.unwrap();
+    wait_for_peers(1.0);
 }
 
 #[test]

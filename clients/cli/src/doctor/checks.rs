@@ -271,14 +271,20 @@ fn low_space(survey: &Survey) -> Option<Finding> {
     let quota = report.status.db_size_quota;
     let percent = report.status.db_size.saturating_mul(100) / quota;
 
+    // Earlier versions report the size of the current values as the size in use.
+    let live_bytes = survey.metrics().find_map(|(_, metrics)| {
+        metrics.value("tenure_store_live_bytes").or(metrics.value("etcd_mvcc_db_total_size_in_use_in_bytes"))
+    });
+    let live = live_bytes.map(|bytes| format!("; current values use {}", format_bytes(bytes as u64)));
+
     (percent >= QUOTA_WARNING_PERCENT).then(|| {
         warning(
             "low-space",
             format!(
-                "the data uses {percent} % of the quota of member {} ({}); current values use {}",
+                "the data uses {percent} % of the quota of member {} ({}){}",
                 member.label(),
                 format_bytes(quota.unsigned_abs()),
-                format_bytes(report.status.db_size_in_use.unsigned_abs())
+                live.unwrap_or_default()
             ),
             "run `tenure compact` and set --auto-compaction-retention, or raise --quota-backend-bytes",
         )

@@ -168,7 +168,9 @@ async fn doctor_finds_low_space_and_alarms() {
     let cluster = Cluster::start_with(1, &["--quota-backend-bytes", "100000"]);
     let endpoint = cluster.members[0].endpoint();
     run_ok(&["put", "a", &"x".repeat(92_000), "--endpoints", &endpoint]);
-    expect_findings(&endpoint, &[], &["low-space"]);
+    run_ok(&["put", "a", "small", "--endpoints", &endpoint]);
+    let findings = expect_findings(&endpoint, &[], &["low-space"]);
+    assert!(format!("{findings:?}").contains("current values use 4."), "{findings:?}");
 
     let (_, stderr) = run_err(&["put", "b", &"x".repeat(85_000), "--endpoints", &endpoint]);
     assert!(stderr.contains("database space exceeded; delete keys"), "{stderr}");
