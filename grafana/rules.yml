@@ -14,24 +14,38 @@ groups:
         expr: 'histogram_quantile(0.99, sum by (job, le) (rate(tenure_lease_expiry_lateness_seconds_bucket{job=~".*(tenure|etcd).*"}[5m])))'
       - record: job:tenure_lock_grants:rate1m
         expr: 'max by (job) (rate(tenure_lock_grants_total{job=~".*(tenure|etcd).*"}[1m]))'
+      # The size of the cluster as its members know it, whatever targets there are. A member that
+      # lags may still count a removed one. etcd lists itself as a peer, and Tenure does not.
+      - record: job:etcd_network_known_peers:members
+        expr: 'min by (job) (count by (job, instance) (etcd_network_known_peers{job=~".*(tenure|etcd).*"} == 1 or on (job, instance, Remote) label_replace(group by (job, instance, Local) (etcd_network_known_peers{job=~".*(tenure|etcd).*"}), "Remote", "$1", "Local", "(.*)")))'
   - name: tenure-alerts
     rules:
       - alert: TenureMembersDown
-        expr: 'sum by (job) (1 - up{job=~".*(tenure|etcd).*"}) > 0'
+        expr: '(job:etcd_network_known_peers:members > count by (job) (up{job=~".*(tenure|etcd).*"}) or count by (job) (up{job=~".*(tenure|etcd).*"})) - sum by (job) (up{job=~".*(tenure|etcd).*"}) > 0'
         for: 3m
         labels:
           severity: warning
         annotations:
           summary: '{{ $value }} members of {{ $labels.job }} are down.'
           runbook_url: 'docs/troubleshooting.md#a-member-is-down'
+      # Members without a target may be learners, so they count only while there is no leader.
       - alert: TenureInsufficientMembers
-        expr: 'sum by (job) (up{job=~".*(tenure|etcd).*"}) < (count by (job) (up{job=~".*(tenure|etcd).*"}) + 1) / 2'
+        expr: 'sum by (job) (up{job=~".*(tenure|etcd).*"}) < (count by (job) (up{job=~".*(tenure|etcd).*"}) + 1) / 2 or (sum by (job) (up{job=~".*(tenure|etcd).*"}) < (job:etcd_network_known_peers:members + 1) / 2 unless on (job) etcd_server_has_leader{job=~".*(tenure|etcd).*"} == 1)'
         for: 3m
         labels:
           severity: critical
         annotations:
           summary: 'Only {{ $value }} members of {{ $labels.job }} are up. Without a quorum, writes and lock requests fail.'
           runbook_url: 'docs/troubleshooting.md#there-is-no-leader'
+      # A job is remembered for a day. After that, the alert lasts only if no cluster is left.
+      - alert: TenureClusterVanished
+        expr: '(count by (job) (up{job=~".*(tenure|etcd).*"}) or 0 * group by (job) (last_over_time(up{job=~".*(tenure|etcd).*"}[1d])) or 0 * absent_over_time(up{job=~".*(tenure|etcd).*"}[1d])) == 0'
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Service discovery finds no member of {{ or $labels.job "any cluster" }}.'
+          runbook_url: 'docs/troubleshooting.md#a-member-is-down'
       - alert: TenureNoLeader
         expr: 'etcd_server_has_leader{job=~".*(tenure|etcd).*"} == 0'
         for: 1m
@@ -144,8 +158,9 @@ groups:
         annotations:
           summary: 'At the current growth rate, {{ $labels.instance }} will run out of space within four hours.'
           runbook_url: 'docs/troubleshooting.md#the-quota-is-running-out'
+      # Version 0.2.0 reports the size of the current records as the size in use.
       - alert: TenureHistoryOutweighsData
-        expr: '(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(tenure|etcd).*"} / etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} < 0.5) and (etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} > 104857600)'
+        expr: '((tenure_store_live_bytes{job=~".*(tenure|etcd).*"} or etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(tenure|etcd).*"}) / etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} < 0.5) and (etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} > 104857600)'
         for: 10m
         labels:
           severity: warning

@@ -20,3 +20,138 @@ tests:
           - {labels: '{instance="small", severity="warning"}', value: 1}
           - {labels: '{instance="full", severity="warning"}', value: 1}
           - {labels: '{instance="full", severity="critical"}', value: 1}
+
+  # The target of `c` vanishes, and later that of `b`, which costs the quorum.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="tenure", instance="a"}', values: '1x20'}
+      - {series: 'up{job="tenure", instance="b"}', values: '1x11 stale'}
+      - {series: 'up{job="tenure", instance="c"}', values: '1x4 stale'}
+      - {series: 'etcd_network_known_peers{job="tenure", instance="a", Local="a", Remote="b"}', values: '1x20'}
+      - {series: 'etcd_network_known_peers{job="tenure", instance="a", Local="a", Remote="c"}', values: '1x20'}
+      - {series: 'etcd_server_has_leader{job="tenure", instance="a"}', values: '1x11 0x8'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 4m
+        exp_samples: []
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="TenureMembersDown", job="tenure"}', value: 1}
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TenureMembersDown", job="tenure"}', value: 1}
+          - {labels: '{alertname="TenureInsufficientMembers", job="tenure"}', value: 1}
+          - {labels: '{alertname="TenureNoLeader", job="tenure"}', value: 1}
+
+  # Two of three targets are down, and no member reports its peers.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="tenure", instance="a"}', values: '1x20'}
+      - {series: 'up{job="tenure", instance="b"}', values: '0x20'}
+      - {series: 'up{job="tenure", instance="c"}', values: '0x20'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="TenureMembersDown", job="tenure"}', value: 1}
+          - {labels: '{alertname="TenureInsufficientMembers", job="tenure"}', value: 1}
+
+  # `c` is removed, which `b` has not applied yet.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="tenure", instance="a"}', values: '1x20'}
+      - {series: 'up{job="tenure", instance="b"}', values: '1x20'}
+      - {series: 'up{job="tenure", instance="c"}', values: '1x4 stale'}
+      - {series: 'etcd_network_known_peers{job="tenure", instance="a", Local="a", Remote="b"}', values: '1x20'}
+      - {series: 'etcd_network_known_peers{job="tenure", instance="a", Local="a", Remote="c"}', values: '1x4 0x15'}
+      - {series: 'etcd_network_known_peers{job="tenure", instance="b", Local="b", Remote="a"}', values: '1x20'}
+      - {series: 'etcd_network_known_peers{job="tenure", instance="b", Local="b", Remote="c"}', values: '1x20'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (last_over_time(ALERTS{alertstate="firing"}[1h]))'
+        eval_time: 20m
+        exp_samples: []
+
+  # `b` is replaced by `c`, whose target appears two minutes later.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="tenure", instance="a"}', values: '1x20'}
+      - {series: 'up{job="tenure", instance="b"}', values: '1x4 stale'}
+      - {series: 'up{job="tenure", instance="c"}', values: '_x7 1x13'}
+      - {series: 'etcd_network_known_peers{job="tenure", instance="a", Local="a", Remote="b"}', values: '1x4 0x15'}
+      - {series: 'etcd_network_known_peers{job="tenure", instance="a", Local="a", Remote="c"}', values: '_x5 1x15'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (last_over_time(ALERTS{alertstate="firing"}[1h]))'
+        eval_time: 20m
+        exp_samples: []
+
+  # A learner that was never started does not cost a single member its quorum.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="tenure", instance="a"}', values: '1x20'}
+      - {series: 'etcd_network_known_peers{job="tenure", instance="a", Local="a", Remote="b"}', values: '1x20'}
+      - {series: 'etcd_server_has_leader{job="tenure", instance="a"}', values: '1x20'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TenureMembersDown", job="tenure"}', value: 1}
+
+  # etcd lists itself as a peer.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: '1x20'}
+      - {series: 'etcd_network_known_peers{job="etcd", instance="a", Local="a", Remote="a"}', values: '1x20'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (last_over_time(ALERTS{alertstate="firing"}[1h]))'
+        eval_time: 20m
+        exp_samples: []
+
+  # One of two clusters vanishes.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="tenure", instance="a"}', values: '1x4 stale'}
+      - {series: 'etcd_network_known_peers{job="tenure", instance="a", Local="a", Remote="b"}', values: '1x4 stale'}
+      - {series: 'up{job="tenure", instance="b"}', values: '1x4 stale'}
+      - {series: 'up{job="tenure-other", instance="a"}', values: '1x20'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 4m
+        exp_samples: []
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TenureClusterVanished", job="tenure"}', value: 1}
+
+  # The only cluster vanishes for more than a day.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="tenure", instance="a"}', values: '1x4 stale'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TenureClusterVanished", job="tenure"}', value: 1}
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 25h
+        exp_samples:
+          - {labels: '{alertname="TenureClusterVanished"}', value: 1}
+
+  # History outweighs the data on `new` and on `old`, which runs version 0.2.0.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="tenure", instance="a"}', values: '1x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="tenure", instance="new"}', values: '1e9x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="tenure", instance="new"}', values: '1e9x20'}
+      - {series: 'tenure_store_live_bytes{job="tenure", instance="new"}', values: '1e8x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="tenure", instance="old"}', values: '1e9x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="tenure", instance="old"}', values: '1e8x20'}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="tenure", instance="compacted"}', values: '1e9x20'}
+      - {series: 'tenure_store_live_bytes{job="tenure", instance="compacted"}', values: '9e8x20'}
+    promql_expr_test:
+      - expr: 'count by (instance) (ALERTS{alertname="TenureHistoryOutweighsData", alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{instance="new"}', value: 1}
+          - {labels: '{instance="old"}', value: 1}
