@@ -131,7 +131,7 @@ const CERTIFICATES: &[(&str, Verdict)] = &[
     ("email-outside", Refused("do not permit \"RFC822Name(")),
     ("email-excluded", Refused("exclude \"RFC822Name(")),
     ("ip-excluded", Refused("exclude \"10.1.2.3")),
-    ("ip-mapped", Refused("exclude \"10.1.2.3")),
+    ("ip-mapped", Unsupported("exclude \"10.1.2.3")),
     ("names-below-two", Refused("\"CN=names-ca\" do not permit")),
     ("names-malformed", Refused("are malformed")),
     ("other-name-absent", Accepted),
