@@ -7,6 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_proto::internal::StoredLease;
 
+use crate::acquisition_keys::AcquisitionKeys;
 use crate::change::{Key, LeaseId, Write};
 use crate::outcome::Refusal;
 use crate::stored;
@@ -22,6 +23,7 @@ pub struct Lease {
     /// Remaining seconds at the last checkpoint; 0: there was none.
     pub remaining_s: i64,
     pub keys: BTreeSet<Key>,
+    pub acquisitions: AcquisitionKeys,
     pub owner: LeaseOwner,
 }
 
@@ -84,7 +86,14 @@ impl Leases {
             return Err(Refusal::LeaseExists);
         }
 
-        let lease = Lease { ttl_s, epoch, remaining_s: 0, keys: BTreeSet::new(), owner };
+        let lease = Lease {
+            ttl_s,
+            epoch,
+            remaining_s: 0,
+            keys: BTreeSet::new(),
+            acquisitions: AcquisitionKeys::default(),
+            owner,
+        };
         let write = lease_write(id, &lease);
         self.leases.insert(id, lease);
         Ok(write)
@@ -111,17 +120,16 @@ impl Leases {
         self.leases.remove(&id)
     }
 
-    /// Moves a key between leases; 0 stands for none.
-    pub(crate) fn move_key(&mut self, key: &Key, from: LeaseId, to: LeaseId) {
-        if from == to {
-            return;
-        }
-
+    /// Moves a key between leases; 0 stands for none. `acquisition_id` is that of the key's new
+    /// value, if it has one.
+    pub(crate) fn move_key(&mut self, key: &Key, from: LeaseId, to: LeaseId, acquisition_id: Option<i64>) {
         if let Some(lease) = self.leases.get_mut(&from) {
             lease.keys.remove(key);
+            lease.acquisitions.set(key, 0);
         }
         if let Some(lease) = self.leases.get_mut(&to) {
             lease.keys.insert(key.clone());
+            lease.acquisitions.set(key, acquisition_id.unwrap_or(0));
         }
     }
 
@@ -135,7 +143,14 @@ impl Leases {
             LeaseOwner::User(owner.as_str().into())
         };
 
-        let lease = Lease { ttl_s: ttl, epoch, remaining_s: remaining_ttl, keys: BTreeSet::new(), owner };
+        let lease = Lease {
+            ttl_s: ttl,
+            epoch,
+            remaining_s: remaining_ttl,
+            keys: BTreeSet::new(),
+            acquisitions: AcquisitionKeys::default(),
+            owner,
+        };
         self.leases.insert(LeaseId(id), lease);
     }
 }

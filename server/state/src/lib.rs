@@ -3,6 +3,7 @@
 //! network, disk, clock, randomness, threads or logging. The same entries therefore produce the
 //! same state everywhere, and tests need no waiting.
 
+mod acquisition_keys;
 mod alarm;
 pub mod auth;
 mod change;
@@ -35,6 +36,7 @@ pub mod stored;
 pub mod txn;
 mod watchers;
 
+pub use acquisition_keys::AcquisitionKeys;
 pub use alarm::Alarms;
 pub use auth::{Access, Auth, AuthRefusal};
 pub use change::{Change, Effect, Event, Key, LeaseId, Previous, Write};

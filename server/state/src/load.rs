@@ -10,6 +10,7 @@ use tenure_proto::internal::{
 };
 use tenure_proto::mvccpb::KeyValue;
 
+use crate::acquisition_keys::acquisition_id;
 use crate::change::{Key, LeaseId};
 use crate::index::{History, Newest};
 use crate::internal;
@@ -24,8 +25,8 @@ use crate::stored;
 pub struct Load {
     machine: Machine,
     /// All changes that attached a key to a lease, including superseded ones. They are kept until
-    /// the end because leases are loaded after the records.
-    leased: Vec<(Key, LeaseId)>,
+    /// the end because leases are loaded after the records. Each has its acquisition id, if any.
+    leased: Vec<(Key, LeaseId, Option<i64>)>,
 }
 
 impl Load {
@@ -56,7 +57,7 @@ impl Load {
         };
         let (key, _) = self.machine.index_mut().push(&kv.key, newest, record);
         if kv.lease != 0 {
-            self.leased.push((key, LeaseId(kv.lease)));
+            self.leased.push((key, LeaseId(kv.lease), acquisition_id(&kv)));
         }
 
         // The revision is at least that of every record. The compaction floor stays as it is.
@@ -116,11 +117,11 @@ impl Load {
     pub fn finish(mut self) -> Machine {
         self.machine.auth.finish_restore();
 
-        for (key, lease) in self.leased {
-            // Only the lease of the key's current value counts.
+        for (key, lease, acquisition_id) in self.leased {
+            // Only the lease of the key's current value counts, and its last acquisition id.
             let newest = self.machine.index().get(&key).and_then(History::live);
             if newest.is_some_and(|newest| newest.lease == lease.0) {
-                self.machine.leases.move_key(&key, LeaseId(0), lease);
+                self.machine.leases.move_key(&key, LeaseId(0), lease, acquisition_id);
             }
         }
         self.machine

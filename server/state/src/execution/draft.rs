@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tenure_proto::etcdserverpb::{PutRequest, PutResponse, ResponseHeader};
 use tenure_proto::mvccpb::KeyValue;
 
+use crate::acquisition_keys::acquisition_id;
 use crate::change::{Change, Effect, Event, Key, LeaseId, Previous, Write};
 use crate::effort::{self, Effort};
 use crate::index::Newest;
@@ -41,8 +42,8 @@ pub(super) struct Draft {
 #[derive(Default)]
 pub struct Commit {
     revision: Option<Revision>,
-    /// Keys with their old and new leases.
-    moves: VecDeque<(Key, LeaseId, LeaseId)>,
+    /// Keys with their old and new leases, and their acquisition ids.
+    moves: VecDeque<(Key, LeaseId, LeaseId, Option<i64>)>,
     removed_leases: Vec<LeaseId>,
 }
 
@@ -53,8 +54,8 @@ impl Machine {
         if let Some(revision) = commit.revision {
             self.set_revision(revision);
         }
-        for (key, from, to) in commit.moves {
-            self.leases.move_key(&key, from, to);
+        for (key, from, to, acquisition_id) in commit.moves {
+            self.leases.move_key(&key, from, to, acquisition_id);
         }
 
         commit.removed_leases.into_iter().filter_map(|id| self.leases.remove(id)).collect()
@@ -175,7 +176,7 @@ impl Draft {
 
         // The id 0 means "no lease".
         let previous_lease = LeaseId(before.map_or(0, |before| before.lease));
-        self.move_key(&key, previous_lease, LeaseId(kv.lease), machine);
+        self.move_key(&key, previous_lease, LeaseId(kv.lease), acquisition_id(kv), machine);
 
         if self.events.len() == CHUNK_EVENTS {
             let full_chunk = std::mem::replace(&mut self.events, Vec::with_capacity(CHUNK_EVENTS));
@@ -186,20 +187,29 @@ impl Draft {
     }
 
     /// Queues the move of a key between leases for the commit.
-    fn move_key(&mut self, key: &Key, from: LeaseId, to: LeaseId, machine: &mut Machine) {
-        // A lease that is being removed is dropped together with its set of keys.
-        if from == to || self.commit.removed_leases.last() == Some(&from) {
+    fn move_key(
+        &mut self,
+        key: &Key,
+        from: LeaseId,
+        to: LeaseId,
+        acquisition_id: Option<i64>,
+        machine: &mut Machine,
+    ) {
+        // A key that stays on its lease matters only if it may have another acquisition id now. A
+        // lease that is being removed is dropped together with its set of keys.
+        let stays = from == to && acquisition_id.is_none();
+        if stays || self.commit.removed_leases.last() == Some(&from) {
             return;
         }
 
         // The commit is a single step, so moves beyond the limit are applied now, oldest first.
         let moves = &mut self.commit.moves;
         if moves.len() == MOVES_AT_COMMIT_MAX
-            && let Some((key, from, to)) = moves.pop_front()
+            && let Some((key, from, to, acquisition_id)) = moves.pop_front()
         {
-            machine.leases.move_key(&key, from, to);
+            machine.leases.move_key(&key, from, to, acquisition_id);
         }
-        moves.push_back((key.clone(), from, to));
+        moves.push_back((key.clone(), from, to, acquisition_id));
     }
 
     /// Assembles the command's effects and writes, and the commit that makes it visible.

@@ -32,7 +32,14 @@ fn promote(lessor: &mut Lessor, term: u64, now: u64, leases: impl IntoIterator<I
     let to_lease = |(id, ttl_s, remaining_s)| {
         (
             LeaseId(id),
-            Lease { ttl_s, epoch: id as u64, remaining_s, keys: BTreeSet::new(), owner: LeaseOwner::Unknown },
+            Lease {
+                ttl_s,
+                epoch: id as u64,
+                remaining_s,
+                keys: BTreeSet::new(),
+                acquisitions: Default::default(),
+                owner: LeaseOwner::Unknown,
+            },
         )
     };
     let leases: BTreeMap<LeaseId, Lease> = leases.into_iter().map(to_lease).collect();
@@ -443,6 +450,7 @@ fn new_leader_uses_deadline_reported_by_quorum() {
                     epoch: 1,
                     remaining_s: 0,
                     keys: BTreeSet::new(),
+                    acquisitions: Default::default(),
                     owner: LeaseOwner::Unknown,
                 },
             )],
@@ -487,8 +495,14 @@ fn quorum_report_ignores_newer_lease_with_same_id() {
     lessor.apply_effect(&granted(1, 60, 1), Millis(0));
 
     // The state machine already has the newer lease. Its effects have yet to be followed here.
-    let newer =
-        Lease { ttl_s: 60, epoch: 8, remaining_s: 0, keys: BTreeSet::new(), owner: LeaseOwner::Unknown };
+    let newer = Lease {
+        ttl_s: 60,
+        epoch: 8,
+        remaining_s: 0,
+        keys: BTreeSet::new(),
+        acquisitions: Default::default(),
+        owner: LeaseOwner::Unknown,
+    };
     lessor.promote(2, 7, Millis(50_000), [(LeaseId(1), &newer)], 0);
 
     apply_report(&mut lessor, 2, vec![], 1, 50_000);
@@ -521,8 +535,14 @@ fn follower_deadline_tracks_renewals_and_checkpoints() {
 #[test]
 fn stale_sync_is_ignored_and_later_renewals_are_kept() {
     let mut lessor = Lessor::new(NO_CHECKPOINTS);
-    let lease =
-        Lease { ttl_s: 60, epoch: 1, remaining_s: 0, keys: BTreeSet::new(), owner: LeaseOwner::Unknown };
+    let lease = Lease {
+        ttl_s: 60,
+        epoch: 1,
+        remaining_s: 0,
+        keys: BTreeSet::new(),
+        acquisitions: Default::default(),
+        owner: LeaseOwner::Unknown,
+    };
     let checkpointed = Lease { remaining_s: 20, ..lease.clone() };
     lessor.restored(Millis(1_000), [(LeaseId(1), &lease), (LeaseId(2), &checkpointed)]);
     let reported_ms = |lessor: &Lessor| -> Vec<u64> {

@@ -38,8 +38,14 @@ struct Cluster {
 impl Cluster {
     fn with_lease_of(ttl_s: i64) -> Cluster {
         let members = [(); 3].map(|()| Lessor::new(PACE)).into();
-        let lease =
-            Lease { ttl_s, epoch: 1, remaining_s: 0, keys: BTreeSet::new(), owner: LeaseOwner::Unknown };
+        let lease = Lease {
+            ttl_s,
+            epoch: 1,
+            remaining_s: 0,
+            keys: BTreeSet::new(),
+            acquisitions: Default::default(),
+            owner: LeaseOwner::Unknown,
+        };
         let mut cluster = Cluster {
             now: 0,
             members,
@@ -314,8 +320,14 @@ fn holder_has_one_election_timeout_to_reach_new_leader() {
     lessor.apply_effect(&Effect::LeaseGranted { id: LEASE, ttl_s: 10, epoch: 1 }, Millis(0));
     lessor.apply_effect(&Effect::LeaseCheckpointed { id: LEASE, remaining_s: 5, epoch: 7 }, Millis(5_000));
 
-    let lease =
-        Lease { ttl_s: 10, epoch: 7, remaining_s: 5, keys: BTreeSet::new(), owner: LeaseOwner::Unknown };
+    let lease = Lease {
+        ttl_s: 10,
+        epoch: 7,
+        remaining_s: 5,
+        keys: BTreeSet::new(),
+        acquisitions: Default::default(),
+        owner: LeaseOwner::Unknown,
+    };
     lessor.promote(2, 7, Millis(60_000), [(LEASE, &lease)], ELECTION_MS);
     lessor.apply_report(2, &QuorumReport { others: vec![], majority: 1 }, None, 10, Millis(60_000));
 

@@ -405,6 +405,7 @@ impl Cluster {
             epoch: self.index,
             remaining_s: 0,
             keys: BTreeSet::new(),
+            acquisitions: Default::default(),
             owner: LeaseOwner::Unknown,
         };
         self.leases.insert(id, lease);
