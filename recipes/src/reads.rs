@@ -26,6 +26,8 @@ pub struct Reads(Vec<RangeRequest>);
 /// The keys found, one list per range, in order.
 pub struct ReadResults {
     pub ranges: Vec<Vec<KeyValue>>,
+    /// Number of keys in each range, whatever its limit. Not consumed by [`ReadResults::take`].
+    pub counts: Vec<usize>,
     pub revision: i64,
 }
 
@@ -46,6 +48,18 @@ impl Reads {
     /// Adds a range without a limit.
     pub fn full_range(self, range: (Vec<u8>, Vec<u8>)) -> Reads {
         self.range(range, 0)
+    }
+
+    /// Adds a range with the filters, order and limit of `options`.
+    pub fn range_with(mut self, (from, to): (Vec<u8>, Vec<u8>), options: RangeRequest) -> Reads {
+        self.0.push(RangeRequest { key: from.into(), range_end: to.into(), ..options });
+        self
+    }
+
+    /// Adds a range whose keys are only counted. The server adds up counts of blocks of keys, so
+    /// the cost hardly depends on the result.
+    pub fn count(self, range: (Vec<u8>, Vec<u8>)) -> Reads {
+        self.range_with(range, RangeRequest { count_only: true, ..RangeRequest::default() })
     }
 
     /// Reads all ranges at one revision that satisfies `freshness`.
@@ -84,7 +98,11 @@ impl Reads {
         if let [only] = &self.0[..] {
             let response = primitives.range(with_freshness(only)).await?;
             let revision = response.header.map_or(0, |header| header.revision);
-            return Ok(ReadResults { ranges: vec![response.kvs], revision });
+            return Ok(ReadResults {
+                ranges: vec![response.kvs],
+                counts: vec![response.count as usize],
+                revision,
+            });
         }
 
         let operation = |range| RequestOp { request: Some(Request::RequestRange(with_freshness(range))) };
@@ -92,13 +110,11 @@ impl Reads {
         let response = primitives.txn(txn).await?;
 
         let ranges = response.responses.into_iter().map(|op| match op.response {
-            Some(Response::ResponseRange(range)) => range.kvs,
-            _ => Vec::new(),
+            Some(Response::ResponseRange(range)) => (range.kvs, range.count as usize),
+            _ => (Vec::new(), 0),
         });
-        Ok(ReadResults {
-            ranges: ranges.collect(),
-            revision: response.header.map_or(0, |header| header.revision),
-        })
+        let (ranges, counts) = ranges.unzip();
+        Ok(ReadResults { ranges, counts, revision: response.header.map_or(0, |header| header.revision) })
     }
 }
 

@@ -148,7 +148,7 @@ const RECIPES: Recipes = &[
         kind: "election",
         items_for_events: reconciler::elections_with_deletions,
         item_for_key: reconciler::parse_name,
-        reconcile: |store, name| {
+        reconcile: |store, name, _| {
             Box::pin(async move { election::reconcile(&store, &Root::server(), &name).await })
         },
     },
@@ -158,8 +158,11 @@ const RECIPES: Recipes = &[
         kind: "lock",
         items_for_events: reconciler::locks_with_deletions,
         item_for_key: reconciler::parse_name,
-        reconcile: |store, name| {
-            Box::pin(async move { lock::reconcile(&store, &Root::server(), &name, store.unix_ms()).await })
+        reconcile: |store, name, keys| {
+            Box::pin(async move {
+                let keys = keys.unwrap_or_default();
+                lock::reconcile_after(&store, &Root::server(), &name, &keys, store.unix_ms()).await
+            })
         },
     },
 ];

@@ -121,9 +121,9 @@ impl<P: LeaseKeys> Call<'_, P> {
     /// waiter can be granted its lock in the meantime.
     async fn clear(&self, kill: Option<&Ended>) -> Result<(), Error> {
         for _ in 0..PASSES_MAX {
-            let inventory = Inventory::read(self.primitives, self.root, self.session).await?;
+            let inventory =
+                Inventory::read(self.primitives, self.root, self.session, self.ids.as_ref()).await?;
             let mut items = inventory.map(|inventory| inventory.items).unwrap_or_default();
-            items.retain(|item| self.selects(item.acquisition_id));
             if items.is_empty() {
                 return Ok(());
             }
@@ -201,8 +201,8 @@ impl<P: LeaseKeys> Call<'_, P> {
     /// Removes the selected revocations, and reads again until none is left.
     async fn acknowledge(&self) -> Result<(), Error> {
         for _ in 0..PASSES_MAX {
-            let mut pending = revocation::pending(self.primitives, self.root, self.session).await?;
-            pending.retain(|pending| self.selects(pending.record.acquisition_id));
+            let pending =
+                revocation::pending_of(self.primitives, self.root, self.session, self.ids.as_ref()).await?;
             if pending.is_empty() {
                 return Ok(());
             }
@@ -228,7 +228,7 @@ impl<P: LeaseKeys> Call<'_, P> {
     async fn reconcile(&self, key: &[u8]) -> Result<(), Failure> {
         match &self.root.segments(key).unwrap_or_default()[..] {
             [kind, name, ..] if kind == lock::keys::KIND => {
-                lock::reconcile(self.primitives, self.root, name, self.unix_ms).await
+                lock::reconcile_after(self.primitives, self.root, name, &[key], self.unix_ms).await
             }
             [_, name, ..] => election::reconcile(self.primitives, self.root, name).await,
             _ => Ok(()),
@@ -254,10 +254,6 @@ impl<P: LeaseKeys> Call<'_, P> {
             self.elections().depose(&request).await?;
         }
         Ok(())
-    }
-
-    fn selects(&self, id: i64) -> bool {
-        self.ids.as_ref().is_none_or(|ids| ids.contains(&id))
     }
 
     fn elections(&self) -> Elections<P> {

@@ -1,6 +1,7 @@
-//! Finds a session's tracked acquisitions among the keys of its lease. There is no separate index
-//! that could disagree with them.
+//! Finds a session's tracked acquisitions among the keys of its lease. No index is stored that
+//! could disagree with them.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 
 use tenure_proto::mvccpb::KeyValue;
@@ -21,6 +22,17 @@ pub trait LeaseKeys: Primitives {
         lease: i64,
         prefixes: &[Vec<u8>],
     ) -> impl Future<Output = Result<Option<(Vec<KeyValue>, i64)>, Failure>> + Send;
+
+    /// Reads like [`LeaseKeys::lease_keys`], but may omit the keys that belong to none of the
+    /// acquisitions `ids`. A store that can find those directly overrides it.
+    fn acquisition_keys(
+        &self,
+        lease: i64,
+        prefixes: &[Vec<u8>],
+        _ids: &BTreeSet<i64>,
+    ) -> impl Future<Output = Result<Option<(Vec<KeyValue>, i64)>, Failure>> + Send {
+        self.lease_keys(lease, prefixes)
+    }
 }
 
 /// The tracked acquisitions of a session at one revision.
@@ -49,22 +61,27 @@ pub(super) enum Role {
 }
 
 impl Inventory {
-    /// Reads a session's tracked acquisitions. Returns `None` if the session has ended.
+    /// Reads a session's tracked acquisitions: those with these `ids`, or else all. Returns `None`
+    /// if the session has ended.
     pub async fn read<P: LeaseKeys>(
         primitives: &P,
         root: &Root,
         session: i64,
+        ids: Option<&BTreeSet<i64>>,
     ) -> Result<Option<Inventory>, Failure> {
         let prefixes = [root.below(&["lock"]).0, root.below(&["election"]).0];
-        let Some((keys, revision)) = primitives.lease_keys(session, &prefixes).await? else {
-            return Ok(None);
+        let found = match ids {
+            Some(ids) => primitives.acquisition_keys(session, &prefixes, ids).await?,
+            None => primitives.lease_keys(session, &prefixes).await?,
         };
+        let Some((keys, revision)) = found else { return Ok(None) };
 
         let mut items = Vec::with_capacity(keys.len());
         for kv in &keys {
             // The id 0 marks an untracked acquisition.
             items.extend(decode_item(root, kv)?.filter(|item| item.acquisition_id != 0));
         }
+        items.retain(|item| ids.is_none_or(|ids| ids.contains(&item.acquisition_id)));
         Ok(Some(Inventory { items, revision }))
     }
 }

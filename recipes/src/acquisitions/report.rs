@@ -42,9 +42,9 @@ async fn read<P: LeaseKeys>(
     root: &Root,
     session: i64,
 ) -> Result<Option<SessionReport>, Failure> {
-    let Some(Inventory { mut items, revision }) = Inventory::read(primitives, root, session).await? else {
-        return Ok(None);
-    };
+    let all_ids = None;
+    let inventory = Inventory::read(primitives, root, session, all_ids).await?;
+    let Some(Inventory { mut items, revision }) = inventory else { return Ok(None) };
 
     let mut acquisitions = BTreeMap::new();
     items.sort_by_key(|item| item.acquisition_id);

@@ -153,9 +153,9 @@ impl<P: Primitives> Conversion<'_, P> {
 
         // The lock is held exclusively, so this may be a retried upgrade, which passes the token
         // from before the upgrade.
-        let had_token = |held: &Grant| held.holding.converted_from == token;
-        let mut upgraded = find(primitives, root, name, owner, freshness, had_token).await?;
-        Ok(upgraded.pop())
+        let any_token = None;
+        let grants = find(primitives, root, name, any_token, owner, freshness).await?;
+        Ok(grants.into_iter().rfind(|held| held.holding.converted_from == token))
     }
 
     /// Builds the transaction that converts `held`. Also returns whether the lock must be

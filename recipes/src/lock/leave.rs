@@ -1,6 +1,7 @@
 //! Ends a grant by its token, or leaves the queue. The next waiter is granted the lock
 //! in the same revision.
 
+use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::tenure::v1::{LockHolding, LockMode, LockQueued, LockSpec};
 
 use super::claim::{Claim, QueuePlace, grant_messages, queue_entry, read_claim};
@@ -263,7 +264,7 @@ pub(super) async fn find_by_token<P: Primitives>(
     owner: Option<&Owner>,
     freshness: Freshness,
 ) -> Result<Option<Grant>, Failure> {
-    let mut found = find(primitives, root, name, owner, freshness, |held| held.token == token).await?;
+    let mut found = find(primitives, root, name, Some(token), owner, freshness).await?;
     if found.len() > 1 {
         let text = format!(
             "{} holders of lock {name:?} have token {token}; specify the session and owner id",
@@ -274,22 +275,30 @@ pub(super) async fn find_by_token<P: Primitives>(
     Ok(found.pop())
 }
 
-/// Returns the lock's grants that satisfy `predicate`. If `owner` is set, reads only that owner's
-/// keys.
+/// Returns the lock's grants with this `token`, or else all. If `owner` is set, reads only that
+/// owner's keys.
 pub(super) async fn find<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
+    token: Option<i64>,
     owner: Option<&Owner>,
     freshness: Freshness,
-    predicate: impl Fn(&Grant) -> bool,
 ) -> Result<Vec<Grant>, Failure> {
+    // The store filters in its index, without loading other holders. 0 means no bound.
+    let created = token.unwrap_or(0);
+    let filter = RangeRequest {
+        min_create_revision: created,
+        max_create_revision: created,
+        ..RangeRequest::default()
+    };
+
     let keys = Keys::new(root, name);
     let mut reads = Reads::default();
     for upgraded in [ORIGINAL, UPGRADED] {
         reads = match owner {
             Some(owner) => reads.key(keys.holder(owner, upgraded)),
-            None => reads.full_range(keys.holders(upgraded)),
+            None => reads.range_with(keys.holders(upgraded), filter.clone()),
         };
     }
     let found = reads.run(primitives, freshness).await?;
@@ -298,7 +307,7 @@ pub(super) async fn find<P: Primitives>(
     for kv in found.into_kvs() {
         if let Some((_, Part::Holder { owner, upgraded })) = part(root, &kv.key) {
             let held = Grant { owner, upgraded, token: kv.create_revision, holding: decode(&kv)? };
-            if predicate(&held) {
+            if token.is_none_or(|token| held.token == token) {
                 holders.push(held);
             }
         }

@@ -29,7 +29,10 @@ pub struct Overview {
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Lock {
     record: Option<LockRecord>,
-    holders: BTreeMap<(Owner, bool), LockHolder>,
+    /// Ordered by token, as in a summary.
+    holders: BTreeMap<(i64, Owner, bool), LockHolder>,
+    /// The token of each holder key, which the event of its deletion lacks.
+    tokens: BTreeMap<(Owner, bool), i64>,
     revoked: BTreeMap<Owner, LockHolder>,
     waiters: BTreeSet<Vec<u8>>,
 }
@@ -142,9 +145,7 @@ impl Overview {
         let mut summary = base_summary(name, lock.record.as_ref().unwrap_or(&LockRecord::default()));
         summary.waiter_count = lock.waiters.len() as i64;
 
-        let mut holders: Vec<&LockHolder> = lock.holders.values().collect();
-        holders.sort_by_key(|holder| holder.token);
-        summary.holders = holders.into_iter().take(SUMMARY_HOLDERS_MAX).cloned().collect();
+        summary.holders = lock.holders.values().take(SUMMARY_HOLDERS_MAX).cloned().collect();
         summary.revoked = lock.revoked.values().take(SUMMARY_HOLDERS_MAX).cloned().collect();
         summary
     }
@@ -165,7 +166,8 @@ impl Overview {
                 lock.revoked.insert(owner, decode(kv)?);
             }
             Part::Holder { owner, upgraded } => {
-                lock.holders.insert((owner, upgraded), decode_holder(root, kv)?);
+                lock.holders.insert((kv.create_revision, owner.clone(), upgraded), decode_holder(root, kv)?);
+                lock.tokens.insert((owner, upgraded), kv.create_revision);
             }
             Part::Queued { .. } => {
                 lock.waiters.insert(kv.key.to_vec());
@@ -186,7 +188,9 @@ impl Overview {
                 lock.revoked.remove(&owner);
             }
             Part::Holder { owner, upgraded } => {
-                lock.holders.remove(&(owner, upgraded));
+                if let Some(((owner, _), token)) = lock.tokens.remove_entry(&(owner, upgraded)) {
+                    lock.holders.remove(&(token, owner, upgraded));
+                }
             }
             Part::Queued { .. } => {
                 lock.waiters.remove(key);

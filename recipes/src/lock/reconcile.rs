@@ -1,33 +1,22 @@
 //! Completes transitions that became due without a call: a session ended, or a lock delay is over.
 //! Any client or member that notices may do this; a second attempt finds nothing to do.
 
-use std::collections::BTreeMap;
-
-use tenure_proto::tenure::v1::{LockMark, LockMode, LockRecord};
+use tenure_proto::tenure::v1::{LockMark, LockRecord};
 
 use super::claim::QueuePlace;
-use super::keys::{Keys, ORIGINAL, Owner, Part, UPGRADED, part};
+use super::keys::{Keys, Owner};
 use super::leave::remove_waiter;
+use super::lost::{LostHolder, Suspects};
 use super::plan::Plan;
 use super::reading::{QueueEntry, StoredRecord, read_waiters};
 use super::request::exceeds_capacity;
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::key::{Root, derived_lease};
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{Freshness, Reads, decode};
+use crate::reads::{Freshness, Reads};
 use crate::session;
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::revocation::remaining_s;
-
-/// Maximum number of lost holders per transaction. Each takes one condition and one change.
-const LOST_HOLDERS_PER_TXN: usize = 30;
-
-/// A holder whose key has disappeared without a release.
-struct LostHolder {
-    owner: Owner,
-    mark: LockMark,
-    mode: LockMode,
-}
 
 /// Runs a lock's due transitions: removes lost holders, starts or ends the lock delay, and promotes
 /// waiters. Safe to call at any time. `unix_ms` is the displayed start time of new grants.
@@ -40,11 +29,33 @@ pub async fn reconcile<P: Primitives>(
     run_due_transitions(primitives, root, name, unix_ms).await.map(|_| ())
 }
 
+/// Runs [`reconcile`] after `keys` have changed. They only help to find lost holders among many.
+pub async fn reconcile_after<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    keys: &[impl AsRef<[u8]>],
+    unix_ms: i64,
+) -> Result<(), Failure> {
+    run_transitions_for(primitives, root, name, Suspects::from_keys(root, keys), unix_ms).await.map(|_| ())
+}
+
 /// Runs a lock's due transitions until none is left. Returns whether any was due.
 pub(super) async fn run_due_transitions<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
+    unix_ms: i64,
+) -> Result<bool, Failure> {
+    run_transitions_for(primitives, root, name, Suspects::default(), unix_ms).await
+}
+
+/// Runs [`run_due_transitions`], and looks for lost holders among `suspects` first.
+async fn run_transitions_for<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    mut suspects: Suspects,
     unix_ms: i64,
 ) -> Result<bool, Failure> {
     let mut freshness = Freshness::Serializable;
@@ -66,8 +77,9 @@ pub(super) async fn run_due_transitions<P: Primitives>(
             }
         }
 
-        let step = plan_due_transition(primitives, root, name, unix_ms, stored, Freshness::AtLeast(revision))
-            .await?;
+        freshness = Freshness::AtLeast(revision);
+        let lost = suspects.find_lost(primitives, root, name, &stored.record, freshness).await?;
+        let step = plan_due_transition(primitives, root, name, unix_ms, stored, &lost, freshness).await?;
         if step.changes_nothing() {
             return Ok(changed);
         }
@@ -75,7 +87,10 @@ pub(super) async fn run_due_transitions<P: Primitives>(
 
         // The transition may have made another one due.
         freshness = match step.run(primitives).await {
-            Ok(TxnOutcome::Committed(revision)) => Freshness::AtLeast(revision),
+            Ok(TxnOutcome::Committed(revision)) => {
+                suspects.forget(&lost);
+                Freshness::AtLeast(revision)
+            }
             Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => Freshness::Linearizable,
             // A waiting session has just ended, and its queue entry with it.
             Err(Failure::LeaseUnknown) => Freshness::Linearizable,
@@ -146,11 +161,11 @@ async fn plan_due_transition<P: Primitives>(
     name: &str,
     unix_ms: i64,
     stored: StoredRecord,
+    lost: &[LostHolder],
     freshness: Freshness,
 ) -> Result<Step, Failure> {
     let keys = Keys::new(root, name);
-    let lost = find_lost_holders(primitives, root, name, &stored.record, freshness).await?;
-    let delay_s = longest_delay_s(primitives, root, &lost).await?;
+    let delay_s = longest_delay_s(primitives, root, lost).await?;
 
     let mut plan = Plan::new(primitives, root, unix_ms);
     plan.add_lock(name, stored.clone(), freshness).await?;
@@ -159,7 +174,7 @@ async fn plan_due_transition<P: Primitives>(
         plan.step().require_absent(keys.delay());
         plan.record(name).delay_lease = 0;
     }
-    for holder in &lost {
+    for holder in lost {
         plan.step().require_absent(keys.holder(&holder.owner, holder.mark.upgraded));
         plan.remove_holder(name, &holder.owner, holder.mode, holder.mark.permits);
     }
@@ -233,52 +248,4 @@ async fn is_delay_over<P: Primitives>(
 ) -> Result<bool, Failure> {
     let mut found = Reads::default().key(keys.delay()).run(primitives, freshness).await?;
     Ok(found.take_one().is_none())
-}
-
-/// Returns the recorded holders that have neither a holder key nor a barrier. Returns at most
-/// `LOST_HOLDERS_PER_TXN` of them.
-async fn find_lost_holders<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
-    record: &LockRecord,
-    freshness: Freshness,
-) -> Result<Vec<LostHolder>, Failure> {
-    if record.holders == 0 {
-        return Ok(Vec::new());
-    }
-
-    if let Some(id) = &record.exclusive {
-        if !is_overdue(primitives, root, name, record, freshness).await? {
-            return Ok(Vec::new());
-        }
-        let owner = Owner { session: id.session, id: id.owner.clone() };
-        let mark = LockMark { permits: 0, delay_s: record.delay_s, upgraded: id.upgraded };
-        return Ok(vec![LostHolder { owner, mark, mode: LockMode::Exclusive }]);
-    }
-
-    // Each shared holder has a mark without a lease, which outlives its holder key.
-    let keys = Keys::new(root, name);
-    let reads = Reads::default()
-        .full_range(keys.marks())
-        .full_range(keys.holders(ORIGINAL))
-        .full_range(keys.holders(UPGRADED));
-    let reads = if record.revocations > 0 { reads.full_range(keys.all_revoked()) } else { reads };
-    let mut found = reads.run(primitives, freshness).await?;
-
-    let mut marks: BTreeMap<Owner, LockMark> = BTreeMap::new();
-    for kv in found.take() {
-        if let Some((_, Part::Mark(owner))) = part(root, &kv.key) {
-            marks.insert(owner, decode(&kv)?);
-        }
-    }
-    // A mark with a holder key or a barrier is not lost.
-    for kv in found.into_kvs() {
-        if let Some((_, Part::Holder { owner, .. } | Part::Revoked(owner))) = part(root, &kv.key) {
-            marks.remove(&owner);
-        }
-    }
-
-    let lost = marks.into_iter().map(|(owner, mark)| LostHolder { owner, mark, mode: record.mode() });
-    Ok(lost.take(LOST_HOLDERS_PER_TXN).collect())
 }

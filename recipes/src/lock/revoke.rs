@@ -151,7 +151,8 @@ impl<P: Primitives> Call<'_, P> {
     async fn start_timers_if_broken(&self, grant: &Grant) -> Result<(), Failure> {
         let is_tracked = grant.holding.acquisition_id != 0;
         if self.cause == Cause::Broken && is_tracked {
-            revocation::start_timers(self.primitives, self.root, grant.owner.session).await?;
+            let ids = [grant.holding.acquisition_id].into();
+            revocation::start_timers_of(self.primitives, self.root, grant.owner.session, Some(&ids)).await?;
         }
         Ok(())
     }

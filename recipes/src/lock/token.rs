@@ -1,6 +1,8 @@
 //! Checks tokens for services that receive them from holders, and forwards requests to release to
 //! the holder.
 
+use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::tenure::v1::LockHolding;
 use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
 
@@ -48,8 +50,7 @@ pub async fn check<P: Primitives>(
     }
 
     // A token at or above the floor may have been released, or never granted.
-    let holders =
-        find(primitives, root, name, owner, Freshness::AtLeast(revision), |held| held.token == token).await?;
+    let holders = find(primitives, root, name, Some(token), owner, Freshness::AtLeast(revision)).await?;
     Ok(Checked { current: !holders.is_empty(), floor, revision })
 }
 
@@ -123,7 +124,19 @@ async fn min_valid_token<P: Primitives>(
             Reads::default().key(keys.holder(&owner, id.upgraded)).key(keys.holder(&owner, !id.upgraded))
         }
         None if stored.record.holders == 0 => return Ok((revision + 1, revision)),
-        None => Reads::default().full_range(keys.holders(ORIGINAL)).full_range(keys.holders(UPGRADED)),
+        None => {
+            // The store finds the oldest key in its index, without loading any holder.
+            let oldest = RangeRequest {
+                sort_target: SortTarget::Create.into(),
+                sort_order: SortOrder::Ascend.into(),
+                limit: 1,
+                keys_only: true,
+                ..RangeRequest::default()
+            };
+            Reads::default()
+                .range_with(keys.holders(ORIGINAL), oldest.clone())
+                .range_with(keys.holders(UPGRADED), oldest)
+        }
     };
 
     let found = reads.run(primitives, Freshness::AtLeast(revision)).await?;

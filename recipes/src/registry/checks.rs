@@ -16,7 +16,7 @@ pub enum ServiceCheck {
     Emptied,
     /// An instance is alive again. If all are, the protection can end.
     Recovered,
-    /// An `alive` key or a timer expired, or the projections have changed.
+    /// An `alive` key or a timer expired, the protection ended, or the projections have changed.
     Ended,
 }
 
@@ -66,7 +66,13 @@ pub fn affected<'a>(
             ) => {
                 possibly_expired.push((service, id));
             }
-            (Some(ParsedKey::Service { kind: ServiceKey::ProtectionTimer, service }), KeyChange::Deleted)
+            (
+                Some(ParsedKey::Service {
+                    kind: ServiceKey::Protection | ServiceKey::ProtectionTimer,
+                    service,
+                }),
+                KeyChange::Deleted,
+            )
             | (Some(ParsedKey::Service { kind: ServiceKey::Projecting, service }), KeyChange::Put) => {
                 checks.entry(service).or_default().insert(ServiceCheck::Ended);
             }

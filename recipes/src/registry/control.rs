@@ -1,6 +1,7 @@
 //! Operations for operators: drain, maintenance and weight of an instance; policy and mass-loss
 //! protection of a service.
 
+use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
@@ -12,8 +13,9 @@ use tenure_proto::tenure::v1::{
 
 use super::instance::{self, StoredInstance};
 use super::keys::{InstanceKey, ServiceKey};
+use super::lookup::KEYS_PER_READ;
 use super::policy::{self, Policy};
-use super::transition::{Freshness, Transition, read_keys};
+use super::transition::{Transition, read_keys};
 use super::validate::{self, WEIGHT_MAX};
 use super::{Attempts, Registry, drain, overrides, projection, response_header};
 use crate::attempt::Attempt;
@@ -78,7 +80,7 @@ impl<P: Primitives> Registry<P> {
         let withdraws = current.routable && (record.drain.is_some() || record.maintenance);
         let checks_minimum = withdraws && state.policy.min_available > 0 && !request.force;
         if checks_minimum {
-            let routable = self.count_other_routable(&request.service, &request.id, state.revision).await?;
+            let routable = self.count_other_routable(&request.service, &state).await?;
             if routable < state.policy.min_available {
                 let refused = response_with_instance(revision, Outcome::MinAvailable, current);
                 return Ok(Attempt::Done(SetInstanceResponse { routable, ..refused }));
@@ -230,17 +232,36 @@ impl<P: Primitives> Registry<P> {
         Ok((revision, state))
     }
 
-    /// Counts the service's routable instances at `revision`, except the one with this id.
-    async fn count_other_routable(&self, service: &str, id: &str, revision: i64) -> Result<u32, Failure> {
-        let range = self.keys.service(service);
-        let (mirror, _) = self.load(&range, revision, Freshness::Linearizable).await?;
+    /// Counts the routable instances of the service at the revision of `state`, except the one that
+    /// `state` describes. May stop as soon as it has found the policy's minimum.
+    async fn count_other_routable(&self, service: &str, state: &InstanceState) -> Result<u32, Failure> {
+        let is_other_routable = |stored: &StoredInstance| {
+            stored.kv.key != state.stored.kv.key && instance::is_routable(&stored.record)
+        };
+        let (mut from, to) = self.keys.instances(service);
+        let mut limit = i64::from(state.policy.min_available) + 1;
+        let mut routable = 0;
 
-        let is_other = |registration: &tenure_proto::tenure::v1::Registration| registration.id.as_str() != id;
-        let others = mirror
-            .instances()
-            .filter(|instance| instance.routable && instance.registration.as_ref().is_some_and(is_other))
-            .count();
-        Ok(u32::try_from(others).unwrap_or(u32::MAX))
+        loop {
+            limit = limit.min(KEYS_PER_READ);
+            let range = RangeRequest {
+                key: from.into(),
+                range_end: to.clone().into(),
+                limit,
+                revision: state.revision,
+                ..RangeRequest::default()
+            };
+            let RangeResponse { kvs, more, .. } = self.primitives.range(range).await?;
+            // Appending a zero byte gives the next possible key.
+            from = kvs.last().map(|last| [&last.key[..], &[0]].concat()).unwrap_or_default();
+
+            routable +=
+                kvs.into_iter().filter_map(StoredInstance::decode).filter(is_other_routable).count() as u32;
+            if !more || routable >= state.policy.min_available {
+                return Ok(routable);
+            }
+            limit *= 2;
+        }
     }
 
     /// Replaces a service's policy, and applies changed projections to its instances.

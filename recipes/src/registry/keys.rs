@@ -126,6 +126,10 @@ impl Keys {
         self.0.below(&[REGISTRY, service, InstanceKey::Instance.segment()])
     }
 
+    pub fn alive(&self, service: &str) -> Range {
+        self.0.below(&[REGISTRY, service, InstanceKey::Alive.segment()])
+    }
+
     /// Returns the range of all keys of services whose names start with `prefix`.
     pub fn services(&self, prefix: &str) -> Range {
         self.0.starting(&[REGISTRY], prefix)

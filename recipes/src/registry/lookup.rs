@@ -19,7 +19,7 @@ use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
 
 /// Maximum number of keys per range request.
-const KEYS_PER_READ: i64 = 2_000;
+pub(super) const KEYS_PER_READ: i64 = 2_000;
 const INSTANCES_MAX: u32 = 10_000;
 const DEFAULT_SERVICES_LIMIT: u32 = 100;
 

@@ -5,7 +5,7 @@
 use tenure_proto::tenure::v1::{InstanceRecord, Protection};
 
 use super::instance::StoredInstance;
-use super::keys::{InstanceKey, ServiceKey};
+use super::keys::{InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
 use super::loss::{ServiceCounts, is_mass_loss};
 use super::policy::Policy;
@@ -43,8 +43,39 @@ struct Leases {
 impl<P: Primitives> Registry<P> {
     /// Completes transitions at one service until none is due.
     pub async fn reconcile(&self, service: &str) -> Result<(), Failure> {
+        let all_ids = None;
+        self.reconcile_instances(service, all_ids).await
+    }
+
+    /// Completes the transitions that changes of a service's `keys` have made due. The caller must
+    /// pass on every change that calls for [`super::ServiceCheck::Ended`], because instances that
+    /// `keys` do not name are usually not read.
+    pub async fn reconcile_after(&self, service: &str, keys: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
+        let mut ids = Vec::new();
+        for key in keys {
+            match self.keys.parse(key.as_ref()) {
+                Some(ParsedKey::Instance { id, .. }) => ids.push(id),
+                Some(ParsedKey::Service { .. }) => return self.reconcile(service).await,
+                None => {}
+            }
+        }
+
+        ids.sort_unstable();
+        ids.dedup();
+        self.reconcile_instances(service, Some(&ids)).await
+    }
+
+    /// Completes the transitions of the instances `ids`, or else of all, until none is due.
+    async fn reconcile_instances(&self, service: &str, mut ids: Option<&[String]>) -> Result<(), Failure> {
         for _ in 0..ATTEMPTS_MAX {
-            match self.reconcile_once(service).await {
+            let survey = match ids {
+                Some(ids) => self.survey_instances(service, ids).await?,
+                None => self.survey(service).await?,
+            };
+            // Transitions that follow from a full survey must be checked by another one.
+            ids = ids.filter(|_| survey.is_partial);
+
+            match self.reconcile_once(service, &survey).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
                 // The response was lost or a lease has expired. The next attempt reads the state
@@ -72,9 +103,7 @@ impl<P: Primitives> Registry<P> {
     }
 
     /// Runs the service's next due transition. Returns whether more transitions may be due.
-    async fn reconcile_once(&self, service: &str) -> Result<bool, Failure> {
-        let survey = self.survey(service).await?;
-
+    async fn reconcile_once(&self, service: &str, survey: &Survey) -> Result<bool, Failure> {
         // First end the drains whose deadline has passed.
         let drained = survey.drained();
         for id in &drained {
@@ -92,7 +121,7 @@ impl<P: Primitives> Registry<P> {
 
         let silent = survey.silent();
         if survey.protection.is_some() {
-            return self.reconcile_protected(service, &survey, silent).await;
+            return self.reconcile_protected(service, survey, silent).await;
         }
         if survey.is_empty() {
             self.remove_if_empty(service).await?;
@@ -104,7 +133,7 @@ impl<P: Primitives> Registry<P> {
         // Silent instances become lost, unless there are so many that the service is protected.
         let policy = self.read_effective_policy(service).await?;
         let counts = survey.counts();
-        if is_mass_loss(&counts, &policy) {
+        if !survey.is_partial && is_mass_loss(&counts, &policy) {
             self.start_protection(service, &counts, &policy).await?;
         } else {
             self.rewrite(service, &silent, Rewrite::Lost, &policy).await?;

@@ -135,7 +135,9 @@ impl<P: Primitives> Registry<P> {
     pub async fn checked_services(&self) -> Result<CheckedServices<P>, Failure> {
         let range = self.keys.policies("");
         let mut policies = BTreeMap::new();
-        let collect = |kv| apply_event(&mut policies, &self.keys, &kv, EventType::Put);
+        let collect = |kv| {
+            apply_event(&mut policies, &self.keys, &kv, EventType::Put);
+        };
         let revision = self.scan(&range, LATEST, Freshness::Linearizable, Scan::WithValues, collect).await?;
 
         let changes = self.primitives.watch(range.0, range.1, revision + 1).await?;
@@ -148,13 +150,15 @@ impl<P: Primitives> CheckedServices<P> {
         &self.policies
     }
 
-    /// Waits until any service's policy changes, and updates [`CheckedServices::policies`].
-    /// Cancel-safe.
+    /// Waits until [`CheckedServices::policies`] change. Services without a health check do not
+    /// count, because the caller compares all policies. Cancel-safe.
     pub async fn changed(&mut self) -> Result<(), Failure> {
-        let change = self.changes.next().await?;
-        for event in &change.events {
-            if let Some(kv) = &event.kv {
-                apply_event(&mut self.policies, &self.keys, kv, event.r#type());
+        let mut has_changed = false;
+        while !has_changed {
+            for event in &self.changes.next().await?.events {
+                if let Some(kv) = &event.kv {
+                    has_changed |= apply_event(&mut self.policies, &self.keys, kv, event.r#type());
+                }
             }
         }
         Ok(())
@@ -162,17 +166,19 @@ impl<P: Primitives> CheckedServices<P> {
 }
 
 /// Applies a policy event to `policies`, keeping only the services that have a health check.
+/// Returns whether the event concerns such a service.
 fn apply_event(
     policies: &mut BTreeMap<String, ServicePolicy>,
     keys: &Keys,
     kv: &KeyValue,
     event_type: EventType,
-) {
-    let Some(service) = keys.parse_policy_key(&kv.key) else { return };
+) -> bool {
+    let Some(service) = keys.parse_policy_key(&kv.key) else { return false };
     let policy = policy::decode(Some(kv));
     if event_type == EventType::Put && policy.check.is_some() {
         policies.insert(service, policy);
+        true
     } else {
-        policies.remove(&service);
+        policies.remove(&service).is_some()
     }
 }

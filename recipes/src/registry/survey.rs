@@ -1,5 +1,6 @@
 //! Determines a service's state without reading values. The existence and the leases of its keys
-//! show which instances are alive, lost or draining.
+//! show which instances are alive, lost or draining. A partial survey reads only some instances,
+//! and counts the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +9,23 @@ use tenure_proto::mvccpb::KeyValue;
 use super::Registry;
 use super::keys::{InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
-use super::loss::ServiceCounts;
+use super::loss::{ServiceCounts, is_mass_loss};
+use super::policy::Policy;
 use super::transition::Freshness;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::{self, Reads};
+
+/// The keys of an instance that a partial survey reads.
+const SURVEYED_KEYS: [InstanceKey; 4] =
+    [InstanceKey::Instance, InstanceKey::Alive, InstanceKey::Draining, InstanceKey::DrainTimer];
+/// Number of instances per read. etcd allows 128 operations.
+const INSTANCES_PER_READ: usize = 120 / SURVEYED_KEYS.len();
 
 #[derive(Debug, Default)]
 pub struct Survey {
+    /// Only some instances were read. The service has no protection, needs none, and has no
+    /// unfinished change of its projections.
+    pub is_partial: bool,
     /// Instances by id. The value is true if the record is on a lease that will remove it.
     instances: BTreeMap<String, bool>,
     alive: BTreeSet<String>,
@@ -55,7 +67,7 @@ impl Survey {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.instances.is_empty()
+        !self.is_partial && self.instances.is_empty()
     }
 
     fn insert(&mut self, key: ParsedKey, kv: KeyValue) {
@@ -87,6 +99,41 @@ impl Survey {
 }
 
 impl<P: Primitives> Registry<P> {
+    /// Surveys only the instances `ids`, each at one revision. Surveys the whole service if their
+    /// transitions may depend on other instances.
+    pub(super) async fn survey_instances(&self, service: &str, ids: &[String]) -> Result<Survey, Failure> {
+        let mut survey = Survey { is_partial: true, ..Survey::default() };
+        for batch in ids.chunks(INSTANCES_PER_READ) {
+            let keys_of = |id| SURVEYED_KEYS.map(|kind| self.keys.instance_key(kind, service, id));
+            let reads = batch.iter().map(String::as_str).flat_map(keys_of).fold(Reads::default(), Reads::key);
+            for kv in reads.run(&self.primitives, reads::Freshness::Linearizable).await?.into_kvs() {
+                if let Some(key) = self.keys.parse(&kv.key) {
+                    survey.insert(key, kv);
+                }
+            }
+        }
+
+        // Count afterwards, so that the counts include the silent instances found above.
+        if self.needs_full_survey(service).await? { self.survey(service).await } else { Ok(survey) }
+    }
+
+    /// Returns whether the service is protected, may have to be, or is changing its projections.
+    async fn needs_full_survey(&self, service: &str) -> Result<bool, Failure> {
+        let reads = Reads::default()
+            .key(self.keys.policy(service))
+            .key(self.keys.service_key(ServiceKey::Protection, service))
+            .key(self.keys.service_key(ServiceKey::Projecting, service))
+            .count(self.keys.instances(service))
+            .count(self.keys.alive(service));
+        let mut found = reads.run(&self.primitives, reads::Freshness::Linearizable).await?;
+        let policy = Policy::from_stored(found.take_one().as_ref());
+        let [_, 0, 0, instances, alive] = found.counts[..] else { return Ok(true) };
+
+        // In the worst case, no instance that lacks an `alive` key was lost before the window.
+        let silent = instances.saturating_sub(alive);
+        Ok(is_mass_loss(&ServiceCounts { instances, silent, ..ServiceCounts::default() }, &policy))
+    }
+
     /// Reads all keys of a service at one revision, without their values.
     pub(super) async fn survey(&self, service: &str) -> Result<Survey, Failure> {
         let mut survey = Survey::default();

@@ -2,6 +2,8 @@
 //! skipped the wait, a barrier key that blocks successors. Both disappear together: when the holder
 //! acknowledges, or when its deadline has certainly passed.
 
+use std::collections::BTreeSet;
+
 use futures::{StreamExt, TryStreamExt, stream};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::RevocationRecord;
@@ -14,6 +16,8 @@ use crate::step::{Step, TxnOutcome};
 /// First segment of the records' keys.
 pub const KIND: &str = "revoked";
 const ATTEMPTS_MAX: usize = 16;
+/// Maximum number of acquisitions whose records are read in one transaction.
+const IDS_PER_READ: usize = 100;
 /// Maximum number of concurrent transactions for one session.
 pub(crate) const CONCURRENCY: usize = 32;
 
@@ -98,16 +102,53 @@ pub(crate) async fn pending<P: Primitives>(
     root: &Root,
     session: i64,
 ) -> Result<Vec<Pending>, Failure> {
-    let mut found =
-        Reads::default().full_range(range(root, session)).run(primitives, Freshness::Linearizable).await?;
-    found.take().into_iter().map(Pending::decode).collect()
+    let all_ids = None;
+    pending_of(primitives, root, session, all_ids).await
+}
+
+/// Returns the revocations of a session's acquisitions with these `ids`, or else of all. The
+/// records of each acquisition are read linearizably.
+pub(crate) async fn pending_of<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+    ids: Option<&BTreeSet<i64>>,
+) -> Result<Vec<Pending>, Failure> {
+    let range_of = |id: &i64| root.below(&[KIND, &hexadecimal(session), &hexadecimal(*id)]);
+    let ranges = ids.map_or_else(|| vec![range(root, session)], |ids| ids.iter().map(range_of).collect());
+
+    let mut records = Vec::new();
+    let mut freshness = Freshness::Linearizable;
+    for batch in ranges.chunks(IDS_PER_READ) {
+        let reads = batch.iter().cloned().fold(Reads::default(), Reads::full_range);
+        let found = reads.run(primitives, freshness).await?;
+        freshness = Freshness::AtLeast(found.revision);
+        records.extend(found.into_kvs());
+    }
+    records.into_iter().map(Pending::decode).collect()
+}
+
+/// Returns the acquisition id in the key of a record.
+pub fn acquisition_id(root: &Root, key: &[u8]) -> Option<i64> {
+    i64::from_str_radix(root.segments(key)?.get(2)?, 16).ok()
 }
 
 /// Starts a timer for each of the session's revocations that has none. The timers last for the
 /// session's remaining TTL. Safe to call at any time by any process.
 pub async fn start_timers<P: Primitives>(primitives: &P, root: &Root, session: i64) -> Result<(), Failure> {
+    let all_ids = None;
+    start_timers_of(primitives, root, session, all_ids).await
+}
+
+/// Runs [`start_timers`] for the acquisitions with these `ids`, or else for all.
+pub async fn start_timers_of<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+    ids: Option<&BTreeSet<i64>>,
+) -> Result<(), Failure> {
     for _ in 0..ATTEMPTS_MAX {
-        let mut untimed = pending(primitives, root, session).await?;
+        let mut untimed = pending_of(primitives, root, session, ids).await?;
         untimed.retain(|pending| pending.stored.lease == NO_LEASE);
         if untimed.is_empty() {
             return Ok(());

@@ -2,6 +2,7 @@
 //! (docs/internals/known-failures.md names these tests), and random and exhaustive interleavings.
 
 mod acquiring;
+mod costs;
 mod exhaustive;
 mod failures;
 mod fixture;

@@ -1,5 +1,6 @@
 //! Tests of the registry on a server in memory.
 
+mod costs;
 mod failures;
 mod fixture;
 mod invariants;

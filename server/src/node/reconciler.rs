@@ -3,14 +3,14 @@
 //! events. Each recipe knows what to do, and doing it twice has no effect. If a leader dies and
 //! misses something, its successor checks all keys when it takes over.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_recipes::{Failure, Primitives, Root};
-use tenure_state::{Delivery, Event, Interval, Revision, WatchSpec};
+use tenure_state::{Delivery, Event, Interval, Key, Revision, WatchSpec};
 use tokio::sync::watch;
 
 use super::primitives::LocalStore;
@@ -27,11 +27,15 @@ pub struct Recipe {
     /// `reconcile` interprets. Runs for every revision on the leader, so it must be fast.
     pub items_for_events: fn(&LocalStore, &[&Event]) -> BTreeSet<String>,
     /// Returns the item to reconcile for an existing key when a new leader takes over, or `None` if
-    /// the key requires nothing.
+    /// the key requires nothing. It also assigns changed keys to their items.
     pub item_for_key: fn(&[u8]) -> Option<String>,
     /// Checks an item and does what is due. Doing it twice has no effect.
-    pub reconcile: fn(LocalStore, String) -> BoxFuture<'static, Result<(), Failure>>,
+    pub reconcile: fn(LocalStore, String, ChangedKeys) -> BoxFuture<'static, Result<(), Failure>>,
 }
+
+/// An item's keys in the revisions that made it due, so that the recipe need not read all its other
+/// keys. `None` if any key may have changed.
+pub type ChangedKeys = Option<Vec<Key>>;
 
 pub type Recipes = &'static [Recipe];
 
@@ -45,6 +49,8 @@ const EVENTS_PER_TURN: usize = 512;
 const EVENTS_PER_ITEM: usize = 32;
 /// Maximum number of waiting sets of items. Beyond it, all keys are checked again.
 const BACKLOG_MAX: usize = 4_096;
+/// Maximum number of changed keys that are kept for one item.
+const CHANGED_KEYS_MAX: usize = 512;
 /// Keys per page when all keys are read.
 const PAGE_SIZE: i64 = 1_000;
 /// Delay before a retry when the cluster did not respond.
@@ -60,29 +66,46 @@ pub struct Reconciler {
 /// An item to reconcile: the recipe's kind, and the string for `reconcile`.
 type WorkItem = (&'static str, String);
 
+/// Items to reconcile, with their changed keys.
+#[derive(Default)]
+struct WorkItems(BTreeMap<WorkItem, ChangedKeys>);
+
+impl Extend<(WorkItem, ChangedKeys)> for WorkItems {
+    /// Adds items, and merges the changed keys of equal ones.
+    fn extend<I: IntoIterator<Item = (WorkItem, ChangedKeys)>>(&mut self, items: I) {
+        for (item, added) in items {
+            let keys = self.0.entry(item).or_insert(Some(Vec::new()));
+            match (keys.as_mut(), added) {
+                (Some(known), Some(added)) if known.len() + added.len() <= CHANGED_KEYS_MAX => {
+                    known.extend(added)
+                }
+                _ => *keys = None,
+            }
+        }
+    }
+}
+
 /// The items that wait to be reconciled.
 #[derive(Default)]
 struct WorkQueue {
     /// From small changes. They go first, so that a lock's next waiter does not wait for the
     /// backlog.
-    recent: BTreeSet<WorkItem>,
+    recent: WorkItems,
     /// From the check of all keys and from large changes.
-    backlog: VecDeque<BTreeSet<WorkItem>>,
+    backlog: VecDeque<WorkItems>,
 }
 
 impl WorkQueue {
     /// Removes the next item that is not being reconciled. Recent items come before the backlog.
     /// Returns `None` if no item is ready.
-    fn pop_ready(&mut self, running: &BTreeSet<WorkItem>) -> Option<WorkItem> {
+    fn pop_ready(&mut self, running: &BTreeSet<WorkItem>) -> Option<(WorkItem, ChangedKeys)> {
         loop {
-            if let Some(item) = self.recent.iter().find(|item| !running.contains(*item)).cloned() {
-                return self.recent.take(&item);
+            if let Some(item) = self.recent.0.keys().find(|item| !running.contains(*item)).cloned() {
+                return self.recent.0.remove_entry(&item);
             }
             // Backlog items pass through `recent`, where they wait if they are running.
-            match self.backlog.front_mut()?.pop_first() {
-                Some(item) => {
-                    self.recent.insert(item);
-                }
+            match self.backlog.front_mut()?.0.pop_first() {
+                Some(entry) => self.recent.extend([entry]),
                 None => {
                     self.backlog.pop_front();
                 }
@@ -123,10 +146,10 @@ impl Reconciler {
 
         while queue.backlog.len() <= BACKLOG_MAX {
             while jobs.len() < IN_FLIGHT_MAX
-                && let Some(item) = queue.pop_ready(&running)
+                && let Some((item, keys)) = queue.pop_ready(&running)
             {
                 running.insert(item.clone());
-                jobs.push(self.reconcile(item));
+                jobs.push(self.reconcile(item, keys));
             }
 
             tokio::select! {
@@ -134,13 +157,13 @@ impl Reconciler {
                     work_since_yield += EVENTS_PER_ITEM;
                     running.remove(&item);
                     if !is_done {
-                        queue.recent.insert(item);
+                        queue.recent.extend([(item, None)]);
                     }
                 }
                 next = stream.next() => match next {
                     Ok(Next::Events(delivery)) if delivery.count() <= EVENTS_PER_TURN => {
                         work_since_yield += delivery.count();
-                        queue.recent.extend(self.items_for_delivery(&delivery));
+                        queue.recent.extend(self.items_for_delivery(&delivery).0);
                     }
                     Ok(Next::Events(delivery)) => {
                         // Too many events to examine on the runtime thread.
@@ -164,9 +187,9 @@ impl Reconciler {
 
     /// Scans all recipe keys, and opens a watch for later changes. Returns the watch and the work
     /// items for the scanned keys, or `None` on any error.
-    async fn scan_and_watch(&self) -> Option<(WatchStream, BTreeSet<WorkItem>)> {
+    async fn scan_and_watch(&self) -> Option<(WatchStream, WorkItems)> {
         let (mut key, end) = Root::server().below(&[]);
-        let mut items = BTreeSet::new();
+        let mut items = WorkItems::default();
         let mut first_revision = None;
         loop {
             let range = RangeRequest {
@@ -181,7 +204,7 @@ impl Reconciler {
             let page = self.store.range(range).await.ok()?;
 
             first_revision = first_revision.or(page.header.map(|header| header.revision));
-            items.extend(page.kvs.iter().filter_map(|kv| self.item_for_key(&kv.key)));
+            items.extend(page.kvs.iter().filter_map(|kv| Some((self.item_for_key(&kv.key)?, None))));
             match page.kvs.last() {
                 // Appending a zero byte gives the smallest key after the last one.
                 Some(last) if page.more => key = [&last.key[..], &[0]].concat(),
@@ -198,28 +221,38 @@ impl Reconciler {
         Some((stream, items))
     }
 
-    fn items_for_delivery(&self, delivery: &Delivery) -> BTreeSet<WorkItem> {
-        let mut items = BTreeSet::new();
+    fn items_for_delivery(&self, delivery: &Delivery) -> WorkItems {
+        let mut items = WorkItems::default();
         for piece in delivery.pieces.iter() {
             let events: Vec<&Event> = piece.events().collect();
-            items.extend(self.items_for_revision(&events));
+            items.extend(self.items_for_revision(&events).0);
         }
         items
     }
 
     /// Returns the items to reconcile after a revision.
-    fn items_for_revision(&self, events: &[&Event]) -> BTreeSet<WorkItem> {
-        let mut items = BTreeSet::new();
+    fn items_for_revision(&self, events: &[&Event]) -> WorkItems {
+        let mut items = WorkItems::default();
         for recipe in self.recipes {
             let recipe_events: Vec<&Event> = events
                 .iter()
                 .copied()
                 .filter(|event| kind(&event.key) == Some(recipe.kind.as_bytes()))
                 .collect();
-            if !recipe_events.is_empty() {
-                let names = (recipe.items_for_events)(&self.store, &recipe_events);
-                items.extend(names.into_iter().map(|name| (recipe.kind, name)));
+            if recipe_events.is_empty() {
+                continue;
             }
+            let names = (recipe.items_for_events)(&self.store, &recipe_events);
+            if names.is_empty() {
+                continue;
+            }
+
+            items.extend(recipe_events.iter().filter_map(|event| {
+                let name = (recipe.item_for_key)(&event.key).filter(|name| names.contains(name))?;
+                Some(((recipe.kind, name), Some(vec![event.key.clone()])))
+            }));
+            // An item may be due although no key is assigned to it.
+            items.extend(names.into_iter().map(|name| ((recipe.kind, name), Some(Vec::new()))));
         }
         items
     }
@@ -232,7 +265,11 @@ impl Reconciler {
 
     /// Reconciles `item`, and returns it with `true` if it is done or `false` if it needs a retry.
     /// After a failure, sleeps for [`RETRY_DELAY`] first, to pace retries.
-    fn reconcile(&self, item: WorkItem) -> impl Future<Output = (WorkItem, bool)> + Send + 'static + use<> {
+    fn reconcile(
+        &self,
+        item: WorkItem,
+        keys: ChangedKeys,
+    ) -> impl Future<Output = (WorkItem, bool)> + Send + 'static + use<> {
         let (kind, _) = item;
         let reconcile = self.recipes.iter().find(|recipe| recipe.kind == kind).map(|recipe| recipe.reconcile);
         let store = self.store.clone();
@@ -242,7 +279,7 @@ impl Reconciler {
             let Some(reconcile) = reconcile else { return (item, true) };
 
             let (_, name) = &item;
-            let result = offload::run(Lane::Bulk, reconcile(store, name.clone())).await;
+            let result = offload::run(Lane::Bulk, reconcile(store, name.clone(), keys)).await;
             match result {
                 Ok(()) => (item, true),
                 Err(failure) => {
@@ -310,14 +347,30 @@ mod tests {
     #[test]
     fn queue_prefers_recent_items_and_skips_running_ones() {
         let items =
-            |names: &str| names.chars().map(|name| ("lock", name.to_string())).collect::<BTreeSet<_>>();
+            |names: &str| WorkItems(names.chars().map(|name| (("lock", name.to_string()), None)).collect());
         let mut queue = WorkQueue { recent: items("z"), backlog: [items("ab"), items("ac")].into() };
         let mut drain = |running| {
-            std::iter::from_fn(|| queue.pop_ready(&items(running))).map(|item| item.1).collect::<String>()
+            let running = items(running).0.into_keys().collect();
+            std::iter::from_fn(|| queue.pop_ready(&running)).map(|((_, name), _)| name).collect::<String>()
         };
 
         assert_eq!(drain("a"), "zbc");
         assert_eq!(drain(""), "a");
+    }
+
+    #[test]
+    fn changed_keys_are_merged_unless_unknown_or_too_many() {
+        let keys = |count: usize| Some(vec![Key::default(); count]);
+        let merge = |parts: [ChangedKeys; 2]| {
+            let mut items = WorkItems::default();
+            items.extend(parts.map(|keys| (("lock", String::new()), keys)));
+            items.0.into_values().collect::<Vec<_>>()
+        };
+
+        assert_eq!(merge([keys(1), keys(2)]), [keys(3)]);
+        assert_eq!(merge([None, keys(1)]), [None]);
+        assert_eq!(merge([keys(1), None]), [None]);
+        assert_eq!(merge([keys(CHANGED_KEYS_MAX), keys(1)]), [None]);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tenure_recipes::{Failure, Root};
 use tenure_state::Event;
 
 use super::primitives::LocalStore;
-use super::reconciler::{self, Recipe};
+use super::reconciler::{self, ChangedKeys, Recipe};
 
 pub const RECIPE: Recipe = Recipe { kind: "registry", items_for_events, item_for_key, reconcile };
 
@@ -63,7 +63,7 @@ fn item_for_key(key: &[u8]) -> Option<String> {
 }
 
 /// Runs the check that an item encodes; see [`CHECK_TAGS`].
-fn reconcile(store: LocalStore, item: String) -> BoxFuture<'static, Result<(), Failure>> {
+fn reconcile(store: LocalStore, item: String, keys: ChangedKeys) -> BoxFuture<'static, Result<(), Failure>> {
     Box::pin(async move {
         // An item is the tag of a check, followed by the service's name.
         let mut chars = item.chars();
@@ -73,6 +73,9 @@ fn reconcile(store: LocalStore, item: String) -> BoxFuture<'static, Result<(), F
             .find(|(tag, _)| Some(*tag) == first_char)
             .map_or(ServiceCheck::Ended, |(_, check)| *check);
 
-        open(store).run_check(chars.as_str(), check).await
+        match (check, keys) {
+            (ServiceCheck::Ended, Some(keys)) => open(store).reconcile_after(chars.as_str(), &keys).await,
+            _ => open(store).run_check(chars.as_str(), check).await,
+        }
     })
 }

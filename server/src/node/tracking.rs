@@ -1,6 +1,7 @@
 //! The node's support for tracked acquisitions: their feature level, the keys of a session for its
 //! report, and the timers of revocations whose member failed before it started them.
 
+use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::acquisitions::LeaseKeys;
 use tenure_recipes::tracking::revocation;
 use tenure_recipes::{Failure, Primitives, Root, session};
-use tenure_state::{LeaseId, Revision, level};
+use tenure_state::{Key, Lease, LeaseId, Revision, level};
 
 use super::primitives::LocalStore;
 use super::reconciler::{self, Recipe};
@@ -30,10 +31,13 @@ pub const RECIPE: Recipe = Recipe {
         written.filter_map(|event| reconciler::parse_name(&event.key)).collect()
     },
     item_for_key: reconciler::parse_name,
-    reconcile: |store, session| {
+    reconcile: |store, session, keys| {
         Box::pin(async move {
             let Some(session) = session::from_hex(&session) else { return Ok(()) };
-            revocation::start_timers(&store, &Root::server(), session).await
+            let root = Root::server();
+            let ids = keys
+                .map(|keys| keys.iter().filter_map(|key| revocation::acquisition_id(&root, key)).collect());
+            revocation::start_timers_of(&store, &root, session, ids.as_ref()).await
         })
     },
 };
@@ -95,6 +99,35 @@ impl LeaseKeys for LocalStore {
         lease: i64,
         prefixes: &[Vec<u8>],
     ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
+        let select = |lease: &Lease| {
+            let matching = prefixes.iter().flat_map(|prefix| {
+                let following = lease.keys.range::<[u8], _>((Included(&prefix[..]), Unbounded));
+                following.take_while(|key| key.starts_with(prefix))
+            });
+            matching.cloned().collect()
+        };
+        self.read_lease(lease, select).await
+    }
+
+    async fn acquisition_keys(
+        &self,
+        lease: i64,
+        _prefixes: &[Vec<u8>],
+        ids: &BTreeSet<i64>,
+    ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
+        let select = |lease: &Lease| ids.iter().flat_map(|id| lease.acquisitions.get(*id)).cloned().collect();
+        self.read_lease(lease, select).await
+    }
+}
+
+impl LocalStore {
+    /// Reads the keys that `select` chooses from a lease, and returns them with their revision.
+    /// Returns `None` if the lease does not exist.
+    async fn read_lease(
+        &self,
+        lease: i64,
+        select: impl FnOnce(&Lease) -> Vec<Key>,
+    ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
         // Only a member that has caught up may report a lease as missing.
         if !self.has_caught_up || self.node.view.machine().leases().get(LeaseId(lease)).is_none() {
             self.authorizer().catch_up().await.map_err(|error| self.read_failure(error))?;
@@ -103,11 +136,7 @@ impl LeaseKeys for LocalStore {
         let (keys, revision) = {
             let machine = self.node.view.machine();
             let Some(lease) = machine.leases().get(LeaseId(lease)) else { return Ok(None) };
-            let matching = prefixes.iter().flat_map(|prefix| {
-                let following = lease.keys.range::<[u8], _>((Included(&prefix[..]), Unbounded));
-                following.take_while(|key| key.starts_with(prefix))
-            });
-            (matching.cloned().collect::<Vec<_>>(), machine.revision().0)
+            (select(lease), machine.revision().0)
         };
 
         // Read all values at the revision at which the keys were listed.

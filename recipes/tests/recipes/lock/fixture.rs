@@ -73,10 +73,12 @@ impl Fixture {
 
             while let Ok(change) = changes.next().await {
                 let deleted = change.events.iter().filter(|event| event.r#type() == EventType::Delete);
-                let names = deleted.filter_map(|event| part(&root(), &event.kv.as_ref()?.key));
-                let names: BTreeSet<String> = names.map(|(name, _)| name).collect();
+                let keys: Vec<&[u8]> =
+                    deleted.filter_map(|event| Some(&event.kv.as_ref()?.key[..])).collect();
+                let names: BTreeSet<String> =
+                    keys.iter().filter_map(|key| Some(part(&root(), key)?.0)).collect();
                 for name in names {
-                    lock::reconcile(&store, &root(), &name, NOW).await.unwrap();
+                    lock::reconcile_after(&store, &root(), &name, &keys, NOW).await.unwrap();
                 }
             }
         });

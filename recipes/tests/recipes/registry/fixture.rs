@@ -1,7 +1,7 @@
 //! A registry on a server in memory, with a reconciler, consumers that follow a service, and a clock
 //! that the tests control.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -13,7 +13,7 @@ use tenure_proto::tenure::v1::{
     SetServicePolicyRequest, WatchInstancesRequest, heartbeat_result, projection, register_response,
     service_range, set_instance_request,
 };
-use tenure_recipes::registry::{Dependencies, KeyChange, Registry, Update, affected};
+use tenure_recipes::registry::{Dependencies, KeyChange, Registry, ServiceCheck, Update, affected};
 use tenure_recipes::{Changes, Failure, Primitives, Root};
 
 use crate::support::{Store, Tasks, run};
@@ -251,6 +251,7 @@ pub async fn reconciler<P: Primitives>(store: P, registry: Registry<P>) -> Failu
     let root = Root::server();
     let (from, to) = root.below(&[]);
     let mut changes = store.watch(from, to, 1).await.unwrap();
+    let mut failed_services = BTreeSet::new();
 
     loop {
         let change = match changes.next().await {
@@ -262,10 +263,18 @@ pub async fn reconciler<P: Primitives>(store: P, registry: Registry<P>) -> Failu
             let kind = if event.r#type() == EventType::Put { KeyChange::Put } else { KeyChange::Deleted };
             Some((&event.kv.as_ref()?.key[..], kind))
         });
+        let keys: Vec<&[u8]> = events.clone().map(|(key, _)| key).collect();
         for (service, checks) in affected(&root, events) {
             for check in checks {
-                // A failed attempt is repeated after the next relevant change.
-                let _ = registry.run_check(&service, check).await;
+                // A failed attempt is repeated, for all keys, after the next relevant change.
+                let result = if check == ServiceCheck::Ended && !failed_services.remove(&service) {
+                    registry.reconcile_after(&service, &keys).await
+                } else {
+                    registry.run_check(&service, check).await
+                };
+                if result.is_err() {
+                    failed_services.insert(service.clone());
+                }
             }
         }
     }

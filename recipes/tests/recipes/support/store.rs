@@ -1,11 +1,12 @@
 //! `Primitives` on a server in memory, with fault injection and call counters.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 
 use tenure_proto::etcdserverpb::request_op::Request;
+use tenure_proto::etcdserverpb::response_op::Response;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
@@ -16,7 +17,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::acquisitions::LeaseKeys;
 use tenure_recipes::{Cause, Change, Changes, Failure, Primitives, TimeLeft};
 use tenure_state::solo::{Memory, Settings, Solo};
-use tenure_state::{Millis, Position, Refusal, Revision, StreamId};
+use tenure_state::{LeaseId, Millis, Position, Refusal, Revision, StreamId};
 
 /// A server in memory. Clones share it.
 #[derive(Clone, Default)]
@@ -45,7 +46,7 @@ pub struct Calls {
     pub watches: usize,
     /// Changes delivered to watchers.
     pub changes: usize,
-    /// Keys returned by range requests.
+    /// Keys returned by all kinds of reads.
     pub keys: usize,
 }
 
@@ -95,6 +96,13 @@ impl Store {
 
     pub fn calls(&self) -> Calls {
         self.server().calls
+    }
+
+    /// Runs `action`, and returns the number of keys that were read meanwhile.
+    pub fn keys_read_by<T>(&self, action: impl FnOnce() -> T) -> usize {
+        let before = self.calls().keys;
+        action();
+        self.calls().keys - before
     }
 
     /// Advances the clock. Leases that expire meanwhile are removed.
@@ -175,6 +183,11 @@ impl Server {
 
         let response = self.change(|solo| solo.txn(&txn)).map_err(|refusal| self.failure(&refusal));
         let response = response.map(|mut response| {
+            for operation in &response.responses {
+                if let Some(Response::ResponseRange(range)) = &operation.response {
+                    self.calls.keys += range.kvs.len();
+                }
+            }
             response.header = response.header.map(|header| with_revision(header, revisions.first().copied()));
             response
         });
@@ -290,7 +303,28 @@ impl LeaseKeys for Store {
     ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
         let exists = self.time_to_live(lease).await?.is_some();
         let keys = prefixes.iter().flat_map(|prefix| self.keys(prefix)).filter(|kv| kv.lease == lease);
-        Ok(exists.then(|| (keys.collect(), self.revision())))
+        let keys: Vec<KeyValue> = keys.collect();
+        self.server().calls.keys += keys.len();
+        Ok(exists.then(|| (keys, self.revision())))
+    }
+
+    async fn acquisition_keys(
+        &self,
+        lease: i64,
+        _prefixes: &[Vec<u8>],
+        ids: &BTreeSet<i64>,
+    ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
+        let Server { solo, calls, .. } = &mut *self.server();
+        let Some(lease) = solo.machine().leases().get(LeaseId(lease)) else { return Ok(None) };
+
+        let mut found = Vec::new();
+        for key in ids.iter().flat_map(|id| lease.acquisitions.get(*id)) {
+            let mut response =
+                solo.range(&RangeRequest { key: key.to_vec().into(), ..Default::default() }).unwrap();
+            found.push(response.kvs.pop().expect("the index lists a deleted key"));
+        }
+        calls.keys += found.len();
+        Ok(Some((found, solo.revision().0)))
     }
 }
 

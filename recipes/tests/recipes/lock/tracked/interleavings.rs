@@ -3,7 +3,7 @@
 //! nothing is left in the end.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
@@ -75,6 +75,15 @@ impl LeaseKeys for Yielding {
         prefixes: &[Vec<u8>],
     ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
         self.store().await.lease_keys(lease, prefixes).await
+    }
+
+    async fn acquisition_keys(
+        &self,
+        lease: i64,
+        prefixes: &[Vec<u8>],
+        ids: &BTreeSet<i64>,
+    ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
+        self.store().await.acquisition_keys(lease, prefixes, ids).await
     }
 }
 

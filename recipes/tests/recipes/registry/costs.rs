@@ -1,0 +1,71 @@
+//! A change of one instance reads equally many keys in a small and in a large service.
+
+use tenure_proto::tenure::v1::set_instance_request::Change;
+use tenure_proto::tenure::v1::set_instance_response::Outcome;
+use tenure_proto::tenure::v1::{DeregisterRequest, Drain, Health, ServicePolicy};
+
+use super::fixture::{Fixture, SERVICE, instance};
+use crate::support::run;
+
+fn with_instances(count: usize, min_available: u32) -> Fixture {
+    let mut fixture = Fixture::with_policy(ServicePolicy { min_available, down: 1, ..Default::default() });
+    fixture.populate(count);
+    fixture
+}
+
+#[test]
+fn life_of_one_instance_ignores_the_others() {
+    let [small, large] = [40, 400].map(|size| {
+        let mut fixture = with_instances(size, 2);
+        let _consumer = fixture.consumer();
+        let store = fixture.store.clone();
+        let drain = Change::Drain(Drain { deadline_s: 2, ..Drain::default() });
+        let mut lease = 0;
+
+        let mut costs = vec![
+            store.keys_read_by(|| lease = fixture.register(instance("x", 1)).instance.unwrap().lease),
+            store.keys_read_by(|| fixture.heartbeat(["x".to_owned()], Health::Warning)),
+            store.keys_read_by(|| assert_eq!(fixture.set("x", drain, false).outcome(), Outcome::Set)),
+            store.keys_read_by(|| fixture.advance(4)),
+        ];
+        assert!(fixture.lookup()["x"].drain.as_ref().unwrap().over);
+
+        store.expire(lease);
+        costs.push(store.keys_read_by(|| fixture.tasks.settle()));
+        assert_eq!(fixture.lookup()["x"].health(), Health::Lost);
+
+        let registry = fixture.registry.clone();
+        let request = DeregisterRequest { service: SERVICE.into(), id: "x".into(), incarnation: 1 };
+        costs.push(store.keys_read_by(|| {
+            run(async move { registry.deregister(request).await.unwrap() });
+            fixture.tasks.settle()
+        }));
+        costs
+    });
+    assert_eq!(small, large);
+}
+
+#[test]
+fn losses_one_at_a_time_start_the_protection_at_its_threshold() {
+    let mut fixture = with_instances(40, 0);
+    for (index, instance) in fixture.lookup().values().take(17).enumerate() {
+        assert_eq!(fixture.routable(), 40 - index);
+        fixture.store.expire(instance.lease);
+        fixture.tasks.settle();
+    }
+
+    // The last loss exceeded 40 %, which restored the earlier ones.
+    assert_eq!(fixture.routable(), 40);
+}
+
+#[test]
+fn minimum_is_counted_beyond_instances_that_are_out() {
+    let mut fixture = with_instances(40, 2);
+    let ids: Vec<String> = fixture.lookup().into_keys().collect();
+    for id in &ids[..38] {
+        assert_eq!(fixture.set(id, Change::Maintenance(true), false).outcome(), Outcome::Set);
+    }
+
+    let refused = fixture.set(&ids[38], Change::Maintenance(true), false);
+    assert_eq!((refused.outcome(), refused.routable), (Outcome::MinAvailable, 1));
+}
