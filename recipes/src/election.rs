@@ -38,7 +38,7 @@ use crate::session;
 use crate::tracking::revocation;
 use keys::{KeyRole, Keys};
 use rules::Verdict;
-use state::{SessionEnd, State};
+use state::{Candidates, SessionEnd, State};
 use transition::Transition;
 
 pub use campaign::Campaign;
@@ -69,7 +69,7 @@ pub struct Elections<P> {
 /// any process.
 pub async fn reconcile<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<(), Failure> {
     let elections = Elections::new(primitives.clone(), root.clone());
-    elections.run_due_transitions(&elections.keys(name)).await.map(|_| ())
+    elections.run_due_transitions(&elections.keys(name)).await
 }
 
 /// Resigns the term whose leader key is `key`. Does nothing if `key` is not a current leader's key.
@@ -85,7 +85,7 @@ pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Re
     let elections = Elections::new(primitives.clone(), root.clone());
     let keys = elections.keys(name);
     let Some(KeyRole::Leader(epoch)) = keys.parse_role(key) else { return Ok(()) };
-    let state = elections.read(&keys).await?;
+    let state = elections.read(&keys, Candidates::None).await?;
     let Some(term) = state.leading().filter(|term| term.epoch == epoch) else { return Ok(()) };
 
     let name = name.to_owned();
@@ -121,8 +121,8 @@ impl<P: Primitives> Elections<P> {
 
     /// Reads the election's state. Linearizable. Also reads the clock and, for a lost leader, how
     /// its session ended.
-    async fn read(&self, keys: &Keys) -> Result<State, Failure> {
-        let response = self.primitives.txn(State::read_txn(keys)).await?;
+    async fn read(&self, keys: &Keys, candidates: Candidates<'_>) -> Result<State, Failure> {
+        let response = self.primitives.txn(State::read_txn(keys, candidates)).await?;
         let mut state = State::from_response(keys, response)?;
         state.unix_ms = self.primitives.term_unix_ms();
 
@@ -137,11 +137,29 @@ impl<P: Primitives> Elections<P> {
         Ok(state)
     }
 
-    /// Completes due transitions until there are none, and returns the resulting state.
-    async fn run_due_transitions(&self, keys: &Keys) -> Result<State, Failure> {
+    /// Completes due transitions until there are none.
+    async fn run_due_transitions(&self, keys: &Keys) -> Result<(), Failure> {
+        let all_candidates = false;
+        self.read_after_due_transitions(keys, all_candidates).await.map(|_| ())
+    }
+
+    /// Completes due transitions until there are none, and returns the resulting state. Without
+    /// `all_candidates`, reads the candidates only if a transition can depend on them.
+    async fn read_after_due_transitions(
+        &self,
+        keys: &Keys,
+        mut all_candidates: bool,
+    ) -> Result<State, Failure> {
         let mut attempts = Attempts::default();
         loop {
-            let state = self.read(keys).await?;
+            let candidates = if all_candidates { Candidates::All } else { Candidates::IfVacant };
+            let state = self.read(keys, candidates).await?;
+            // During a term, only a switchover and preemption depend on the candidates.
+            if !all_candidates && state.has_leader && (state.handover.is_some() || state.policy.preempts) {
+                all_candidates = true;
+                continue;
+            }
+
             let Some(transition) = rules::due_transition(&state) else { return Ok(state) };
 
             let result = self.try_transition(keys, &state, &transition, &attempts).await;
@@ -159,7 +177,7 @@ impl<P: Primitives> Elections<P> {
     ) -> Result<Decision<T>, Error> {
         let mut attempts = Attempts::default();
         loop {
-            let state = self.read(keys).await?;
+            let state = self.read(keys, Candidates::All).await?;
             let (transition, outcome) = match rule(&state) {
                 Verdict::Respond(outcome) => {
                     return Ok(Decision { outcome, revision: state.revision, committed: false, next: None });
@@ -207,7 +225,9 @@ impl<P: Primitives> Elections<P> {
             && let Some(leader) = state.last_leader()
         {
             // The transition has been made. If this fails, the server's reconciler starts the timer.
-            let _ = revocation::start_timers(&self.primitives, &self.root, leader.session_id).await;
+            let ids = [leader.acquisition_id].into();
+            let _ = revocation::start_timers_of(&self.primitives, &self.root, leader.session_id, Some(&ids))
+                .await;
         }
         Ok(attempt)
     }

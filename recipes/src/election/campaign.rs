@@ -1,6 +1,7 @@
 //! Follows a candidate from its entry until its candidacy or term has ended. A pure tracker turns
 //! changes into events. It is fed by a watch that starts at the revision of the candidacy, so no
-//! event is missed.
+//! event is missed. A waiting candidate watches only its own key, so that a change wakes only the
+//! campaigns that it concerns.
 
 use std::collections::VecDeque;
 
@@ -14,7 +15,7 @@ use tenure_proto::tenure::v1::{CampaignRequest, Candidate, ElectionTerm, Handove
 
 use super::candidacy::{Enqueued, IfDeposed};
 use super::keys::{KeyRole, Keys};
-use super::state::{self, State};
+use super::state::{self, Candidates, State};
 use super::{Elections, ops};
 use crate::guard;
 use crate::primitives::{Change, Changes, Failure, Primitives};
@@ -30,6 +31,10 @@ pub struct Campaign<P: Primitives> {
     keys: Keys,
     tracker: CandidateTracker,
     changes: P::Changes,
+    /// `changes` covers all keys of the election, not only the candidate's.
+    watches_all: bool,
+    /// The candidate's key was deleted in the revision after `revision`.
+    is_key_deleted: bool,
     /// Events still to be returned, with their revisions.
     ready: VecDeque<(i64, Event)>,
     /// No event up to this revision was missed.
@@ -68,8 +73,8 @@ impl<P: Primitives> Elections<P> {
     pub async fn campaign(&self, request: &CampaignRequest) -> Result<Campaign<P>, Error> {
         let keys = self.keys(&request.name);
         let Enqueued { state, deposed_term } = self.enqueue(&keys, request, IfDeposed::Report).await?;
-        let (from, to) = keys.all();
-        let changes = self.primitives.watch(from, to, state.revision + 1).await?;
+        let key = keys.candidate(&request.candidate_id, request.session_id);
+        let changes = self.primitives.watch(key, Vec::new(), state.revision + 1).await?;
 
         let mut tracker = CandidateTracker::new(&request.candidate_id, request.session_id);
         let events = match deposed_term {
@@ -86,6 +91,8 @@ impl<P: Primitives> Elections<P> {
             keys,
             tracker,
             changes,
+            watches_all: false,
+            is_key_deleted: false,
             ready,
             revision: state.revision,
             reconciles: false,
@@ -130,6 +137,10 @@ impl<P: Primitives> Campaign<P> {
                 Phase::Finished => return Ok(None),
                 Phase::Gone => self.determine_end().await?,
                 Phase::Waiting | Phase::Leading(_) if self.needs_resync => self.resync().await?,
+                Phase::Waiting | Phase::Leading(_) if self.needs_all_keys() => match self.watch_all().await {
+                    Err(Failure::Compacted { .. }) => self.needs_resync = true,
+                    result => result?,
+                },
                 Phase::Waiting | Phase::Leading(_) if self.reconcile_due => {
                     self.elections.run_due_transitions(&self.keys).await?;
                     self.reconcile_due = false;
@@ -143,13 +154,33 @@ impl<P: Primitives> Campaign<P> {
         }
     }
 
+    /// Returns whether the watch of the candidate's key no longer suffices.
+    fn needs_all_keys(&self) -> bool {
+        !self.watches_all && (self.is_key_deleted || self.reconciles || self.tracker.phase != Phase::Waiting)
+    }
+
+    /// Replaces the watch by one of all the election's keys, after the last revision applied.
+    async fn watch_all(&mut self) -> Result<(), Failure> {
+        let (from, to) = self.keys.all();
+        self.changes = self.elections.primitives.watch(from, to, self.revision + 1).await?;
+        self.watches_all = true;
+        Ok(())
+    }
+
     /// Applies a watched change and queues the resulting campaign event, if any. For a reconciling
     /// campaign, also schedules a reconciliation after a deletion.
     fn apply(&mut self, change: &Change) {
+        let has_deletion = change.events.iter().any(|event| event.r#type() == EventType::Delete);
+        if has_deletion && !self.watches_all {
+            // Only the other keys of this revision show whether the candidate was elected.
+            self.revision = change.revision - 1;
+            self.is_key_deleted = true;
+            return;
+        }
+
         self.revision = change.revision;
         // A deleted key may be an expired session or timer, which can make a transition due.
-        self.reconcile_due |=
-            self.reconciles && change.events.iter().any(|event| event.r#type() == EventType::Delete);
+        self.reconcile_due |= self.reconciles && has_deletion;
 
         let next_event = self.tracker.apply(&self.keys, change);
         self.ready.extend(next_event.map(|event| (change.revision, event)));
@@ -174,9 +205,10 @@ impl<P: Primitives> Campaign<P> {
 
     /// Recovers from a compacted watch: reads the current state and restarts the watch from there.
     async fn resync(&mut self) -> Result<(), Failure> {
-        let state = self.elections.read(&self.keys).await?;
+        let state = self.elections.read(&self.keys, Candidates::All).await?;
         let (from, to) = self.keys.all();
         self.changes = self.elections.primitives.watch(from, to, state.revision + 1).await?;
+        self.watches_all = true;
         self.needs_resync = false;
         self.revision = state.revision;
 

@@ -10,7 +10,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::Keys;
-use super::state::State;
+use super::state::{Candidates, State};
 use super::validate::{self, CANDIDATES_MAX};
 use super::{Attempts, Elections, header, ops};
 use crate::attempt::Attempt;
@@ -76,7 +76,7 @@ impl<P: Primitives> Elections<P> {
                 Freshness::Linearizable,
             )
             .await?;
-            let state = self.read(keys).await?;
+            let state = self.read(keys, Candidates::All).await?;
             let has_entered = state.candidate(id, session).is_some_and(is_same_acquisition);
             if has_entered {
                 break;
@@ -108,7 +108,8 @@ impl<P: Primitives> Elections<P> {
         }
 
         // A concurrent call may have ended the acquisition after the candidate was created.
-        let state = self.run_due_transitions(keys).await?;
+        let all_candidates = true;
+        let state = self.read_after_due_transitions(keys, all_candidates).await?;
         if tracked && !state.candidate(id, session).is_some_and(is_same_acquisition) {
             return Err(Refusal::acquisition_ended().into());
         }
@@ -148,7 +149,7 @@ impl<P: Primitives> Elections<P> {
 
         let mut attempts = Attempts::default();
         loop {
-            let state = self.read(&keys).await?;
+            let state = self.read(&keys, Candidates::One(id, session)).await?;
             let respond = |outcome: UpdateOutcome, revision| {
                 Ok(UpdateCandidateResponse { header: header(revision), outcome: outcome.into() })
             };
@@ -197,7 +198,7 @@ impl<P: Primitives> Elections<P> {
 
         let mut attempts = Attempts::default();
         loop {
-            let state = self.read(&keys).await?;
+            let state = self.read(&keys, Candidates::One(id, session)).await?;
             let respond = |outcome: WithdrawOutcome, revision| {
                 Ok(WithdrawResponse { header: header(revision), outcome: outcome.into() })
             };
@@ -209,7 +210,7 @@ impl<P: Primitives> Elections<P> {
                 // If a switchover's target is gone, this only aborts the switchover. The term is
                 // then still current, and the next round resigns.
                 self.resign(&resignation).await?;
-                let state_after = self.read(&keys).await?;
+                let state_after = self.read(&keys, Candidates::None).await?;
                 if state_after.current(token).is_none() {
                     return respond(WithdrawOutcome::Resigned, state_after.revision);
                 }

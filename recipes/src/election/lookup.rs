@@ -12,7 +12,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::{Keys, Timer};
-use super::state::{self, State};
+use super::state::{self, Candidates, State};
 use super::validate;
 use super::{Elections, UNKNOWN_MAX, header, ops};
 use crate::guard;
@@ -29,7 +29,8 @@ impl<P: Primitives> Elections<P> {
     pub async fn leader(&self, request: &ElectionLeaderRequest) -> Result<ElectionLeaderResponse, Error> {
         validate::name(&request.name)?;
         let keys = self.keys(&request.name);
-        let state = self.read(&keys).await?;
+        let candidates = if request.detail { Candidates::All } else { Candidates::IfVacant };
+        let state = self.read(&keys, candidates).await?;
 
         let leading = state.leading();
         let mut response = ElectionLeaderResponse {
@@ -59,7 +60,7 @@ impl<P: Primitives> Elections<P> {
     pub async fn history(&self, request: &ElectionHistoryRequest) -> Result<ElectionHistoryResponse, Error> {
         validate::name(&request.name)?;
         let keys = self.keys(&request.name);
-        let state = self.read(&keys).await?;
+        let state = self.read(&keys, Candidates::None).await?;
 
         // An unset limit selects the default, and an unset `before_epoch` the newest terms.
         let limit = if request.limit <= 0 { HISTORY_PAGE } else { request.limit.min(HISTORY_PAGE_MAX) };
@@ -126,7 +127,7 @@ impl<P: Primitives> Elections<P> {
             self.run_due_transitions(&keys).await?;
         }
 
-        let state = self.read(&keys).await?;
+        let state = self.read(&keys, Candidates::None).await?;
         Ok(ElectionPolicyResponse { header: header(state.revision), policy: Some(state.policy.to_message()) })
     }
 

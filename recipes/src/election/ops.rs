@@ -21,6 +21,11 @@ pub(super) fn created_at(key: Vec<u8>, revision: i64) -> Compare {
     }
 }
 
+/// Builds a compare that holds if the range has no keys.
+pub(super) fn is_empty((from, to): (Vec<u8>, Vec<u8>)) -> Compare {
+    Compare { range_end: to.into(), ..created_at(from, 0) }
+}
+
 pub(super) fn exists(key: Vec<u8>) -> Compare {
     Compare { result: CompareResult::Greater.into(), ..created_at(key, 0) }
 }

@@ -29,7 +29,8 @@ pub(super) struct State {
     pub last: Option<StoredValue<ElectionTerm>>,
     /// The latest term's holder key exists, so its leader has a session.
     pub has_leader: bool,
-    /// In order of election, including candidates that are not eligible.
+    /// In order of election, including candidates that are not eligible. Complete only if the
+    /// read's [`Candidates`] say so.
     pub candidates: Vec<StoredValue<Candidate>>,
     pub timers: Vec<Timer>,
     pub handover: Option<StoredValue<Handover>>,
@@ -41,6 +42,18 @@ pub(super) struct State {
     pub session_end: SessionEnd,
     /// Time of the read, which a transition records in the terms that it starts and ends.
     pub unix_ms: i64,
+}
+
+/// The candidates that a read includes. Their keys are not in order of election, so finding the
+/// best one or a position takes all of them.
+#[derive(Clone, Copy)]
+pub(super) enum Candidates<'a> {
+    All,
+    /// All if there is no leader, and otherwise none.
+    IfVacant,
+    /// Only the one with this id and session.
+    One(&'a str, i64),
+    None,
 }
 
 /// A key's value and its modification revision.
@@ -73,17 +86,32 @@ pub(super) struct Policy {
 
 impl State {
     /// Returns the transaction that reads the state.
-    pub(super) fn read_txn(keys: &Keys) -> TxnRequest {
-        ops::read([
+    pub(super) fn read_txn(keys: &Keys, candidates: Candidates<'_>) -> TxnRequest {
+        let candidates = match candidates {
+            Candidates::All => Some(ops::get_range(keys.candidates())),
+            Candidates::One(id, session) => Some(ops::get_key(keys.candidate(id, session))),
+            Candidates::None => None,
+            Candidates::IfVacant => {
+                // A leader key is deleted before or with the end of its term, so only the latest
+                // term can have one.
+                return TxnRequest {
+                    compare: vec![ops::is_empty(keys.leaders())],
+                    success: State::read_txn(keys, Candidates::All).success,
+                    failure: State::read_txn(keys, Candidates::None).success,
+                };
+            }
+        };
+
+        let others = [
             ops::get_key(keys.policy()),
             ops::get_key(keys.latest_term()),
             ops::get_range(keys.leaders()),
-            ops::get_range(keys.candidates()),
             ops::get_range(keys.timers()),
             ops::get_key(keys.handover()),
             ops::get_key(keys.settling()),
             ops::get_range(keys.transfers()),
-        ])
+        ];
+        ops::read(others.into_iter().chain(candidates))
     }
 
     /// Decodes the response to [`State::read_txn`].

@@ -13,6 +13,7 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::{Keys, Timer};
 use super::rules::{self, Departure};
+use super::state::Candidates;
 use super::validate;
 use super::{Attempts, Decision, Elections, header, ops, state};
 use crate::attempt::Attempt;
@@ -33,7 +34,7 @@ impl<P: Primitives> Elections<P> {
 
         let mut attempts = Attempts::default();
         loop {
-            let state = self.read(&keys).await?;
+            let state = self.read(&keys, Candidates::None).await?;
             let respond = |outcome: ProclaimOutcome, revision| {
                 Ok(ElectionProclaimResponse { header: header(revision), outcome: outcome.into() })
             };

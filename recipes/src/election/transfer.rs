@@ -125,7 +125,7 @@ impl<P: Primitives> TransferProgress<P> {
     /// Recovers from a compacted watch: restarts the watch if the switchover is still in progress,
     /// and queues the outcome otherwise.
     async fn resync(&mut self) -> Result<(), Error> {
-        let state = self.elections.read(&self.keys).await?;
+        let state = self.elections.read(&self.keys, state::Candidates::None).await?;
         let has_same_id = |handover: &Handover| handover.transfer_id == self.request.transfer_id;
         let is_requested = |stored: &&state::StoredValue<EndedTransfer>| {
             stored.value.handover.as_ref().is_some_and(has_same_id)

@@ -2,6 +2,7 @@
 //! docs/internals/known-failures.md, each as a sequence of steps with its outcome.
 
 mod campaigns;
+mod costs;
 mod exhaustive;
 mod fixture;
 mod model;
