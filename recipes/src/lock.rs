@@ -23,6 +23,7 @@ mod lost;
 mod overview;
 mod plan;
 mod policy;
+mod queue_limit;
 mod reading;
 mod reconcile;
 pub mod request;

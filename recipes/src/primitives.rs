@@ -65,6 +65,14 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     /// Returns a lease's times, or `None` if it does not exist.
     fn time_to_live(&self, lease: i64) -> impl Future<Output = Result<Option<TimeLeft>, Failure>> + Send;
 
+    /// Fails with [`Failure::Exhausted`] if the store has no space for about `bytes` more.
+    ///
+    /// A recipe calls this before it creates something: a session, an acquisition, an instance or a
+    /// policy. It never does for a request that repeats, continues or ends what exists.
+    fn check_space(&self, _bytes: usize) -> impl Future<Output = Result<(), Failure>> + Send {
+        std::future::ready(Ok(()))
+    }
+
     /// Returns the wall-clock time to store in an election's terms, in Unix milliseconds, or 0 if
     /// the store records no times. For display only; no decision may depend on it.
     fn term_unix_ms(&self) -> i64 {
@@ -75,6 +83,15 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     /// overrides of absent instances. The answer is as recent as the last linearizable read.
     fn keeps_overrides(&self) -> bool {
         true
+    }
+}
+
+/// Returns whether the store has space for a small key that a request can do without.
+pub(crate) async fn has_space(primitives: &impl Primitives) -> Result<bool, Failure> {
+    match primitives.check_space(0).await {
+        Ok(()) => Ok(true),
+        Err(Failure::Exhausted(_)) => Ok(false),
+        Err(failure) => Err(failure),
     }
 }
 

@@ -15,6 +15,7 @@ use crate::check;
 use crate::guard;
 use crate::key::{Root, hexadecimal};
 use crate::primitives::{Failure, Primitives};
+use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
 
 /// Time in seconds that the end of a session stays on record. Longer than a client that reports the
@@ -62,14 +63,17 @@ pub async fn open<P: Primitives>(
     check::labels(&request.labels)?;
     check::optional_id("client key", &request.client_key)?;
 
-    let ttl = grant(primitives, unused_lease, request.ttl_s).await?;
-    let session = Session {
+    let mut session = Session {
         id: unused_lease,
-        ttl,
+        ttl: request.ttl_s,
         labels: request.labels.clone(),
         client_key: request.client_key.clone(),
         opened_unix_ms: request.unix_ms,
     };
+    if let Err(failure) = primitives.check_space(session.encoded_len()).await {
+        return Ok(reopen(primitives, root, &request.client_key).await?.ok_or(failure)?);
+    }
+    session.ttl = grant(primitives, unused_lease, request.ttl_s).await?;
 
     for _ in 0..ATTEMPTS_MAX {
         let (existing, revision) = match write_record(primitives, root, &session).await {
@@ -84,10 +88,11 @@ pub async fn open<P: Primitives>(
         if existing.id == unused_lease {
             return Ok(Opened { session: existing, existed: false, revision });
         }
-        let is_renewed = primitives.keep_alive(existing.id).await?.is_some();
-        if is_renewed {
+        let renewed = primitives.keep_alive(existing.id).await;
+        if renewed != Ok(None) {
             // The new lease is not needed. Ignore errors, because the lease expires anyway.
             let _ = primitives.revoke(unused_lease).await;
+            renewed?;
             return Ok(Opened { session: existing, existed: true, revision });
         }
         // The other session has just ended, which frees the client key for the next attempt.
@@ -96,6 +101,25 @@ pub async fn open<P: Primitives>(
         "cannot reuse the session of this client key: it ended during every attempt; retry",
     )
     .into())
+}
+
+/// Renews and returns the live session with this client key, if there is one. Writes nothing.
+async fn reopen<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    client_key: &str,
+) -> Result<Option<Opened>, Failure> {
+    if client_key.is_empty() {
+        return Ok(None);
+    }
+
+    let reads = Reads::default().key(opened_key(root, client_key));
+    let mut found = reads.run(primitives, Freshness::Linearizable).await?;
+    let Some(kv) = found.take_one() else { return Ok(None) };
+
+    let session: Session = decode(&kv)?;
+    let is_renewed = primitives.keep_alive(session.id).await?.is_some();
+    Ok(is_renewed.then_some(Opened { session, existed: true, revision: found.revision }))
 }
 
 /// Grants a lease and returns the granted TTL. Retries once if the response is lost. The id must be

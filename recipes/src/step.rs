@@ -56,6 +56,14 @@ impl Step {
         }
     }
 
+    /// Requires that the key was written fewer than `version` times since its creation.
+    pub fn require_version_below(&mut self, key: Vec<u8>, version: i64) {
+        self.compare(key, CompareTarget::Version, TargetUnion::Version(version));
+        if let Some(compare) = self.compare.last_mut() {
+            compare.result = CompareResult::Less.into();
+        }
+    }
+
     /// Requires that no key exists in the range `[from, to)`.
     pub fn require_empty(&mut self, from: Vec<u8>, to: Vec<u8>) {
         // A compare over a range must hold for every key, and no key has the creation revision 0.

@@ -1,5 +1,6 @@
 //! The calls of a candidate: entering the election, updating its data and withdrawing.
 
+use prost::Message;
 use tenure_proto::etcdserverpb::TxnRequest;
 use tenure_proto::tenure::v1::stand_response::Outcome as StandOutcome;
 use tenure_proto::tenure::v1::update_candidate_response::Outcome as UpdateOutcome;
@@ -94,6 +95,7 @@ impl<P: Primitives> Elections<P> {
             }
 
             check_may_enter(keys, &state, request)?;
+            self.primitives.check_space(request.encoded_len()).await?;
 
             let mut txn = create_candidate_txn(keys, &state, request);
             step.append_to(&mut txn);
@@ -324,6 +326,11 @@ fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -
         ],
         failure: Vec::new(),
     };
+
+    // Each candidate enters in a revision of its own, so concurrent ones cannot have filled the
+    // election unless one of them has entered this late.
+    let room = CANDIDATES_MAX.saturating_sub(state.candidates.len()) as i64;
+    txn.compare.push(ops::created_before(keys.candidates(), state.revision + room));
 
     if !state.policy.is_stored {
         txn.compare.push(ops::created_at(keys.policy(), 0));

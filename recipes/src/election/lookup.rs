@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use prost::Message;
 use tenure_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use tenure_proto::tenure::v1::election_leader_response::Pause;
 use tenure_proto::tenure::v1::election_term::End;
@@ -119,6 +120,10 @@ impl<P: Primitives> Elections<P> {
 
         if let Some(policy) = &request.set {
             validate::policy(policy)?;
+            if !self.read(&keys, Candidates::None).await?.policy.is_stored {
+                self.primitives.check_space(policy.encoded_len()).await?;
+            }
+
             let txn = TxnRequest {
                 success: vec![ops::put(keys.policy(), policy, NO_LEASE)],
                 ..TxnRequest::default()

@@ -42,6 +42,11 @@ pub(super) fn modified_at(key: Vec<u8>, revision: i64) -> Compare {
     }
 }
 
+/// Requires that every key of the range was created before this revision.
+pub(super) fn created_before((from, to): (Vec<u8>, Vec<u8>), revision: i64) -> Compare {
+    Compare { result: CompareResult::Less.into(), range_end: to.into(), ..created_at(from, revision) }
+}
+
 /// Requires that no key of the range was written after this revision. Deletions are not detected.
 pub(super) fn unchanged_since((from, to): (Vec<u8>, Vec<u8>), revision: i64) -> Compare {
     Compare {

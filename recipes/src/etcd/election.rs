@@ -21,6 +21,9 @@ pub async fn proclaim<P: Primitives>(
     create_revision: i64,
     value: Bytes,
 ) -> Result<Option<i64>, Failure> {
+    // As in etcd, this is an ordinary write, whose history counts against the quota.
+    primitives.check_space(key.len() + value.len()).await?;
+
     // Keep the key's existing lease. Without a lease, the leadership would never expire.
     let put = PutRequest { key: key.clone(), value, ignore_lease: true, ..PutRequest::default() };
     let txn = TxnRequest {

@@ -1,6 +1,7 @@
 //! Acquires locks. One read and one transaction grant the lock or join the queue. If an earlier
 //! call with the same identity already did so, its current state is returned.
 
+use prost::Message;
 use tenure_proto::tenure::v1::{
     LockGrant, LockHolding, LockMode, LockPlace, LockPolicy, LockQueued, LockSpec,
 };
@@ -8,9 +9,10 @@ use tenure_proto::tenure::v1::{
 use super::claim::{Claim, QueuePlace, grant_message, grant_messages, queue_entry, read_claim};
 use super::keys::{Keys, ORIGINAL, Owner, UPGRADED, hexadecimal};
 use super::plan::{Grant, Plan};
+use super::queue_limit::Queue;
 use super::reading::{StoredRecord, decode_policy, read_waiters, record_prefix};
 use super::reconcile::{is_overdue, run_due_transitions};
-use super::request::{LockRequest, QUEUE_MAX, admits, settle_capacity};
+use super::request::{LockRequest, admits, settle_capacity};
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::attempt::Attempt;
 use crate::key::Root;
@@ -64,8 +66,16 @@ pub async fn acquire<P: Primitives>(
         // The first attempt saves a linearizable read; its transaction detects a stale state.
         let freshness = if attempt == 0 { Freshness::Serializable } else { Freshness::Linearizable };
         let urgency = if attempt < DEFERRABLE_ATTEMPTS { Urgency::Deferrable } else { Urgency::Immediate };
-        if let Attempt::Done(acquired) = call.try_acquire(request.clone(), freshness, urgency).await? {
-            return Ok(acquired);
+        match call.try_acquire(request.clone(), freshness, urgency).await {
+            Ok(Attempt::Done(acquired)) => return Ok(acquired),
+            Ok(Attempt::Retry) => {}
+            // A full store or queue refuses only new requests, and the first attempt cannot tell
+            // whether this one is a repetition.
+            Err(
+                Error::Failed(Failure::Exhausted(_))
+                | Error::Refused(Refusal { reason: Reason::QueueFull, .. }),
+            ) if attempt == 0 => {}
+            Err(error) => return Err(error),
         }
     }
     Err(contention_error(&request.locks[0].name).into())
@@ -100,8 +110,8 @@ struct Snapshot {
 struct LockState {
     stored: StoredRecord,
     policy: LockPolicy,
-    /// Revision of the policy's last write, or 0. `None` if the policy was not needed.
-    policy_revision: Option<i64>,
+    /// Revision of the policy's last write, or 0.
+    policy_revision: i64,
 }
 
 impl<P: Primitives> Call<'_, P> {
@@ -148,16 +158,12 @@ impl<P: Primitives> Call<'_, P> {
     /// Reads the records and policies of the requested locks, and the acquisition id's slot. Unless
     /// the read is serializable, also checks whether the owner already has keys in these locks.
     async fn read(&self, request: &LockRequest, freshness: Freshness) -> Result<Snapshot, Error> {
-        let needs_policy = |spec: &LockSpec| request.delay_s.is_none() || spec.mode() == LockMode::Permits;
         let owner_keys: &[OwnerKey] = if freshness == Freshness::Serializable { &[] } else { &OWNER_KEYS };
 
         let mut reads = Reads::default();
         for spec in &request.locks {
             let keys = Keys::new(self.root, &spec.name);
-            reads = reads.key(keys.state());
-            if needs_policy(spec) {
-                reads = reads.key(keys.policy());
-            }
+            reads = reads.key(keys.state()).key(keys.policy());
             for owner_key in owner_keys {
                 reads = reads.key(owner_key(&keys, &request.owner));
             }
@@ -170,14 +176,12 @@ impl<P: Primitives> Call<'_, P> {
         // The results have the order of the reads.
         let mut locks = Vec::with_capacity(request.locks.len());
         let mut owner_has_keys = false;
-        for spec in &request.locks {
+        for _ in &request.locks {
             let stored = StoredRecord::decode(found.take_one().as_ref())?;
-            let mut lock = LockState { stored, policy: LockPolicy::default(), policy_revision: None };
-            if needs_policy(spec) {
-                let policy_kv = found.take_one();
-                lock.policy = decode_policy(policy_kv.as_ref())?;
-                lock.policy_revision = Some(policy_kv.map_or(0, |kv| kv.mod_revision));
-            }
+            let policy_kv = found.take_one();
+            let policy = decode_policy(policy_kv.as_ref())?;
+            let lock =
+                LockState { stored, policy, policy_revision: policy_kv.map_or(0, |kv| kv.mod_revision) };
             for _ in owner_keys {
                 owner_has_keys |= found.take_one().is_some();
             }
@@ -195,9 +199,7 @@ impl<P: Primitives> Call<'_, P> {
         let mut step = Step::default();
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             let keys = Keys::new(self.root, &spec.name);
-            if let Some(revision) = lock.policy_revision {
-                step.require_unchanged(keys.policy(), revision);
-            }
+            step.require_unchanged(keys.policy(), lock.policy_revision);
             if spec.mode() != LockMode::Exclusive {
                 step.require_absent(keys.mark(&request.owner));
             }
@@ -314,6 +316,8 @@ impl<P: Primitives> Call<'_, P> {
         snapshot: &Snapshot,
     ) -> Result<Attempt<Acquired>, Error> {
         let holding = holding_template(request, snapshot);
+        self.primitives.check_space(holding.encoded_len() * request.locks.len()).await?;
+
         let mut plan = Plan::new(self.primitives, self.root, request.unix_ms);
         *plan.step() = step;
 
@@ -418,15 +422,18 @@ impl<P: Primitives> Call<'_, P> {
             notify: request.notify && request.acquisition_id != 0,
             leaving: false,
         };
+        self.primitives.check_space(queued.encoded_len() * request.locks.len()).await?;
 
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             let keys = Keys::new(self.root, &spec.name);
             let queue_start = &lock.stored.record.line;
+            let queue = Queue { keys, start: queue_start, policy: &lock.policy, revision: snapshot.revision };
+            queue.require_room(self.primitives, &mut step).await?;
+
             if queue_start.is_empty() {
                 open_queue(&mut step, &keys, &lock.stored, spec, snapshot.revision);
             } else {
                 // The queue must not have been served past the new position.
-                self.check_queue_limit(spec, lock, snapshot.revision).await?;
                 step.require_value_before(keys.state(), record_prefix(&number));
             }
 
@@ -447,28 +454,6 @@ impl<P: Primitives> Call<'_, P> {
         Ok(committed_revision(result, request)?.map(|revision| {
             Acquired::Queued(QueuePlace { owner: owner.clone(), locks: queued.locks, number, revision })
         }))
-    }
-
-    /// Fails if the queue is full. Counting is expensive, so a high limit is checked only at some
-    /// revisions.
-    async fn check_queue_limit(&self, spec: &LockSpec, lock: &LockState, revision: i64) -> Result<(), Error> {
-        const EXACT_LIMIT_MAX: u32 = 1_000;
-        const CHECK_INTERVAL: i64 = 64;
-
-        let limit = if lock.policy.queue_max > 0 { lock.policy.queue_max } else { QUEUE_MAX };
-        if limit > EXACT_LIMIT_MAX && revision % CHECK_INTERVAL != 0 {
-            return Ok(());
-        }
-
-        let queue = Keys::new(self.root, &spec.name).queue_from(&lock.stored.record.line);
-        let reads = Reads::default().range(queue, i64::from(limit));
-        let waiters = reads.run(self.primitives, Freshness::AtLeast(revision)).await?.take();
-        if waiters.len() < limit as usize {
-            return Ok(());
-        }
-
-        let text = format!("the queue of lock {:?} is full ({limit} waiters); retry later", spec.name);
-        Err(Refusal::new(Reason::QueueFull, text).with("queue_max", limit).into())
     }
 }
 

@@ -45,6 +45,10 @@ impl<'a> Keys<'a> {
         Keys { root, name }
     }
 
+    pub(super) fn name(&self) -> &'a str {
+        self.name
+    }
+
     pub fn state(&self) -> Vec<u8> {
         self.root.key(&[KIND, self.name, "state"])
     }
@@ -55,6 +59,11 @@ impl<'a> Keys<'a> {
 
     pub fn policy(&self) -> Vec<u8> {
         self.root.key(&[KIND, self.name, "policy"])
+    }
+
+    /// Returns the key whose version counts the waiters that have joined under the current policy.
+    pub fn joins(&self) -> Vec<u8> {
+        self.root.key(&[KIND, self.name, "joins"])
     }
 
     /// Returns the key of a grant. The key's creation revision is the fencing token.
@@ -118,7 +127,8 @@ impl<'a> Keys<'a> {
     }
 }
 
-/// Parses a key into the lock's name and the key's role; `None` if it is not a lock key.
+/// Parses a key into the lock's name and the key's role; `None` if it is not a lock key, and for
+/// [`Keys::joins`], which describes no state of the lock.
 pub fn part(root: &Root, key: &[u8]) -> Option<(String, Part)> {
     let segments = root.segments(key)?;
     let (kind, rest) = segments.split_first()?;

@@ -41,6 +41,11 @@ pub async fn set_policy<P: Primitives>(
     check::name("lock", name)?;
     request::policy(policy)?;
 
+    let no_policy = LockPolicy::default();
+    if *policy != no_policy && self::policy(primitives, root, name).await?.0 == no_policy {
+        primitives.check_space(name.len()).await?;
+    }
+
     for _ in 0..ATTEMPTS_MAX {
         let mut plan = Plan::new(primitives, root, UNKNOWN_UNIX_MS);
         let keys = Keys::new(root, name);
@@ -83,7 +88,10 @@ pub async fn set_policy<P: Primitives>(
 
 /// Adds the write of the policy to `step`. The default policy is stored by deleting the key.
 fn write_policy(step: &mut Step, root: &Root, name: &str, policy: &LockPolicy) {
-    let key = Keys::new(root, name).policy();
+    let keys = Keys::new(root, name);
+    step.delete(keys.joins());
+
+    let key = keys.policy();
     if *policy == LockPolicy::default() {
         step.delete(key);
     } else {

@@ -1,6 +1,7 @@
 //! Registers, updates and deregisters instances. A later incarnation, then a later sequence,
 //! overwrites an earlier one, never the reverse. A retry detects what the first attempt did.
 
+use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::register_response::Outcome;
 use tenure_proto::tenure::v1::{
@@ -16,7 +17,7 @@ use super::validate;
 use super::{Attempts, Registry, response_header};
 use super::{overrides, remote};
 use crate::attempt::Attempt;
-use crate::primitives::{Failure, NO_LEASE, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives, has_space};
 use crate::refusal::{Error, Reason, Refusal};
 
 /// State of one instance at one revision.
@@ -102,6 +103,10 @@ impl<P: Primitives> Registry<P> {
             Verdict::Write { keeps_lease } => keeps_lease,
         };
 
+        if state.stored.is_none() {
+            self.primitives.check_space(request.encoded_len()).await?;
+        }
+
         // Use the session's lease, the instance's existing lease, or a new one.
         let lease = if registration.session != 0 {
             InstanceLease { id: registration.session, ttl_s: 0 }
@@ -121,6 +126,15 @@ impl<P: Primitives> Registry<P> {
 
         let record = self.build_record(&state, request, registration, lease.id, requested_ttl_s);
         let transition = self.register_transition(&state, registration, &record, keeps_lease);
+
+        // Write all projected keys, not only the changed ones, so that registering repairs keys
+        // that a client has overwritten. Their history counts against the quota.
+        let previous = state.stored.as_ref().map(|stored| &stored.record);
+        let transition = if has_space(&self.primitives).await? {
+            transition.project(previous, None).project(None, Some(&record))
+        } else {
+            transition.project(previous, Some(&record))
+        };
         let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
 
         // Keep the caller from revoking a lease that is now in use.
@@ -251,11 +265,6 @@ impl<P: Primitives> Registry<P> {
             transition = transition.put(&policy, &ServicePolicy::default(), NO_LEASE);
         }
 
-        // Write all projected keys, not only the changed ones, so that registering repairs keys
-        // that a client has overwritten.
-        let previous = state.stored.as_ref().map(|stored| &stored.record);
-        transition = transition.project(previous, None).project(None, Some(record));
-
         // Unless the existing `alive` key stays, attach one to the record's lease.
         if !keeps_lease {
             transition =
@@ -263,7 +272,7 @@ impl<P: Primitives> Registry<P> {
         }
 
         // A drain that does not carry over must not leave its marker and timer behind.
-        let had_drain = previous.is_some_and(|previous| previous.drain.is_some());
+        let had_drain = state.stored.as_ref().is_some_and(|stored| stored.record.drain.is_some());
         if had_drain && record.drain.is_none() {
             transition = transition.delete(&key(InstanceKey::Draining)).delete(&key(InstanceKey::DrainTimer));
         }
@@ -353,8 +362,10 @@ impl<P: Primitives> Registry<P> {
             }
             return Ok(committed);
         }
-        // Nothing to write: a tombstone covers this incarnation, or the request names none.
-        if incarnation_of(state.tombstone.as_ref()) >= request.incarnation {
+        // Nothing to write: a tombstone covers this incarnation, or the request names none. A full
+        // store refuses a delayed registration without a tombstone.
+        let is_covered = incarnation_of(state.tombstone.as_ref()) >= request.incarnation;
+        if is_covered || !has_space(&self.primitives).await? {
             return Ok(Some(state.revision));
         }
 
@@ -524,7 +535,6 @@ fn continues(stored: &StoredInstance, registration: &Registration) -> bool {
 
 /// Returns a tombstone's incarnation, or 0 without one.
 fn incarnation_of(tombstone: Option<&KeyValue>) -> i64 {
-    use prost::Message;
     tombstone.and_then(|kv| Tombstone::decode(kv.value.clone()).ok()).unwrap_or_default().incarnation
 }
 

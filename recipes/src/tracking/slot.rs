@@ -2,7 +2,7 @@
 //! that starts the acquisition, so every way of ending it is final without further bookkeeping.
 
 use crate::key::{Root, hexadecimal};
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, Primitives, has_space};
 use crate::reads::{Freshness, ReadResults, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::session;
@@ -13,6 +13,8 @@ const SEQUENCE_BITS: u32 = 40;
 /// Greatest id, which allows for 2^20 slots per session.
 const ID_MAX: i64 = (1 << 60) - 1;
 const ATTEMPTS_MAX: usize = 64;
+/// Number of slots per session that [`retire`] creates even in a full store.
+const RESERVED_SLOTS: i64 = 256;
 
 /// The slot of one acquisition id, as it was read.
 pub struct Slot {
@@ -107,6 +109,13 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
         let slot = Slot::read(primitives, root, session, id, freshness).await?;
         // Nothing is left to do if the id is untracked or used, or the session is ending.
         let Some(slot) = slot.filter(|slot| slot.check_unused().is_ok()) else { return Ok(()) };
+
+        // Unused ids must not let a full store grow without bound. It refuses a delayed request
+        // anyway, and one that arrives after the alarm shows up in the session's reports.
+        let needs_space = slot.mod_revision == 0 && id >> SEQUENCE_BITS >= RESERVED_SLOTS;
+        if needs_space && !has_space(primitives).await? {
+            return Ok(());
+        }
 
         let mut step = Step::default();
         slot.consume(&mut step, root);

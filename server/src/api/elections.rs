@@ -98,7 +98,6 @@ impl ElectionsService {
 #[tonic::async_trait]
 impl ElectionsApi for ElectionsService {
     async fn stand(&self, request: Request<CampaignRequest>) -> Result<Response<StandResponse>, Status> {
-        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
         let request = request.into_inner();
 
@@ -113,7 +112,6 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<UpdateCandidateRequest>,
     ) -> Result<Response<UpdateCandidateResponse>, Status> {
-        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
         let name = &request.get_ref().name;
         let session = request.get_ref().session_id;
@@ -127,7 +125,6 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<ElectionProclaimRequest>,
     ) -> Result<Response<ElectionProclaimResponse>, Status> {
-        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
         let elections = self.for_leader(&author, &request.get_ref().name, request.get_ref().token).await?;
 
@@ -225,7 +222,6 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<Self::CampaignStream>, Status> {
-        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let requires_leader = admission::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
         let request = request.into_inner();

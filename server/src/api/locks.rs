@@ -44,7 +44,6 @@ impl Locks for LocksService {
         &self,
         request: Request<AcquireLockRequest>,
     ) -> Result<Response<AcquireLockResponse>, Status> {
-        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
         let request = request.into_inner();
 

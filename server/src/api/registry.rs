@@ -6,11 +6,13 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use prost::Message;
 use tenure_grpc::tenure_v1::registry_server::Registry;
 use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::watch_instances_response::{Bookmark, Event, Reset, SnapshotEnd, SnapshotPart};
 use tenure_proto::tenure::v1::*;
+use tenure_recipes::Primitives;
 use tenure_recipes::registry::{Delta, Follow, Registry as Recipe, Update};
 use tenure_state::{Revision, level};
 use tokio::sync::watch;
@@ -65,7 +67,6 @@ impl Registry for RegistryService {
         if registration.remote {
             self.require_level(level::REMOTE_INSTANCES, "health checks").await?;
         }
-        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
 
         let claims =
             claims::with_session(claims::to_write(SERVICE, &registration.service), registration.session);
@@ -190,7 +191,7 @@ impl Registry for RegistryService {
                 self.require_level(level::CHECK_OPTIONS, "URLs, HTTPS and headers in health checks").await?;
             }
         }
-        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
+        self.store.check_space(request.get_ref().encoded_len()).await.map_err(reason::from_failure)?;
 
         let claims = claims::to_administer();
         Ok(Response::new(call_recipe!(self, set_policy, request, claims)))

@@ -47,7 +47,6 @@ impl Sessions for SessionService {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
         let store = self.store.for_session_of(&author).await.map_err(status::from_error)?;
 

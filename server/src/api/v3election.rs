@@ -28,7 +28,6 @@ impl Election for ElectionService {
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
-        self.store.check_quota(request.get_ref()).await.map_err(status::from_failure)?;
         let author = authentication::author(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
         let (prefix, _) = line::keys(&name);
@@ -64,7 +63,6 @@ impl Election for ElectionService {
         &self,
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
-        self.store.check_quota(request.get_ref()).await.map_err(status::from_failure)?;
         let author = authentication::author(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, .. } = checked(leader)?;

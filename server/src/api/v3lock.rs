@@ -22,7 +22,6 @@ pub struct LockService {
 impl Lock for LockService {
     /// Joins the queue and waits for its front. A cancelled call leaves the queue again.
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        self.store.check_quota(request.get_ref()).await.map_err(status::from_failure)?;
         let author = authentication::author(&request)?;
         let LockRequest { name, lease } = request.into_inner();
 

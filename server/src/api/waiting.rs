@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_recipes::etcd::line::{self, QueuePlace, Turn};
 use tenure_recipes::etcd::lock::LEASE_TTL_S;
 use tenure_recipes::{Cause, Failure, Primitives};
@@ -83,6 +84,15 @@ impl QueueGuard {
 /// Creates the queue entry, after granting a lease for it if `lease` is 0.
 async fn join(store: LocalStore, name: Bytes, lease: i64, value: Bytes) -> Result<QueueGuard, Failure> {
     let owns_lease = lease == 0;
+
+    // A repeated call finds its entry, and needs no space.
+    if let Err(failure) = store.check_space(name.len() + value.len()).await {
+        let entry = RangeRequest { key: line::key(&name, lease), count_only: true, ..Default::default() };
+        if owns_lease || store.range(entry).await?.count == 0 {
+            return Err(failure);
+        }
+    }
+
     let lease = if owns_lease { store.next_lease_id() } else { lease };
     if owns_lease {
         store.grant(lease, LEASE_TTL_S).await?;

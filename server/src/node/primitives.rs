@@ -6,7 +6,6 @@ use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use prost::Message;
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Claims, Command};
@@ -165,6 +164,10 @@ impl Primitives for LocalStore {
         Ok(ttl.map(|ttl| TimeLeft { remaining_s: ttl.remaining_s, granted_s: ttl.granted_s }))
     }
 
+    async fn check_space(&self, bytes: usize) -> Result<(), Failure> {
+        self.node.quota.check_space(LEASE_BYTES + bytes).await.map_err(|error| self.read_failure(error))
+    }
+
     fn keeps_overrides(&self) -> bool {
         self.has_level(level::INSTANCE_OVERRIDES)
     }
@@ -230,14 +233,6 @@ impl LocalStore {
     /// Returns a receiver that is notified of each change of users and roles.
     pub fn auth_changes(&self) -> watch::Receiver<u64> {
         self.node.watches.auth_changes()
-    }
-
-    /// Fails if the store's quota is used up. Call it before creating something new for a client,
-    /// such as a session or a queued waiter. Later writes of recipes are never refused for lack
-    /// of space.
-    pub async fn check_quota(&self, request: &impl Message) -> Result<(), Failure> {
-        let bytes = LEASE_BYTES + request.encoded_len();
-        self.node.quota.check_space(bytes).await.map_err(|error| self.read_failure(error))
     }
 
     /// Returns an ID that no lease has or ever had.

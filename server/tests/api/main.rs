@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod bulk_work;
+mod caller;
 mod certificates;
 mod cluster_id;
 mod discovery;
@@ -16,6 +17,8 @@ mod limits;
 mod locks;
 mod metrics;
 mod primitives;
+mod queue_limits;
+mod quota;
 mod registry;
 mod renewal;
 mod requests;
