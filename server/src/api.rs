@@ -213,7 +213,7 @@ fn lease_service(
         headers,
         budget,
         leases: node.leases.clone(),
-        authorizer: node.authorizer(),
+        store: node.local_store(),
         quota: node.quota.clone(),
         view: node.view.clone(),
         stopping: stopping.clone(),

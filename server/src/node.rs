@@ -43,6 +43,7 @@ mod read_index;
 mod reader;
 pub mod reconciler;
 pub mod registry;
+mod renewal;
 mod startup;
 mod sweeper;
 mod tracking;
@@ -398,6 +399,7 @@ impl Node {
             leadership: self.consensus.leadership(),
             clock: self.clock.clone(),
             authorizer: self.authorizer(),
+            forfeitures: renewal::Forfeitures::default(),
         }))
     }
 

@@ -54,7 +54,7 @@ async fn read<P: LeaseKeys>(
         if let [Item { role: Role::Leader, name, .. }] = items {
             let handover =
                 read_at(primitives, (election::handover_key(root, name), Vec::new()), revision).await?;
-            acquisition.handover = handover.first().map(decode).transpose()?;
+            acquisition.handover = handover.first().and_then(|kv| decode(kv).ok());
         }
         acquisitions.insert(acquisition.id, acquisition);
     }
@@ -62,7 +62,8 @@ async fn read<P: LeaseKeys>(
     // A revoked acquisition is reported as revoked even if some of its keys still exist.
     let revocations = read_at(primitives, revocation::range(root, session), revision).await?;
     for kv in revocations {
-        let RevocationRecord { acquisition_id: id, revocation, .. } = decode(&kv)?;
+        // A damaged record must not fail the renewal. Its grant is missing, and so counts as lost.
+        let Ok(RevocationRecord { acquisition_id: id, revocation, .. }) = decode(&kv) else { continue };
         let token = revocation.as_ref().map_or(0, |revocation| revocation.token);
         let state = State::Revoked.into();
         acquisitions.insert(id, Acquisition { id, state, token, revocation, ..Acquisition::default() });

@@ -47,7 +47,8 @@ pub async fn break_grant<P: Primitives>(
     check::note(&request.reason)?;
     check::optional_id("requester", &request.by)?;
 
-    let call = Call { primitives, root, name, token, owner, request, cause: Cause::Broken };
+    let call =
+        Call { primitives, root, name, token, owner, request, cause: Cause::Broken, starts_timers: true };
     Ok(call.run().await?)
 }
 
@@ -62,8 +63,25 @@ pub(crate) async fn revoke_killed<P: Primitives>(
 ) -> Result<(), Failure> {
     let Ended { reason, by, skip_delay, unix_ms, .. } = ended.clone();
     let request = &BreakRequest { reason, by, skip_delay, unix_ms };
-    Call { primitives, root, name, token, owner: Some(owner), request, cause: Cause::Killed }.run().await?;
-    Ok(())
+    let owner = Some(owner);
+    let call =
+        Call { primitives, root, name, token, owner, request, cause: Cause::Killed, starts_timers: false };
+    call.run().await.map(drop)
+}
+
+/// Breaks one of a session's grants. The caller starts the revocation's timer.
+pub(crate) async fn revoke_forfeited<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    token: i64,
+    owner: &Owner,
+    request: &BreakRequest,
+) -> Result<(), Failure> {
+    let owner = Some(owner);
+    let call =
+        Call { primitives, root, name, token, owner, request, cause: Cause::Broken, starts_timers: false };
+    call.run().await.map(drop)
 }
 
 /// Returns the seconds for which the revoked grant with this token may still block successors.
@@ -87,6 +105,8 @@ struct Call<'a, P> {
     owner: Option<&'a Owner>,
     request: &'a BreakRequest,
     cause: Cause,
+    /// False if the caller starts the timers itself, once for all grants of the session.
+    starts_timers: bool,
 }
 
 impl<P: Primitives> Call<'_, P> {
@@ -130,7 +150,7 @@ impl<P: Primitives> Call<'_, P> {
             match plan.finish().run(primitives).await {
                 Ok(TxnOutcome::Committed(revision)) => {
                     if let Some(grant) = &grant {
-                        self.start_timers_if_broken(grant).await?;
+                        self.start_timers(grant).await?;
                     }
                     if needs_reconcile {
                         reconcile(primitives, root, name, request.unix_ms).await?;
@@ -146,11 +166,10 @@ impl<P: Primitives> Call<'_, P> {
         Err(contention_error(name))
     }
 
-    /// Starts the revocation timers after an operator has broken a tracked grant. A kill starts
-    /// them itself, once for all grants of the session.
-    async fn start_timers_if_broken(&self, grant: &Grant) -> Result<(), Failure> {
+    /// Starts the revocation timers after a tracked grant was revoked, unless the caller does.
+    async fn start_timers(&self, grant: &Grant) -> Result<(), Failure> {
         let is_tracked = grant.holding.acquisition_id != 0;
-        if self.cause == Cause::Broken && is_tracked {
+        if self.starts_timers && is_tracked {
             let ids = [grant.holding.acquisition_id].into();
             revocation::start_timers_of(self.primitives, self.root, grant.owner.session, Some(&ids)).await?;
         }

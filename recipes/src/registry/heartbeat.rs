@@ -106,7 +106,11 @@ impl<P: Primitives> Registry<P> {
         if leases.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let ttls = self.primitives.keep_alive_all(&leases).await?;
+        let ttls = match self.primitives.keep_alive_all(&leases).await {
+            // The slow path finds out whether the refused lease still keeps its instance alive.
+            Err(Failure::Denied(_)) => Vec::new(),
+            result => result?,
+        };
         Ok(leases.into_iter().zip(ttls).filter_map(|(lease, ttl_s)| Some((lease, ttl_s?))).collect())
     }
 
@@ -214,7 +218,7 @@ impl<P: Primitives> Registry<P> {
         let renewed_ttl_s = if is_alive {
             self.primitives.keep_alive(record.lease).await?
         } else if stored.has_own_lease() {
-            self.regrant_lease(&record).await?
+            Some(self.regrant_lease(&mut record).await?)
         } else {
             // The instance was on a session, and an ended session cannot be revived.
             return Ok(Attempt::Done(not_registered()));
@@ -247,13 +251,16 @@ impl<P: Primitives> Registry<P> {
         Ok(if committed { Attempt::Done(response) } else { Attempt::Retry })
     }
 
-    /// Grants a silent instance's lease again under its old id, or renews it if it already exists.
-    /// Returns the TTL in seconds, or `None` if the existing lease expired before the renewal.
-    async fn regrant_lease(&self, record: &InstanceRecord) -> Result<Option<i64>, Failure> {
+    /// Grants a silent instance's lease again, and returns the TTL in seconds. Keeps the old id if it
+    /// is free, so that the record need not change. An existing lease may be any client's.
+    async fn regrant_lease(&self, record: &mut InstanceRecord) -> Result<i64, Failure> {
         match self.primitives.grant(record.lease, record.ttl_s).await {
-            Ok(ttl_s) => Ok(Some(ttl_s)),
-            Err(Failure::LeaseExists) => self.primitives.keep_alive(record.lease).await,
-            Err(failure) => Err(failure),
+            Err(Failure::LeaseExists) => {
+                let (lease, ttl_s) = self.grant_lease(record.ttl_s).await?;
+                record.lease = lease;
+                Ok(ttl_s)
+            }
+            result => result,
         }
     }
 

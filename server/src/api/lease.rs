@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::header::Headers;
 use super::{admission, authentication, reply, status, streams};
 use crate::budget::Budget;
-use crate::node::{Authorizer, Error, Leases, Quota, Renewed, View};
+use crate::node::{Error, Leases, LocalStore, Quota, Renewed, View};
 
 /// Maximum number of keepalives of one stream that share one leadership confirmation.
 const RENEWAL_BATCH_MAX: usize = 256;
@@ -24,7 +24,7 @@ const LEASE_BYTES: usize = 64;
 pub struct LeaseService {
     pub headers: Headers,
     pub leases: Leases,
-    pub authorizer: Authorizer,
+    pub store: LocalStore,
     pub quota: Quota,
     pub budget: Budget,
     pub view: std::sync::Arc<View>,
@@ -53,7 +53,9 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let author = authentication::author(&request)?;
         let id = LeaseId(request.into_inner().id);
-        self.caller(author.clone()).authorize(&[id]).await.map_err(status::from_error)?;
+        let authorizer = self.store.authorizer();
+        let check = authorizer.check(&author, |access, machine| access.check_lease_id(id, machine.leases()));
+        check.await.map_err(status::from_error)?;
 
         let revision = self.leases.revoke(Some(author), id).await.map_err(status::from_error)?;
         Ok(Response::new(LeaseRevokeResponse { header: Some(self.headers.at(revision)) }))
@@ -127,7 +129,7 @@ impl LeaseService {
     fn caller(&self, author: Author) -> LeaseCaller {
         LeaseCaller {
             author,
-            authorizer: self.authorizer.clone(),
+            store: self.store.clone(),
             leases: self.leases.clone(),
             headers: self.headers.clone(),
             view: self.view.clone(),
@@ -190,7 +192,7 @@ impl KeepAliveStream {
         }
 
         // A denial keeps its status code. Other errors become `Unavailable`, so that clients retry.
-        match self.caller.authorize(&ids).await {
+        match self.caller.store.authorize_renewal(&self.caller.author, &ids).await {
             Ok(()) => {}
             Err(error @ Error::Refused(_)) => return vec![Err(status::from_error(error))],
             Err(error) => return vec![Err(status::from_renewal_error(error))],
@@ -215,21 +217,13 @@ impl KeepAliveStream {
 #[derive(Clone)]
 struct LeaseCaller {
     author: Author,
-    authorizer: Authorizer,
+    store: LocalStore,
     leases: Leases,
     headers: Headers,
     view: std::sync::Arc<View>,
 }
 
 impl LeaseCaller {
-    /// Checks that the caller may change these leases.
-    async fn authorize(&self, ids: &[LeaseId]) -> Result<(), Error> {
-        let check = self.authorizer.check(&self.author, |access, machine| {
-            ids.iter().try_for_each(|id| access.check_lease_id(*id, machine.leases()))
-        });
-        check.await
-    }
-
     /// Renews leases that could not be renewed immediately.
     async fn renew_delayed(self, header: ResponseHeader, ids: Vec<LeaseId>) -> Responses {
         match self.leases.renew_waiting(&ids).await {

@@ -298,15 +298,20 @@ impl RegistryService {
         // Count the batch as work, so that a large one moves to a blocking thread.
         offload::charge(request.heartbeats.len()).await;
 
+        let mut registry = Cow::Borrowed(&self.registry);
         if self.store.authorizer().is_enabled() {
             let services: BTreeSet<&str> = request.heartbeats.iter().map(|beat| &*beat.service).collect();
             let claims = claims::to_write_all(SERVICE, services);
             self.authorize(author, &claims).await?;
+
+            // An instance may be on a session, which only its owner may renew. The claims are left
+            // out, because each write would carry those of the whole batch.
+            registry = self.on_behalf(author, Claims::default()).await?;
         }
 
         // The header shows the revision before the renewal, as in a lease's keepalive.
         let header = Some(self.headers.at(self.store.revision()));
-        let results = self.registry.heartbeat(&request.heartbeats).await.map_err(to_status)?;
+        let results = registry.heartbeat(&request.heartbeats).await.map_err(to_status)?;
         Ok(HeartbeatResponse { header, results })
     }
 }

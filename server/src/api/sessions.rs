@@ -48,17 +48,14 @@ impl Sessions for SessionService {
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
         let author = authentication::author(&request)?;
-        let store = self.store.for_session_of(&author).await.map_err(status::from_error)?;
+        let store =
+            self.store.for_lease_owner(&author, Claims::default()).await.map_err(status::from_error)?;
 
         let OpenSessionRequest { ttl, labels, client_key } = request.into_inner();
         let operation =
             session::OpenRequest { ttl_s: ttl, labels, client_key, unix_ms: self.store.unix_ms() };
         let opened = session::open(&*store, &Root::server(), self.store.next_lease_id(), &operation).await;
         let session::Opened { session, existed, revision } = opened.map_err(reason::from_error)?;
-        if existed {
-            // The client key may belong to a session of another user.
-            self.authorize(&author, &[session.id]).await?;
-        }
 
         let header = Some(self.headers.at(Revision(revision)));
         let tracks_acquisitions = self.store.tracks_acquisitions();
@@ -124,7 +121,7 @@ impl Sessions for SessionService {
         // Catch up first: the permission check passes for a session that this member does not know
         // yet.
         self.store.authorizer().catch_up().await.map_err(status::from_error)?;
-        self.authorize(&author, &[session]).await?;
+        self.authorize(&author, session).await?;
 
         let reports = acquisitions::follow(&self.store, &Root::server(), session);
         let responses = stream::unfold(Some((self.clone(), reports)), move |state| async move {
@@ -244,21 +241,19 @@ impl Sessions for SessionService {
 }
 
 impl SessionService {
-    /// Checks that the caller may use these sessions.
-    async fn authorize(&self, author: &Author, sessions: &[i64]) -> Result<(), Status> {
-        let may_renew = |access: Access<'_>, machine: &Machine| {
-            access.require_user()?;
-            sessions.iter().try_for_each(|id| access.check_lease_id(LeaseId(*id), machine.leases()))
-        };
-        self.store.authorizer().check(author, may_renew).await.map_err(status::from_error)
+    /// Checks that the caller may use this session.
+    async fn authorize(&self, author: &Author, session: i64) -> Result<(), Status> {
+        let may_use =
+            |access: Access<'_>, machine: &Machine| access.check_lease_id(LeaseId(session), machine.leases());
+        self.store.authorizer().check(author, may_use).await.map_err(status::from_error)
     }
 
-    /// Checks that the caller may acknowledge a session's revoked grants. This requires access to
-    /// the session, and write permission for each lock or election concerned. A killed session has
-    /// no recorded owner, so only the write permissions protect it.
+    /// Checks that the caller may acknowledge a session's revoked grants. The user who opened the
+    /// session may. Others need access to it, and write permission for each lock or election
+    /// concerned. A killed session has no recorded owner, so only these permissions protect it.
     async fn check_may_acknowledge(&self, author: &Author, session: i64) -> Result<(), Status> {
         let mut required = claims::with_session(Claims::default(), session);
-        if self.store.authorizer().is_enabled() {
+        if self.store.authorizer().is_enabled() && !self.store.authorizer().has_opened(author, session) {
             let barriers = acquisitions::barriers(&self.store, &Root::server(), session).await;
             let barriers = barriers.map_err(reason::from_failure)?;
             required.keys.extend(barriers.iter().flat_map(|key| claims::to_write_key(key).keys));
@@ -321,7 +316,8 @@ impl SessionService {
                 return Err(reason::invalid("`sessions` must not contain duplicates if `report` is set"));
             }
         }
-        self.authorize(author, &request.sessions).await?;
+        let sessions: Vec<LeaseId> = request.sessions.iter().copied().map(LeaseId).collect();
+        self.store.authorize_renewal(author, &sessions).await.map_err(status::from_error)?;
 
         // The header shows the revision before the renewal, as in a lease's keepalive.
         let header = self.header();

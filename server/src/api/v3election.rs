@@ -33,7 +33,7 @@ impl Election for ElectionService {
         let (prefix, _) = line::keys(&name);
         reserved::check(&prefix)?;
         let claims = claims::with_session(claims::to_join_queue(&name), lease);
-        let store = claims::on_behalf(&self.store, &author, claims.clone()).await?;
+        let store = self.store.for_lease_owner(&author, claims.clone()).await.map_err(status::from_error)?;
 
         let candidate = QueueGuard::enqueue(&store, name.clone(), lease, value.clone()).await;
         let candidate = candidate.map_err(status::from_failure)?;

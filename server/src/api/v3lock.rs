@@ -28,7 +28,7 @@ impl Lock for LockService {
         let (prefix, _) = line::keys(&name);
         reserved::check(&prefix)?;
         let claims = claims::with_session(claims::to_join_queue(&name), lease);
-        let store = claims::on_behalf(&self.store, &author, claims.clone()).await?;
+        let store = self.store.for_lease_owner(&author, claims.clone()).await.map_err(status::from_error)?;
 
         let waiter =
             QueueGuard::enqueue(&store, name, lease, Bytes::new()).await.map_err(status::from_failure)?;

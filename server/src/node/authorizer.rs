@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tenure_proto::internal::{Author, Claims, Command};
 use tenure_state::auth::Secret;
-use tenure_state::{Access, AuthRefusal, Machine};
+use tenure_state::{Access, AuthRefusal, LeaseId, Machine};
 
 use super::error::Error;
 use super::read_index::ReadIndex;
@@ -44,6 +44,13 @@ impl Authorizer {
     /// Checks that `author` has the permissions that a lock, election or registry call requires.
     pub async fn check_claims(&self, author: &Author, claims: &Claims) -> Result<(), Error> {
         self.check(author, |access, machine| access.check_claims(claims, machine.leases())).await
+    }
+
+    /// Returns whether `author` has opened this session, as far as this member knows.
+    pub fn has_opened(&self, author: &Author, session: i64) -> bool {
+        let machine = self.view.machine();
+        let lease = machine.leases().get(LeaseId(session));
+        machine.access(Some(author)).is_ok_and(|access| lease.is_some_and(|lease| access.has_opened(lease)))
     }
 
     /// Rejects a forbidden command of an anonymous caller early, so that it cannot fill the log.

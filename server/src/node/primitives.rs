@@ -13,8 +13,8 @@ use tenure_proto::mvccpb::{self, event::EventType};
 use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, TimeLeft};
 use tenure_state::internal::Floors;
 use tenure_state::{
-    Delivery, Event, Interval, LeaseId, Piece, Refusal, Response, Revision, WatchSpec, check, level,
-    prefix_end, txn,
+    Delivery, Event, Interval, LeaseId, LeaseOwner, Piece, Refusal, Response, Revision, WatchSpec, check,
+    level, prefix_end, txn,
 };
 use tokio::sync::watch;
 
@@ -23,6 +23,7 @@ use super::error::Error;
 use super::leases::{Leases, Renewed, TimeToLive};
 use super::quota::Quota;
 use super::reader::Reader;
+use super::renewal::Forfeitures;
 use super::watches::{Next, WatchStream, Watches};
 use super::writer::Writer;
 use crate::clock::Clock;
@@ -58,6 +59,7 @@ pub(super) struct Handles {
     pub(super) leadership: watch::Receiver<Leadership>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) authorizer: Authorizer,
+    pub(super) forfeitures: Forfeitures,
 }
 
 /// The caller for whom a recipe writes, and the permissions that this caller needs.
@@ -138,6 +140,13 @@ impl Primitives for LocalStore {
     }
 
     async fn keep_alive_all(&self, leases: &[i64]) -> Result<Vec<Option<i64>>, Failure> {
+        if let Some(caller) = self.caller.as_ref().filter(|_| self.authorizer().is_enabled()) {
+            let leases = self.client_leases(leases);
+            self.authorize_renewal(&caller.author, &leases)
+                .await
+                .map_err(|error| self.read_failure(error))?;
+        }
+
         let Renewed { mut completed, delayed } = self.renew(leases).await?;
         if !delayed.is_empty() {
             let ttls = self.renew_waiting(&delayed).await?;
@@ -187,10 +196,14 @@ impl LocalStore {
         self.with_caller(author, claims, owns_leases).await
     }
 
-    /// Returns the store for a recipe that opens a session. The caller owns the granted leases.
-    pub async fn for_session_of(&self, author: &Author) -> Result<Cow<'_, LocalStore>, Error> {
+    /// Returns a store like [`LocalStore::on_behalf`], whose granted leases belong to `author`.
+    pub async fn for_lease_owner(
+        &self,
+        author: &Author,
+        claims: Claims,
+    ) -> Result<Cow<'_, LocalStore>, Error> {
         let owns_leases = true;
-        self.with_caller(author, Claims::default(), owns_leases).await
+        self.with_caller(author, claims, owns_leases).await
     }
 
     /// Checks the claims and returns a store that writes as `author`. Writes name their author even
@@ -275,6 +288,20 @@ impl LocalStore {
     /// seconds, or 0 if the lease does not exist.
     pub async fn renew_waiting(&self, leases: &[LeaseId]) -> Result<Vec<i64>, Failure> {
         self.node.leases.renew_waiting(leases).await.map_err(|error| self.read_failure(error))
+    }
+
+    /// Returns the leases that belong to clients. The others belong to recipes, and a caller's claims
+    /// cover them.
+    fn client_leases(&self, leases: &[i64]) -> Vec<LeaseId> {
+        let machine = self.node.view.machine();
+        let is_of_client = |id: &LeaseId| {
+            // Earlier versions marked a session as internal if authentication was off.
+            machine
+                .leases()
+                .get(*id)
+                .is_some_and(|lease| lease.owner != LeaseOwner::Internal || lease.is_session())
+        };
+        leases.iter().copied().map(LeaseId).filter(is_of_client).collect()
     }
 
     /// Runs a transaction: as a read if it is read-only, otherwise through the log.

@@ -172,7 +172,13 @@ impl Auth {
         if user.roles.contains(ROOT) {
             return Ok(Access::Full);
         }
-        Ok(Access::Limited { name, rights: &user.rights, level })
+        Ok(Access::Limited { name, rights: &user.rights, level, auth: self })
+    }
+
+    /// Returns whether a user exists and may not write the whole range.
+    fn denies_write(&self, name: &str, key: &[u8], range_end: &[u8]) -> bool {
+        let user = self.users.get(name);
+        user.is_some_and(|user| !user.roles.contains(ROOT) && !user.rights.may_write(key, range_end))
     }
 
     /// Computes a user's rights again after its roles or their permissions changed.

@@ -49,10 +49,20 @@ pub(crate) const SESSION_KEYS: &[u8] = b"/_tenure/session/";
 /// change.
 pub const NOTICES: &[u8] = b"/_tenure/notice/";
 
-/// Returns whether the key belongs to a session itself, as opposed to a lock, election or service
-/// that uses the session's lease.
-pub fn is_session_record(key: &[u8]) -> bool {
-    SESSIONS.iter().any(|prefix| key.starts_with(prefix))
+/// Returns the key's prefix if the key belongs to a session itself, as opposed to a lock, election
+/// or service that uses the session's lease.
+pub(crate) fn session_record_prefix(key: &[u8]) -> Option<&'static [u8]> {
+    SESSIONS.into_iter().find(|prefix| key.starts_with(prefix))
+}
+
+/// Returns whether an internal key only records that a lock was broken or a leader deposed.
+pub(crate) fn is_ended_grant(key: &[u8]) -> bool {
+    let mut segments = key.strip_prefix(PREFIX).unwrap_or_default().split(|byte| *byte == b'/');
+    // The segments are the kind, the name and the role.
+    matches!(
+        (segments.next(), segments.nth(1)),
+        (Some(b"lock"), Some(b"ended")) | (Some(b"election"), Some(b"deposed"))
+    )
 }
 
 /// Returns the interval that holds all internal keys.

@@ -2,6 +2,7 @@
 //! counts their time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Included, Unbounded};
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,7 +11,7 @@ use tenure_proto::internal::StoredLease;
 use crate::acquisition_keys::AcquisitionKeys;
 use crate::change::{Key, LeaseId, Write};
 use crate::outcome::Refusal;
-use crate::stored;
+use crate::{internal, stored};
 
 /// Maximum TTL in seconds, as in etcd.
 pub const TTL_MAX_S: i64 = 9_000_000_000;
@@ -39,6 +40,18 @@ pub enum LeaseOwner {
 }
 
 impl Lease {
+    /// Returns whether the lease was opened as a session.
+    pub fn is_session(&self) -> bool {
+        self.has_key_below(internal::SESSION_KEYS)
+    }
+
+    pub(crate) fn has_key_below(&self, prefix: &[u8]) -> bool {
+        self.keys
+            .range::<[u8], _>((Included(prefix), Unbounded))
+            .next()
+            .is_some_and(|key| key.starts_with(prefix))
+    }
+
     /// Returns the remaining TTL in seconds at the last checkpoint, or the full TTL if there is no
     /// checkpoint.
     pub fn logged_remaining_s(&self) -> i64 {

@@ -32,7 +32,7 @@ use crate::records::Fatal;
 use crate::stored;
 
 /// The highest level that this version can apply.
-pub const LATEST: u32 = 5;
+pub const LATEST: u32 = 6;
 
 /// Minimum level at which a proposal that reaches the log twice is applied only once: see
 /// [`crate::Machine::deduplicate_proposal`].
@@ -79,6 +79,10 @@ pub const CHECK_OPTIONS: u32 = 5;
 
 /// Minimum level at which the key that signs tokens can be stored without enabling authentication.
 pub const SIGNING_KEY_CHANGE: u32 = 5;
+
+/// Minimum level at which only its owner can attach the first key to a lease, and at which the
+/// owner of a session needs no permission for the keys that it already has.
+pub const OWNER_RIGHTS: u32 = 6;
 
 /// Prefixes of the keys of tracked acquisitions. Earlier versions ignore revocations, and decide
 /// differently who may revoke a lease that has the other two.

@@ -6,6 +6,7 @@ mod callers;
 mod enabling;
 mod etcd_regressions;
 mod multiplexer;
+mod ownership;
 mod records;
 mod revocations;
 mod settings;

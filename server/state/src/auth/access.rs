@@ -1,6 +1,7 @@
 //! Access of a caller at one state, and the permissions that each request needs. Commands, reads
 //! and watches all use these functions, so that no request is checked differently from another.
 
+use std::iter;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
 use tenure_proto::etcdserverpb::request_op::Request;
@@ -8,10 +9,10 @@ use tenure_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeR
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Claims, Command};
 
-use super::{AuthRefusal, Rights};
-use crate::change::LeaseId;
-use crate::internal::{self, is_internal, is_session_record};
-use crate::interval::Interval;
+use super::{Auth, AuthRefusal, Rights};
+use crate::change::{Key, LeaseId};
+use crate::internal::{self, is_internal};
+use crate::interval::{Interval, prefix_end};
 use crate::lease::{Lease, LeaseOwner, Leases};
 use crate::level;
 
@@ -24,8 +25,8 @@ pub enum Access<'a> {
     Full,
     /// The caller is not authenticated. It may do only what needs no permission at all.
     Anonymous,
-    /// A user's name and rights, and the feature level whose rules apply.
-    Limited { name: &'a str, rights: &'a Rights, level: u32 },
+    /// A user's name and rights, the feature level whose rules apply, and all users.
+    Limited { name: &'a str, rights: &'a Rights, level: u32, auth: &'a Auth },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,10 +82,38 @@ impl Access<'_> {
         Ok(())
     }
 
-    /// Requires that the caller may write all keys of the lease. As in etcd, that is enough to attach
-    /// further keys.
+    /// Requires that the caller may write all keys of the lease, as in etcd, or has opened it as a
+    /// session. In that case it loses the keys that it may not write; see [`Self::forfeited_keys`].
     fn check_lease(self, lease: &Lease) -> AuthResult {
+        if self.has_opened(lease) {
+            return Ok(());
+        }
         self.check_lease_keys(lease, AccessMode::Write)
+    }
+
+    /// Checks that the caller may attach keys of this range to the lease. They must neither give it
+    /// control of another user's lease, nor keep that user from renewing it.
+    fn check_attach(self, lease: &Lease, key: &[u8], range_end: &[u8]) -> AuthResult {
+        self.check_lease(lease)?;
+        let Access::Limited { level: level::OWNER_RIGHTS.., auth, .. } = self else { return Ok(()) };
+
+        match &lease.owner {
+            _ if lease.keys.is_empty() => self.require_owner(lease),
+            LeaseOwner::User(owner)
+                if !lease.keys.contains(key) && auth.denies_write(owner, key, range_end) =>
+            {
+                Err(AuthRefusal::PermissionDenied)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the keys that the caller may not write and that do not keep it from renewing its
+    /// lease. A member that renews the lease must remove them, or the caller would keep its locks
+    /// without a permission.
+    pub fn forfeited_keys(self, lease: &Lease) -> impl Iterator<Item = &Key> {
+        let denied = self.has_granted(lease).then(|| self.denied_keys(lease, AccessMode::Write));
+        denied.into_iter().flatten().filter(|key| is_internal(key) || lease.is_session())
     }
 
     /// Authorizes a `LeaseTimeToLive` request. Any authenticated user may read the TTL; listing the
@@ -138,12 +167,12 @@ impl Access<'_> {
 
         // etcd's Lock and Election services attach clients' keys, under the rules of a put. The
         // server's own services need a session of the caller.
-        let needs_owner = claims.keys.iter().all(|claim| is_internal(&claim.key));
+        let client_keys = claims.keys.iter().find(|claim| !is_internal(&claim.key));
         for lease in claims.leases.iter().filter_map(|id| leases.get(LeaseId(*id))) {
-            if needs_owner {
-                self.require_owner(lease)?;
+            match client_keys {
+                Some(claim) => self.check_attach(lease, &claim.key, &claim.range_end)?,
+                None => self.require_owner(lease).and_then(|()| self.check_lease(lease))?,
             }
-            self.check_lease(lease)?;
         }
         Ok(())
     }
@@ -187,7 +216,7 @@ impl Access<'_> {
 
         // An unknown lease is rejected later, with its own error.
         match leases.get(LeaseId(put.lease)) {
-            Some(lease) => self.check_lease(lease),
+            Some(lease) => self.check_attach(lease, &put.key, &[]),
             None => Ok(()),
         }
     }
@@ -221,57 +250,62 @@ impl Access<'_> {
         }
     }
 
+    /// Returns whether the lease is a session, and the caller the limited user who opened it. Always
+    /// false below [`level::OWNER_RIGHTS`].
+    pub fn has_opened(self, lease: &Lease) -> bool {
+        self.has_granted(lease) && lease.is_session()
+    }
+
+    /// Returns whether the caller is the user who granted the lease. Always false below
+    /// [`level::OWNER_RIGHTS`].
+    fn has_granted(self, lease: &Lease) -> bool {
+        let Access::Limited { name, level: level::OWNER_RIGHTS.., .. } = self else { return false };
+        matches!(&lease.owner, LeaseOwner::User(owner) if **owner == *name)
+    }
+
     /// Checks that the caller has `mode` access to every key attached to the lease. A lease with
     /// internal keys may be modified only by its owner.
     fn check_lease_keys(self, lease: &Lease, mode: AccessMode) -> AuthResult {
         let Access::Limited { name, level, .. } = self else { return self.require_user() };
         let is_owner = owns(name, lease, level);
-
-        // A lease may have millions of keys. Usually one permission covers all that are not
-        // internal.
-        let internal_keys = internal::interval();
-        let (internal_start, internal_end) = internal_keys.as_request();
-        self.check_client_keys(mode, lease, &[], Excluded(internal_start))?;
-        self.check_client_keys(mode, lease, internal_end, Unbounded)?;
-
-        // The owner may read all internal keys of its lease. It may write the session's records,
-        // but needs a permission for the keys of locks, elections and services.
-        for key in lease.keys.range::<[u8], _>(internal_keys.bounds()) {
-            match mode {
-                AccessMode::Read if is_owner => {}
-                AccessMode::Write if !is_owner => return Err(AuthRefusal::PermissionDenied),
-                AccessMode::Write if is_session_record(key) => {}
-                AccessMode::Read | AccessMode::Write => self.check_keys(mode, key, &[])?,
-            }
+        if mode == AccessMode::Write && !is_owner && lease.has_key_below(internal::PREFIX) {
+            return Err(AuthRefusal::PermissionDenied);
         }
-        Ok(())
+
+        // The owner may read all internal keys of its lease. A lease without a known owner is
+        // protected only by the permissions for what it holds.
+        let is_exempt = |key: &Key| match mode {
+            _ if !is_internal(key) => false,
+            AccessMode::Read => is_owner,
+            AccessMode::Write => {
+                self.has_granted(lease) || level >= level::OWNER_RIGHTS && internal::is_ended_grant(key)
+            }
+        };
+        if self.denied_keys(lease, mode).all(is_exempt) { Ok(()) } else { Err(AuthRefusal::PermissionDenied) }
     }
 
-    /// Checks access to the lease's keys from `start` to `end`. Needs one lookup per permitted
-    /// range rather than one per key.
-    fn check_client_keys(
-        self,
-        mode: AccessMode,
-        lease: &Lease,
-        start: &[u8],
-        end: Bound<&[u8]>,
-    ) -> AuthResult {
-        let Access::Limited { rights, .. } = self else { return self.require_user() };
-        let first_from = |start: &[u8]| {
-            let key = lease.keys.range::<[u8], _>((Included(start), Unbounded)).next();
-            key.filter(|key| match end {
-                Excluded(end) => key[..] < *end,
-                _ => true,
-            })
-        };
+    /// Returns the lease's keys to which a limited user has no `mode` access. Writing the records of
+    /// a session needs no permission. A lease may have millions of keys, so this takes one lookup
+    /// per permitted range rather than one per key.
+    fn denied_keys(self, lease: &Lease, mode: AccessMode) -> impl Iterator<Item = &Key> {
+        let first_from = |start: Bound<&[u8]>| lease.keys.range::<[u8], _>((start, Unbounded)).next();
+        let for_write = mode == AccessMode::Write;
 
-        let mut next = first_from(start);
-        while let Some(key) = next {
-            self.check_keys(mode, key, &[])?;
-            // Skip the other keys that the same permission covers.
-            next = rights.end_of_permission(key, mode == AccessMode::Write).and_then(first_from);
-        }
-        Ok(())
+        let mut next = lease.keys.first();
+        iter::from_fn(move || {
+            let Access::Limited { rights, .. } = self else { return None };
+            loop {
+                let key = next?;
+                if self.check_keys(mode, key, &[]).is_ok() {
+                    next = rights.end_of_permission(key, for_write).and_then(|end| first_from(Included(end)));
+                } else if for_write && let Some(prefix) = internal::session_record_prefix(key) {
+                    next = first_from(Included(&prefix_end(prefix)));
+                } else {
+                    next = first_from(Excluded(key));
+                    return Some(key);
+                }
+            }
+        })
     }
 
     fn check_keys(self, mode: AccessMode, key: &[u8], range_end: &[u8]) -> AuthResult {
@@ -292,11 +326,6 @@ fn owns(user: &str, lease: &Lease, level: u32) -> bool {
         LeaseOwner::User(owner) => **owner == *user,
         LeaseOwner::Unknown => true,
         // Earlier versions marked a session as internal if authentication was off.
-        LeaseOwner::Internal => level >= level::LEASE_OWNERS && is_session(lease),
+        LeaseOwner::Internal => level >= level::LEASE_OWNERS && lease.is_session(),
     }
-}
-
-fn is_session(lease: &Lease) -> bool {
-    let mut keys = lease.keys.range::<[u8], _>((Included(internal::SESSION_KEYS), Unbounded));
-    keys.next().is_some_and(|key| key.starts_with(internal::SESSION_KEYS))
 }

@@ -225,18 +225,44 @@ fn lease_change_requires_write_access_to_its_keys() {
     assert_eq!(run(&mut solo, "app", revoke(3)), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "app", revoke(4)), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "app", revoke(2)), Ok(()));
+}
 
-    // A user who may no longer use a lock cannot keep it by renewing the session.
-    run(&mut solo, "app", grant(5)).unwrap();
-    apply_as(&mut solo, None, attach("/_tenure/lock/a/state", 5)).unwrap();
-    assert_eq!(run(&mut solo, "app", revoke(5)), denied(AuthRefusal::PermissionDenied));
-    change(
-        &mut solo,
-        "root",
-        grant_permission("app", permission(Type::Write, "/_tenure/lock/a/", "/_tenure/lock/a0")),
-    )
-    .unwrap();
-    assert_eq!(run(&mut solo, "app", revoke(5)), Ok(()));
+#[test]
+fn rights_of_lease_owners_wait_for_their_feature_level() {
+    let grant = |id| Operation::LeaseGrant(LeaseGrant { id, ttl: 60 });
+    let attach = |key: &str, lease| {
+        Operation::Put(PutRequest { key: key.to_owned().into(), lease, ..PutRequest::default() })
+    };
+    let revoke = |id| Operation::LeaseRevoke(LeaseRevoke { id });
+
+    for (level, is_active) in [(level::OWNER_RIGHTS - 1, false), (level::OWNER_RIGHTS, true)] {
+        let mut solo = server_at_level(level);
+        run(&mut solo, "root", grant(1)).unwrap();
+        assert_eq!(run(&mut solo, "app", attach("/app/a", 1)).is_err(), is_active, "another's empty lease");
+        apply_as(&mut solo, None, grant(2)).unwrap();
+        assert_eq!(run(&mut solo, "app", attach("/app/a", 2)).is_err(), is_active, "the server's lease");
+
+        // A session with a lock for which its owner has no permission.
+        run(&mut solo, "app", grant(3)).unwrap();
+        let holder = "/_tenure/lock/a/holder/3/o";
+        for key in ["/_tenure/session/3", "/_tenure/slot/3/0", holder, "/app/b"] {
+            apply_as(&mut solo, None, attach(key, 3)).unwrap();
+        }
+        let machine = solo.machine();
+        let access = machine.access(Some(&author("app", u64::MAX))).unwrap();
+        let lease = machine.leases().get(crate::LeaseId(3)).unwrap();
+        let forfeited: Vec<&[u8]> = access.forfeited_keys(lease).map(|key| &key[..]).collect();
+        assert_eq!(forfeited, Vec::from_iter(is_active.then_some(holder.as_bytes())));
+        assert_eq!(run(&mut solo, "app", revoke(3)).is_ok(), is_active);
+
+        // Sessions without an owner are protected by their grants, but not by ended ones.
+        for (id, role, is_usable) in [(4, "ended", is_active), (5, "holder", false)] {
+            apply_as(&mut solo, None, grant(id)).unwrap();
+            apply_as(&mut solo, None, attach(&format!("/_tenure/session/{id}"), id)).unwrap();
+            apply_as(&mut solo, None, attach(&format!("/_tenure/lock/a/{role}/{id}/o"), id)).unwrap();
+            assert_eq!(run(&mut solo, "app", revoke(id)).is_ok(), is_usable, "{role}");
+        }
+    }
 }
 
 #[test]
@@ -442,7 +468,8 @@ proptest! {
     #[test]
     fn txn_is_allowed_if_every_operation_is(permissions in any_permissions(), op in any_operation(3)) {
         let rights = Rights::of(permissions.into_iter());
-        let access = Access::Limited { name: "app", rights: &rights, level: level::LATEST };
+        let auth = Auth::default();
+        let access = Access::Limited { name: "app", rights: &rights, level: level::LATEST, auth: &auth };
         let leases = crate::lease::Leases::default();
         let authorize = |op: RequestOp| {
             access.check_txn(&TxnRequest { success: vec![op], ..TxnRequest::default() }, &leases)

@@ -1,0 +1,79 @@
+//! Authorizes renewals, by whichever call they arrive. A session outlasts the loss of a permission,
+//! so its renewal also starts the removal of what its owner may no longer hold.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use tenure_proto::internal::Author;
+use tenure_recipes::{Root, acquisitions};
+use tenure_state::{Access, LeaseId, Machine};
+
+use super::error::Error;
+use super::primitives::LocalStore;
+use crate::offload::{self, Lane};
+
+/// Maximum number of keys that one renewal has removed. Later renewals continue.
+const FORFEITED_KEYS_MAX: usize = 4_096;
+
+/// The leases whose forfeited keys this member is removing, by one task each.
+#[derive(Default)]
+pub(super) struct Forfeitures(Mutex<BTreeSet<LeaseId>>);
+
+impl Forfeitures {
+    /// Returns false if the lease already has a task.
+    fn begin(&self, lease: LeaseId) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(lease)
+    }
+
+    fn end(&self, lease: LeaseId) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&lease);
+    }
+}
+
+impl LocalStore {
+    /// Checks that `author` may renew these leases. Keys that it has forfeited are removed in the
+    /// background, so that the renewal neither waits for that nor fails with it.
+    pub async fn authorize_renewal(&self, author: &Author, leases: &[LeaseId]) -> Result<(), Error> {
+        let may_renew = |access: Access<'_>, machine: &Machine| {
+            access.require_user()?;
+            leases.iter().try_for_each(|id| access.check_lease_id(*id, machine.leases()))
+        };
+        self.authorizer().check(author, may_renew).await?;
+
+        if self.authorizer().is_enabled() {
+            for lease in leases {
+                self.spawn_forfeiture(author, *lease);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a task if the lease has forfeited keys and no task yet.
+    fn spawn_forfeiture(&self, author: &Author, lease: LeaseId) {
+        if !self.forfeited_keys(author, lease, 1).is_empty() && self.node.forfeitures.begin(lease) {
+            tokio::spawn(offload::run(Lane::Bulk, self.as_system().forfeit(author.clone(), lease)));
+        }
+    }
+
+    /// Removes the keys that `author` has forfeited. After a failure, the next renewal tries again.
+    async fn forfeit(self, author: Author, lease: LeaseId) {
+        // This member may not know yet that the permission was granted again.
+        if self.authorizer().catch_up().await.is_ok() {
+            let keys = self.forfeited_keys(&author, lease, FORFEITED_KEYS_MAX);
+            let result = acquisitions::forfeit(&self, &Root::server(), lease.0, keys, self.unix_ms()).await;
+            if let Err(error) = result {
+                tracing::debug!(%error, lease = lease.0, "cannot remove a key that its user may not write");
+            }
+        }
+        self.node.forfeitures.end(lease);
+    }
+
+    /// Returns up to `limit` keys of the lease that `author` has forfeited, in this member's state.
+    fn forfeited_keys(&self, author: &Author, lease: LeaseId, limit: usize) -> Vec<Vec<u8>> {
+        let machine = self.node.view.machine();
+        let (Ok(access), Some(lease)) = (machine.access(Some(author)), machine.leases().get(lease)) else {
+            return Vec::new();
+        };
+        access.forfeited_keys(lease).take(limit).map(|key| key.to_vec()).collect()
+    }
+}
