@@ -78,8 +78,9 @@ impl Inventory {
 
         let mut items = Vec::with_capacity(keys.len());
         for kv in &keys {
-            // The id 0 marks an untracked acquisition.
-            items.extend(decode_item(root, kv)?.filter(|item| item.acquisition_id != 0));
+            // A damaged value must not fail the whole session's renewals. The id 0 marks an untracked
+            // acquisition.
+            items.extend(decode_item(root, kv).ok().flatten().filter(|item| item.acquisition_id != 0));
         }
         items.retain(|item| ids.is_none_or(|ids| ids.contains(&item.acquisition_id)));
         Ok(Some(Inventory { items, revision }))
