@@ -7,6 +7,7 @@ use std::future::Future;
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tenure_proto::mvccpb::Event;
 
+use crate::key::derived_lease;
 use crate::outage::{Cause, Outage};
 
 /// The lease id of a key that never expires.
@@ -73,6 +74,11 @@ pub trait Primitives: Clone + Send + Sync + 'static {
         std::future::ready(Ok(()))
     }
 
+    /// Returns an unused lease id if `lease` exists and belongs to a user.
+    fn substitute_for_lease(&self, _lease: i64) -> Option<i64> {
+        None
+    }
+
     /// Returns the wall-clock time to store in an election's terms, in Unix milliseconds, or 0 if
     /// the store records no times. For display only; no decision may depend on it.
     fn term_unix_ms(&self) -> i64 {
@@ -83,6 +89,23 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     /// overrides of absent instances. The answer is as recent as the last linearizable read.
     fn keeps_overrides(&self) -> bool {
         true
+    }
+}
+
+/// Grants the lease of a timer, whose id is derived from `parts`. Returns the id with the result.
+///
+/// Anybody can compute that id, and a user who granted it first could end or prolong the timer. The
+/// timer then gets a lease of its own.
+pub(crate) async fn grant_timer_lease(
+    primitives: &impl Primitives,
+    parts: &[&[u8]],
+    ttl_s: i64,
+) -> (i64, Result<i64, Failure>) {
+    let lease = derived_lease(parts);
+    let result = primitives.grant(lease, ttl_s).await;
+    match result.is_err().then(|| primitives.substitute_for_lease(lease)).flatten() {
+        Some(substitute) => (substitute, primitives.grant(substitute, ttl_s).await),
+        None => (lease, result),
     }
 }
 

@@ -3,8 +3,7 @@
 //! nothing permanent behind.
 
 use super::keys::{Keys, Timer};
-use crate::key::derived_lease;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, Primitives, grant_timer_lease};
 
 /// Number of ids to try for one purpose if another lease uses one of them.
 const LEASE_IDS_MAX: u8 = 8;
@@ -21,9 +20,8 @@ pub(super) async fn obtain_lease<P: Primitives>(
     ttl_s: i64,
 ) -> Result<i64, Failure> {
     for number in 0..LEASE_IDS_MAX {
-        let lease = derived_lease(&[&keys.timer(timer), purpose.as_bytes(), &[number]]);
-        let is_obtained = grant_or_renew(primitives, lease, ttl_s).await?;
-        if is_obtained {
+        let parts: [&[u8]; 3] = [&keys.timer(timer), purpose.as_bytes(), &[number]];
+        if let Some(lease) = grant_or_renew(primitives, &parts, ttl_s).await? {
             return Ok(lease);
         }
     }
@@ -35,13 +33,18 @@ pub(super) async fn obtain_lease<P: Primitives>(
     )))
 }
 
-/// Grants the timer's lease, or renews it if another caller already granted it. Returns false if
-/// the id belongs to another lease. Also returns false after [`ATTEMPTS_PER_ID`] attempts that
-/// neither granted nor renewed it.
-async fn grant_or_renew<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<bool, Failure> {
+/// Grants the timer's lease, or renews it if another caller already granted it. Returns its id, or
+/// `None` if that belongs to another lease. Also returns `None` after [`ATTEMPTS_PER_ID`] attempts
+/// that neither granted nor renewed it.
+async fn grant_or_renew<P: Primitives>(
+    primitives: &P,
+    parts: &[&[u8]],
+    ttl_s: i64,
+) -> Result<Option<i64>, Failure> {
     for _ in 0..ATTEMPTS_PER_ID {
-        match primitives.grant(lease, ttl_s).await {
-            Ok(_) => return Ok(true),
+        let (lease, granted) = grant_timer_lease(primitives, parts, ttl_s).await;
+        match granted {
+            Ok(_) => return Ok(Some(lease)),
             Err(Failure::LeaseExists | Failure::Unknown(_)) => {}
             Err(failure) => return Err(failure),
         }
@@ -51,13 +54,13 @@ async fn grant_or_renew<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -
         // The store may raise a TTL slightly. A very different TTL means that the id collides with
         // an unrelated lease.
         if ttl.granted_s < ttl_s || ttl.granted_s > 2 * ttl_s + 60 {
-            return Ok(false);
+            return Ok(None);
         }
 
         let is_renewed = primitives.keep_alive(lease).await?.is_some();
         if is_renewed {
-            return Ok(true);
+            return Ok(Some(lease));
         }
     }
-    Ok(false)
+    Ok(None)
 }

@@ -11,8 +11,8 @@ use super::plan::Plan;
 use super::reading::{QueueEntry, StoredRecord, read_waiters};
 use super::request::exceeds_capacity;
 use super::{ATTEMPTS_MAX, contention_error};
-use crate::key::{Root, derived_lease};
-use crate::primitives::{Failure, Primitives};
+use crate::key::Root;
+use crate::primitives::{Failure, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, Reads};
 use crate::session;
 use crate::step::{Step, TxnOutcome};
@@ -225,8 +225,9 @@ pub(super) async fn begin_delay<P: Primitives>(
 
     // The id includes `delay_s`, so concurrent callers share a lease only if they want the same
     // TTL.
-    let lease = derived_lease(&[&keys.delay(), &record_revision.to_be_bytes(), &delay_s.to_be_bytes()]);
-    match primitives.grant(lease, delay_s).await {
+    let parts: [&[u8]; 3] = [&keys.delay(), &record_revision.to_be_bytes(), &delay_s.to_be_bytes()];
+    let (lease, granted) = grant_timer_lease(primitives, &parts, delay_s).await;
+    match granted {
         // If the lease was not granted after all, the transaction fails with `LeaseUnknown`.
         Ok(_) | Err(Failure::Unknown(_)) => {}
         // Another caller created the lease. Renewing it can extend the delay, never shorten it.

@@ -8,8 +8,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::RevocationRecord;
 
-use crate::key::{Root, derived_lease, hexadecimal};
-use crate::primitives::{Failure, NO_LEASE, Primitives};
+use crate::key::{Root, hexadecimal};
+use crate::primitives::{Failure, NO_LEASE, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, Reads, decode};
 use crate::step::{Step, TxnOutcome};
 
@@ -55,8 +55,9 @@ impl Pending {
         let mut step = Step::default();
         if let Some(ttl_s) = ttl_s {
             // If the lease exists, another process has granted it for this revocation.
-            let lease = derived_lease(&[&self.stored.key, &self.stored.create_revision.to_be_bytes()]);
-            match primitives.grant(lease, ttl_s).await {
+            let parts: [&[u8]; 2] = [&self.stored.key, &self.stored.create_revision.to_be_bytes()];
+            let (lease, granted) = grant_timer_lease(primitives, &parts, ttl_s).await;
+            match granted {
                 Ok(_) | Err(Failure::LeaseExists | Failure::Unknown(_)) => {}
                 Err(failure) => return Err(failure),
             }

@@ -177,6 +177,12 @@ impl Primitives for LocalStore {
         self.node.quota.check_space(LEASE_BYTES + bytes).await.map_err(|error| self.read_failure(error))
     }
 
+    fn substitute_for_lease(&self, lease: i64) -> Option<i64> {
+        let machine = self.node.view.machine();
+        let is_users = matches!(machine.leases().get(LeaseId(lease))?.owner, LeaseOwner::User(_));
+        is_users.then(|| self.next_lease_id())
+    }
+
     fn keeps_overrides(&self) -> bool {
         self.has_level(level::INSTANCE_OVERRIDES)
     }

@@ -174,3 +174,37 @@ async fn withdrawn_permission_ends_only_what_needs_it() {
     assert_eq!(lock(&other, "extra-held", &others_session, 1)["outcome"], "GRANTED");
     assert_eq!(app.call("/v1/sessions/close", &json!({"session": session}))["closed"], true);
 }
+
+#[tokio::test]
+async fn user_cannot_supply_the_lease_of_a_lock_delay() {
+    const DELAY_S: i64 = 600;
+    let (_server, [root, app, other]) = start().await;
+
+    for (name, is_taken) in [("extra-control", false), ("extra-taken", true)] {
+        let read = |role| {
+            root.call("/v3/kv/range", &json!({"key": base64(&format!("/_tenure/lock/{name}/{role}"))}))
+        };
+        let session = app.open_session();
+        let request =
+            json!({"locks": [{"name": name}], "session_id": session, "owner_id": "o", "delay_s": DELAY_S});
+        app.call("/v1/locks/acquire", &request);
+
+        // The id that the recipe derives with FNV-1a.
+        let revision: i64 = read("state")["kvs"][0]["mod_revision"].as_str().unwrap().parse().unwrap();
+        let key = format!("/_tenure/lock/{name}/delay");
+        let parts = [key.as_bytes(), &revision.to_be_bytes(), &DELAY_S.to_be_bytes()];
+        let bytes = parts.iter().flat_map(|part| part.iter().chain(&[0xff]));
+        let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+            (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+        });
+        let derived = (hash >> 1).to_string();
+        if is_taken {
+            other.call("/v3/lease/grant", &json!({"ID": derived, "TTL": DELAY_S}));
+        }
+
+        root.call("/v3/lease/revoke", &json!({"ID": session}));
+        let lease =
+            eventually("the delay", TIMEOUT, || read("delay")["kvs"][0]["lease"].as_str().map(str::to_owned));
+        assert_eq!(lease != derived, is_taken, "{name}");
+    }
+}
