@@ -224,6 +224,11 @@ def test_a_lock_survives_the_renewal_of_its_certificate(member, tmp_path):
         (b"HTTP/1.1 200 OK\r\n\r\n<html>welcome</html>", OutcomeUnknown),
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n-1\r\n", OutcomeUnknown),
         (b"SSH-2.0\r\n\r\n", OutcomeUnknown),
+        (b'HTTP/1.1 200 OK\r\n\r\n{"result": "ok"}', OutcomeUnknown),
+        (b'HTTP/1.1 200 OK\r\n\r\n{"header": {"cluster_id": {}}}', OutcomeUnknown),
+        (b'HTTP/1.1 200 OK\r\n\r\n{"header": {"revision": 1e999}}', OutcomeUnknown),
+        (b'HTTP/1.1 403 Forbidden\r\n\r\n{"code": 7, "details": {"rule": 1}}', Refused),
+        pytest.param(b"HTTP/1.1 403 Forbidden\r\n\r\n" + b"[" * 2000, Refused, id="deep nesting"),
     ],
 )
 def test_responses_of_proxies(response, error):

@@ -16,7 +16,7 @@ from ._http import Broken, NotConnected, Silent
 from ._latch import Latch, ignore_error, wait_any
 from ._options import ATTEMPT_TIMEOUT, Options
 from ._pool import Pool
-from ._responses import Fault, Message, Mismatch, decode, needs_login, revision_of
+from ._responses import Fault, Message, Mismatch, cluster_id_of, decode, needs_login, revision_of
 from ._timeline import Pin, Timeline
 from .errors import Closed, ClusterChanged, Error, OutcomeUnknown, Refused, Stale, Unavailable
 
@@ -276,7 +276,7 @@ class Cluster:
             raise
 
         # etcd and Tenure 0.2.0 ignore the ID in a request, so they have executed it.
-        self.pin.observe(int(message.get("header", {}).get("cluster_id", 0)), revision_of(message), True)
+        self.pin.observe(cluster_id_of(message), revision_of(message), True)
         if timeline.ended.reason:
             raise Fault(timeline.ended.reason, True)
         return message

@@ -46,6 +46,11 @@ def needs_login(error: Exception) -> bool:
     return any(text in str(error) for text in _LOGIN_NEEDED)
 
 
+def cluster_id_of(response: Message) -> int:
+    """Return the cluster ID in the header of a response, or 0."""
+    return int(response.get("header", {}).get("cluster_id", 0))
+
+
 def revision_of(response: Message) -> int:
     """Return the revision in the header of a response, or 0."""
     return int(response.get("header", {}).get("revision", 0))
@@ -54,12 +59,14 @@ def revision_of(response: Message) -> int:
 def decode(status: int, body: bytes) -> Message:
     """Return a response or one message of a stream. Raise the error that it stands for, if any."""
     try:
-        message = json.loads(body)
-    except ValueError:
-        message = None
-    if not isinstance(message, dict):
-        raise _proxy_error(status, body)
+        return _interpret(status, body)
+    except (ValueError, TypeError, AttributeError, LookupError, OverflowError, RecursionError):
+        # No member sends such a body: it is not JSON, or its values have other types.
+        raise _proxy_error(status, body) from None
 
+
+def _interpret(status: int, body: bytes) -> Message:
+    message = json.loads(body)
     failure = message["error"] if isinstance(message.get("error"), dict) else message
     if status != 200 or failure is not message:
         is_grpc = failure.get("code", failure.get("grpc_code")) in range(1, 17)
@@ -69,6 +76,10 @@ def decode(status: int, body: bytes) -> Message:
     if result.get("canceled") and not result.get("compact_revision"):
         # A watch reports errors, including an expired auth token, in a regular message.
         raise Refused(str(result.get("cancel_reason", "the server ended the watch")))
+
+    # Raise here if the header is malformed, so that callers can rely on it.
+    cluster_id_of(result)
+    revision_of(result)
     return result
 
 
