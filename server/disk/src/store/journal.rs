@@ -32,6 +32,9 @@
 //! skipped. This file is written after each successful sync. If a power cut loses it or restores an
 //! older version, more batches are written again, which does no harm.
 //!
+//! The checksum does not cover a batch's sequence number, although a wrong one would let old values
+//! hide newer ones. The journal is therefore also cut where the numbers stop rising.
+//!
 //! Only the newest journal needs this. fjall syncs a journal before it starts the next one.
 //!
 //! Only the open database can tell whether a power cut caused the loss, as its tables show what had
@@ -69,6 +72,8 @@ const SEQNO_OFFSET: usize = 5;
 const KEY_LENGTH_OFFSET: usize = 11;
 const STORED_LENGTH_OFFSET: usize = 17;
 const TRAILER: &[u8] = b"FJL\x03";
+/// Highest plausible sequence number. fjall panics once its counter reaches 2^63.
+const SEQNO_MAX: u64 = 1 << 62;
 const BUFFER_BYTES: usize = 256 << 10;
 const CUT_FILE: &str = "cut";
 const SYNCED_FILE: &str = "synced";
@@ -121,10 +126,18 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     // after a failed fsync they may be readable, but the sync below would skip their clean pages.
     let mut kept = 0;
     let mut last_seqno = None;
+    let mut before_last = (kept, last_seqno);
     while let Some(seqno) = batches.next()? {
+        // One of the two numbers is damaged, and either may be, so neither batch is kept.
+        if last_seqno.is_some_and(|last_seqno| seqno <= last_seqno) {
+            (kept, last_seqno) = before_last;
+            break;
+        }
+
         if synced.is_none_or(|synced| seqno > synced) {
             file.write_all_at(&batches.batch, kept)?;
         }
+        before_last = (kept, last_seqno);
         kept += batches.batch.len() as u64;
         last_seqno = Some(seqno);
     }
@@ -264,9 +277,10 @@ impl Batches<'_> {
         }
     }
 
-    /// Returns the sequence number in the header of the last batch read.
+    /// Returns the sequence number in the header of the last batch read, if it is plausible.
     fn seqno(&self) -> Option<u64> {
-        (self.batch.len() >= START_BYTES && self.batch[0] == START).then(|| u64_at(&self.batch, SEQNO_OFFSET))
+        let has_header = self.batch.len() >= START_BYTES && self.batch[0] == START;
+        has_header.then(|| u64_at(&self.batch, SEQNO_OFFSET)).filter(|seqno| *seqno <= SEQNO_MAX)
     }
 
     /// Appends the next `count` bytes to the batch. Returns false if the file is too short.

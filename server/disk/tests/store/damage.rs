@@ -2,6 +2,8 @@
 //! is found, but never panic.
 
 use std::fs;
+use std::io::Read;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
@@ -268,4 +270,37 @@ fn reserved_metadata_key_is_rejected() {
 
     assert!(store.drained().wait().is_err());
     assert!(store.health().is_err());
+}
+
+/// fjall's checksum does not cover a batch's sequence number, which decides the order of writes.
+#[test]
+fn damaged_sequence_number_in_journal_recovers_a_prefix_of_the_writes() {
+    const TRAILER: &[u8] = b"FJL\x03";
+    // The batch, and its number after the damage.
+    for (batch, seqno) in [(1, 1 << 40), (3, 0), (3, 1 << 40), (5, 0), (5, 1 << 63), (5, u64::MAX)] {
+        let (store, dir) = new_store();
+        for main in 1..=5 {
+            store.write(vec![put(main)], applied(main as u64)).unwrap();
+            store.drained().wait().unwrap();
+        }
+        drop(store);
+
+        let journal = journal_of(dir.path());
+        let file = fs::File::options().read(true).write(true).open(journal).unwrap();
+        let mut bytes = Vec::new();
+        (&file).take(4096).read_to_end(&mut bytes).unwrap();
+        let mut starts =
+            (0..bytes.len()).filter(|offset| *offset == 0 || bytes[..*offset].ends_with(TRAILER));
+        // The number follows a tag and a count.
+        file.write_all_at(&u64::to_le_bytes(seqno), starts.nth(batch - 1).unwrap() as u64 + 5).unwrap();
+
+        let store = open(dir.path());
+        let kept = revisions(&store).len() as i64;
+        assert_eq!(revisions(&store), (1..=kept).collect::<Vec<_>>());
+        assert_eq!(store.applied(), (kept > 0).then(|| applied(kept as u64)), "batch {batch} as {seqno}");
+
+        store.write(vec![put(kept + 1)], applied(99)).unwrap();
+        drop(store);
+        assert_eq!(open(dir.path()).applied(), Some(applied(99)), "batch {batch} as {seqno}");
+    }
 }
