@@ -249,8 +249,10 @@ impl Decoder<'_> {
         Some(is_some.then_some(id))
     }
 
+    /// Decodes an id. Rejects the index `u64::MAX`, which no log contains: it has no successor.
     fn read_id(&mut self) -> Option<LogId> {
-        Some(LogId { term: self.read_u64()?, node: self.read_u64()?, index: self.read_u64()? })
+        let id = LogId { term: self.read_u64()?, node: self.read_u64()?, index: self.read_u64()? };
+        (id.index < u64::MAX).then_some(id)
     }
 
     fn read_bool(&mut self) -> Option<bool> {

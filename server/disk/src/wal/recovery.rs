@@ -292,7 +292,7 @@ impl Replay {
                 return Err(damaged(segment, sector_index, reason));
             }
 
-            self.next_batch = batch + 1;
+            self.next_batch = batch.wrapping_add(1);
             self.last_crc = crc;
             self.batches += 1;
             self.last_batch = Some((segment.clone(), sector_index, count));
@@ -503,7 +503,7 @@ fn read_batch(
 
         // Each sector repeats its predecessor's CRC and batch number, and counts down to zero.
         let is_chained = previous.is_none_or(|previous| {
-            (head.prev, head.batch, head.left + 1) == (previous.crc, previous.batch, previous.left)
+            (head.prev, head.batch, head.left) == (previous.crc, previous.batch, previous.left - 1)
         });
         if !is_chained {
             return Err(damaged(segment, index, "a sector is out of sequence"));

@@ -248,7 +248,7 @@ impl Writer {
         // The batch is durable, so the next one continues from it.
         active.end += (bytes.len() / SECTOR) as u32;
         self.last_crc = last_crc;
-        self.next_batch += 1;
+        self.next_batch = self.next_batch.wrapping_add(1);
         self.durable_metadata = self.metadata;
 
         Ok(Written {

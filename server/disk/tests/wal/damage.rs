@@ -334,3 +334,47 @@ fn missing_or_foreign_segment_is_rejected() {
     moved.overwrite(&files[1], 0, &disk.contents(&files[2]));
     assert!(try_open(&moved).is_err());
 }
+
+/// The greatest number in any field of a sector with a correct checksum causes no overflow.
+#[test]
+fn greatest_numbers_with_valid_checksums_are_harmless_or_refused() {
+    const SECTOR: usize = 512;
+    // Only the segment that is being written remains, so that nothing precedes its checkpoint.
+    let disk = FakeDisk::default();
+    let wal = open(&disk);
+    append(&wal, 1, 1..4, 400).unwrap();
+    append(&wal, 1, 4..7, 400).unwrap();
+    wal.purge(id(1, 6));
+    wal.close();
+
+    let path = segment_files(&disk).remove(0);
+    let number: u32 = path.file_stem().unwrap().to_str().unwrap().parse().unwrap();
+    assert!(number > 1);
+    let original = disk.contents(&path);
+
+    // The first sector holds the checkpoint. Offsets 8 to 15 are the batch's number, which all
+    // sectors of the batch repeat.
+    let sectors = 2 + usize::from(original[SECTOR + 16]);
+    for (damaged, offset) in (1..=2).flat_map(|sector| (8..130).map(move |offset| (sector, offset))) {
+        let mut bytes = original[..sectors * SECTOR].to_vec();
+        let mut previous: Option<[u8; 4]> = None;
+        for (index, sector) in (0_u32..).zip(bytes.chunks_exact_mut(SECTOR)).skip(1) {
+            if index == damaged || offset == 8 {
+                sector[offset..offset + 8].fill(0xff);
+            }
+            if let Some(previous) = previous {
+                sector[4..8].copy_from_slice(&previous);
+            }
+
+            let mut hasher = crc32fast::Hasher::new_with_initial(number.wrapping_mul(0x9E37_79B1) ^ index);
+            hasher.update(&sector[4..SECTOR - 1]);
+            sector[..4].copy_from_slice(previous.insert(hasher.finalize().to_le_bytes()));
+        }
+
+        let copy = disk.fork();
+        copy.overwrite(&path, 0, &bytes);
+        copy.truncate(&path, bytes.len() as u64);
+        let error = try_open(&copy).err().map(|error| error.to_string()).unwrap_or_default();
+        assert!(!error.contains("checksum"), "{error}");
+    }
+}
