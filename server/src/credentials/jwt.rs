@@ -142,11 +142,12 @@ impl Jwt {
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
         };
 
-        if decode(header)?.get("alg")?.as_str() != Some(self.algorithm) {
-            return None;
-        }
+        // The signature is checked first, because parsed JSON takes many times its size in memory.
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         if !self.is_valid_signature(signed.as_bytes(), &signature) {
+            return None;
+        }
+        if decode(header)?.get("alg")?.as_str() != Some(self.algorithm) {
             return None;
         }
 

@@ -106,6 +106,29 @@ fn config_file_accepts_a_network_list_and_the_recover_root_flag() {
     assert!(!dir.path().join("data").exists(), "the check changes nothing");
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn forged_jwt_is_refused_without_parsing_its_json() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), "a shared secret").unwrap();
+    let server =
+        start_server(&[&format!("--auth-token=jwt,sign-method=HS256,priv-key={}", file.path().display())]);
+    enable_auth(&server).await;
+    let peak_kib = || -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", server.pid())).unwrap();
+        status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
+    };
+
+    // Parsed, these 700 KB would take over 60 MiB.
+    let header = URL_SAFE_NO_PAD.encode(format!("[{}0]", r#"{"":0},"#.repeat(100_000)));
+    let forger = User::anonymous(&server).await.with_token(&format!("{header}.e30.AAAA"));
+    let before_kib = peak_kib();
+    assert_eq!(forger.put("a").await.unwrap_err().code(), Code::Unauthenticated);
+
+    let growth_kib = peak_kib() - before_kib;
+    assert!(growth_kib < 30 << 10, "the server grew by {growth_kib} KiB");
+}
+
 #[tokio::test]
 async fn jwt_is_refused_before_its_nbf_time() {
     const SECRET: &str = "a shared secret";
