@@ -261,6 +261,7 @@ fn visit_leaf(
         return Err(Error::Damaged(format!("{name} is not a leaf page")));
     }
 
+    let mut previous_end = 0;
     for index in 0..element_count(page) {
         let element = element_offset(page, index, name)?;
         let field = |field_offset| u32_at(page, element + field_offset) as usize;
@@ -276,6 +277,11 @@ fn visit_leaf(
         if end > page.len() {
             return Err(Error::Damaged(format!("element {index} extends beyond {name}")));
         }
+        // Elements that shared their bytes could describe far more data than the file holds.
+        if key_start < previous_end {
+            return Err(Error::Damaged(format!("element {index} of {name} overlaps its predecessor")));
+        }
+        previous_end = end;
 
         visit(Element {
             key: &page[key_start..value_start],
@@ -330,4 +336,28 @@ fn array_at<const LENGTH: usize>(bytes: &[u8], offset: usize) -> [u8; LENGTH] {
     let mut fixed = [0; LENGTH];
     fixed.copy_from_slice(&bytes[offset..offset + LENGTH]);
     fixed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a leaf page with two elements, whose keys of four bytes start at these offsets.
+    fn leaf(key_starts: [u32; 2]) -> Vec<u8> {
+        let header = [0, 0, u32::from(LEAF) | 2 << 16, 0];
+        let elements = [[0, key_starts[0] - 16, 4, 0], [0, key_starts[1] - 32, 4, 0]];
+        let words = [&header, elements.as_flattened(), &[0, 0]].concat();
+        words.into_iter().flat_map(u32::to_le_bytes).collect()
+    }
+
+    #[test]
+    fn overlapping_elements_are_rejected() {
+        let visit = |key_starts| visit_leaf(&leaf(key_starts), 0, "page 2", &mut |_| Ok(()));
+        visit([48, 52]).unwrap();
+
+        for key_starts in [[48, 48], [48, 51]] {
+            let error = visit(key_starts).unwrap_err().to_string();
+            assert!(error.contains("element 1 of page 2 overlaps"), "{error}");
+        }
+    }
 }
