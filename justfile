@@ -38,6 +38,10 @@ scripts:
 test: peers
     cargo test --workspace --locked
 
+# Fuzzes the parsers for five minutes each, or only these; see docs/internals/testing.md.
+fuzz *targets:
+    server/fuzz/run {{ targets }}
+
 # Fetches the etcd programs into a cache outside the repository.
 peers:
     .ci/peers.sh > /dev/null

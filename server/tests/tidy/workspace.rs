@@ -8,6 +8,9 @@ use std::sync::LazyLock;
 
 use super::grammar::strip_to_code;
 
+/// The fuzz targets. They form a workspace of their own, and compile parts of other crates.
+const FUZZ: &str = "server/fuzz/";
+
 /// Rule violations with their locations, and advice on how to fix them.
 pub struct Violations {
     advice: &'static str,
@@ -43,7 +46,7 @@ impl Source {
     }
 
     pub fn is_product(&self) -> bool {
-        !self.is_test() && !self.path.contains("/examples/")
+        !self.is_test() && !self.path.contains("/examples/") && !self.path.starts_with(FUZZ)
     }
 
     pub fn is_in(&self, prefixes: &[&str]) -> bool {
@@ -141,7 +144,8 @@ pub fn manifests() -> Vec<Manifest> {
 
     // Projects below tests/ are left out. They use a library as its users do and follow their own
     // rules.
-    paths.into_iter().filter(|path| !path.contains("/tests/")).filter_map(manifest).collect()
+    let is_member = |path: &String| !path.contains("/tests/") && !path.starts_with(FUZZ);
+    paths.into_iter().filter(is_member).filter_map(manifest).collect()
 }
 
 /// Returns the dependencies that all crates share.
