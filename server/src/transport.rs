@@ -78,6 +78,9 @@ use turns::{Remote, in_turns};
 
 /// Number of connections that are accepted before other tasks run.
 const ACCEPTS_PER_TURN: u64 = 32;
+/// Maximum size of one read from a connection that may use HTTP/1. The library doubles its buffer
+/// whenever a read fills it, up to 400 KiB, and keeps it outside the request budget.
+const HTTP1_READ_BYTES_MAX: usize = 24 << 10;
 
 /// A service that responds to every request, if only with an error status.
 pub trait HttpService<B>:
@@ -200,7 +203,8 @@ async fn serve_connection<C, S, B>(
         }
     });
 
-    let connection = TokioIo::new(Paced::new(connection));
+    let read_bytes_max = if limits.http1 { HTTP1_READ_BYTES_MAX } else { usize::MAX };
+    let connection = TokioIo::new(Paced::new(connection).with_read_limit(read_bytes_max));
     let builder = limits.builder(requests.clone());
     if limits.http1 {
         let connection = builder.serve_connection_with_upgrades(connection, handler);

@@ -1,8 +1,11 @@
 //! Reads the body of a unary HTTP request within the request budget.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http_body::Body as _;
 use http_body_util::BodyExt;
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::EXPECT;
@@ -10,8 +13,9 @@ use tonic::codegen::http::request::Parts;
 
 use crate::budget::Charge;
 
-/// Number of bytes after which the rest of a refused body is not read.
+/// Number of bytes, and silence, after which the rest of a refused body is not read.
 const DROPPED_BYTES_MAX: usize = 64 << 20;
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// The reason why a body was not read.
 pub enum Unread {
@@ -32,7 +36,7 @@ pub async fn read(head: &Parts, mut body: Body, bytes_max: usize) -> Result<Byte
     let mut dropped_bytes = 0;
     while result.is_err()
         && dropped_bytes <= DROPPED_BYTES_MAX
-        && let Some(Ok(frame)) = body.frame().await
+        && let Ok(Some(Ok(frame))) = timeout(SILENCE_MAX, body.frame()).await
     {
         dropped_bytes += frame.data_ref().map_or(0, Bytes::len);
     }

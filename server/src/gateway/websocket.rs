@@ -84,9 +84,10 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
 
     // The library buffers a message until it is complete, so charge the bytes as it reads them.
     let (message_bytes, exhausted) = (AtomicUsize::new(0), Notify::new());
-    let mut charge = Charge::new(head.uri.path());
+    let mut charge = Some(Charge::new(head.uri.path()));
     let connection = InspectReader::new(TokioIo::new(connection), |bytes| {
-        if charge.raise(message_bytes.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len()).is_err() {
+        let length = message_bytes.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
+        if charge.take_if(|charge| charge.raise(length).is_err()).is_some() {
             exhausted.notify_one();
         }
     });

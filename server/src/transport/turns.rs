@@ -84,6 +84,7 @@ pub struct Paced<T> {
     inner: T,
     read: Progress,
     written: Progress,
+    read_bytes_max: usize,
 }
 
 /// The bytes that have passed in one turn.
@@ -111,7 +112,12 @@ impl Progress {
 
 impl<T> Paced<T> {
     pub fn new(inner: T) -> Paced<T> {
-        Paced { inner, read: Progress::default(), written: Progress::default() }
+        Paced { inner, read: Progress::default(), written: Progress::default(), read_bytes_max: usize::MAX }
+    }
+
+    /// Limits the size of each read from a socket.
+    pub fn with_read_limit(self, read_bytes_max: usize) -> Paced<T> {
+        Paced { read_bytes_max, ..self }
     }
 }
 
@@ -124,7 +130,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for Paced<S> {
         ready!(self.read.poll_proceed(READ_BYTES_MIN, context));
 
         let capacity = buffer.remaining();
-        let read = Pin::new(&mut self.inner).poll_read(context, buffer);
+        let read = if capacity <= self.read_bytes_max {
+            Pin::new(&mut self.inner).poll_read(context, buffer)
+        } else {
+            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(self.read_bytes_max));
+            let read = Pin::new(&mut self.inner).poll_read(context, &mut part);
+            let length = part.filled().len();
+            buffer.advance(length);
+            read
+        };
         self.read.bytes += capacity - buffer.remaining();
         read
     }

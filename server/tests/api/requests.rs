@@ -1,6 +1,6 @@
 //! Tests the memory of requests: it follows their size, and all of them share one budget.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -179,4 +179,28 @@ async fn longest_valid_lists_are_accepted() {
     let ranges = vec![r#"{"request_range":{"key":"YQ=="}}"#; 30_000].join(",");
     assert_eq!(post("/v3/kv/txn", format!(r#"{{"success":[{ranges}],"failure":[{ranges}]}}"#)).status, 200);
     assert_eq!(post("/v1/sessions/beat", format!(r#"{{"sessions":{:?}}}"#, [1; 10_000])).status, 200);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn refused_uploads_that_stall_get_a_response_and_keep_little_memory() {
+    const UPLOADS: usize = 300;
+    let server = start(&["--max-request-bytes=1KiB", "--request-budget-bytes=11MiB"]);
+    Request::post("/v3/kv/put", "{}").send(server.launch.client_port);
+    let before = server.peak_memory().unwrap() as usize;
+
+    // Each body is too large, and lacks its last byte.
+    let head = "POST /v3/kv/put HTTP/1.1\r\nContent-Length: 1000001";
+    let body = vec![b' '; 1_000_000];
+    let connections: Vec<TcpStream> = (0..UPLOADS).map(|_| send_start(&server, head, &body)).collect();
+    for mut connection in connections {
+        let mut status = [0; 10];
+        connection.set_read_timeout(Some(TIMEOUT)).unwrap();
+        connection.read_exact(&mut status).unwrap();
+        assert!(matches!(&status, b"HTTP/1.1 4" | b"HTTP/1.1 5"), "{status:?}");
+    }
+
+    // Besides the budget, a connection's buffer could grow to 400 KiB.
+    let peak = server.peak_memory().unwrap() as usize;
+    assert!(peak < before + (40 << 20) + UPLOADS * (200 << 10), "{before} to {peak}");
 }
