@@ -34,7 +34,10 @@ enum Kind {
 /// Server errors that do not say what to do, each with its remedy. The server keeps etcd's texts,
 /// because clients match them.
 const REMEDIES: [(&str, &str); 9] = [
-    ("etcdserver: permission denied", "`tenure whoami` shows this user's permissions"),
+    (
+        "etcdserver: permission denied",
+        "`tenure whoami` shows this user's permissions; a lease or session may also be another user's",
+    ),
     ("etcdserver: user name is empty", "authentication is enabled: pass --user, or --cert and --key"),
     ("etcdserver: root user does not exist", "create it with `tenure user add root --role root`"),
     ("etcdserver: root user does not have root role", "grant it with `tenure user grant root root`"),

@@ -41,6 +41,12 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
     let has_tls = listen.as_ref().is_none_or(|listen| listen.client_tls.is_some());
     warn_unreachable_urls(&advertise_client_urls, &initial.advertise_peer_urls, has_tls, warnings);
 
+    if limits.max_response_bytes.is_some_and(|bytes| bytes < limits.max_request_bytes) {
+        warnings.push(
+            "--max-response-bytes is below --max-request-bytes, so the largest values cannot be read"
+                .to_owned(),
+        );
+    }
     let request_limits = errors.record(parse_limit_flags(&limits));
     let raft = errors.record(parse_raft_flags(&member, &clustering, limits.max_request_bytes));
     let compaction = errors.record(parse_compaction_flags(&history));

@@ -135,6 +135,18 @@ fn flag_without_effect_causes_a_warning() {
 }
 
 #[test]
+fn response_limit_below_the_request_limit_causes_a_warning() {
+    for (size, is_warned) in [("1MiB", true), ("2MiB", false)] {
+        let (_, warnings) = run_with_env(&format!("--max-response-bytes {size}"), &[]);
+        assert_eq!(
+            warnings.iter().any(|warning| warning.contains("cannot be read")),
+            is_warned,
+            "{warnings:?}"
+        );
+    }
+}
+
+#[test]
 fn sizes_and_durations_accept_units() {
     let config = run("--quota-backend-bytes 8GiB --max-request-bytes 10MB --value-cache-bytes 0 \
                       --log-segment-bytes 128MiB --heartbeat-interval 200 --election-timeout 2s \
