@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tenure_client::proto::etcdserverpb::{AuthUserAddRequest, AuthUserGrantRoleRequest};
 use tenure_client::proto::tenure::v1::Instance;
 use tenure_client::{CLUSTER_CHANGED, Client, Error, Observer, ObserverEvent};
-use tenure_harness::{Program, Server, eventually};
+use tenure_harness::{Cluster, Program, Server, eventually};
 use tokio::sync::mpsc;
 
 use crate::fixture::{TIMEOUT, run_ok};
@@ -25,7 +25,10 @@ struct Setup {
 
 impl Setup {
     fn start() -> Setup {
-        Setup { server: Server::start(), dir: tempfile::tempdir().unwrap() }
+        Setup {
+            server: Cluster::start_with(1, &["--bcrypt-cost=4"]).members.remove(0),
+            dir: tempfile::tempdir().unwrap(),
+        }
     }
 
     fn client(&self) -> Client {
