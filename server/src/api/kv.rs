@@ -10,6 +10,7 @@ use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Command};
 use tenure_recipes::guard;
 use tenure_state::{Response as Outcome, Revision, check, txn};
+use tokio::sync::SemaphorePermit;
 use tonic::codegen::http::HeaderName;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
@@ -36,12 +37,18 @@ pub struct KvService {
 
 impl KvService {
     /// Proposes a write and waits until it is applied. Then loads any large range results and
-    /// previous values, which the apply step defers.
-    async fn write_and_read(&self, command: Command) -> Result<Read<Outcome>, Status> {
+    /// previous values, which the apply step defers. `space` is the write's share of the quota.
+    async fn write_and_read(
+        &self,
+        command: Command,
+        space: Option<SemaphorePermit<'_>>,
+    ) -> Result<Read<Outcome>, Status> {
         self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
         self.reader.check_response_size(&self.budget, &command).await.map_err(status::from_error)?;
 
         let written = self.writer.write(command).await.map_err(status::from_error)?;
+        drop(space);
+
         let revision = written.revision;
         self.reader.complete(Some(&self.budget), written).await.map_err(|error| match error {
             // Avoid `Unavailable`: clients would retry a write that has already been applied.
@@ -128,7 +135,8 @@ impl Kv for KvService {
         let request = request.into_inner();
         check::put(&request).map_err(|refusal| status::from_refusal(&refusal))?;
         reserved::check(&request.key)?;
-        self.quota.check_space(request.key.len() + request.value.len()).await.map_err(status::from_error)?;
+        let _space =
+            self.quota.reserve(request.key.len() + request.value.len()).await.map_err(status::from_error)?;
 
         let command = new_command(author, Operation::Put(request), guards);
         self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
@@ -156,7 +164,7 @@ impl Kv for KvService {
         };
 
         let command = new_command(author, operation, guards);
-        let Read { response, revision, reservation } = self.write_and_read(command).await?;
+        let Read { response, revision, reservation } = self.write_and_read(command, None).await?;
         let response = match response {
             Outcome::DeleteRange(response) => response,
             Outcome::Txn(parts) => {
@@ -181,7 +189,7 @@ impl Kv for KvService {
             return Ok(reply::unary(TxnResponse { header: self.header(revision), ..response }, reservation));
         }
 
-        self.quota.check_space(txn::put_bytes(&request)).await.map_err(status::from_error)?;
+        let space = self.quota.reserve(txn::put_bytes(&request)).await.map_err(status::from_error)?;
         // Keep the client's transaction only if it had to be rewritten around reserved keys.
         let (proposed, original) = match reserved::exclude_from_txn(&request)? {
             None => (request, None),
@@ -189,7 +197,7 @@ impl Kv for KvService {
         };
 
         let command = new_command(author, Operation::Txn(proposed), guards);
-        let Read { response, revision, reservation } = self.write_and_read(command).await?;
+        let Read { response, revision, reservation } = self.write_and_read(command, Some(space)).await?;
         let Outcome::Txn(mut response) = response else { return Err(unexpected_response(&response)) };
 
         // Deletions were split around reserved keys. Merge their responses to match the request.

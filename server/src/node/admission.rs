@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::raft::Unavailable;
 
 /// Size in bytes from which a proposal is large.
-const LARGE_BYTES: usize = 16 << 10;
+pub(super) const LARGE_BYTES: usize = 16 << 10;
 /// Bytes of large proposals that one member may have in the log ahead of apply. Further ones wait
 /// outside the log, where small ones pass them.
 const WINDOW_BYTES: usize = 16 << 20;

@@ -13,16 +13,21 @@ use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use tenure_proto::internal::command::Operation;
 use tenure_state::{Machine, Refusal};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::admission::LARGE_BYTES;
 use super::error::Error;
 use super::leases::command;
 use super::writer::Writer;
-use crate::raft::View;
+use crate::raft::{Unavailable, View};
 
 /// Estimated bytes that a put needs in addition to its key and value, as in etcd.
 const PUT_OVERHEAD: u64 = 256;
 /// The alarm is cleared when less than this share of the quota is used, in tenths.
 const LOW_WATER_TENTHS: u64 = 9;
+/// A member's small puts in flight may add up to the quota divided by this, and so may its large ones.
+/// They are not counted yet, so the data can exceed the quota by that much.
+const IN_FLIGHT_DIVISOR: u64 = 100;
 /// Interval between checks while the alarm is raised.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Size reported for an empty store. Clients take a size of 0 for an unhealthy member.
@@ -52,16 +57,43 @@ pub struct Quota {
     member: u64,
     /// `None` means no limit.
     bytes_max: Option<u64>,
+    /// One permit per byte of the small and of the large puts in flight. Small ones pass large ones.
+    in_flight: Arc<[Semaphore; 2]>,
+    in_flight_bytes_max: u32,
 }
 
 impl Quota {
     pub fn new(view: Arc<View>, writer: Writer, member: u64, bytes_max: Option<u64>) -> Quota {
-        Quota { view, writer, member, bytes_max }
+        // The cap is within a semaphore's limit on all platforms.
+        let in_flight_bytes_max =
+            (bytes_max.unwrap_or(u64::MAX) / IN_FLIGHT_DIVISOR).clamp(1, 1 << 28) as u32;
+        let in_flight = Arc::new([in_flight_bytes_max as usize; 2].map(Semaphore::new));
+        Quota { view, writer, member, bytes_max, in_flight, in_flight_bytes_max }
     }
 
     /// Returns the limit, or `None` if there is none.
     pub fn bytes_max(&self) -> Option<u64> {
         self.bytes_max
+    }
+
+    /// Waits for a turn among the puts in flight, and then does [`Quota::check_space`]. The caller
+    /// must hold the permit until its write is applied.
+    pub async fn reserve(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Error> {
+        let stored_bytes = if bytes == 0 { 0 } else { bytes as u64 + PUT_OVERHEAD };
+        let permits = stored_bytes.min(self.in_flight_bytes_max.into()) as u32;
+
+        let in_flight = &self.in_flight[usize::from(bytes >= LARGE_BYTES)];
+        let permit = match in_flight.try_acquire_many(permits) {
+            Ok(permit) => permit,
+            Err(_) => {
+                let turn = tokio::time::timeout(self.writer.timeout(), in_flight.acquire_many(permits));
+                // Boxed, to keep the future of every put small.
+                Box::pin(turn).await.ok().and_then(Result::ok).ok_or(Unavailable::Busy)?
+            }
+        };
+
+        self.check_space(bytes).await?;
+        Ok(permit)
     }
 
     /// Checks that about `bytes` more data fits in the quota. If not, raises the NOSPACE alarm and

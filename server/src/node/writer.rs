@@ -196,6 +196,11 @@ impl Writer {
         Ok(Written { response: reply.result?, revision: reply.revision, deferred: reply.deferred })
     }
 
+    /// Returns the time after which a write fails.
+    pub(super) fn timeout(&self) -> Duration {
+        self.limits.timeout
+    }
+
     /// Reserves capacity for another member's proposal. Fails if the limits are reached.
     pub(super) fn reserve(&self, proposal: Proposal) -> Result<Reservation, Unavailable> {
         let bytes = proposal.0.len();

@@ -129,6 +129,23 @@ async fn full_store_rejects_growth_and_recovers_after_compaction() {
 /// Pauses a member while the deadlines of hundreds of reads pass, so that it then reads all
 /// cancellations at once. The one request that still waits on that connection must be answered.
 #[tokio::test]
+async fn concurrent_puts_do_not_overrun_the_quota() {
+    const QUOTA_BYTES: i64 = 2_000_000;
+    let server = start_with(&[&format!("--quota-backend-bytes={QUOTA_BYTES}")]);
+    let kv = connect(&server).await;
+
+    let puts = (0..1_000).map(|number| {
+        let mut kv = kv.clone();
+        async move { kv.put(put(&format!("key{number}"), 10_000)).await }
+    });
+    futures::future::join_all(puts).await;
+
+    let mut maintenance = MaintenanceClient::connect(server.endpoint()).await.unwrap();
+    let size = maintenance.status(StatusRequest {}).await.unwrap().into_inner().db_size;
+    assert!((QUOTA_BYTES / 2..QUOTA_BYTES * 11 / 10).contains(&size), "{size}");
+}
+
+#[tokio::test]
 async fn mass_cancellation_does_not_affect_other_requests() {
     let server = start_with(&[]);
     let read = || RangeRequest { key: "a".into(), ..Default::default() };
