@@ -27,6 +27,9 @@ use crate::budget::Budget;
 use crate::node::LocalStore;
 use pending::{Outcome, PendingAcquire};
 
+/// Maximum number of locks in one `Leave`. Each takes a linearizable read of its own.
+const LEAVE_NAMES_MAX: usize = 128;
+
 pub struct LocksService {
     pub headers: Headers,
     pub store: LocalStore,
@@ -117,6 +120,10 @@ impl Locks for LocksService {
     async fn leave(&self, request: Request<LeaveLockRequest>) -> Result<Response<LeaveLockResponse>, Status> {
         let author = authentication::author(&request)?;
         let LeaveLockRequest { names, session_id, owner_id } = request.into_inner();
+        if names.len() > LEAVE_NAMES_MAX {
+            let text = format!("one call can leave at most {LEAVE_NAMES_MAX} locks, got {}", names.len());
+            return Err(reason::invalid(text));
+        }
         let owner = Owner { session: session_id, id: owner_id };
 
         let claims = claims::to_write_all(LOCK, names.iter().map(String::as_str));

@@ -128,10 +128,10 @@ async fn members_survive_the_extremes_of_every_field() {
             };
 
             let mut senders = senders(method, &users);
-            // The largest requests take most of the time, so only the long form sends all their variants.
-            if request.protobuf.len() > 1 << 20 && !tenure_harness::long() {
+            // To keep the test short, only the long form sends each extreme in all its variants.
+            if !request.is_valid && !tenure_harness::long() {
                 senders[1..].shuffle(&mut rng);
-                senders.truncate(2);
+                senders.truncate(if request.message.protobuf.len() > 1 << 20 { 2 } else { 3 });
             }
             let sent =
                 senders.into_iter().map(|(protocol, token)| member.send(method, protocol, &request, token));

@@ -44,6 +44,13 @@ pub struct Encoded {
     pub protobuf: Vec<u8>,
 }
 
+/// The request of a case.
+pub struct Call {
+    pub message: Encoded,
+    /// No field has an extreme value.
+    pub is_valid: bool,
+}
+
 /// Returns all cases for a request type.
 pub fn of(request: &MessageDescriptor) -> Vec<Case> {
     let mut cases = vec![Case { path: Vec::new(), extreme: Extreme::Empty }];
@@ -93,8 +100,10 @@ fn extremes(field: &FieldDescriptor) -> Vec<Extreme> {
 
 impl Case {
     /// Builds the request. Long texts consist of `filler`.
-    pub fn encode(&self, request: &MessageDescriptor, fixture: &Fixture, filler: &str) -> Encoded {
-        let Some((last, parents)) = self.path.split_last() else { return valid(request, fixture, None) };
+    pub fn encode(&self, request: &MessageDescriptor, fixture: &Fixture, filler: &str) -> Call {
+        let Some((last, parents)) = self.path.split_last() else {
+            return Call { message: valid(request, fixture, None), is_valid: true };
+        };
         let mut field = last;
         let mut value = self.value(last, fixture, filler);
 
@@ -102,7 +111,7 @@ impl Case {
             value = list_of(parent, &delimited(parent, with_field(field, &value, fixture)), 1);
             field = parent;
         }
-        with_field(field, &value, fixture)
+        Call { message: with_field(field, &value, fixture), is_valid: false }
     }
 
     fn value(&self, field: &FieldDescriptor, fixture: &Fixture, filler: &str) -> Encoded {

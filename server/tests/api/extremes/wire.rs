@@ -15,7 +15,7 @@ use tonic::codegen::{Service, http};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::cases::Encoded;
+use super::cases::Call;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a call that may wait for others counts as waiting.
@@ -73,11 +73,13 @@ impl Member {
         &self,
         method: &MethodDescriptor,
         protocol: Protocol,
-        request: &Encoded,
+        request: &Call,
         token: &str,
     ) -> Outcome {
         let may_wait =
             method.is_server_streaming() || ["Acquire", "Campaign", "Lock"].contains(&method.name());
+        // The valid request never waits, and must get its response on a busy machine too.
+        let may_wait = may_wait && !request.is_valid;
         let timeout = if may_wait { PATIENCE } else { TIMEOUT };
 
         let outcome = match protocol {
@@ -85,7 +87,7 @@ impl Member {
                 tokio::time::timeout(timeout, self.send_grpc(method, request, token)).await.ok()
             }
             Protocol::Json { path } => {
-                let (port, headers, body) = (self.port, authorization(token), request.json.clone());
+                let (port, headers, body) = (self.port, authorization(token), request.message.json.clone());
                 let send = move || {
                     send_json(Request { headers: &headers, ..Request::post(&path, &body) }, port, timeout)
                 };
@@ -98,9 +100,9 @@ impl Member {
         })
     }
 
-    async fn send_grpc(&self, method: &MethodDescriptor, request: &Encoded, token: &str) -> Outcome {
-        let length = u32::try_from(request.protobuf.len()).unwrap().to_be_bytes();
-        let body = Body::new(Full::new(Bytes::from([&[0], &length[..], &request.protobuf].concat())));
+    async fn send_grpc(&self, method: &MethodDescriptor, request: &Call, token: &str) -> Outcome {
+        let length = u32::try_from(request.message.protobuf.len()).unwrap().to_be_bytes();
+        let body = Body::new(Full::new(Bytes::from([&[0], &length[..], &request.message.protobuf].concat())));
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
         let mut head = http::Request::post(path).header("content-type", "application/grpc");
         if !token.is_empty() {
