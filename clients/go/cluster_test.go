@@ -75,7 +75,7 @@ func clusterID(t *testing.T, s *server) (id string) {
 }
 
 func TestRestoreEndsGrantsAndWatchesAndRestartsLoops(t *testing.T) {
-	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
+	bothServers(t, func(t *testing.T, outcome error, options ...tenure.Option) {
 		ctx, server := t.Context(), start(t)
 		// The sessions are not in the backup, so the server does not wait for their TTL.
 		server.cli("snapshot", "save", "backup")
@@ -100,7 +100,10 @@ func TestRestoreEndsGrantsAndWatchesAndRestartsLoops(t *testing.T) {
 		is(t, err, tenure.ErrCompacted)
 		is(t, err, tenure.ErrClusterChanged)
 		for _, err := range []error{held.Check(), lease.Check(), former.Check(), next(t, waiter)} {
-			is(t, err, tenure.ErrClusterChanged)
+			// A server that ignores the ID may first report that it lacks the session, without a header.
+			if outcome == tenure.ErrUnavailable {
+				is(t, err, tenure.ErrClusterChanged)
+			}
 			mentions(t, err, "lost")
 		}
 		_, err = held.KV().Put(ctx, "k", "stale")
