@@ -41,13 +41,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
     let has_tls = listen.as_ref().is_none_or(|listen| listen.client_tls.is_some());
     warn_unreachable_urls(&advertise_client_urls, &initial.advertise_peer_urls, has_tls, warnings);
 
-    if limits.max_response_bytes.is_some_and(|bytes| bytes < limits.max_request_bytes) {
-        warnings.push(
-            "--max-response-bytes is below --max-request-bytes, so the largest values cannot be read"
-                .to_owned(),
-        );
-    }
-    let request_limits = errors.record(parse_limit_flags(&limits));
+    let request_limits = errors.record(parse_limit_flags(&limits, warnings));
     let raft = errors.record(parse_raft_flags(&member, &clustering, limits.max_request_bytes));
     let compaction = errors.record(parse_compaction_flags(&history));
     let membership = collect_membership_flags(&clustering, &flags.security, &mut errors);
@@ -298,7 +292,7 @@ fn check_raft_timing(heartbeat: Duration, election: Duration) -> Result<(), Stri
 }
 
 /// Validates the size limits of requests and responses, and resolves the storage quota.
-fn parse_limit_flags(flags: &LimitFlags) -> Result<Limits, Error> {
+fn parse_limit_flags(flags: &LimitFlags, warnings: &mut Vec<String>) -> Result<Limits, Error> {
     const MIB: u64 = 1 << 20;
     const GIB: u64 = 1 << 30;
 
@@ -319,6 +313,13 @@ fn parse_limit_flags(flags: &LimitFlags) -> Result<Limits, Error> {
         {
             return Err(Error::check(format!("--{flag}[{bytes}] must be from 1MiB to {}GiB", max / GIB)));
         }
+    }
+
+    if flags.max_response_bytes.is_some_and(|bytes| bytes < flags.max_request_bytes) {
+        warnings.push(
+            "--max-response-bytes is below --max-request-bytes, so the largest values cannot be read"
+                .to_owned(),
+        );
     }
 
     let budget_min = Limits::request_budget_min(flags.max_request_bytes);
