@@ -160,7 +160,8 @@ impl Peers {
         self.table.traffic.lock().iter().map(|(member, traffic)| (*member, traffic.clone())).collect()
     }
 
-    fn traffic_with(&self, member: u64) -> Arc<Traffic> {
+    /// Returns the traffic counters of a member. They are created at first use and outlive its removal.
+    pub fn traffic_with(&self, member: u64) -> Arc<Traffic> {
         self.table.traffic.lock().entry(member).or_default().clone()
     }
 

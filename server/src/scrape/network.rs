@@ -70,18 +70,15 @@ impl NetworkMetrics {
             let machine = self.view.machine();
             machine.members().iter().map(|member| member.id).collect()
         };
-        let traffic = self.peers.traffic();
-        let no_traffic = Arc::<Traffic>::default();
         let peers = members.iter().copied().filter(|member| MemberId(*member).to_string() != self.local_id);
         for member in peers {
             // Register the peer's heartbeat metrics, so that followers export them too.
             self.meters.peers.for_member(member);
-            let entry = traffic.iter().find(|(other, _)| *other == member);
-            self.update_peer(member, entry.map_or(&no_traffic, |(_, traffic)| traffic), Membership::Current);
+            self.update_peer(member, &self.peers.traffic_with(member), Membership::Current);
         }
 
-        // Report removed members too.
-        for (member, traffic) in traffic.iter().filter(|(member, _)| !members.contains(member)) {
+        // Every peer that was ever reported has counters, and so is reported as removed.
+        for (member, traffic) in self.peers.traffic().iter().filter(|(member, _)| !members.contains(member)) {
             self.update_peer(*member, traffic, Membership::Removed);
         }
     }
