@@ -21,7 +21,7 @@ use std::sync::Arc;
 use crate::config::CheckNetworks;
 use crate::metrics::Registry;
 use crate::node::{Node, registry};
-use crate::offload::{self, Lane};
+use crate::runtime::offload::{self, Lane};
 use crate::transport::ServiceEntry;
 use leader::Leader;
 use service::{Checker, Service};

@@ -51,7 +51,7 @@ pub use tls::{Identity, KeyPair, Protocol, Tls, Trust};
 pub use urls::{ListenAddress, ListenUrl};
 pub use version::ETCD_COMPATIBILITY_VERSION;
 
-use crate::logging;
+use crate::process::logging;
 use bootstrap::InitialFlags;
 use flags::Flags;
 use sources::{Action, RawSetting, Sources};

@@ -42,13 +42,13 @@ use tenure_data::urls::Url;
 use tenure_recipes::Failure;
 use tokio::sync::watch;
 
-use crate::clock::Clock;
 use crate::config;
-use crate::ids::Rng;
 use crate::metrics::{Counter, Gauge, Registry};
 use crate::node::Node;
+use crate::process::readiness::Readiness;
 use crate::raft::{Leadership, View};
-use crate::readiness::Readiness;
+use crate::runtime::clock::Clock;
+use crate::runtime::ids::Rng;
 use directory::Directory;
 use hosts::Hosts;
 pub use listener::DnsListener;

@@ -67,7 +67,7 @@ use tower_layer::Layer;
 
 use crate::budget::Budget;
 use crate::config::{Http, Origins};
-use crate::on_demand::OnDemand;
+use crate::runtime::on_demand::OnDemand;
 pub use console::Monitor;
 pub use monitoring::MonitoringLayer;
 pub use multiplexer::Multiplexed;

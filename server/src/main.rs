@@ -5,10 +5,11 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use tenured::config::{self, Config, Invocation, Report};
-use tenured::logging::{self, FatalLogger};
+use tenured::process::logging::{self, FatalLogger};
+use tenured::process::open_files;
+use tenured::process::supervisor::Supervisor;
+use tenured::runtime::background;
 use tenured::serve;
-use tenured::supervisor::Supervisor;
-use tenured::{background, open_files};
 
 /// Exit code of a removed member under systemd, on which the unit does not restart it. It is
 /// `EX_CONFIG` of sysexits.h. Without a supervisor the code is 1, as for other failures.

@@ -80,14 +80,14 @@ pub use sweeper::{Pace, Sweeper};
 pub use watches::{Next, WatchStream, Watches};
 pub use writer::{Limits, Writer, Written};
 
-use crate::clock::Clock;
-use crate::ids::LeaseIds;
 use crate::metrics::Meters;
 use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
+use crate::process::readiness::Readiness;
 use crate::raft::{self, ApplyListener, Consensus, LeaderTerm, Reply, SkipReason};
-use crate::readiness::Readiness;
-use crate::simulation;
+use crate::runtime::clock::Clock;
+use crate::runtime::ids::LeaseIds;
+use crate::runtime::simulation;
 use crate::transport::{ServiceEntry, Services};
 use compactor::{Compactor, internal_bytes_max};
 use corruption_check::CorruptionCheck;

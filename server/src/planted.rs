@@ -41,7 +41,7 @@ mod enabled {
     use tenure_disk::{DirLock, Disk, DiskFile, Files};
 
     use super::Bug;
-    use crate::clock::{Clock, SystemClock};
+    use crate::runtime::clock::{Clock, SystemClock};
 
     /// Time for which an acknowledged write is kept from the disk, in milliseconds.
     const WRITE_DELAY_MS: u64 = 400;

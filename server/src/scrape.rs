@@ -26,7 +26,7 @@ use tokio::sync::Mutex;
 use crate::config::Config;
 use crate::metrics::{Counter, Process, Registry};
 use crate::node::Node;
-use crate::simulation;
+use crate::runtime::simulation;
 use crate::transport::traffic::Traffic;
 pub use certificates::CertificateMetrics;
 use disks::DiskMetrics;

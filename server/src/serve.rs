@@ -25,20 +25,19 @@ use tenure_data::urls::Scheme;
 use tenure_disk::Files;
 use tokio::sync::watch;
 
-use crate::api;
 use crate::checks::Checks;
-use crate::clock::{Clock, SystemClock};
 use crate::config::{Config, ListenUrl, Trust};
 use crate::gateway::{Pages, Starting};
-use crate::joining;
 use crate::metrics::{Grpc, Meters, Registry};
 use crate::node::Node;
 use crate::peers::Port;
-use crate::readiness::Readiness;
+use crate::process::readiness::Readiness;
+use crate::process::supervisor::Supervisor;
+use crate::runtime::clock::{Clock, SystemClock};
 use crate::scrape::Scrape;
-use crate::supervisor::Supervisor;
 use crate::transport::ServingThreads;
 use crate::transport::net::Tcp;
+use crate::{api, joining};
 
 use listeners::{Frontend, Servers, open_services, serve_ports};
 use security::Security;
@@ -73,7 +72,7 @@ pub enum Error {
     #[error("--recover-root: {0}")]
     Recovery(String),
     #[error("--audit-log: {0}")]
-    AuditLog(#[from] crate::logging::Error),
+    AuditLog(#[from] crate::process::logging::Error),
     #[error(transparent)]
     Joining(#[from] joining::Error),
     #[error("{0}")]
@@ -81,7 +80,7 @@ pub enum Error {
     #[error("{0}")]
     Timeline(#[from] tenure_data::recovery::Error),
     #[error("cannot open the data directory: {0}")]
-    Aborted(#[from] crate::simulation::TaskAborted),
+    Aborted(#[from] crate::runtime::simulation::TaskAborted),
     #[error(
         "cannot lock memory for --memory-mlock: {0}; raise the limit (LimitMEMLOCK=infinity in the unit, or ulimit -l), or remove the flag"
     )]
@@ -244,7 +243,7 @@ async fn shut_down(node: Node, mut servers: Servers, mut peer_servers: Servers) 
         tracing::warn!("aborting requests that did not finish within {} s", DRAIN_TIMEOUT.as_secs());
     }
 
-    crate::offload::stop().await;
+    crate::runtime::offload::stop().await;
     servers.shutdown().await;
 
     // A leader that stopped during the drain may have transferred leadership to this member.
@@ -331,7 +330,7 @@ fn reopen_logs_on_hangup() -> Result<(), Error> {
 
     tokio::spawn(async move {
         while hangups.recv().await.is_some() {
-            crate::logging::reopen_files();
+            crate::process::logging::reopen_files();
             tracing::info!("received SIGHUP: reopening the log files");
         }
     });

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tenured::ids::Rng;
+use tenured::runtime::ids::Rng;
 
 use crate::execute;
 use crate::journal::{ClientRequest, Journal, Reply};

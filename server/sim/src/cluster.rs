@@ -6,15 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tenured::ids::Rng;
-use tenured::simulation;
+use tenured::runtime::ids::Rng;
+use tenured::runtime::simulation;
 use tokio::time::Instant;
 
-use crate::execute;
 use crate::journal::{ClientRequest, Reply};
 use crate::member::{ClusterConfig, CrashKind, Member, MemberHandles};
 use crate::network::Network;
-use crate::time;
+use crate::{execute, time};
 
 pub const MEMBERS: usize = 3;
 const HEARTBEAT: Duration = Duration::from_millis(100);

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use tenured::ids::Rng;
+use tenured::runtime::ids::Rng;
 
 use crate::member::{CrashKind, DISK_MS, HUNG, Member, member_id};
 use crate::network::{Block, HEALTHY_DELAY_MS, Network};

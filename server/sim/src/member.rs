@@ -13,12 +13,12 @@ use tenure_data::ids::{ClusterId, MemberId};
 use tenure_disk::store::{Memory, Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions, Workers};
 use tenure_disk::{FakeDisk, Loss};
-use tenured::clock::Clock;
-use tenured::ids::Rng;
 use tenured::metrics::Meters;
 use tenured::node::{Leases, Node, Pace, Reader, Retention, Rules, Settings, View, Watches, Writer};
 use tenured::peers::{self, Peers};
 use tenured::raft::Consensus;
+use tenured::runtime::clock::Clock;
+use tenured::runtime::ids::Rng;
 use tenured::transport::net::Net;
 use tenured::transport::tls::Schemes;
 use tokio::runtime::Runtime;
@@ -450,7 +450,7 @@ fn settings(index: usize, config: &ClusterConfig, first_proposal_number: u64) ->
         retention: Retention::Everything,
         watch_progress_interval: Duration::from_secs(2),
         first_proposal_number,
-        readiness: tenured::readiness::Readiness::default(),
+        readiness: tenured::process::readiness::Readiness::default(),
         meters: Meters::unregistered(),
         // Disabled, because the simulation's invariants compare more than this check does.
         corruption_check_interval: Duration::ZERO,

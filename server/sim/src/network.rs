@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_data::urls::Url;
-use tenured::ids::Rng;
+use tenured::runtime::ids::Rng;
 use tenured::transport::net::{Net, PeerListener, PeerStream};
 use tenured::transport::tls::Schemes;
 

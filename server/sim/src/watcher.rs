@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tenure_state::{Delivery, Interval, RecordId, Revision, WatchSpec, prefix_end};
-use tenured::ids::Rng;
 use tenured::node::Next;
+use tenured::runtime::ids::Rng;
 
 use crate::member::{Member, MemberHandles};
 

@@ -8,8 +8,8 @@
 
 use std::fmt;
 
-use tenured::ids::Rng;
-use tenured::simulation;
+use tenured::runtime::ids::Rng;
+use tenured::runtime::simulation;
 
 use crate::clients::{Client, ClientBugs, LEASED, LeaseState, PLAIN, Workload};
 use crate::faults::Faults;

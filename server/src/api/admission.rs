@@ -20,7 +20,7 @@ use tonic::metadata::MetadataMap;
 
 use super::header::Headers;
 use super::{methods, reason};
-use crate::on_demand::OnDemand;
+use crate::runtime::on_demand::OnDemand;
 use crate::transport::Services;
 
 // Static, because parsing a name costs more than looking it up.

@@ -41,8 +41,8 @@ use self::methods::Method;
 use self::stream::AuditedBody;
 pub use self::stream::StreamAudit;
 use crate::config::{AuditedCalls, Config};
-use crate::logging::AuditLog;
 use crate::node::{Node, View};
+use crate::process::logging::AuditLog;
 use crate::transport::RequestOrigin;
 
 /// Maximum number of calls that run on without their callers, and the time that each gets.

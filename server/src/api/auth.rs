@@ -17,9 +17,9 @@ use super::authentication::login::{Credentials, password_status};
 use super::header::Headers;
 use super::{authentication, status};
 use crate::credentials::SignError;
-use crate::ids::Rng;
 use crate::node::{Authorizer, View, Writer};
 use crate::raft::Unavailable;
+use crate::runtime::ids::Rng;
 
 /// Metadata of the status response with the caller's name.
 const USER_METADATA: &str = "tenure-user-bin";

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use super::header::Headers;
 use super::status;
 use crate::node::{Members, ReadIndex};
-use crate::readiness::Readiness;
+use crate::process::readiness::Readiness;
 
 pub struct ClusterService {
     pub headers: Headers,

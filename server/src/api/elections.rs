@@ -22,7 +22,7 @@ use super::header::Headers;
 use super::streams::{self, ResponseStream};
 use super::{admission, authentication, reason};
 use crate::node::LocalStore;
-use crate::offload::{self, Lane};
+use crate::runtime::offload::{self, Lane};
 
 /// Maximum time between two events of a stream, so that clients can tell a quiet stream from a dead
 /// one.

@@ -18,8 +18,8 @@ use tonic::{Code, Request, Response, Status};
 use super::header::Headers;
 use super::{admission, authentication, reason, reply, reserved, status};
 use crate::budget::{Budget, Reservation};
-use crate::bulk;
 use crate::node::{Authorizer, Error, Quota, Read, Reader, Sweeper, Writer, Written};
+use crate::runtime::bulk;
 
 /// Name of the metadata that carries guards. Static, because parsing it costs more than the lookup.
 static GUARD: HeaderName = HeaderName::from_static("tenure-guard");

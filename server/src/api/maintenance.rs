@@ -22,15 +22,15 @@ use tonic::{Code, Request, Response, Status};
 
 use super::header::Headers;
 use super::{authentication, status};
-use crate::clock::Clock;
 use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::Backups;
 use crate::node::{
     Authorizer, DatabaseSize, Error, Levels, Members, Quota, ReadIndex, Sweeper, View, Writer, hash,
 };
+use crate::process::readiness::Readiness;
 use crate::raft::Consensus;
-use crate::readiness::Readiness;
-use crate::simulation;
+use crate::runtime::clock::Clock;
+use crate::runtime::simulation;
 
 /// Maximum number of snapshot chunks that are buffered for a slow receiver.
 const SNAPSHOT_CHUNKS_MAX: usize = 8;

@@ -13,7 +13,7 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
 use crate::budget::Client;
-use crate::offload::{Job, Lane};
+use crate::runtime::offload::{Job, Lane};
 
 /// A generated gRPC service whose calls are jobs.
 #[derive(Clone)]

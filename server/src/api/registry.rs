@@ -27,7 +27,7 @@ use super::{admission, authentication, reason, reply, status};
 use crate::budget::Budget;
 use crate::checks::{CheckResults, LATEST_MAX};
 use crate::node::{LocalStore, registry};
-use crate::offload;
+use crate::runtime::offload;
 
 /// Maximum time between two messages of a `Watch` stream.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);

@@ -22,7 +22,7 @@ use tonic::codegen::http;
 use tonic::{Response, Status};
 
 use crate::budget::{Budget, Client, FRAME_BYTES, Refused, Reservation, TooLarge};
-use crate::bulk;
+use crate::runtime::bulk;
 pub use parts::Divisible;
 use parts::Parts;
 

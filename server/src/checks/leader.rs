@@ -22,11 +22,11 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::results::CheckResults;
 use super::schedule::{Check, Next, Schedule};
 use super::service::{Checker, TARGETS_MAX};
-use crate::clock::Clock;
 use crate::node::LocalStore;
-use crate::offload;
 use crate::peers::{Lane, Peers};
 use crate::raft::{Leadership, View};
+use crate::runtime::clock::Clock;
+use crate::runtime::offload;
 
 /// Time for which checks and heartbeats are collected, so that they share messages.
 const BATCH_INTERVAL_MS: u64 = 500;

@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use tonic::Code;
 
 use super::schedule::Schedule;
-use crate::bulk;
-use crate::clock::Clock;
 use crate::peers::{Lane, Peers};
 use crate::raft::Leadership;
+use crate::runtime::bulk;
+use crate::runtime::clock::Clock;
 
 #[derive(Clone)]
 pub struct CheckResults {

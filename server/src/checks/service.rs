@@ -15,8 +15,8 @@ use tonic::{Request, Response, Status};
 use super::results::CheckResults;
 use crate::config::CheckNetworks;
 use crate::metrics::{Counter, Registry, Stopwatch};
-use crate::offload::{self, Lane};
 use crate::peers::Peers;
+use crate::runtime::offload::{self, Lane};
 
 /// Maximum number of targets per request.
 pub const TARGETS_MAX: usize = 1_000;

@@ -18,7 +18,7 @@ use super::urls::{ListenUrl, UrlList};
 use super::{
     AutoCompaction, Compaction, Config, Dns, Error, Http, Keepalive, Limits, Listen, Membership, Raft,
 };
-use crate::logging::{self, Output};
+use crate::process::logging::{self, Output};
 
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(50_000);
 const SNAPSHOT_COUNT_DEFAULT: u64 = 100_000;

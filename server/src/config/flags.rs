@@ -21,7 +21,7 @@ use super::urls::{
     ListenUrl, UrlList, parse_advertised_urls, parse_listen_client_urls, parse_listen_peer_urls,
     parse_peer_urls,
 };
-use crate::logging::Format;
+use crate::process::logging::Format;
 
 const USAGE: &str = "\
 tenured [flags]

@@ -11,8 +11,8 @@ use moka::sync::Cache;
 use ring::hmac;
 use tokio::sync::OnceCell;
 
-use crate::background::Background;
-use crate::ids::Rng;
+use crate::runtime::background::Background;
+use crate::runtime::ids::Rng;
 
 /// Maximum length of a password in bytes. bcrypt ignores the rest of a longer one.
 pub const PASSWORD_BYTES_MAX: usize = 72;

@@ -19,8 +19,8 @@ use ring::hmac;
 use tenure_proto::internal::Author;
 
 use super::jwt::Jwt;
-use crate::clock::Clock;
 use crate::config::TokenKind;
+use crate::runtime::clock::Clock;
 
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 25;
@@ -242,7 +242,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::clock::ManualClock;
+    use crate::runtime::clock::ManualClock;
 
     const HOUR: Duration = Duration::from_secs(3600);
 

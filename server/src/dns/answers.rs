@@ -15,7 +15,7 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use super::message::{Request, Response};
 use super::names;
 use super::target::{Host, Target, Targets};
-use crate::ids::Rng;
+use crate::runtime::ids::Rng;
 
 /// Maximum size of one string in a TXT record.
 const TXT_STRING_BYTES_MAX: usize = 255;

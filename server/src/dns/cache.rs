@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 use tenure_recipes::Failure;
 use tokio::sync::OnceCell;
 
-use crate::bulk;
-use crate::clock::Clock;
+use crate::runtime::bulk;
+use crate::runtime::clock::Clock;
 
 /// A value is kept this many times as long as it took to load, within the following limits. Changes
 /// of small services are thus visible soon, and large ones are not loaded all the time.

@@ -18,7 +18,7 @@ use super::target::{Target, Targets, has_tag};
 use super::{LEADER_TTL_S, SERVICE_TTL_S};
 use crate::config::{self, Names};
 use crate::node::{LocalStore, Node, View, registry};
-use crate::offload;
+use crate::runtime::offload;
 
 /// Maximum number of keys that are read for one catalog.
 const CATALOG_KEYS_MAX: i64 = 100_000;

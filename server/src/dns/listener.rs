@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use super::DnsServer;
 use super::message::Transport;
 use super::udp::{Route, Socket};
-use crate::offload::{self, Lane};
+use crate::runtime::offload::{self, Lane};
 use crate::transport::net;
 
 /// Maximum number of TCP connections per address.

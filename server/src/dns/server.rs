@@ -10,8 +10,8 @@ use hickory_proto::op::ResponseCode;
 
 use super::message::{Request, Response, Transport};
 use super::{AGE, Dns, DnsListener};
-use crate::clock::Clock;
 use crate::metrics::Registry;
+use crate::runtime::clock::Clock;
 
 /// Interval at which the age metric is updated before the node runs.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(100);

@@ -19,8 +19,8 @@ use super::split::{Malformed, Splitter};
 use super::text::Text;
 use super::{GrpcRoutes, errors, typed_response, unknown};
 use crate::budget::{Charge, Exhausted};
+use crate::runtime::{bulk, simulation};
 use crate::transport::{Paced, RequestOrigin};
-use crate::{bulk, simulation};
 
 /// HTTP headers that become metadata under the same name. Other metadata needs the prefix
 /// [`METADATA_PREFIX`].

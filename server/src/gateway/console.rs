@@ -34,8 +34,8 @@ use url::Url;
 
 use super::routes::Routes;
 use super::{Shared, json, stored, text_response, typed_response};
-use crate::bulk;
 use crate::config::Console;
+use crate::runtime::bulk;
 pub use monitor::Monitor;
 
 pub const PATH: &str = "/ui/";

@@ -14,8 +14,8 @@ use super::{text_response, typed_response};
 use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::{CONTENT_TYPE, Counter, Registry};
 use crate::node::{Error, Node, Reader, View};
+use crate::process::readiness::{NOT_SERVING, Readiness};
 use crate::raft::{Health, Leadership, Problem};
-use crate::readiness::{NOT_SERVING, Readiness};
 use crate::scrape::Scrape;
 
 /// State that the pages report on.

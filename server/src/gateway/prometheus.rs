@@ -28,7 +28,7 @@ use tonic::{Code, Status};
 use super::frames::frame;
 use super::{GrpcRoutes, call, text_response, typed_response};
 use crate::node::{LocalStore, Node, registry};
-use crate::offload::{self, Lane};
+use crate::runtime::offload::{self, Lane};
 
 pub const PATH: &str = "/v1/prometheus/sd";
 /// Name of the endpoint that is used if the query names none. An instance without it is listed with

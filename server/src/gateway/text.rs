@@ -10,7 +10,7 @@ use super::errors;
 use super::routes::Route;
 use super::transcode::Transcoder;
 use crate::budget::FRAME_BYTES;
-use crate::bulk;
+use crate::runtime::bulk;
 
 /// Size up to which a line of a stream is one chunk. Some clients parse each HTTP chunk by itself.
 const LINE_BYTES_MAX: usize = 8 << 20;

@@ -26,8 +26,8 @@ use super::{call, is_grpc, pages};
 use crate::api::not_serving_status as not_serving;
 use crate::config::{Config, ETCD_COMPATIBILITY_VERSION};
 use crate::metrics::Registry;
-use crate::on_demand::OnDemand;
-use crate::readiness::Readiness;
+use crate::process::readiness::Readiness;
+use crate::runtime::on_demand::OnDemand;
 use crate::transport::Staged;
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";

@@ -14,9 +14,9 @@ use tenure_data::ids::MemberId;
 use tenure_proto::internal::{ClusterDescription, DescribeRequest};
 
 use super::{Error, check_cluster, check_first_start, describe};
-use crate::clock::Clock;
 use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
+use crate::runtime::clock::Clock;
 use crate::transport::net::Net;
 
 /// The delay between two rounds of requests doubles from the first value to the second.

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use super::Error;
 use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
-use crate::simulation;
+use crate::runtime::simulation;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

@@ -11,8 +11,8 @@ use tenure_data::urls::Address;
 use tenure_proto::internal::DescribeRequest;
 
 use super::{Error, describe};
-use crate::clock::Clock;
-use crate::readiness::Readiness;
+use crate::process::readiness::Readiness;
+use crate::runtime::clock::Clock;
 use crate::transport::net::Net;
 
 /// The delay between two rounds of requests doubles from the first value to the second.

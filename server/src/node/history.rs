@@ -11,9 +11,9 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_state::internal::is_internal;
 use tenure_state::{Change, Event, Fatal, HistoryRequest, IndexedChange, Interval, RecordId, Revision};
 
-use crate::bulk;
-use crate::offload::Large;
 use crate::raft::View;
+use crate::runtime::bulk;
+use crate::runtime::offload::Large;
 use large::LARGE_EVENTS;
 pub use large::LargeChanges;
 

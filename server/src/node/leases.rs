@@ -23,10 +23,10 @@ use super::error::Error;
 use super::forwarding::RemoteLeases;
 use super::read_index::ReadIndex;
 use super::writer::Writer;
-use crate::bulk;
-use crate::ids::LeaseIds;
 use crate::peers::Peers;
 use crate::raft::{Consensus, LeaderTerm, Leadership, Unavailable, View};
+use crate::runtime::bulk;
+use crate::runtime::ids::LeaseIds;
 use replication::broadcast::RenewalBroadcast;
 
 /// Maximum delay before the leader is asked again after a failure. A change of leader ends it

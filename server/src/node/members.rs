@@ -24,9 +24,9 @@ use tokio::sync::watch;
 
 use super::error::Error;
 use super::level;
-use crate::clock::Clock;
 use crate::peers::{Lane, Peers};
 use crate::raft::{ChangeError, Consensus, Follower, Leadership, Unavailable, View};
+use crate::runtime::clock::Clock;
 use rules::{ClusterStatus, MemberStatus, Step};
 pub use rules::{Refused, Rules};
 pub use service::{joining, reconfiguration};

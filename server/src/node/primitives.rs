@@ -26,9 +26,9 @@ use super::reader::Reader;
 use super::renewal::Forfeitures;
 use super::watches::{Next, WatchStream, Watches};
 use super::writer::Writer;
-use crate::clock::Clock;
-use crate::offload;
 use crate::raft::{Leadership, Unavailable, View};
+use crate::runtime::clock::Clock;
+use crate::runtime::offload;
 
 /// Maximum number of compares, and of operations in a branch, per transaction. etcd's limit, which
 /// is independent of the flags for clients.

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use super::forwarding::RemoteReadIndex;
-use crate::clock::Clock;
 use crate::raft::{Consensus, Leadership, Unavailable};
+use crate::runtime::clock::Clock;
 
 /// Maximum delay after a failed round. A change of leader ends it early.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -16,9 +16,9 @@ use tenure_state::{Comparison, Effort, Fatal, Interval, Machine, Records, Revisi
 use super::error::Error;
 use super::read_index::ReadIndex;
 use crate::budget::{self, Budget, Reservation};
-use crate::bulk;
 use crate::planted::{self, Bug};
 use crate::raft::{Unavailable, View};
+use crate::runtime::bulk;
 use scans::Scans;
 
 /// Work that a read may do before it has to wait for a turn.

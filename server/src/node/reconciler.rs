@@ -15,9 +15,9 @@ use tokio::sync::watch;
 
 use super::primitives::LocalStore;
 use super::watches::{Next, WatchStream};
-use crate::offload::{self, Lane, Large};
 use crate::raft::Leadership;
-use crate::simulation;
+use crate::runtime::offload::{self, Lane, Large};
+use crate::runtime::simulation;
 
 /// The reconciler's hooks for one recipe.
 pub struct Recipe {

@@ -10,7 +10,7 @@ use tenure_state::{Access, LeaseId, Machine};
 
 use super::error::Error;
 use super::primitives::LocalStore;
-use crate::offload::{self, Lane};
+use crate::runtime::offload::{self, Lane};
 
 /// Maximum number of keys that one renewal has removed. Later renewals continue.
 const FORFEITED_KEYS_MAX: usize = 4_096;

@@ -16,8 +16,8 @@ use tokio::sync::watch;
 
 use super::error::Error;
 use super::hash::{self, HistoryHash};
-use crate::bulk;
 use crate::raft::{Unavailable, View};
+use crate::runtime::bulk;
 
 /// Number of hashes of compacted history that are kept, as in etcd.
 const HASHES_MAX: usize = 10;

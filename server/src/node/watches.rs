@@ -20,9 +20,9 @@ use tenure_state::{
 use tokio::sync::{Notify, watch};
 
 use super::history::LargeChanges;
-use crate::bulk;
 use crate::planted::{self, Bug};
 use crate::raft::View;
+use crate::runtime::bulk;
 pub use stream::WatchStream;
 
 /// Number of events or watchers that are examined per step, and of streams that are woken.

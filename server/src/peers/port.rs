@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 use tower_layer::Layer;
 
 use super::{ENTRIES_WINDOW, Peers, cluster_mismatch};
-use crate::clock::Clock;
+use crate::runtime::clock::Clock;
 use crate::transport::net::PeerListener;
 use crate::transport::traffic::{ConnectionTraffic, Counted};
 use crate::transport::{self, AcceptFailures, DeadlineLayer, HttpLimits, Services, Staged};

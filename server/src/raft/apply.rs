@@ -23,7 +23,7 @@ use super::sole_voter::SoleVoter;
 use super::types::{LeaderTerm, LogId, Reply, StoredMembership, TypeConfig};
 use super::view::View;
 use crate::metrics::{Meters, Stopwatch};
-use crate::simulation;
+use crate::runtime::simulation;
 
 /// Maximum number of entries that are taken from the log at a time.
 const ENTRIES_PER_CHUNK: usize = 256;

@@ -17,7 +17,7 @@ use super::log_guard::LogGuard;
 use super::revocations::Revocations;
 use super::sole_voter::SoleVoter;
 use super::types::{Entry, LeaderTerm, LogId, TypeConfig, Vote};
-use crate::simulation;
+use crate::runtime::simulation;
 
 /// Maximum size of the entries that are read at once for a peer or for apply, in bytes. At least
 /// one entry is read.

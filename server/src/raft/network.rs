@@ -49,9 +49,9 @@ use super::acks::{EntriesInFlight, FollowerAcks};
 use super::contacts::Contacts;
 use super::snapshot::{Data, OutgoingSnapshots, Snapshot};
 use super::types::{Peer, TypeConfig, Vote};
-use crate::background::Background;
 use crate::metrics::{self, Meters};
 use crate::peers::{Lane, Peers};
+use crate::runtime::background::Background;
 use chunks::SnapshotSplitter;
 use heartbeat_stream::HeartbeatStream;
 

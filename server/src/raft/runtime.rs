@@ -8,7 +8,7 @@ use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::impls::TokioRuntime;
 
-use crate::ids::ThreadRng;
+use crate::runtime::ids::ThreadRng;
 
 /// openraft would end a heartbeat after one heartbeat interval and a vote request after a part of
 /// the election timeout, which is too early if members are far apart. `network.rs` limits each call

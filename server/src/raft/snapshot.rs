@@ -17,7 +17,7 @@ use tenure_state::{Fatal, Load, Machine, RecordId, Revision};
 use super::codec;
 use super::types::{LogId, StoredMembership, TypeConfig};
 use super::view::View;
-use crate::simulation;
+use crate::runtime::simulation;
 
 pub type Meta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 pub type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Data>;

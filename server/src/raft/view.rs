@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::Unavailable;
 use super::erased::Erased;
-use crate::simulation;
+use crate::runtime::simulation;
 
 /// State shared by the apply task and all readers. The machine's lock is held for one bounded step
 /// at a time, never across an await.

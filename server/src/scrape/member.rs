@@ -108,7 +108,7 @@ impl MemberMetrics {
         self.pending.set(self.writer.in_flight() as f64);
         self.lease_time_known.set(f64::from(self.leases.record_status().complete));
         self.failed.absolute(self.writer.failures());
-        self.dropped_log_lines.absolute(crate::logging::dropped_lines());
+        self.dropped_log_lines.absolute(crate::process::logging::dropped_lines());
     }
 }
 

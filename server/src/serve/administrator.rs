@@ -17,8 +17,8 @@ use super::security::Security;
 use crate::api::log_startup_change;
 use crate::config::{Config, InitialAuth};
 use crate::credentials::Passwords;
-use crate::ids::Rng;
 use crate::node::{self, Node};
+use crate::runtime::ids::Rng;
 
 /// Delay before the next attempt while the cluster is not ready for a change.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -7,11 +7,11 @@ use tokio::sync::watch;
 use super::addresses::socket_addresses;
 use super::listeners::Servers;
 use super::{Error, stopped};
-use crate::clock::Clock;
 use crate::config::{Config, Names};
 use crate::dns::{Dns, DnsListener, DnsServer};
 use crate::metrics::Registry;
 use crate::node::Node;
+use crate::runtime::clock::Clock;
 
 /// Binds the DNS listeners, and starts a server that fails all queries until [`open`]. Returns `None`
 /// if there are no listeners.

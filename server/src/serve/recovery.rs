@@ -21,10 +21,10 @@ use tenure_state::{level, raise};
 use super::Error;
 use super::startup::{Startup, Storage};
 use crate::config::Config;
-use crate::ids::Rng;
 use crate::joining;
 use crate::node::Node;
-use crate::simulation::blocking;
+use crate::runtime::ids::Rng;
+use crate::runtime::simulation::blocking;
 
 /// Longest time that a recovered cluster waits for former holders, unless `--recovery-wait` is set.
 const HOLDER_WAIT_MAX: Duration = Duration::from_secs(60);

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use rustix::fs::{Access, Mode, access, stat};
 
 use super::Error;
-use crate::clock::{Clock, SystemClock};
 use crate::config::{Auth, Report};
 use crate::credentials::{PASSWORD_BYTES_MAX, Tokens};
-use crate::logging::{self, AuditLog};
+use crate::process::logging::{self, AuditLog};
+use crate::runtime::clock::{Clock, SystemClock};
 
 pub struct Security {
     pub tokens: Arc<Tokens>,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::metrics::Stopwatch;
-use crate::open_files;
+use crate::process::open_files;
 use crate::transport::traffic::Traffic;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
-use crate::on_demand::OnDemand;
+use crate::runtime::on_demand::OnDemand;
 
 /// A gRPC service under its name.
 pub struct ServiceEntry {

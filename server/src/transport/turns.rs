@@ -18,7 +18,7 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::metrics::Stopwatch;
-use crate::{bulk, simulation};
+use crate::runtime::{bulk, simulation};
 
 const TURN: Duration = Duration::from_millis(1);
 /// Number of full turns in a row after which a client's connection queues with bulk work. A single

@@ -11,10 +11,10 @@ use tenure_disk::wal::{Wal, WalOptions};
 use tenure_harness::conformance;
 use tenure_proto::etcdserverpb::CompactionRequest;
 use tenure_proto::internal::{Command, command::Operation};
-use tenured::clock::SystemClock;
 use tenured::metrics::Meters;
 use tenured::node::{Node, Pace, Retention, Rules, Settings};
 use tenured::peers::Peers;
+use tenured::runtime::clock::SystemClock;
 use tenured::transport::net::Tcp;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -43,7 +43,7 @@ fn settings(member: MemberId) -> Settings {
         watch_progress_interval: Duration::from_secs(2),
         corruption_check_interval: Duration::ZERO,
         first_proposal_number: 1,
-        readiness: tenured::readiness::Readiness::default(),
+        readiness: tenured::process::readiness::Readiness::default(),
         meters: Meters::unregistered(),
     }
 }

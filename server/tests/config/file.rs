@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tenured::config::{self, AutoCompaction, Config, Invocation, Report};
-use tenured::logging::Output;
+use tenured::process::logging::Output;
 
 /// A file in the format of etcd's sample, with an operator's changes.
 const ETCD_SAMPLE: &str = "\

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tenured::config::{self, AutoCompaction, ClusterState, Config, Hosts, Invocation, Origins, TokenKind};
-use tenured::logging::{Format, Output};
+use tenured::process::logging::{Format, Output};
 
 fn read(line: &str, environment: &[(&str, &str)]) -> Result<Invocation, config::Error> {
     let arguments = line.split_whitespace().map(OsString::from);

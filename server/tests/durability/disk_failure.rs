@@ -14,11 +14,11 @@ use tenure_disk::{FakeDisk, Loss};
 use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tenure_proto::internal::Command;
 use tenure_proto::internal::command::Operation;
-use tenured::clock::SystemClock;
 use tenured::metrics::Meters;
 use tenured::node::{Error, Node, Pace, Retention, Rules, Settings};
 use tenured::peers::Peers;
 use tenured::raft::Unavailable;
+use tenured::runtime::clock::SystemClock;
 use tenured::transport::net::Tcp;
 
 const MEMBER: MemberId = MemberId(7);
@@ -47,7 +47,7 @@ fn settings() -> Settings {
         watch_progress_interval: Duration::from_secs(600),
         corruption_check_interval: Duration::ZERO,
         first_proposal_number: 1,
-        readiness: tenured::readiness::Readiness::default(),
+        readiness: tenured::process::readiness::Readiness::default(),
         meters: Meters::unregistered(),
     }
 }

@@ -4,8 +4,9 @@
 use std::process::ExitCode;
 
 use tenured::config::{self, Invocation};
-use tenured::supervisor::Supervisor;
-use tenured::{logging, serve};
+use tenured::process::logging;
+use tenured::process::supervisor::Supervisor;
+use tenured::serve;
 
 fn main() -> ExitCode {
     let config = match config::read(std::env::args_os().skip(1), std::env::vars_os()) {

@@ -13,8 +13,8 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
         // decision depends on these values.
         patterns: &["Instant::now", "SystemTime", "clock_gettime"],
         allowed: &[
-            "server/src/clock.rs",
-            "server/src/logging.rs",
+            "server/src/runtime/clock.rs",
+            "server/src/process/logging.rs",
             "server/src/metrics/",
             "server/disk/src/",
             "server/src/raft/network.rs",
@@ -33,7 +33,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
         allowed: &[
             "server/disk/",
             "server/data/",
-            "server/src/logging.rs",
+            "server/src/process/logging.rs",
             // Reads the operator's certificates, and writes those of `--auto-tls`.
             "server/src/transport/tls/",
             // Reads the operator's keys for JSON Web Tokens.
@@ -59,7 +59,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             "server/sim/",
             "server/src/planted.rs",
             // Each log output has a writer thread.
-            "server/src/logging/",
+            "server/src/process/logging/",
             // Connections are tasks on these threads.
             "server/src/transport/threads.rs",
             "bench/",

@@ -126,7 +126,7 @@ pub const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
     ),
     ("hickory_proto", &["server/src/dns"]),
     ("metrics_exporter_prometheus", &["server/src/metrics/"]),
-    ("rand", &["server/src/ids.rs", "clients/", "bench/"]),
+    ("rand", &["server/src/runtime/ids.rs", "clients/", "bench/"]),
 ];
 
 /// Parts of the standard library that the pure crate may not name.

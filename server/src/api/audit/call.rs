@@ -18,7 +18,7 @@ use super::methods::{self, AUTHENTICATE, Class};
 use super::request::{LOGGED_BYTES_MAX, Recording, Rendered};
 use crate::api::authentication::lacks_credentials;
 use crate::config::AuditedCalls;
-use crate::logging::AuditLog;
+use crate::process::logging::AuditLog;
 use crate::transport::Caller;
 
 /// Maximum time for which a refusal waits for its request, which the audit log is to show.

@@ -19,7 +19,7 @@ use super::elements::{self, Fault};
 use super::{PREFIX_BYTES, message_length};
 use crate::api::{methods, reason, status};
 use crate::budget::{Charge, FREE_BYTES};
-use crate::on_demand::OnDemand;
+use crate::runtime::on_demand::OnDemand;
 
 /// Number of list elements that every message may have, besides the lists of one transaction. The
 /// longest list of another request has 10,000.

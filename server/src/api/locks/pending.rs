@@ -9,7 +9,7 @@ use tenure_recipes::{Cause, Error, Failure, Root};
 use tokio::sync::oneshot;
 
 use crate::node::LocalStore;
-use crate::offload::{self, Lane};
+use crate::runtime::offload::{self, Lane};
 
 /// Maximum number of attempts to dequeue a disconnected caller, and the delay between them.
 /// Together they cover a leader outage. After that, the waiter is removed with its session.

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::INLINE_ELEMENTS_MAX;
 use crate::budget::FRAME_BYTES;
-use crate::bulk;
+use crate::runtime::bulk;
 
 /// Size of gRPC's prefix of a message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;

@@ -18,8 +18,8 @@ use tonic::Status;
 
 use crate::api::reply::Item;
 use crate::api::status;
-use crate::bulk;
 use crate::node::View;
+use crate::runtime::bulk;
 
 /// Maximum number of events of a response that is built on the runtime thread.
 const INLINE_EVENTS_MAX: usize = 256;

@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use tenure_proto::etcdserverpb::AlarmType;
 
 use super::activity::Activity;
-use crate::clock::Clock;
 use crate::metrics::Grpc;
 use crate::node::{DatabaseSize, Members, Node};
 use crate::peers::Peers;
 use crate::raft::{Consensus, Problem, View};
+use crate::runtime::clock::Clock;
 
 /// Precision of the times of revisions.
 const TICK: Duration = Duration::from_secs(1);

@@ -20,9 +20,9 @@ use tonic::transport::Channel;
 use super::REFUSALS_MAX;
 use super::leader_stream::request_channel;
 use super::pending::{Outgoing, PendingProposals, Refusal};
-use crate::clock::Clock;
 use crate::peers::{Lane, Peers};
 use crate::raft::{Consensus, LeaderTerm, Leadership, Unavailable};
+use crate::runtime::clock::Clock;
 
 /// Delay after a leader was unreachable or refused proposals.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

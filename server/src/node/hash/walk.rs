@@ -57,7 +57,7 @@ impl Walk {
             (has_more, self) = step(add_chunk).await?;
         }
 
-        crate::bulk::discard(self.scan);
+        crate::runtime::bulk::discard(self.scan);
         Ok((self.sum.value(), self.records))
     }
 

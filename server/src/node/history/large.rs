@@ -10,7 +10,7 @@ use tenure_state::{Change, Fatal, IndexedChange, Revision};
 use tokio::sync::{Notify, Semaphore};
 
 use super::step;
-use crate::bulk;
+use crate::runtime::bulk;
 
 /// Number of events from which a change is large.
 pub const LARGE_EVENTS: usize = 4_096;

@@ -13,11 +13,11 @@ use tokio::time::MissedTickBehavior;
 use super::replication::reports::collect_reports;
 use super::stalls::{Stalls, TICK};
 use super::{Leases, command};
-use crate::bulk;
-use crate::clock::Clock;
 use crate::metrics::Meters;
 use crate::peers::Peers;
 use crate::raft::{Consensus, View};
+use crate::runtime::bulk;
+use crate::runtime::clock::Clock;
 
 /// Maximum number of expired leases per log entry. Large enough to be fast, small enough to let
 /// other entries pass in between.

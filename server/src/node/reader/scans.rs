@@ -9,7 +9,7 @@ use tenure_state::{Effort, Fatal, Scan};
 use crate::budget::{Budget, Refused, Reservation};
 use crate::node::error::Error;
 use crate::raft::{HistoryGuard, Unavailable, View};
-use crate::{bulk, simulation};
+use crate::runtime::{bulk, simulation};
 
 /// Work for one call on a blocking thread, after which other jobs get theirs.
 const LOAD_STEP: Effort = Effort(16 * Effort::STEP.0);

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use super::{Next, Watches};
 use crate::node::history;
-use crate::{bulk, offload};
+use crate::runtime::{bulk, offload};
 
 /// Work after which a busy stream lets others run, and the work of a message, in events.
 const WORK_PER_TURN: usize = 2_048;

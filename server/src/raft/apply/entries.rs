@@ -12,7 +12,7 @@ use super::{SkipReason, StateMachine, UNSAVED_BYTES_MAX, leader_term};
 use crate::planted::{self, Bug};
 use crate::raft::codec;
 use crate::raft::types::{Deferred, LogId, Reply, StoredMembership, TypeConfig};
-use crate::{bulk, simulation};
+use crate::runtime::{bulk, simulation};
 
 /// Work after which the apply task lets others run.
 pub(super) const YIELD_BUDGET: Effort = Effort(2 * Effort::STEP.0);

@@ -23,12 +23,12 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::chunks::{Assembled, SnapshotAssembler, malformed};
 use super::{HEARTBEATS, Inbound, PRIORITY, message};
-use crate::background::Background;
 use crate::peers::Peers;
 use crate::raft::failure_detector::FailureDetector;
 use crate::raft::snapshot::{self, Data, Meta, ReceivedState, Snapshot, StateLoader};
 use crate::raft::types::{CommittedLeaderId, TypeConfig, Vote};
 use crate::raft::{Raft, View};
+use crate::runtime::background::Background;
 
 /// Maximum size of one leader's entries that wait for this member's disk, in bytes. Further entries
 /// wait in the connection.

@@ -21,9 +21,9 @@ use tokio_rustls::TlsAcceptor;
 use super::material::{Expiry, LiveConfig, Material};
 use super::socket::{FirstByte, Opened, TlsSocket};
 use super::{Error, callers, crypto_provider, protocol_versions, resolve_key_pair};
-use crate::bulk;
 use crate::config::{Protocol, Tls};
 use crate::metrics::Stopwatch;
+use crate::runtime::bulk;
 use crate::transport::ConnectionInfo;
 
 const CLIENT_PORT: &str = "client";

@@ -21,11 +21,11 @@ use tonic::Status;
 
 use super::super::SharedLessor;
 use super::{LEASES_PER_MESSAGE, to_wire};
-use crate::bulk;
 use crate::node::forwarding::leader_stream::{LeaderStream, request_channel};
 use crate::node::forwarding::renewals::{RenewalBatch, Renewals};
 use crate::peers::{Lane, Peers};
 use crate::raft::{Consensus, LeaderTerm, Unavailable};
+use crate::runtime::bulk;
 
 /// Delay before the next request to a voter that failed to respond.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

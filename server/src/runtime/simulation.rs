@@ -4,7 +4,7 @@
 
 use std::cell::Cell;
 
-use crate::ids;
+use super::ids;
 
 thread_local! {
     static SIMULATED: Cell<bool> = const { Cell::new(false) };

@@ -453,7 +453,7 @@ mod tests {
         assert_eq!(line["ok"], true);
         assert_eq!(line["error"], "a \"quoted\"\nword");
         assert_eq!(line["member"], "8e9e");
-        assert!(line["caller"].as_str().unwrap().starts_with("src/logging.rs:"), "{line}");
+        assert!(line["caller"].as_str().unwrap().starts_with("process/logging.rs:"), "{line}");
         assert!(line["ts"].as_str().unwrap().ends_with('Z'), "{line}");
     }
 
@@ -505,7 +505,7 @@ mod tests {
         let line = lines.iter().find(|line| line["thread"] == "worker").unwrap();
         assert_eq!(line["level"], "panic");
         assert!(line["msg"].as_str().unwrap().contains("a \"defect\""), "{line}");
-        assert!(line["caller"].as_str().unwrap().starts_with("src/logging.rs:"), "{line}");
+        assert!(line["caller"].as_str().unwrap().starts_with("process/logging.rs:"), "{line}");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use crate::simulation::{self, TaskAborted};
+use super::simulation::{self, TaskAborted};
 
 /// Maximum number of jobs that wait for a turn on one thread. Further ones only yield.
 const WAITING_MAX: usize = 1 << 20;

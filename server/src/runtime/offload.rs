@@ -15,7 +15,7 @@ use tenure_proto::etcdserverpb::response_op::Response;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
-use crate::{bulk, simulation};
+use super::{bulk, simulation};
 
 /// Maximum number of keys that a job handles on its runtime thread: about a millisecond of work.
 const SMALL_KEYS: usize = 512;

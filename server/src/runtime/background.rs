@@ -6,7 +6,7 @@ use std::io;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::simulation::{self, TaskAborted};
+use super::simulation::{self, TaskAborted};
 
 type Job = Box<dyn FnOnce() + Send>;
 
