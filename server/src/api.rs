@@ -2,46 +2,19 @@
 //! the response header or the error status. A service holds only the handles it needs and does not
 //! access Raft or files directly.
 //!
-//! Before a call reaches its service, it passes these modules in order:
-//!
-//! | module           | purpose                                                              |
-//! |------------------|----------------------------------------------------------------------|
-//! | `authentication` | identifies the caller by token, password or certificate              |
-//! | `authorization`  | checks the method's requirement; handlers check permissions for keys |
-//! | `limited`        | checks the size and memory of requests and responses                 |
-//! | `admission`      | rejects calls for another cluster, on a learner, or without a leader |
+//! `etcd` and `tenure` hold the services of the two APIs, and `middleware` the layers in front of
+//! them. The other modules are gRPC's own services, and the parts of responses that all share.
 
-mod admission;
-mod audit;
-mod auth;
-mod authentication;
-mod authorization;
-mod cluster;
-mod elections;
+mod etcd;
 mod header;
 mod health;
-mod keys;
-mod kv;
-mod lease;
-mod limited;
-mod locks;
-mod maintenance;
-mod measured;
-mod methods;
-mod offloaded;
+mod middleware;
 mod reason;
 mod reflection;
-mod registry;
 mod reply;
-mod reserved;
-mod revisions;
-mod sessions;
 mod status;
 mod streams;
-mod v3election;
-mod v3lock;
-mod waiting;
-mod watch;
+mod tenure;
 
 use std::sync::Arc;
 
@@ -67,15 +40,17 @@ use crate::budget::Budget;
 use crate::checks::CheckResults;
 use crate::node::Node;
 use crate::transport::{ServiceEntry, Services};
-pub use admission::Admission;
-pub use audit::{AuditLayer, log_startup_change};
-pub use authentication::{AuthenticationLayer, Credentials, lacks_credentials};
+use etcd::{auth, cluster, election, kv, lease, lock, maintenance, watch};
 use header::Headers;
-pub use limited::{LimitedLayer, RequestLimits};
-pub use measured::MeasuredLayer;
-use offloaded::Offloaded;
+pub use middleware::audit::{AuditLayer, log_startup_change};
+pub use middleware::authentication::{AuthenticationLayer, Credentials, lacks_credentials};
+pub use middleware::limited::{LimitedLayer, RequestLimits};
+pub use middleware::measured::MeasuredLayer;
+use middleware::offloaded::Offloaded;
+pub use middleware::preconditions::Preconditions;
 pub use reason::{not_serving as not_serving_status, stopping as stopping_status};
 pub use reply::charged_body;
+use tenure::{elections, keys, locks, registry, revisions, sessions};
 
 /// Allowance on top of `--max-request-bytes` before a message is refused unread; etcd's value.
 const MESSAGE_OVERHEAD: usize = 512 << 10;
@@ -115,7 +90,7 @@ pub fn services(
     credentials: Credentials,
     checks: CheckResults,
     stopping: &Receiver<bool>,
-) -> Admission {
+) -> Preconditions {
     let headers = Headers::new(cluster.0, member.0, node.consensus.leadership(), node.members.learner_flag());
 
     let kv = kv_service(headers.clone(), node, limits);
@@ -131,8 +106,8 @@ pub fn services(
     };
     let elections = elections::ElectionsService::new(headers.clone(), node.local_store());
     let locks = locks::LocksService::new(headers.clone(), node.local_store(), limits.budget.clone());
-    let v3lock = v3lock::LockService { headers: headers.clone(), store: node.local_store() };
-    let v3election = v3election::ElectionService { headers: headers.clone(), store: node.local_store() };
+    let v3lock = lock::LockService { headers: headers.clone(), store: node.local_store() };
+    let v3election = election::ElectionService { headers: headers.clone(), store: node.local_store() };
     let keys = keys::KeysService { headers: headers.clone(), reader: node.reader.clone() };
     let registry = registry::RegistryService::new(
         headers.clone(),
@@ -182,12 +157,12 @@ pub fn services(
         ServiceEntry::lazy(reflection::V1ALPHA_NAME, || ServiceEntry::new(reflection::v1alpha_service())),
     ]);
 
-    admission(services, headers, node)
+    with_preconditions(services, headers, node)
 }
 
-fn admission(services: Services, headers: Headers, node: &Node) -> Admission {
+fn with_preconditions(services: Services, headers: Headers, node: &Node) -> Preconditions {
     let view = node.view.clone();
-    Admission::new(services, headers, move || view.machine().revision())
+    Preconditions::new(services, headers, move || view.machine().revision())
 }
 
 fn kv_service(headers: Headers, node: &Node, limits: &Limits) -> kv::KvService {

@@ -7,7 +7,7 @@
 //! | task | owns | input | output | bound | when full |
 //! |---|---|---|---|---|---|
 //! | `read_index` | waiting readers | readers | one confirmation for all | callers | next round |
-//! | `forwarding/sender` | the stream to the leader | pending proposals, leadership | batches | `admission` | refused earlier |
+//! | `forwarding/sender` | the stream to the leader | pending proposals, leadership | batches | `proposal_limit` | refused earlier |
 //! | `forwarding/leases` | unsent renewals | clients' renewals | one request at a time | callers | next request |
 //! | `leases/replication/broadcast` | streams to the voters | renewals, voters' state | one round to all voters | callers | next round |
 //! | `leases/expiry` | lease timers | leadership, deadlines, grants | expiry proposals | 500 per entry | next entry |
@@ -26,7 +26,6 @@
 //! | `members/clocks` | | timer, members' clocks | a warning per skewed clock | one call per member | |
 //! | `publish` in this file | | leadership | this member's name and URLs | once | retries |
 
-mod admission;
 mod authorizer;
 mod compactor;
 mod corruption_check;
@@ -38,6 +37,7 @@ mod leases;
 mod level;
 mod members;
 mod primitives;
+mod proposal_limit;
 mod quota;
 mod read_index;
 mod reader;

@@ -1,30 +1,30 @@
 //! Everything between a socket and the services: listening, accepting, the limits of HTTP, and what
 //! is added to a connection's bytes. The services themselves are passed in.
 //!
-//! | file        | what it does                                                           |
-//! |-------------|------------------------------------------------------------------------|
-//! | `net`       | the network between members, which a simulation replaces               |
-//! | `socket`    | TCP and Unix sockets of clients                                        |
-//! | `tls`       | TLS for clients and between members                                    |
-//! | `accept`    | waits after a failed `accept`, and warns once a minute                 |
-//! | `connection` | the origin of a request: its connection and its caller                |
-//! | `admission` | refuses clients while few file descriptors are left                    |
-//! | `traffic`   | counts the bytes of each connection                                    |
-//! | `authority` | repairs a header of older etcd clients                                 |
-//! | `limits`    | HTTP/1 and HTTP/2 limits, each with the client that needs it           |
-//! | `threads`   | serves connections on several threads                                  |
-//! | `requests`  | runs a connection's requests in its own task                           |
-//! | `intake`    | charges the headers and unread bytes of HTTP/2 requests                |
-//! | `turns`     | limits the time for which a connection keeps its thread                |
-//! | `deadline`  | ends a call whose `grpc-timeout` has passed                            |
-//! | `services`  | passes a gRPC call to the service that it names                        |
-//! | `staged`    | responds on a port before its services exist                           |
-//! | `held`      | delays the HTTP/2 handshake while the member starts                    |
+//! | file               | what it does                                                 |
+//! |--------------------|--------------------------------------------------------------|
+//! | `net`              | the network between members, which a simulation replaces     |
+//! | `socket`           | TCP and Unix sockets of clients                              |
+//! | `tls`              | TLS for clients and between members                          |
+//! | `accept`           | waits after a failed `accept`, and warns once a minute       |
+//! | `connection`       | the origin of a request: its connection and its caller       |
+//! | `connection_limit` | refuses clients while few file descriptors are left          |
+//! | `traffic`          | counts the bytes of each connection                          |
+//! | `authority`        | repairs a header of older etcd clients                       |
+//! | `limits`           | HTTP/1 and HTTP/2 limits, each with the client that needs it |
+//! | `threads`          | serves connections on several threads                        |
+//! | `requests`         | runs a connection's requests in its own task                 |
+//! | `intake`           | charges the headers and unread bytes of HTTP/2 requests      |
+//! | `turns`            | limits the time for which a connection keeps its thread      |
+//! | `deadline`         | ends a call whose `grpc-timeout` has passed                  |
+//! | `services`         | passes a gRPC call to the service that it names              |
+//! | `staged`           | responds on a port before its services exist                 |
+//! | `held`             | delays the HTTP/2 handshake while the member starts          |
 
 mod accept;
-mod admission;
 pub mod authority;
 mod connection;
+mod connection_limit;
 mod deadline;
 mod held;
 mod intake;
@@ -62,8 +62,8 @@ use tonic::transport::server::Connected;
 
 use crate::budget::{Client, RequestBudget};
 pub use accept::AcceptFailures;
-pub use admission::Admission;
 pub use connection::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
+pub use connection_limit::ConnectionLimit;
 pub use deadline::DeadlineLayer;
 pub use held::HeldHandshake;
 pub use intake::HEADER_BYTES;

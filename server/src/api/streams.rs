@@ -6,8 +6,8 @@ use futures::{Stream, StreamExt, stream};
 use tokio::sync::watch::Receiver;
 use tonic::Status;
 
-use super::admission::no_leader;
 use super::header::Headers;
+use super::middleware::preconditions::no_leader;
 
 pub type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 

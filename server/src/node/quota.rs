@@ -15,9 +15,9 @@ use tenure_proto::internal::command::Operation;
 use tenure_state::{Machine, Refusal};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::admission::LARGE_BYTES;
 use super::error::Error;
 use super::leases::command;
+use super::proposal_limit::LARGE_BYTES;
 use super::writer::Writer;
 use crate::raft::{Unavailable, View};
 

@@ -14,10 +14,10 @@ use tenure_state::{Position, Response, Revision, level};
 
 use tokio::sync::watch;
 
-use super::admission::{Admission, Admitted, Class};
 use super::error::Error;
 use super::forwarding::PendingProposals;
 use super::level::Gate;
+use super::proposal_limit::{Admitted, Class, ProposalLimit};
 use crate::raft::{Consensus, Deferred, Leadership, Reply, Reservation, Unavailable};
 
 /// Maximum delay of a deferrable command while no other arrives. It covers the time in which a
@@ -55,7 +55,7 @@ pub struct Writer {
     pending: Arc<PendingProposals>,
     limits: Limits,
     gate: Arc<Gate>,
-    admission: Arc<Admission>,
+    proposal_limit: Arc<ProposalLimit>,
     failures: Arc<AtomicU64>,
 }
 
@@ -67,14 +67,14 @@ impl Writer {
         gate: Gate,
     ) -> Writer {
         let leadership = consensus.leadership();
-        let admission = Arc::new(Admission::new(limits.in_flight_max, limits.in_flight_bytes_max));
+        let proposal_limit = Arc::new(ProposalLimit::new(limits.in_flight_max, limits.in_flight_bytes_max));
         Writer {
             consensus,
             leadership,
             pending,
             limits,
             gate: Arc::new(gate),
-            admission,
+            proposal_limit,
             failures: Arc::default(),
         }
     }
@@ -91,8 +91,10 @@ impl Writer {
             self.gate.check(required).await?;
             // A large proposal must first wait for room among the other large ones.
             if admitted.is_large() {
-                let entered =
-                    tokio::time::timeout(self.limits.timeout, self.admission.enter_window(&mut admitted));
+                let entered = tokio::time::timeout(
+                    self.limits.timeout,
+                    self.proposal_limit.enter_window(&mut admitted),
+                );
                 // Boxed, to keep the future of every small write small.
                 Box::pin(entered).await.map_err(|_| self.record_failure(Unavailable::TimedOut))?;
             }
@@ -128,7 +130,7 @@ impl Writer {
             return Err(Error::TooLarge);
         }
 
-        let admitted = self.admission.try_reserve(proposal.len(), || class)?;
+        let admitted = self.proposal_limit.try_reserve(proposal.len(), || class)?;
         Ok((proposal, admitted))
     }
 
@@ -137,7 +139,7 @@ impl Writer {
     pub async fn write_internal(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
-        let admitted = self.admission.reserve_unchecked(proposal.len());
+        let admitted = self.proposal_limit.reserve_unchecked(proposal.len());
         self.propose(proposal, admitted).await
     }
 
@@ -146,7 +148,7 @@ impl Writer {
         self.gate.check(level::required(&command)).await?;
         let trailer_bytes = 0;
         let proposal = Proposal::encode(command, trailer_bytes);
-        let admitted = self.admission.reserve_unchecked(proposal.len());
+        let admitted = self.proposal_limit.reserve_unchecked(proposal.len());
         let outcome = self.propose_locally(Proposal(proposal.into()), admitted).await;
         self.finish(outcome)
     }
@@ -171,7 +173,7 @@ impl Writer {
         let outcome = match self.propose_locally(proposal.clone(), admitted).await {
             // Leadership was lost before the command was appended, so it is safe to forward.
             Err(Unavailable::NoLeader) => {
-                let admitted = self.admission.reserve_unchecked(proposal.0.len());
+                let admitted = self.proposal_limit.reserve_unchecked(proposal.0.len());
                 self.forward(proposal.0.to_vec(), admitted).await
             }
             outcome => outcome,
@@ -206,7 +208,7 @@ impl Writer {
         let bytes = proposal.0.len();
         // Decoded only if the shared pool is full. The index 0 would only appear in an error.
         let class = || proposal.command(0).map_or(Class::Data, |(command, _)| Class::of(&command));
-        Ok(Box::new(self.admission.try_reserve(bytes, class)?))
+        Ok(Box::new(self.proposal_limit.try_reserve(bytes, class)?))
     }
 
     pub fn request_bytes_max(&self) -> usize {
@@ -215,7 +217,7 @@ impl Writer {
 
     /// Returns the number of proposals without a response.
     pub fn in_flight(&self) -> usize {
-        self.admission.in_flight()
+        self.proposal_limit.in_flight()
     }
 
     /// Returns the number of proposals that failed without a response since this member started.

@@ -25,7 +25,7 @@ use crate::transport::net::listener;
 use crate::transport::tls::{Acceptor, Schemes, TlsSocket};
 use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};
 use crate::transport::{
-    self, AcceptFailures, Admission, ClientListener, ClientSocket, ConnectionInfo, DeadlineLayer,
+    self, AcceptFailures, ClientListener, ClientSocket, ConnectionInfo, ConnectionLimit, DeadlineLayer,
     HeldHandshake, HttpLimits, ServingThreads, Staged,
 };
 
@@ -191,12 +191,12 @@ fn http_limits(config: &Config, meters: Requests) -> HttpLimits {
 /// use a reserved file descriptor.
 async fn accept_client(
     listener: &ClientListener,
-    admission: &mut Admission,
+    limit: &mut ConnectionLimit,
     failures: &mut AcceptFailures,
 ) -> ClientSocket {
     loop {
         match listener.accept().await {
-            Ok(socket) if admission.admits(&socket) => return socket,
+            Ok(socket) if limit.admits(&socket) => return socket,
             Ok(refused) => drop(refused),
             Err(error) => failures.back_off(&error).await,
         }
@@ -211,13 +211,13 @@ fn incoming(
     traffic: Arc<Traffic>,
     readiness: Option<Readiness>,
 ) -> impl Stream<Item = impl OpensConnection> + Send {
-    let state = (bound, AcceptFailures::new("a client's"), Admission::new(traffic.clone()));
-    futures::stream::unfold(state, move |(bound, mut failures, mut admission)| {
+    let state = (bound, AcceptFailures::new("a client's"), ConnectionLimit::new(traffic.clone()));
+    futures::stream::unfold(state, move |(bound, mut failures, mut limit)| {
         let traffic = traffic.clone();
         let readiness = readiness.clone();
         async move {
             let (socket, address) = loop {
-                let socket = accept_client(&bound.listener, &mut admission, &mut failures).await;
+                let socket = accept_client(&bound.listener, &mut limit, &mut failures).await;
                 let address = socket.address();
                 match socket.release() {
                     Ok(socket) => break (socket, address),
@@ -239,7 +239,7 @@ fn incoming(
                 };
                 Ok(HeldHandshake::new(AuthorityFix::new(CoalescedWrites::new(socket)), release))
             };
-            Some((open, (bound, failures, admission)))
+            Some((open, (bound, failures, limit)))
         }
     })
 }

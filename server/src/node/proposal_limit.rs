@@ -45,7 +45,7 @@ fn may_put(txn: &TxnRequest) -> bool {
     ops.any(|op| matches!(op.request, Some(Request::RequestPut(_) | Request::RequestTxn(_))))
 }
 
-pub(super) struct Admission {
+pub(super) struct ProposalLimit {
     count_max: usize,
     bytes_max: usize,
     shared: Arc<Pool>,
@@ -67,10 +67,10 @@ pub(super) struct Admitted {
     window: Option<OwnedSemaphorePermit>,
 }
 
-impl Admission {
-    pub fn new(count_max: usize, bytes_max: usize) -> Admission {
+impl ProposalLimit {
+    pub fn new(count_max: usize, bytes_max: usize) -> ProposalLimit {
         let window = Arc::new(Semaphore::new(WINDOW_BYTES));
-        Admission { count_max, bytes_max, shared: Arc::default(), reserved: Arc::default(), window }
+        ProposalLimit { count_max, bytes_max, shared: Arc::default(), reserved: Arc::default(), window }
     }
 
     /// Reserves capacity for a proposal, or fails with `Busy`. If the shared pool is full,
@@ -145,8 +145,8 @@ mod tests {
 
     #[test]
     fn full_shared_pool_still_admits_coordination_commands() {
-        let admission = Admission::new(10, 1_000);
-        let admit = |command: &Command| admission.try_reserve(10, || Class::of(command)).ok();
+        let limit = ProposalLimit::new(10, 1_000);
+        let admit = |command: &Command| limit.try_reserve(10, || Class::of(command)).ok();
         let put = by_client(Operation::Put(Default::default()));
         let put_in_txn = txn(Request::RequestPut(Default::default()));
 

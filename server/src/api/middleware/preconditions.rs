@@ -1,7 +1,7 @@
 //! Rejects calls that this member must not serve: a call for another cluster, any call on a learner,
 //! a call that requires a leader while there is none, and a call with an invalid API version.
 //!
-//! [`Admission`] wraps all services of the client port, behind the gateway and the multiplexer. It
+//! [`Preconditions`] wraps all services of the client port, behind the gateway and the multiplexer. It
 //! checks the cluster ID of every call, and the rest unless [`check`] lists an exception.
 
 use std::collections::BTreeMap;
@@ -18,8 +18,9 @@ use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::metadata::MetadataMap;
 
-use super::header::Headers;
-use super::{methods, reason};
+use super::methods;
+use crate::api::header::Headers;
+use crate::api::reason;
 use crate::runtime::on_demand::OnDemand;
 use crate::transport::Services;
 
@@ -28,9 +29,9 @@ static API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 static CLUSTER_ID: HeaderName = HeaderName::from_static("tenure-cluster-id");
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// The services of the client port, behind the admission check.
+/// The services of the client port, behind the check of preconditions.
 #[derive(Clone)]
-pub struct Admission {
+pub struct Preconditions {
     services: Services,
     shared: Arc<Shared>,
 }
@@ -42,15 +43,15 @@ struct Shared {
     methods: OnDemand<BTreeMap<String, MethodDescriptor>>,
 }
 
-impl Admission {
-    pub(super) fn new(
+impl Preconditions {
+    pub(in crate::api) fn new(
         services: Services,
         headers: Headers,
         revision: impl Fn() -> Revision + Send + Sync + 'static,
-    ) -> Admission {
+    ) -> Preconditions {
         let shared =
             Shared { headers, revision: Box::new(revision), methods: OnDemand::new(methods::by_path) };
-        Admission { services, shared: Arc::new(shared) }
+        Preconditions { services, shared: Arc::new(shared) }
     }
 
     /// Rejects a call that names another cluster. The ID 0 means that the client knows none yet.
@@ -88,7 +89,7 @@ impl Admission {
     }
 }
 
-impl Service<Request<Body>> for Admission {
+impl Service<Request<Body>> for Preconditions {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Response<Body>, Infallible>;
@@ -206,8 +207,8 @@ mod tests {
     }
 
     async fn call_learner(path: &str, body: Body) -> Code {
-        let mut admission = Admission::new(Services::new([]), leaderless_learner(), || Revision(1));
-        let response = admission.call(Request::post(path).body(body).unwrap()).await.unwrap();
+        let mut services = Preconditions::new(Services::new([]), leaderless_learner(), || Revision(1));
+        let response = services.call(Request::post(path).body(body).unwrap()).await.unwrap();
         Status::from_header_map(response.headers()).unwrap().code()
     }
 

@@ -28,7 +28,7 @@ pub use self::login::Credentials;
 use self::token_leases::TokenLeases;
 use super::audit::AuditedCall;
 use super::authorization::{self, Requirement};
-use super::status;
+use crate::api::status;
 use crate::credentials::{LastUse, Token};
 use crate::node::{Authorizer, Error, Node};
 use crate::raft::Unavailable;

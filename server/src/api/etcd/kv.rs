@@ -15,8 +15,10 @@ use tonic::codegen::http::HeaderName;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 
-use super::header::Headers;
-use super::{admission, authentication, reason, reply, reserved, status};
+use super::reserved;
+use crate::api::header::Headers;
+use crate::api::middleware::{authentication, preconditions};
+use crate::api::{reason, reply, status};
 use crate::budget::{Budget, Reservation};
 use crate::node::{Authorizer, Error, Quota, Read, Reader, Sweeper, Writer, Written};
 use crate::runtime::bulk;
@@ -121,7 +123,7 @@ async fn offload_if_large<T: Send + 'static>(
 impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        admission::check_range(metadata.as_ref(), &self.headers, request.serializable)?;
+        preconditions::check_range(metadata.as_ref(), &self.headers, request.serializable)?;
         let author = authentication::author_in(&extensions)?;
         check::range(&request).map_err(|refusal| status::from_refusal(&refusal))?;
 

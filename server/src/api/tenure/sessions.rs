@@ -17,10 +17,11 @@ use tenure_state::{Access, LeaseId, Machine, Revision};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::authorization::claims;
-use super::header::Headers;
-use super::streams::{self, ResponseStream};
-use super::{admission, authentication, reason, status};
+use crate::api::header::Headers;
+use crate::api::middleware::authorization::claims;
+use crate::api::middleware::{authentication, preconditions};
+use crate::api::streams::{self, ResponseStream};
+use crate::api::{reason, status};
 use crate::node::{LocalStore, Renewed};
 
 /// Maximum number of sessions in one `BeatRequest`.
@@ -73,7 +74,7 @@ impl Sessions for SessionService {
         &self,
         request: Request<Streaming<BeatRequest>>,
     ) -> Result<Response<Self::KeepAliveStream>, Status> {
-        let requires_leader = admission::requires_leader(request.metadata());
+        let requires_leader = preconditions::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
 
         let state = KeepAliveStream {

@@ -14,11 +14,12 @@ use tenure_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse
 use tenure_state::{CreateError, Fatal, Revision, WatchId, WatchSpec};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::audit::StreamAudit;
-use super::header::Headers;
-use super::reply::{self, Item};
-use super::streams::{self, ResponseStream};
-use super::{admission, authentication, status};
+use crate::api::header::Headers;
+use crate::api::middleware::audit::StreamAudit;
+use crate::api::middleware::{authentication, preconditions};
+use crate::api::reply::{self, Item};
+use crate::api::status;
+use crate::api::streams::{self, ResponseStream};
 use crate::metrics::Counter;
 use crate::node::{Error, Next, Node, View, WatchStream, Watches};
 
@@ -48,7 +49,7 @@ impl Watch for WatchService {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let requires_leader = admission::requires_leader(request.metadata());
+        let requires_leader = preconditions::requires_leader(request.metadata());
         // An invalid token does not fail the stream; each of its watchers is denied instead.
         let author =
             authentication::author(&request).unwrap_or_else(|_| authentication::invalid_token_author());

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     fn input_of(path: &str) -> MessageDescriptor {
-        crate::api::methods::by_path()[path].input()
+        crate::api::middleware::methods::by_path()[path].input()
     }
 
     #[test]

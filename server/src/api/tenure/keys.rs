@@ -6,8 +6,9 @@ use tenure_proto::tenure::v1::{LastChangesRequest, LastChangesResponse};
 use tenure_state::check;
 use tonic::{Request, Response, Status};
 
-use super::header::Headers;
-use super::{authentication, status};
+use crate::api::header::Headers;
+use crate::api::middleware::authentication;
+use crate::api::status;
 use crate::node::Reader;
 
 pub struct KeysService {

@@ -91,7 +91,7 @@ where
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let mut response = ready!(Pin::new(&mut self.future).poll(context))?;
         // Handlers return a placeholder for a large response. Swap in the real body.
-        super::reply::substitute(&mut response);
+        crate::api::reply::substitute(&mut response);
         Poll::Ready(Ok(responses::limit(response, self.budget.take())))
     }
 }

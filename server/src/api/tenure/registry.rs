@@ -19,11 +19,12 @@ use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::authorization::claims::{self, SERVICE};
-use super::header::Headers;
-use super::reason::from_error as to_status;
-use super::streams::{self, ResponseStream};
-use super::{admission, authentication, reason, reply, status};
+use crate::api::header::Headers;
+use crate::api::middleware::authorization::claims::{self, SERVICE};
+use crate::api::middleware::{authentication, preconditions};
+use crate::api::reason::from_error as to_status;
+use crate::api::streams::{self, ResponseStream};
+use crate::api::{reason, reply, status};
 use crate::budget::Budget;
 use crate::checks::{CheckResults, LATEST_MAX};
 use crate::node::{LocalStore, registry};
@@ -81,7 +82,7 @@ impl Registry for RegistryService {
         &self,
         request: Request<Streaming<HeartbeatRequest>>,
     ) -> Result<Response<Self::HeartbeatStream>, Status> {
-        let requires_leader = admission::requires_leader(request.metadata());
+        let requires_leader = preconditions::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
 
         let state = Some((self.clone(), author, request.into_inner()));
@@ -132,7 +133,7 @@ impl Registry for RegistryService {
         &self,
         request: Request<WatchInstancesRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let requires_leader = admission::requires_leader(request.metadata());
+        let requires_leader = preconditions::requires_leader(request.metadata());
         let coalesce = Duration::from_millis(u64::from(request.get_ref().coalesce_ms));
         let author = authentication::author(&request)?;
         let claims = read_claims(request.get_ref().services.as_ref());

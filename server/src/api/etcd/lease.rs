@@ -9,8 +9,9 @@ use tenure_state::LeaseId;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::header::Headers;
-use super::{admission, authentication, reply, status, streams};
+use crate::api::header::Headers;
+use crate::api::middleware::{authentication, preconditions};
+use crate::api::{reply, status, streams};
 use crate::budget::Budget;
 use crate::node::{Error, Leases, LocalStore, Quota, Renewed, View};
 
@@ -69,7 +70,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let requires_leader = admission::requires_leader(request.metadata());
+        let requires_leader = preconditions::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
 
         let state = KeepAliveStream {

@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use super::Audit;
 use super::methods::{self, AUTHENTICATE, Class};
 use super::request::{LOGGED_BYTES_MAX, Recording, Rendered};
-use crate::api::authentication::lacks_credentials;
+use crate::api::middleware::authentication::lacks_credentials;
 use crate::config::AuditedCalls;
 use crate::process::logging::AuditLog;
 use crate::transport::Caller;

@@ -5,22 +5,22 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::traffic::Traffic;
 use crate::metrics::Stopwatch;
 use crate::process::open_files;
-use crate::transport::traffic::Traffic;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Decides which connections a listener keeps.
-pub struct Admission {
+pub struct ConnectionLimit {
     traffic: Arc<Traffic>,
     last_warning: Option<Stopwatch>,
 }
 
-impl Admission {
+impl ConnectionLimit {
     /// Creates the check for one listener. `traffic` counts the refused connections.
-    pub fn new(traffic: Arc<Traffic>) -> Admission {
-        Admission { traffic, last_warning: None }
+    pub fn new(traffic: Arc<Traffic>) -> ConnectionLimit {
+        ConnectionLimit { traffic, last_warning: None }
     }
 
     /// Returns false if the connection uses a reserved file descriptor. The caller must then close

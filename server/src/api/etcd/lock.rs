@@ -7,10 +7,12 @@ use tenure_recipes::etcd::{line, line::Turn, lock};
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
-use super::authorization::claims;
-use super::header::Headers;
-use super::waiting::QueueGuard;
-use super::{authentication, reserved, status};
+use super::queue_entry::QueueGuard;
+use super::reserved;
+use crate::api::header::Headers;
+use crate::api::middleware::authentication;
+use crate::api::middleware::authorization::claims;
+use crate::api::status;
 use crate::node::LocalStore;
 
 pub struct LockService {

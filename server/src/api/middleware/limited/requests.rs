@@ -17,7 +17,8 @@ use tonic::codegen::http::{Request, Uri};
 
 use super::elements::{self, Fault};
 use super::{PREFIX_BYTES, message_length};
-use crate::api::{methods, reason, status};
+use crate::api::middleware::methods;
+use crate::api::{reason, status};
 use crate::budget::{Charge, FREE_BYTES};
 use crate::runtime::on_demand::OnDemand;
 

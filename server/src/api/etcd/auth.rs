@@ -13,9 +13,10 @@ use tenure_state::{AuthRefusal, level};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use super::authentication::login::{Credentials, password_status};
-use super::header::Headers;
-use super::{authentication, status};
+use crate::api::header::Headers;
+use crate::api::middleware::authentication;
+use crate::api::middleware::authentication::login::{Credentials, password_status};
+use crate::api::status;
 use crate::credentials::SignError;
 use crate::node::{Authorizer, View, Writer};
 use crate::raft::Unavailable;

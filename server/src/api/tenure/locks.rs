@@ -19,10 +19,11 @@ use tenure_recipes::lock::{self, LockRequest, Owner, Waited};
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
-use super::authorization::claims::{self, LOCK};
-use super::header::Headers;
-use super::streams::ResponseStream;
-use super::{authentication, reason, reply, status};
+use crate::api::header::Headers;
+use crate::api::middleware::authentication;
+use crate::api::middleware::authorization::claims::{self, LOCK};
+use crate::api::streams::ResponseStream;
+use crate::api::{reason, reply, status};
 use crate::budget::Budget;
 use crate::node::LocalStore;
 use pending::{Outcome, PendingAcquire};

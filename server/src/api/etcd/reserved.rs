@@ -13,7 +13,7 @@ use tenure_proto::etcdserverpb::{
 use tenure_recipes::Root;
 use tonic::Status;
 
-use super::reason;
+use crate::api::reason;
 
 /// The range of the reserved keys: the first key, and the end, which is excluded.
 static RESERVED: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| Root::server().below(&[]));

@@ -8,11 +8,13 @@ use tenure_recipes::etcd::line::{self, Turn};
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
-use super::authorization::claims;
-use super::header::Headers;
-use super::streams::{self, ResponseStream};
-use super::waiting::QueueGuard;
-use super::{admission, authentication, reserved, status};
+use super::queue_entry::QueueGuard;
+use super::reserved;
+use crate::api::header::Headers;
+use crate::api::middleware::authorization::claims;
+use crate::api::middleware::{authentication, preconditions};
+use crate::api::status;
+use crate::api::streams::{self, ResponseStream};
 use crate::node::LocalStore;
 
 pub struct ElectionService {
@@ -91,7 +93,7 @@ impl Election for ElectionService {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let requires_leader = admission::requires_leader(request.metadata());
+        let requires_leader = preconditions::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
         let name = request.into_inner().name;
         let claims = claims::to_read_queue(&name);

@@ -8,8 +8,9 @@ use tenure_state::Revision;
 use tenure_state::raise::{self, REQUESTED_MAX, Skip};
 use tonic::{Request, Response, Status};
 
-use super::header::Headers;
-use super::{authentication, status};
+use crate::api::header::Headers;
+use crate::api::middleware::authentication;
+use crate::api::status;
 use crate::node::{Members, Node, Writer};
 
 pub struct RevisionsService {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use serde_json::Value as Json;
 
-use crate::api::authorization::{self, Requirement};
+use crate::api::middleware::authorization::{self, Requirement};
 
 pub const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 

@@ -5,8 +5,8 @@ use tenure_proto::etcdserverpb::*;
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
-use super::header::Headers;
-use super::status;
+use crate::api::header::Headers;
+use crate::api::status;
 use crate::node::{Members, ReadIndex};
 use crate::process::readiness::Readiness;
 
@@ -32,7 +32,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<MemberListResponse>, Status> {
         if request.into_inner().linearizable {
             if let Some(message) = self.readiness.message() {
-                return Err(super::not_serving_status(message));
+                return Err(crate::api::not_serving_status(message));
             }
             self.read_index.confirm().await.map_err(|error| status::from_error(error.into()))?;
         }

@@ -17,10 +17,11 @@ use tenure_state::Revision;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
 
-use super::authorization::claims::{self, ELECTION};
-use super::header::Headers;
-use super::streams::{self, ResponseStream};
-use super::{admission, authentication, reason};
+use crate::api::header::Headers;
+use crate::api::middleware::authorization::claims::{self, ELECTION};
+use crate::api::middleware::{authentication, preconditions};
+use crate::api::reason;
+use crate::api::streams::{self, ResponseStream};
 use crate::node::LocalStore;
 use crate::runtime::offload::{self, Lane};
 
@@ -222,7 +223,7 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<Self::CampaignStream>, Status> {
-        let requires_leader = admission::requires_leader(request.metadata());
+        let requires_leader = preconditions::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
         let request = request.into_inner();
         if request.withdraw_on_disconnect && request.acquisition_id != 0 {
@@ -251,7 +252,7 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<ElectionObserveRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let requires_leader = admission::requires_leader(request.metadata());
+        let requires_leader = preconditions::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
         let claims = claims::to_read(ELECTION, &request.get_ref().name);
 
@@ -268,7 +269,7 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<TransferRequest>,
     ) -> Result<Response<Self::TransferStream>, Status> {
-        let requires_leader = admission::requires_leader(request.metadata());
+        let requires_leader = preconditions::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
 
         // Skipping the wait lets two leaders overlap, which only an administrator may choose.

@@ -20,8 +20,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
-use super::header::Headers;
-use super::{authentication, status};
+use crate::api::header::Headers;
+use crate::api::middleware::authentication;
+use crate::api::status;
 use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::Backups;
 use crate::node::{

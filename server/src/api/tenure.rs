@@ -1,0 +1,8 @@
+//! The services of the package `tenure.v1`.
+
+pub mod elections;
+pub mod keys;
+pub mod locks;
+pub mod registry;
+pub mod revisions;
+pub mod sessions;
