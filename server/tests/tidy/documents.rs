@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 use super::grammar::is_word;
 use super::workspace::numbered;
 
-/// Returns the files and folders that the first fenced block of the architecture page names.
-pub fn modules(page: &str) -> BTreeSet<&str> {
-    let block = page.split("```").nth(1).unwrap_or_default();
-    let is_module = |word: &&str| word.ends_with(".rs") || word.ends_with('/');
-    block.split_whitespace().filter(is_module).collect()
+/// Returns the cells of the first table under a heading, without its header and without backquotes.
+pub fn table<'a>(page: &'a str, heading: &str) -> Vec<Vec<&'a str>> {
+    let (_, section) = page.split_once(&format!("\n## {heading}\n")).expect("the heading exists");
+    let is_row = |line: &&str| line.starts_with('|');
+    let rows = section.lines().skip_while(|line| !is_row(line)).take_while(is_row).skip(2);
+    rows.map(|row| row.split('|').skip(1).map(|cell| cell.trim().trim_matches('`')).collect()).collect()
 }
 
 /// Returns the targets of Markdown links that stay within the repository, each with its line.

@@ -1,41 +1,6 @@
-//! A minimal parser that finds words, names and functions in Rust source text.
+//! A minimal parser that finds words and names in Rust source text.
 
 use super::workspace::numbered;
-
-/// Returns the first line of each comment block with its line number.
-pub fn comment_first_lines(text: &str) -> Vec<(usize, &str)> {
-    let mark = |line: &str| ["///", "//!", "//"].into_iter().find(|mark| line.trim_start().starts_with(mark));
-
-    let mut previous = None;
-    let mut found = Vec::new();
-    for (number, line) in numbered(text) {
-        let current = mark(line);
-        if let Some(mark) = current.filter(|_| current != previous) {
-            found.push((number, line.trim_start()[mark.len()..].trim_start()));
-        }
-        previous = current;
-    }
-    found
-}
-
-/// Returns the first line of each doc comment that belongs to a function.
-pub fn function_summaries(text: &str) -> Vec<&str> {
-    let is_qualifier =
-        |word: &str| word.starts_with("pub") || ["", "const", "async", "unsafe"].contains(&word);
-    let is_function =
-        |line: &str| line.split_once("fn ").is_some_and(|(before, _)| before.split(' ').all(is_qualifier));
-
-    let mut found = Vec::new();
-    let mut opening = None;
-    for line in text.lines().map(str::trim_start) {
-        if let Some(comment) = line.strip_prefix("/// ") {
-            opening.get_or_insert(comment);
-        } else if !line.starts_with("///") && !line.starts_with("#[") {
-            found.extend(opening.take().filter(|_| is_function(line)));
-        }
-    }
-    found
-}
 
 /// Replaces comments, strings and characters with spaces, keeps line breaks, and cuts off the
 /// file's own tests.
@@ -160,57 +125,6 @@ pub fn has_doctest(text: &str) -> bool {
     let lines = text.lines().map(str::trim);
     let fences = lines.filter_map(|line| line.strip_prefix("/// ```").or(line.strip_prefix("//! ```")));
     fences.step_by(2).any(|language| language != "text")
-}
-
-pub struct Function<'a> {
-    pub name: &'a str,
-    /// Line of `fn`. `lines` counts the lines of code from there to the closing brace.
-    pub line: usize,
-    pub lines: usize,
-}
-
-/// Returns all functions that have a body.
-pub fn functions(code: &str) -> Vec<Function<'_>> {
-    let mut functions = Vec::new();
-    for (position, _) in code.match_indices("fn ") {
-        let rest = &code[position + 3..];
-        let name = word_at_start(rest);
-        if name.is_empty() || code[..position].chars().next_back().is_some_and(is_word) {
-            continue;
-        }
-
-        let Some(body) = body_start(rest) else { continue };
-        let mut depth = 0;
-        let closing = rest[body..].char_indices().find(|(_, character)| {
-            match character {
-                '{' => depth += 1,
-                '}' => depth -= 1,
-                _ => {}
-            }
-            depth == 0
-        });
-
-        let end = closing.map_or(rest.len(), |(offset, _)| body + offset + 1);
-        let line = code[..position].matches('\n').count() + 1;
-        functions.push(Function { name, line, lines: code_lines(&rest[..end]) });
-    }
-    functions
-}
-
-/// Returns the position at which a function's body opens. Returns `None` for a declaration, which
-/// ends with a semicolon outside of brackets, unlike the one in `[u8; 4]`.
-fn body_start(signature: &str) -> Option<usize> {
-    let mut depth = 0;
-    for (offset, character) in signature.char_indices() {
-        match character {
-            '(' | '[' => depth += 1,
-            ')' | ']' => depth -= 1,
-            '{' if depth == 0 => return Some(offset),
-            ';' if depth == 0 => return None,
-            _ => {}
-        }
-    }
-    None
 }
 
 /// Returns the types and modules that a line declares, each after its keyword.

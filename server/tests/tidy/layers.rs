@@ -1,105 +1,23 @@
-//! The layers of crates and of the server's modules, and what each may use.
+//! Checks imports against the tables of crates and modules in ARCHITECTURE.md, and that libraries
+//! stay where they belong.
 
-/// All crates, with the workspace crates and the libraries in `LAYERED_LIBRARIES` that each may
-/// use. A new crate must be added here.
-pub const CRATES: &[(&str, &[&str])] = &[
-    ("proto", &[]),
-    ("server/units", &[]),
-    ("server/nss", &[]),
-    ("server/tls", &[]),
-    ("server/patches/base2histogram", &[]),
-    ("server/health", &["tenure-proto", "tenure-grpc", "tonic", "tokio"]),
-    ("proto/grpc", &["tenure-proto", "tonic", "tokio"]),
-    ("server/state", &["tenure-proto"]),
-    ("server/disk", &["tenure-state"]),
-    ("server/data", &["tenure-proto", "tenure-state", "tenure-disk", "tracing"]),
-    ("recipes", &["tenure-proto"]),
-    (
-        "server",
-        &[
-            "tenure-units",
-            "tenure-proto",
-            "tenure-recipes",
-            "tenure-grpc",
-            "tenure-state",
-            "tenure-disk",
-            "tenure-data",
-            "tenure-health",
-            "tenure-nss",
-            "tenure-tls",
-            "openraft",
-            "tonic",
-            "tokio",
-            "tracing",
-        ],
-    ),
-    ("server/sim", &["tenured", "tenure-proto", "tenure-state", "tenure-disk", "tenure-data", "tokio"]),
-    (
-        "clients/rust",
-        &["tenure-proto", "tenure-grpc", "tenure-recipes", "tenure-tls", "tonic", "tokio", "tracing"],
-    ),
-    (
-        "clients/cli",
-        &[
-            "tenure-units",
-            "tenure-proto",
-            "tenure-recipes",
-            "tenure-grpc",
-            "tenure-state",
-            "tenure-disk",
-            "tenure-data",
-            "tenure-health",
-            "tenure-nss",
-            "tenure-tls",
-            "tenure-client",
-            "tonic",
-            "tokio",
-        ],
-    ),
-    ("examples", &["tenure-client", "tokio"]),
-    ("bench", &["tenure-units", "tenure-proto", "tenure-grpc", "tokio"]),
-];
-pub const LAYERED_LIBRARIES: &[&str] = &["openraft", "tonic", "axum", "tokio", "tracing"];
+use std::collections::BTreeMap;
+
+use super::documents::table;
+use super::grammar::{imported_modules, lines_with_word};
+use super::workspace::{Violations, manifests, read, sources};
+
+const PAGE: &str = "server/ARCHITECTURE.md";
+
+/// Libraries that a crate may use only if the table of crates says so.
+const LAYERED_LIBRARIES: &[&str] = &["openraft", "tonic", "axum", "tokio", "tracing"];
 
 /// All dependencies that the pure crate may have. They give it no access to network, disk, clock,
 /// random numbers, threads or logs.
-pub const STATE_DEPENDENCIES: &[&str] = &["tenure-proto", "prost", "bytes", "hashbrown"];
-
-/// Top-level modules of the server with their layers, the lowest first. Each may import
-/// only modules of a lower layer.
-pub const MODULE_LAYERS: &[(&str, u8)] = &[
-    ("clock", 1),
-    ("metrics", 1),
-    ("ids", 1),
-    ("logging", 1),
-    ("on_demand", 1),
-    ("open_files", 1),
-    ("supervisor", 1),
-    ("readiness", 1),
-    ("planted", 2),
-    ("budget", 2),
-    ("config", 2),
-    ("simulation", 2),
-    ("background", 3),
-    ("bulk", 3),
-    ("transport", 4),
-    ("credentials", 5),
-    ("offload", 4),
-    ("peers", 5),
-    ("joining", 6),
-    ("raft", 7),
-    ("node", 8),
-    ("scrape", 9),
-    ("checks", 9),
-    ("api", 10),
-    ("dns", 11),
-    ("gateway", 11),
-    ("serve", 12),
-    ("main", 13),
-];
+const STATE_DEPENDENCIES: &[&str] = &["tenure-proto", "prost", "bytes", "hashbrown"];
 
 /// Libraries that only the listed modules may name, so that they can be replaced there.
-pub const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
+const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
     ("openraft", &["server/src/raft/"]),
     ("fjall", &["server/disk/src/store/"]),
     (
@@ -130,7 +48,7 @@ pub const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
 ];
 
 /// Parts of the standard library that the pure crate may not name.
-pub const IMPURE: &[&str] = &[
+const IMPURE: &[&str] = &[
     "HashMap",
     "HashSet",
     "std::time",
@@ -145,3 +63,107 @@ pub const IMPURE: &[&str] = &[
     "std::sync::mpsc",
     "RandomState",
 ];
+
+#[test]
+fn crates_depend_only_on_lower_layers() {
+    let mut violations =
+        Violations::new("move the shared code to a lower crate, or change the table in ARCHITECTURE.md");
+    let page = read(PAGE);
+    let rows = table(&page, "Crates");
+
+    for manifest in manifests() {
+        let Some(row) = rows.iter().find(|row| row[1].trim_end_matches('/') == manifest.folder) else {
+            violations.add(&manifest.path, 1, "the crate is not listed");
+            continue;
+        };
+        let is_allowed =
+            |name: &str| row[3].split(", ").any(|used| used == name.trim_start_matches("tenure-"));
+
+        for (dependency, (line, _)) in manifest.dependencies() {
+            let name = dependency.as_str();
+            let is_layered = name.starts_with("tenure") || LAYERED_LIBRARIES.contains(&name);
+            let is_pure = manifest.folder == "server/state";
+            if is_layered && !is_allowed(name) || is_pure && !STATE_DEPENDENCIES.contains(&name) {
+                violations.add(&manifest.path, line, &format!("may not depend on {name}"));
+            }
+        }
+    }
+
+    violations.assert_none();
+    assert_eq!(rows.len(), manifests().len(), "{PAGE} lists a crate that does not exist");
+}
+
+#[test]
+fn server_modules_import_only_lower_layers() {
+    assert_layers("server/src/", "Modules of the server");
+}
+
+#[test]
+fn client_modules_import_only_lower_layers() {
+    assert_layers("clients/rust/src/", "Modules of the Rust client");
+}
+
+/// Asserts that the table under `heading` lists exactly the modules of `folder`, and that each
+/// imports only those of lower layers.
+fn assert_layers(folder: &str, heading: &str) {
+    let mut violations = Violations::new(
+        "move shared code down, pass it in from above, or change the table in ARCHITECTURE.md",
+    );
+    let page = read(PAGE);
+    let layers: BTreeMap<&str, u8> =
+        table(&page, heading).iter().map(|row| (row[1], row[0].parse().unwrap())).collect();
+
+    let mut unseen = layers.clone();
+    for file in sources() {
+        let Some(path) = file.path.strip_prefix(folder).filter(|path| *path != "lib.rs") else { continue };
+        let module = path.split(['/', '.']).next().unwrap_or_default();
+        let Some(layer) = layers.get(module) else {
+            violations.add(&file.path, 1, &format!("module {module} is not listed"));
+            continue;
+        };
+        unseen.remove(module);
+
+        for (line, imported) in imported_modules(&file.code) {
+            if imported != module && layers.get(imported).is_none_or(|other| other >= layer) {
+                violations.add(&file.path, line, &format!("{module} must not import {imported}"));
+            }
+        }
+    }
+
+    violations.assert_none();
+    assert!(unseen.is_empty(), "{PAGE} lists modules that do not exist: {unseen:?}");
+}
+
+#[test]
+fn libraries_are_confined_to_their_modules() {
+    let mut violations = Violations::new("use the library through the module that wraps it");
+    for file in sources().iter().filter(|file| !file.is_test()) {
+        for (library, modules) in CONFINED_LIBRARIES.iter().filter(|(_, modules)| !file.is_in(modules)) {
+            for line in lines_with_word(&file.code, library) {
+                violations.add(
+                    &file.path,
+                    line,
+                    &format!("names {library}, which belongs to {}", modules.join(", ")),
+                );
+            }
+        }
+    }
+
+    violations.assert_none();
+}
+
+#[test]
+fn state_crate_uses_no_impure_apis() {
+    let mut violations = Violations::new(
+        "keep the crate deterministic: pass time and randomness in, return effects, and use ordered maps",
+    );
+    for file in sources().iter().filter(|file| file.path.starts_with("server/state/src/")) {
+        for word in IMPURE {
+            for line in lines_with_word(&file.code, word) {
+                violations.add(&file.path, line, &format!("names {word}"));
+            }
+        }
+    }
+
+    violations.assert_none();
+}

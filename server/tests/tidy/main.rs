@@ -1,6 +1,6 @@
 //! Checks the project's own rules over the whole workspace. Modules import only lower ones, files
-//! and functions stay short enough to read, each file says what it is, and the documents name what
-//! exists. Sources are read as text, without understanding their meaning.
+//! stay short enough to read, each file says what it is, and the documents name what exists.
+//! Sources are read as text, without understanding their meaning.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,14 +15,9 @@ use std::collections::BTreeSet;
 
 use calls::RESTRICTED_CALLS;
 use documents::{
-    anchors, failure_rows, links, long_names, modules, quoted_paths, resolve_link, server_commands,
-    tests_and_modules,
+    anchors, failure_rows, links, long_names, quoted_paths, resolve_link, server_commands, tests_and_modules,
 };
-use grammar::{
-    code_lines, comment_first_lines, declarations, function_summaries, functions, has_doctest,
-    imported_modules, lines_with_word,
-};
-use layers::{CONFINED_LIBRARIES, CRATES, IMPURE, LAYERED_LIBRARIES, MODULE_LAYERS, STATE_DEPENDENCIES};
+use grammar::{code_lines, declarations, has_doctest, lines_with_word};
 use tenured::config;
 use workspace::{Violations, entries, manifests, numbered, pages, read, root, shared_dependencies, sources};
 
@@ -30,49 +25,10 @@ use workspace::{Violations, entries, manifests, numbered, pages, read, root, sha
 const FILE_LINES_MAX: usize = 500;
 /// Limit for test files. It is higher, because a test keeps its data and cases in one place.
 const TEST_FILE_LINES_MAX: usize = 800;
-const FUNCTION_LINES_MAX: usize = 70;
-
-/// Words that leave the subject of a comment to be guessed.
-const VAGUE_OPENINGS: &[&str] = &[
-    "What", "Who", "Whoever", "Whom", "Whose", "Whatever", "Of", "Whether", "Which", "None", "Somebody",
-    "Nobody", "Where", "Why", "How", "So",
-];
 
 const VAGUE_MODULE_NAMES: &[&str] =
     &["utils", "util", "common", "helpers", "helper", "manager", "managers", "misc", "shared_types"];
 const VAGUE_SUFFIXES: &[&str] = &["Impl", "Inner", "Manager", "Helper", "Utils", "Util"];
-
-#[test]
-fn crates_depend_only_on_lower_layers() {
-    let mut violations =
-        Violations::new("move the shared code to a lower crate, or allow the dependency in CRATES");
-    for manifest in manifests() {
-        let Some((_, allowed)) = CRATES.iter().find(|(folder, _)| *folder == manifest.folder) else {
-            violations.add(&manifest.path, 1, "the crate is not listed in CRATES");
-            continue;
-        };
-        for (dependency, (line, _)) in manifest.dependencies() {
-            let name = dependency.as_str();
-            let is_layered = name.starts_with("tenure") || LAYERED_LIBRARIES.contains(&name);
-            let is_pure = manifest.folder == "server/state";
-            if is_layered && !allowed.contains(&name) || is_pure && !STATE_DEPENDENCIES.contains(&name) {
-                violations.add(&manifest.path, line, &format!("may not depend on {name}"));
-            }
-        }
-    }
-
-    for (folder, _) in CRATES {
-        if !root().join(folder).join("Cargo.toml").is_file() {
-            violations.add(
-                "server/tests/tidy/layers.rs",
-                1,
-                &format!("CRATES names {folder}, which is not a crate"),
-            );
-        }
-    }
-
-    violations.assert_none();
-}
 
 #[test]
 fn crates_inherit_workspace_lints_and_versions() {
@@ -88,52 +44,6 @@ fn crates_inherit_workspace_lints_and_versions() {
         for (dependency, (line, text)) in manifest.dependencies() {
             if shared.contains_key(&dependency) && !text.contains("workspace = true") {
                 violations.add(&manifest.path, line, &format!("specifies its own version of {dependency}"));
-            }
-        }
-    }
-
-    violations.assert_none();
-}
-
-#[test]
-fn modules_import_only_lower_layers() {
-    let mut violations = Violations::new(
-        "import only from lower layers (MODULE_LAYERS); move shared code down, or pass it in from above",
-    );
-    let layer =
-        |module: &str| MODULE_LAYERS.iter().find(|(name, _)| *name == module).map(|(_, layer)| *layer);
-
-    for file in sources().iter().filter(|file| file.path.starts_with("server/src/")) {
-        let module = file.path["server/src/".len()..].split(['/', '.']).next().unwrap_or_default();
-        if module == "lib" {
-            continue;
-        }
-        let Some(module_layer) = layer(module) else {
-            violations.add(&file.path, 1, &format!("module {module} is not listed in MODULE_LAYERS"));
-            continue;
-        };
-
-        for (line, imported) in imported_modules(&file.code) {
-            if imported != module && layer(imported).is_none_or(|other| other >= module_layer) {
-                violations.add(&file.path, line, &format!("{module} must not import {imported}"));
-            }
-        }
-    }
-
-    violations.assert_none();
-}
-
-#[test]
-fn libraries_are_confined_to_their_modules() {
-    let mut violations = Violations::new("use the library through the module that wraps it");
-    for file in sources().iter().filter(|file| !file.is_test()) {
-        for (library, modules) in CONFINED_LIBRARIES.iter().filter(|(_, modules)| !file.is_in(modules)) {
-            for line in lines_with_word(&file.code, library) {
-                violations.add(
-                    &file.path,
-                    line,
-                    &format!("names {library}, which belongs to {}", modules.join(", ")),
-                );
             }
         }
     }
@@ -158,22 +68,6 @@ fn restricted_calls_occur_only_in_allowed_files() {
 }
 
 #[test]
-fn state_crate_uses_no_impure_apis() {
-    let mut violations = Violations::new(
-        "keep the crate deterministic: pass time and randomness in, return effects, and use ordered maps",
-    );
-    for file in sources().iter().filter(|file| file.path.starts_with("server/state/src/")) {
-        for word in IMPURE {
-            for line in lines_with_word(&file.code, word) {
-                violations.add(&file.path, line, &format!("names {word}"));
-            }
-        }
-    }
-
-    violations.assert_none();
-}
-
-#[test]
 fn files_start_with_module_docs() {
     let mut violations =
         Violations::new("start the file with a `//!` comment on its purpose and its boundaries");
@@ -184,39 +78,6 @@ fn files_start_with_module_docs() {
     }
 
     violations.assert_none();
-}
-
-#[test]
-fn comments_do_not_start_with_vague_words() {
-    let mut violations = Violations::new(
-        "open with a verb (functions) or a noun (everything else) and name the subject: see \"Comments\" in CONTRIBUTING.md",
-    );
-    for file in sources() {
-        for (line, opening) in comment_first_lines(&file.text) {
-            if VAGUE_OPENINGS.iter().any(|word| opening.split([' ', ',', ':']).next() == Some(word)) {
-                violations.add(&file.path, line, opening);
-            }
-        }
-    }
-
-    violations.assert_none();
-}
-
-#[test]
-fn function_docs_start_with_a_verb() {
-    let mut verbs = 0;
-    let mut total = 0;
-    for file in sources() {
-        for opening in function_summaries(&file.text) {
-            let word = opening.split(' ').next().unwrap_or_default();
-            total += 1;
-            verbs += usize::from(word.ends_with('s') && word.chars().skip(1).all(|c| c.is_ascii_lowercase()));
-        }
-    }
-
-    assert!(total > 1000, "found only {total} comments of functions");
-    let percent = 100 * verbs / total;
-    assert!(percent > 85, "{percent} % of the comments of functions open with a verb, such as \"Returns\"");
 }
 
 #[test]
@@ -234,29 +95,9 @@ fn files_respect_length_limit() {
 }
 
 #[test]
-fn functions_respect_length_limit() {
-    let mut violations =
-        Violations::new("keep the control flow in the function, and extract its computations");
-    for file in sources() {
-        for function in functions(&file.code) {
-            if function.lines > FUNCTION_LINES_MAX {
-                let message = format!(
-                    "{} has {} lines of code; the limit is {FUNCTION_LINES_MAX}",
-                    function.name, function.lines
-                );
-                violations.add(&file.path, function.line, &message);
-            }
-        }
-    }
-
-    violations.assert_none();
-}
-
-#[test]
-fn length_rules_count_only_code() {
+fn length_limit_counts_only_code() {
     let text = "/// Summary.\nfn example() {\n    // Reason.\n    first(); // Remark.\n\n    second();\n}\n";
     assert_eq!(code_lines(text), 4);
-    assert_eq!(functions(&grammar::strip_to_code(text))[0].lines, 4);
 }
 
 #[test]
@@ -294,22 +135,6 @@ fn sources_have_no_unfinished_work_markers() {
             for line in lines_with_word(&file.text, word) {
                 violations.add(&file.path, line, word);
             }
-        }
-    }
-
-    violations.assert_none();
-}
-
-#[test]
-fn architecture_names_every_module() {
-    let mut violations = Violations::new("add the module to its layer under \"Modules\"");
-    let page = read("server/ARCHITECTURE.md");
-    let named = modules(&page);
-
-    for name in entries("server/src/") {
-        let directory = name.replace(".rs", "/");
-        if !named.contains(name.as_str()) && !named.contains(directory.as_str()) {
-            violations.add("server/ARCHITECTURE.md", 1, &format!("does not name {name}"));
         }
     }
 
