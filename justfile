@@ -83,7 +83,7 @@ cluster *flags:
 
 # Measures the server against an etcd, in turn; docs/performance.md says how to read the output.
 bench etcd="etcd" *flags:
-    cargo build --release
+    cargo build --release --package tenured --package tenure-bench
     target/release/tenure-bench compare --rounds 5 --duration 1500ms \
         --a '{{ etcd }} --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
         --b 'target/release/tenured --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
