@@ -40,7 +40,7 @@ fn check_format(name: &str) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/durability/released").join(name);
     let expected = fs::read_to_string(folder.join("expected.txt")).unwrap();
 
-    for archive in ["stopped.tar.xz", "killed.tar.xz"] {
+    for archive in ["stopped.tar.gz", "killed.tar.gz"] {
         let mut server = start_with(|launch| unpack(&folder.join(archive), launch));
         let client = Client::log_in(&server, &folder);
         assert_same_lines(&client.describe(), &expected, archive);
@@ -77,10 +77,10 @@ fn start_with(prepare: impl FnOnce(&Launch)) -> Server {
     Server::start_as(launch, home)
 }
 
-/// Unpacks a data directory. `build-essential` depends on `xz-utils`.
+/// Unpacks a data directory.
 fn unpack(archive: &Path, launch: &Launch) {
     let mut tar = Command::new("tar");
-    tar.args(["-x", "-J", "--no-same-owner", "-f"]).arg(archive);
+    tar.args(["-x", "-z", "--no-same-owner", "-f"]).arg(archive);
     let status = tar.current_dir(launch.data_dir.parent().unwrap()).status().unwrap();
     assert!(status.success(), "cannot unpack {}", archive.display());
 }

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 
 use crate::fixture::running::{Running, until};
-use crate::fixture::{Cluster, free_ports, run_ok, tenure};
+use crate::fixture::{Cluster, children, free_ports, run_ok, tenure};
 
 /// Starts three workers that ignore requests to stop: one in the background, one in another session
 /// whose parents have ended, and one that the command waits for.
@@ -99,8 +99,7 @@ fn descendants_exit_when_tenure_is_killed() {
 
     // The supervisor and the command are killed at the same moment.
     let running = job.start("supervisor", &["lock", "supervisor"]);
-    let parent = running.pid().as_raw_nonzero().to_string();
-    assert!(Command::new("pkill").args(["-KILL", "-P", &parent]).status().unwrap().success());
+    kill_process(supervisor_of(&running), Signal::KILL).unwrap();
     assert_eq!(running.wait_exit_code(), 128 + 9);
     assert!(job.workers_exited("supervisor"));
     job.cluster.stop();
@@ -248,9 +247,8 @@ impl Job {
 }
 
 fn supervisor_of(running: &Running) -> Pid {
-    let parent = running.pid().as_raw_nonzero().to_string();
-    let listed = Command::new("pgrep").args(["-P", &parent]).output().unwrap();
-    Pid::from_raw(String::from_utf8(listed.stdout).unwrap().trim().parse().unwrap()).unwrap()
+    let [supervisor] = children(running.pid())[..] else { panic!("expected exactly one child") };
+    supervisor
 }
 
 #[test]
