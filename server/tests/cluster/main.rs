@@ -1,11 +1,20 @@
-//! Tests replication, forwarding, membership changes and upgrades on clusters of real processes.
+//! Tests clusters of real processes: replication, forwarding, founding, membership changes, lost
+//! data, leader priorities, upgrades and rollbacks.
 
 #![allow(clippy::unwrap_used)]
 
 mod corruption_check;
 mod forwarding;
+mod founding;
+mod held_level;
 mod keepalives;
+mod lost_data;
 mod members;
+mod mixed_versions;
 mod new_cluster;
+mod priority;
 mod replication;
+mod rpcs;
+mod support;
 mod upgrade;
+mod wildcards;
