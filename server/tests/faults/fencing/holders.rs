@@ -211,11 +211,7 @@ impl Drop for Holder {
 
 fn start(config: &HolderConfig, namespace: Option<&str>, log: &Path) -> Child {
     let log = File::options().create(true).append(true).open(log).expect("the test directory is accessible");
-
-    // Other client libraries bring holders of their own.
-    let external = std::env::var_os("TENURE_HOLDERS").map(PathBuf::from);
-    let current_exe = || std::env::current_exe().expect("the test binary has a path");
-    let program = external.clone().unwrap_or_else(current_exe);
+    let program = std::env::current_exe().expect("the test binary has a path");
 
     // Each of these programs replaces itself with the next, so that the child's process ID is the
     // holder's.
@@ -227,9 +223,7 @@ fn start(config: &HolderConfig, namespace: Option<&str>, log: &Path) -> Child {
         }
         None => Command::new(program),
     };
-    if external.is_none() {
-        command.args(["--exact", holder::TEST_NAME, "--nocapture"]);
-    }
+    command.args(["--exact", holder::TEST_NAME, "--nocapture"]);
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
     command.env(holder::CONFIG_VARIABLE, config.encode());
 
