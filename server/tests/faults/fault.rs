@@ -6,6 +6,8 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
+use rustix::process::Signal;
+use tenure_harness::{Deadline, Server};
 
 use crate::cluster::{Cluster, Facility};
 use crate::network::{LinkFault, Network};
@@ -232,7 +234,7 @@ fn partition(network: &mut Network, left: &[usize], right: &[usize]) {
 
 async fn kill(cluster: &mut Cluster, victims: &[usize], duration: Duration) -> String {
     for &victim in victims {
-        cluster.members[victim].kill();
+        cluster.members[victim].server.kill();
     }
     tokio::time::sleep(duration).await;
 
@@ -258,7 +260,7 @@ async fn kill_majorities(
     while tokio::time::Instant::now() < deadline {
         let victims = (0..majority).map(|next| (first + next) % members);
         for victim in victims.clone() {
-            cluster.members[victim].kill();
+            cluster.members[victim].server.kill();
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..100))).await;
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(100..1_000))).await;
@@ -277,9 +279,9 @@ async fn kill_majorities(
 }
 
 async fn pause(cluster: &mut Cluster, victim: usize, duration: Duration) -> String {
-    cluster.members[victim].pause();
+    cluster.members[victim].server.freeze();
     tokio::time::sleep(duration).await;
-    cluster.members[victim].resume();
+    cluster.members[victim].server.resume();
     format!("{victim} stopped")
 }
 
@@ -308,7 +310,7 @@ async fn fill_disk(cluster: &mut Cluster, victim: usize, duration: Duration) -> 
 
     // A write that failed while the disk was full may end the member now or later.
     cluster.members[victim].may_exit = true;
-    let state = if cluster.members[victim].is_running() { "still running" } else { "exited" };
+    let state = if cluster.members[victim].server.is_running() { "still running" } else { "exited" };
     format!("disk of {victim} full: {state}")
 }
 
@@ -322,13 +324,27 @@ async fn shift_clock(cluster: &mut Cluster, victim: usize, seconds: i64, duratio
 async fn rolling_restart(cluster: &mut Cluster) -> String {
     let mut graceful = 0;
     for number in 0..cluster.members.len() {
-        graceful += usize::from(cluster.members[number].stop());
+        graceful += usize::from(stop_or_kill(&mut cluster.members[number].server));
         cluster.members[number].spawn();
         // The result is ignored: the check of all members after the fault reports a member that
         // does not serve.
         recovers(&mut cluster.members[number]).await;
     }
     format!("restarted one by one, {graceful} of {} gracefully", cluster.members.len())
+}
+
+/// Stops a server with SIGTERM, or kills it after 10 seconds. Returns true if SIGTERM was enough.
+fn stop_or_kill(server: &mut Server) -> bool {
+    server.signal(Signal::TERM);
+
+    let deadline = Deadline::after(Duration::from_secs(10));
+    while server.is_running() {
+        if !deadline.pause() {
+            server.kill();
+            return false;
+        }
+    }
+    true
 }
 
 async fn inject_several(cluster: &mut Cluster, leader: usize, follower: usize, duration: Duration) -> String {
@@ -342,12 +358,12 @@ async fn inject_several(cluster: &mut Cluster, leader: usize, follower: usize, d
     }
 
     tokio::time::sleep(duration / 3).await;
-    cluster.members[follower].kill();
+    cluster.members[follower].server.kill();
     tokio::time::sleep(duration / 3).await;
-    cluster.members[leader].pause();
+    cluster.members[leader].server.freeze();
     tokio::time::sleep(duration / 3).await;
 
-    cluster.members[leader].resume();
+    cluster.members[leader].server.resume();
     cluster.members[follower].spawn();
     network_of(cluster).heal();
     cluster.members[leader].shift_clock(0);

@@ -201,7 +201,7 @@ async fn compact(endpoint: &str) {
 }
 
 async fn read_set(cluster: &Cluster, set: usize) -> BTreeSet<String> {
-    let channel = connect(&cluster.members[0].endpoint).await.expect("the member is serving");
+    let channel = connect(&cluster.members[0].server.endpoint()).await.expect("the member is serving");
     let request = RangeRequest { key: holder::key(set).into(), ..RangeRequest::default() };
     let response = timeout(RESPONSE_TIMEOUT, KvClient::new(channel).range(request))
         .await

@@ -89,7 +89,7 @@ fn planted(bug: &str, members: usize) -> ClusterConfig {
         program: tokio::task::block_in_place(build),
         members,
         extra_hosts: 0,
-        environment: vec![("PLANTED_BUG".to_owned(), bug.to_owned())],
+        environment: vec![format!("PLANTED_BUG={bug}")],
     }
 }
 

@@ -38,11 +38,11 @@ pub async fn recovers(member: &mut Member) -> bool {
 
 async fn wait_until_serving(member: &mut Member, deadline: Instant) -> Result<i64, String> {
     loop {
-        if let Some(revision) = read(&member.endpoint).await {
+        if let Some(revision) = read(&member.server.endpoint()).await {
             return Ok(revision);
         }
 
-        if !member.is_running() {
+        if !member.server.is_running() {
             if !member.may_exit {
                 return Err("exited unexpectedly".to_owned());
             }

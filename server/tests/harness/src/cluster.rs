@@ -39,13 +39,21 @@ impl Cluster {
 
     /// Prepares the members of a new cluster without starting them.
     pub fn prepared(size: usize, extra_flags: &[&str]) -> Cluster {
+        Cluster::configured(size, |_, launch| {
+            launch.extra_flags = extra_flags.iter().map(ToString::to_string).collect();
+        })
+    }
+
+    /// Like [`prepared`](Cluster::prepared), but calls `configure` with each member's number and
+    /// settings before their peer URLs are collected.
+    pub fn configured(size: usize, mut configure: impl FnMut(usize, &mut Launch)) -> Cluster {
         let dirs: Vec<_> =
             (0..size).map(|_| tempfile::tempdir().expect("cannot create a temporary directory")).collect();
         let mut launches: Vec<Launch> =
             dirs.iter().map(|dir| Launch::single_member(Launch::program_under_test(), dir.path())).collect();
         for (number, launch) in launches.iter_mut().enumerate() {
             launch.name = format!("m{number}");
-            launch.extra_flags = extra_flags.iter().map(ToString::to_string).collect();
+            configure(number, launch);
         }
 
         let peers = launches.iter().map(|launch| format!("{}={}", launch.name, launch.peer_url()));

@@ -1,8 +1,10 @@
-//! A server process with its own loopback ports and directory. It can be stopped with SIGTERM,
-//! killed, and restarted on the same directory. Its log is printed if the test fails.
+//! A server process with its own ports and directory. It can be stopped with SIGTERM, killed,
+//! and restarted on the same directory. Its log is printed if the test fails.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Write;
+use std::net::Ipv4Addr;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -24,7 +26,11 @@ const LOG_TAIL_BYTES: usize = 6 * 1024;
 #[derive(Clone)]
 pub struct Launch {
     pub program: PathBuf,
+    /// Command line that precedes the program's, such as `env NAME=value`. It must replace itself
+    /// with the program, so that signals reach the server.
+    pub wrapper: Vec<String>,
     pub data_dir: PathBuf,
+    pub host: Ipv4Addr,
     pub client_port: u16,
     pub peer_port: u16,
     pub name: String,
@@ -74,7 +80,9 @@ impl Launch {
         let peer_port = free_port();
         Launch {
             program,
+            wrapper: Vec::new(),
             data_dir: dir.join("data"),
+            host: Ipv4Addr::LOCALHOST,
             client_port,
             peer_port,
             name: "default".to_owned(),
@@ -84,11 +92,11 @@ impl Launch {
     }
 
     pub fn endpoint(&self) -> String {
-        format!("http://127.0.0.1:{}", self.client_port)
+        format!("http://{}:{}", self.host, self.client_port)
     }
 
     pub fn peer_url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.peer_port)
+        format!("http://{}:{}", self.host, self.peer_port)
     }
 
     pub fn arguments(&self) -> Vec<String> {
@@ -109,6 +117,13 @@ impl Launch {
         .collect();
         arguments.extend(self.extra_flags.iter().cloned());
         arguments
+    }
+
+    fn command(&self) -> Command {
+        let mut words = self.wrapper.iter().map(OsStr::new).chain([self.program.as_os_str()]);
+        let mut command = Command::new(words.next().expect("there is at least the program"));
+        command.args(words).args(self.arguments());
+        command
     }
 }
 
@@ -148,15 +163,16 @@ impl Server {
 
     /// Starts the stopped server without waiting.
     pub fn spawn(&mut self) {
-        assert!(self.child.is_none(), "the server is already running");
+        assert!(!self.is_running(), "the server is already running");
 
         let log =
             File::options().create(true).append(true).open(&self.log).expect("cannot open the server log");
         self.log_offset = log.metadata().expect("cannot read the size of the server log").len() as usize;
         let stdout = log.try_clone().expect("cannot duplicate the log's file descriptor");
 
-        let child = Command::new(&self.launch.program)
-            .args(self.launch.arguments())
+        let child = self
+            .launch
+            .command()
             .stdin(Stdio::null())
             .stdout(stdout)
             .stderr(log)
