@@ -4,7 +4,7 @@ use prost::Message;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::watch_client::WatchClient;
 use tenure_grpc::tenure_v1::registry_client::RegistryClient;
-use tenure_harness::{Launch, Server};
+use tenure_harness::Server;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::*;
@@ -26,10 +26,7 @@ async fn connect(server: &Server) -> Channel {
 
 /// Starts a server with [`KEYS`] keys, most of whose values are on disk only.
 async fn start_filled_server() -> (Server, KvClient<Channel>) {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    launch.extra_flags.push("--value-cache-bytes=1MiB".into());
-    let server = Server::start_as(launch, home);
+    let server = Server::start_with(&["--value-cache-bytes=1MiB"]);
 
     let mut kv = KvClient::new(connect(&server).await);
     for first in (0..KEYS).step_by(100) {

@@ -10,8 +10,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
-use tempfile::TempDir;
-use tenure_harness::{Cluster, Deadline, Launch, Server, free_port};
+use tenure_harness::{Cluster, Deadline, Server, free_port};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -100,12 +99,9 @@ fn start() -> (Server, u16) {
 
 /// Starts a member that serves DNS, and returns it with its DNS port.
 fn start_with(flags: &[&str]) -> (Server, u16) {
-    let home = TempDir::new().unwrap();
     let port = free_port();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{port}"));
-    launch.extra_flags.extend(flags.iter().map(ToString::to_string));
-    (Server::start_as(launch, home), port)
+    let listen = format!("--listen-dns=127.0.0.1:{port}");
+    (Server::start_with(&[&[listen.as_str()], flags].concat()), port)
 }
 
 fn post(port: u16, path: &str, body: &Value) -> Value {
@@ -278,12 +274,7 @@ fn member_without_quorum_serves_dns_even_after_a_restart() {
     let mut cluster = Cluster::prepared(3, &[]);
     let dns_port = free_port();
     cluster.members[0].launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
-    for member in &mut cluster.members {
-        member.spawn();
-    }
-    for member in &mut cluster.members {
-        member.wait_until_ready();
-    }
+    cluster.start_all();
 
     register(cluster.members[0].launch.client_port, "web-1", "10.0.0.1", &json!({}));
     cluster.members[1].kill();

@@ -161,8 +161,7 @@ async fn members_survive_the_extremes_of_every_field() {
 /// Kills and restarts all members, and waits until they report the same hash.
 fn restart_and_compare(cluster: &mut Cluster, members: &[Member]) {
     cluster.members.iter_mut().for_each(|member| member.kill());
-    cluster.members.iter_mut().for_each(|member| member.spawn());
-    cluster.members.iter_mut().for_each(|member| member.wait_until_ready());
+    cluster.start_all();
 
     let root = Users::login(&members[0], "root");
     eventually("equal hashes", Duration::from_secs(60), || {

@@ -242,8 +242,7 @@ async fn member_that_reaches_no_target_does_not_fail_checks() {
     // The first member may connect to nothing here, as if it were cut off.
     let mut cluster = Cluster::prepared(3, &[ALLOW_LOOPBACK]);
     cluster.members[0].launch.extra_flags = vec!["--check-networks=192.0.2.0/24".into()];
-    cluster.members.iter_mut().for_each(tenure_harness::Server::spawn);
-    cluster.members.iter_mut().for_each(tenure_harness::Server::wait_until_ready);
+    cluster.start_all();
 
     let mut client = client(&cluster, 1).await;
     set_check(&mut client, 1).await;

@@ -7,7 +7,7 @@ use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
-use tenure_harness::{Cluster, Deadline, Launch, Server};
+use tenure_harness::{Cluster, Deadline, Server};
 use tenure_proto::etcdserverpb::{PutRequest, RangeRequest, StatusRequest};
 use tenure_proto::tenure::v1::acquire_lock_response::Outcome;
 use tenure_proto::tenure::v1::{
@@ -120,9 +120,8 @@ async fn locks_work_during_upgrade_from_earlier_release() {
     let current = cluster.members[0].launch.program.clone();
     for member in &mut cluster.members {
         member.launch.program = earlier.clone().into();
-        member.spawn();
     }
-    cluster.members.iter_mut().for_each(Server::wait_until_ready);
+    cluster.start_all();
 
     for member in 0..3 {
         churn(&Client::connect(cluster.members[member].endpoint()).await, 200).await;
@@ -137,10 +136,7 @@ async fn locks_work_during_upgrade_from_earlier_release() {
 
 #[tokio::test]
 async fn full_store_allows_renewal_release_and_close() {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    launch.extra_flags = FLAGS.map(str::to_owned).to_vec();
-    let server = Server::start_as(launch, home);
+    let server = Server::start_with(&FLAGS);
 
     let holder = Client::connect(server.endpoint()).await;
     let waiter = Client::connect(server.endpoint()).await;

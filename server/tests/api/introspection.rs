@@ -2,13 +2,12 @@
 //! as `grpc_health_probe` and `grpcurl` use them, and the readiness notification for systemd.
 
 use std::os::unix::net::UnixDatagram;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use prost::Message;
 use prost_reflect::{DescriptorPool, prost_types::FileDescriptorProto};
 use tenure_grpc::health::health_client::HealthClient;
-use tenure_harness::{Launch, Server};
+use tenure_harness::Server;
 use tenure_proto::health::HealthCheckRequest;
 use tenure_proto::health::health_check_response::ServingStatus;
 use tonic::transport::Channel;
@@ -107,20 +106,12 @@ fn systemd_is_notified_of_readiness() {
     let systemd = UnixDatagram::bind(&socket).unwrap();
     systemd.set_read_timeout(Some(TIMEOUT)).unwrap();
 
-    let launch = Launch::single_member(Launch::program_under_test(), home.path());
-    let mut child = Command::new(&launch.program)
-        .args(launch.arguments())
-        .env("NOTIFY_SOCKET", &socket)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+    let wrapper = vec!["env".to_owned(), format!("NOTIFY_SOCKET={}", socket.display())];
+    let _server = Server::start_configured(|launch| launch.wrapper = wrapper);
 
     let mut message = [0; 64];
-    let received = systemd.recv(&mut message);
-    child.kill().unwrap();
-    child.wait().unwrap();
-    assert_eq!(&message[..received.unwrap()], b"READY=1");
+    let length = systemd.recv(&mut message).unwrap();
+    assert_eq!(&message[..length], b"READY=1");
 }
 
 enum FileQuery<'a> {

@@ -20,13 +20,6 @@ use tenure_proto::etcdserverpb::{
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-fn start_with(flags: &[&str]) -> Server {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    launch.extra_flags = flags.iter().map(ToString::to_string).collect();
-    Server::start_as(launch, home)
-}
-
 async fn connect(server: &Server) -> KvClient<Channel> {
     KvClient::connect(server.endpoint()).await.unwrap()
 }
@@ -51,7 +44,7 @@ fn code_and_message(status: &Status) -> (Code, &str) {
 
 #[tokio::test]
 async fn oversized_request_is_rejected_without_effect() {
-    let server = start_with(&[]);
+    let server = Server::start();
     let mut kv = connect(&server).await;
     let before = revision(&mut kv).await;
 
@@ -72,7 +65,7 @@ async fn oversized_request_is_rejected_without_effect() {
 #[tokio::test]
 async fn txn_operation_limit_defaults_to_128_and_is_configurable() {
     let txn = |count| TxnRequest { success: operations(count), ..Default::default() };
-    let server = start_with(&[]);
+    let server = Server::start();
     let mut kv = connect(&server).await;
     kv.txn(txn(128)).await.unwrap();
     let error = kv.txn(txn(129)).await.unwrap_err();
@@ -81,14 +74,14 @@ async fn txn_operation_limit_defaults_to_128_and_is_configurable() {
         (Code::InvalidArgument, "etcdserver: too many operations in txn request")
     );
 
-    let server = start_with(&["--max-txn-ops=200"]);
+    let server = Server::start_with(&["--max-txn-ops=200"]);
     connect(&server).await.txn(txn(200)).await.unwrap();
 }
 
 #[tokio::test]
 async fn full_store_rejects_growth_and_recovers_after_compaction() {
     const NO_SPACE: (Code, &str) = (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
-    let server = start_with(&["--quota-backend-bytes=1000000"]);
+    let server = Server::start_with(&["--quota-backend-bytes=1000000"]);
     let mut kv = connect(&server).await;
     let mut maintenance = MaintenanceClient::connect(server.endpoint()).await.unwrap();
     let mut lease = LeaseClient::connect(server.endpoint()).await.unwrap();
@@ -131,7 +124,7 @@ async fn full_store_rejects_growth_and_recovers_after_compaction() {
 #[tokio::test]
 async fn concurrent_puts_do_not_overrun_the_quota() {
     const QUOTA_BYTES: i64 = 2_000_000;
-    let server = start_with(&[&format!("--quota-backend-bytes={QUOTA_BYTES}")]);
+    let server = Server::start_with(&[&format!("--quota-backend-bytes={QUOTA_BYTES}")]);
     let kv = connect(&server).await;
 
     let puts = (0..1_000).map(|number| {
@@ -147,7 +140,7 @@ async fn concurrent_puts_do_not_overrun_the_quota() {
 
 #[tokio::test]
 async fn mass_cancellation_does_not_affect_other_requests() {
-    let server = start_with(&[]);
+    let server = Server::start();
     let read = || RangeRequest { key: "a".into(), ..Default::default() };
 
     // The peer port runs the same code, and calls on it are cancelled as well. It does not offer
@@ -177,7 +170,7 @@ async fn mass_cancellation_does_not_affect_other_requests() {
 
 #[tokio::test]
 async fn large_headers_are_accepted() {
-    let server = start_with(&[]);
+    let server = Server::start();
     let mut request = Request::new(RangeRequest { key: "a".into(), ..Default::default() });
     request.metadata_mut().insert("baggage", "b".repeat(100_000).parse().unwrap());
     connect(&server).await.range(request).await.unwrap();
@@ -205,7 +198,7 @@ fn data_on_finished_streams_does_not_close_the_connection() {
         frame
     };
 
-    let server = start_with(&[]);
+    let server = Server::start();
     let mut connection = TcpStream::connect(("127.0.0.1", server.launch.client_port)).unwrap();
     connection.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let mut reader = connection.try_clone().unwrap();
@@ -240,14 +233,8 @@ fn data_on_finished_streams_does_not_close_the_connection() {
 
 /// Starts a server with a limit for open files and connections.
 fn start_with_file_limit(files_max: u32) -> Server {
-    let home = tempfile::tempdir().unwrap();
-    // A shell sets the limit and then replaces itself with the server.
-    let program = home.path().join("limited");
-    let server = Launch::program_under_test();
-    let script = format!("#!/bin/sh\nulimit -n {files_max}\nexec '{}' \"$@\"\n", server.display());
-    tenure_harness::write_script(&program, &script);
-    let launch = Launch::single_member(program, home.path());
-    Server::start_as(launch, home)
+    let script = format!("ulimit -n {files_max}; exec \"$@\"");
+    Server::start_configured(|launch| launch.wrapper = ["sh", "-c", &script, "sh"].map(String::from).into())
 }
 
 /// Returns true if the server has closed this idle connection.
@@ -290,7 +277,7 @@ async fn client_connections_leave_file_descriptors_for_storage() {
 #[test]
 fn idle_connections_have_tcp_keepalive() {
     const KEEPALIVE_TIMER: &str = "02";
-    let server = start_with(&[]);
+    let server = Server::start();
     for port in [server.launch.client_port, server.launch.peer_port] {
         let _idle = TcpStream::connect(("127.0.0.1", port)).unwrap();
         eventually("the server's side has a timer of 15 s", Duration::from_secs(30), || {
@@ -351,7 +338,7 @@ fn systemd_unit_allows_required_system_calls() {
 
 #[tokio::test]
 async fn name_that_the_store_cannot_hold_is_refused_before_it_is_proposed() {
-    let mut server = start_with(&[]);
+    let mut server = Server::start();
     let mut auth = AuthClient::connect(server.endpoint()).await.unwrap();
     let mut maintenance = MaintenanceClient::connect(server.endpoint()).await.unwrap();
     let mut log_index = async || maintenance.status(StatusRequest {}).await.unwrap().into_inner().raft_index;

@@ -10,7 +10,7 @@ use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::registry_client::RegistryClient;
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
-use tenure_harness::{Cluster, Launch, Server, eventually, get};
+use tenure_harness::{Cluster, Server, eventually, get};
 use tenure_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest,
 };
@@ -253,11 +253,8 @@ fn http_put(port: u16) -> (String, String) {
 
 #[tokio::test]
 async fn slow_requests_are_logged() {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    let thresholds = ["--warning-apply-duration", "0s", "--warning-unary-request-duration", "0s"];
-    launch.extra_flags.extend(thresholds.map(str::to_owned));
-    let server = Server::start_as(launch, home);
+    let server =
+        Server::start_with(&["--warning-apply-duration", "0s", "--warning-unary-request-duration", "0s"]);
 
     let mut kv = KvClient::connect(server.endpoint()).await.unwrap();
     kv.put(PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
@@ -399,11 +396,8 @@ async fn removed_member_is_no_known_peer_even_if_it_never_connected() {
 
 #[test]
 fn metrics_can_be_served_on_a_separate_address() {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
     let port = tenure_harness::free_port();
-    launch.extra_flags = vec![format!("--listen-metrics-urls=http://127.0.0.1:{port}")];
-    let server = Server::start_as(launch, home);
+    let server = Server::start_with(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
 
     assert!(!server.log().contains("listen-metrics-urls"), "the flag causes no warning");
     assert_eq!(Page::fetch(port).value("etcd_server_has_leader"), 1.0);

@@ -105,8 +105,7 @@ async fn peer_ca_rotates_on_a_running_cluster() {
         ]);
     }
     trust(&[&old]);
-    cluster.members.iter_mut().for_each(Server::spawn);
-    cluster.members.iter_mut().for_each(Server::wait_until_ready);
+    cluster.start_all();
 
     let reconnect = async |cluster: &mut Cluster| {
         cluster.members[0].stop();

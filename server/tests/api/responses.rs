@@ -10,7 +10,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
-use tenure_harness::{Launch, Server, http};
+use tenure_harness::{Server, http};
 use tenure_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_tungstenite::WebSocketStream;
@@ -30,10 +30,7 @@ fn value(key: u8) -> Bytes {
 }
 
 async fn start(flag: &str) -> Server {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    launch.extra_flags.push(flag.to_owned());
-    let server = Server::start_as(launch, home);
+    let server = Server::start_with(&[flag]);
 
     let mut kv = connect(&server).await;
     for key in 0..KEYS {

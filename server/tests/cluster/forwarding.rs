@@ -326,12 +326,7 @@ async fn lose_and_regain_quorum(cluster: &mut Cluster, survivor: usize) {
     }
     assert_serves_without_quorum(&mut client, &mut watch).await;
 
-    for member in others {
-        cluster.members[member].spawn();
-    }
-    for member in others {
-        cluster.members[member].wait_until_ready();
-    }
+    cluster.start_members(&others);
 
     let revision = client.put("after", 0).await.unwrap();
     assert_eq!(client.keep_alive(id).await.unwrap(), TTL_S, "the lease survives the outage");

@@ -3,12 +3,12 @@
 use serde_json::json;
 use tenure_harness::{Cluster, free_port, get};
 
-use super::support::{WAITING, call, start, wait_for_log};
+use super::support::{WAITING, call, wait_for_log};
 
 #[test]
 fn new_cluster_enables_all_features_before_last_member_joins() {
     let mut cluster = Cluster::prepared(3, &[]);
-    start(&mut cluster, &[0, 1]);
+    cluster.start_members(&[0, 1]);
     call(&cluster.members[0], "/v3/auth/role/add", &json!({"name": "shop"}));
     let session = call(&cluster.members[0], "/v1/sessions/open", &json!({"ttl": 60}));
     assert_eq!(session["tracks_acquisitions"], true, "{session}");
@@ -34,7 +34,7 @@ fn waiting_founder_logs_missing_peers_and_serves_probes() {
     founder.stop();
     assert!(founder.log().contains("received SIGTERM"));
 
-    start(&mut cluster, &[0, 1]);
+    cluster.start_members(&[0, 1]);
 }
 
 #[test]

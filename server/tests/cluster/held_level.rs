@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::mixed_versions::{assert_same_data, earlier_release, known_level, level_of_log};
 use super::rpcs::call_all;
 use super::support::{
-    TIMEOUT, add_member, call, has_key, start, wait_for_any_log, wait_for_level, wait_for_log, write_key,
+    TIMEOUT, add_member, call, has_key, wait_for_any_log, wait_for_level, wait_for_log, write_key,
 };
 
 const HELD: u32 = LATEST - 1;
@@ -56,7 +56,7 @@ async fn move_leader(cluster: &Cluster, member: usize) {
 async fn max_feature_level_on_one_member_limits_the_cluster_until_removed() {
     let mut cluster = Cluster::prepared(2, &[]);
     cluster.members[0].launch.extra_flags.push(limit_flag(HELD));
-    start(&mut cluster, &[0, 1]);
+    cluster.start_members(&[0, 1]);
     wait_for_level(&cluster, HELD);
 
     move_leader(&cluster, 1).await;
@@ -199,7 +199,7 @@ fn replace_last_member(cluster: &mut Cluster) {
 async fn upgrade_with_max_feature_level_rolls_back_to_earlier_release_under_load() {
     let mut cluster = Cluster::prepared(3, &BUSY_FLAGS);
     cluster.members.iter_mut().for_each(|member| member.launch.program = earlier_release());
-    start(&mut cluster, &[0, 1, 2]);
+    cluster.start_all();
     let level = known_level(&cluster).await;
     if level > 0 {
         wait_for_level(&cluster, level);

@@ -182,10 +182,7 @@ async fn keepalive_returns_ttl_or_unavailable_during_leader_faults() {
     cluster.members[first].kill();
     cluster.members[second].kill();
     callers.wait_for_errors().await;
-    cluster.members[first].spawn();
-    cluster.members[second].spawn();
-    cluster.members[first].wait_until_ready();
-    cluster.members[second].wait_until_ready();
+    cluster.start_members(&[first, second]);
     callers.wait_for_renewals().await;
 
     for member in 0..3 {

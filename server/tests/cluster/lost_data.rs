@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 use tenure_harness::{Cluster, Server};
 
-use super::support::{WAITING, add_member, call, has_key, start, wait_for_log, write_key};
+use super::support::{WAITING, add_member, call, has_key, wait_for_log, write_key};
 
 fn wipe(member: &mut Server) {
     member.kill();
@@ -75,14 +75,14 @@ fn wiped_minority_is_refused_until_data_is_restored() {
         assert_refused(member);
         member.launch.data_dir.set_extension("");
     }
-    start(&mut cluster, &[0, 1]);
+    cluster.start_members(&[0, 1]);
     assert!(has_key(&cluster.members[0]));
 }
 
 #[test]
 fn peer_that_has_applied_nothing_refuses_a_wiped_member() {
     let mut cluster = Cluster::prepared(3, &[]);
-    start(&mut cluster, &[0, 1]);
+    cluster.start_members(&[0, 1]);
     cluster.members[0].kill();
     wipe(&mut cluster.members[1]);
 
@@ -119,7 +119,7 @@ fn wiped_majority_stops_when_intact_member_returns() {
     write_key(&cluster.members[0]);
     cluster.members[0].stop();
     cluster.members[1..].iter_mut().for_each(wipe);
-    start(&mut cluster, &[1, 2]);
+    cluster.start_members(&[1, 2]);
 
     cluster.members[0].spawn();
     cluster.members[1..].iter_mut().for_each(assert_refused);
@@ -129,11 +129,11 @@ fn wiped_majority_stops_when_intact_member_returns() {
 #[test]
 fn refounded_cluster_does_not_merge_with_the_original() {
     let mut cluster = Cluster::prepared(3, &[]);
-    start(&mut cluster, &[0, 1]);
+    cluster.start_members(&[0, 1]);
     write_key(&cluster.members[0]);
     cluster.members[0].stop();
     wipe(&mut cluster.members[1]);
-    start(&mut cluster, &[1, 2]);
+    cluster.start_members(&[1, 2]);
 
     cluster.members[0].spawn();
     assert_refused(&mut cluster.members[1]);

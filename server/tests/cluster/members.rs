@@ -451,11 +451,11 @@ async fn removed_learner_stops() {
     assert!(cluster.members[number].latest_log().contains("was removed from the cluster"));
 
     // Under systemd, it exits with the code on which the unit does not restart it.
-    let launch = &cluster.members[number].launch;
-    let mut command = std::process::Command::new("timeout");
-    command.arg("120").arg(&launch.program).args(launch.arguments());
-    let output = command.env("NOTIFY_SOCKET", launch.data_dir.join("notify")).output().unwrap();
-    let setting = format!("RestartPreventExitStatus={}", output.status.code().unwrap());
+    let member = &mut cluster.members[number];
+    let socket = member.launch.data_dir.join("notify");
+    member.launch.wrapper = vec!["env".to_owned(), format!("NOTIFY_SOCKET={}", socket.display())];
+    member.spawn();
+    let setting = format!("RestartPreventExitStatus={}", member.wait_for_exit().unwrap());
     let unit = include_str!("../../../examples/deploy/tenured.service");
-    assert!(unit.lines().any(|line| line == setting), "{output:?}");
+    assert!(unit.lines().any(|line| line == setting), "the unit lacks {setting}");
 }

@@ -22,9 +22,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status};
 
 use super::rpcs::call_all;
-use super::support::{
-    TIMEOUT, add_member, call, has_key, start, wait_for_any_log, wait_for_level, write_key,
-};
+use super::support::{TIMEOUT, add_member, call, has_key, wait_for_any_log, wait_for_level, write_key};
 
 const FLAGS: [&str; 3] = ["--strict-reconfig-check=false", "--bcrypt-cost=4", "--election-timeout=2000"];
 
@@ -50,7 +48,7 @@ fn cluster_at_level(size: usize, level: u32) -> (Cluster, Arc<AtomicU32>) {
     let incoming = TcpIncoming::bind(address).unwrap();
     tokio::spawn(async { tonic::transport::Server::builder().serve_with_incoming(service, incoming).await });
 
-    start(&mut cluster, &(0..size - 1).collect::<Vec<_>>());
+    cluster.start_members(&(0..size - 1).collect::<Vec<_>>());
     (cluster, reported)
 }
 
@@ -170,7 +168,7 @@ async fn all_rpcs_keep_earlier_release_members_consistent() {
     for member in &mut cluster.members[..2] {
         member.launch.program = earlier_release();
     }
-    start(&mut cluster, &[0, 1, 2]);
+    cluster.start_all();
     let level = known_level(&cluster).await;
     if level > 0 {
         wait_for_level(&cluster, level);
@@ -205,7 +203,7 @@ fn assert_joins_only_after_upgrade(cluster: &mut Cluster, late: usize) {
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
 fn late_earlier_release_founder_stops_until_upgraded() {
     let mut cluster = Cluster::prepared(3, &[]);
-    start(&mut cluster, &[0, 1]);
+    cluster.start_members(&[0, 1]);
     assert_joins_only_after_upgrade(&mut cluster, 2);
 }
 

@@ -3,7 +3,7 @@
 use serde_json::json;
 use tenure_harness::{Cluster, Server, eventually};
 
-use super::support::{TIMEOUT, call, has_key, start, write_key};
+use super::support::{TIMEOUT, call, has_key, write_key};
 
 const PRIMARY: usize = 0;
 const SECONDARY: usize = 1;
@@ -15,7 +15,7 @@ fn two_sites() -> Cluster {
     let mut cluster = Cluster::prepared(3, &["--election-timeout=500", "--heartbeat-interval=50"]);
     cluster.members[PRIMARY].launch.extra_flags.push("--leader-priority=2".to_owned());
     cluster.members[SECONDARY].launch.extra_flags.push("--leader-priority=1".to_owned());
-    start(&mut cluster, &[PRIMARY, SECONDARY, SMALL]);
+    cluster.start_members(&[PRIMARY, SECONDARY, SMALL]);
     cluster
 }
 

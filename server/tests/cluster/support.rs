@@ -8,16 +8,6 @@ use tenure_harness::{Cluster, Server, eventually, post};
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub const WAITING: &str = "is waiting for a quorum";
 
-/// Starts these members together and waits until they serve.
-pub fn start(cluster: &mut Cluster, members: &[usize]) {
-    for &member in members {
-        cluster.members[member].spawn();
-    }
-    for &member in members {
-        cluster.members[member].wait_until_ready();
-    }
-}
-
 pub fn wait_for_log(member: &Server, text: &str) {
     eventually(text, TIMEOUT, || member.latest_log().contains(text).then_some(()));
 }

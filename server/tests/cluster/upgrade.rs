@@ -71,9 +71,8 @@ async fn rolling_upgrade_from_earlier_release_keeps_state_equal() {
     let current = cluster.members[0].launch.program.clone();
     for member in &mut cluster.members {
         member.launch.program = earlier.clone();
-        member.spawn();
     }
-    cluster.members.iter_mut().for_each(tenure_harness::Server::wait_until_ready);
+    cluster.start_all();
     write_through_all(&cluster, "before").await;
 
     for member in 0..3 {

@@ -27,7 +27,7 @@ use journal::Journal;
 use load::Worker;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tenure_harness::{Launch, Server};
+use tenure_harness::Server;
 use watcher::Watcher;
 
 const WORKERS: usize = 8;
@@ -91,10 +91,7 @@ fn rounds() -> usize {
 /// Starts a server that takes snapshots so often that the log is truncated constantly, and some
 /// kills interrupt that.
 fn start_with_frequent_snapshots() -> Server {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    launch.extra_flags.extend(["--snapshot-count", "500"].map(str::to_owned));
-    Server::start_as(launch, home)
+    Server::start_with(&["--snapshot-count", "500"])
 }
 
 /// Kills the server, or in about one of ten rounds stops it with SIGTERM, which must keep the same

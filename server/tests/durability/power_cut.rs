@@ -54,16 +54,12 @@ impl Member {
             Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).status();
         assert!(built.expect("this test needs a C compiler, `cc`").success(), "recorder.c does not compile");
 
-        let program = home.path().join("recorded");
-        let script = format!(
-            "#!/bin/sh\nRECORDER_FILE='{}' LD_PRELOAD='{}' exec '{}' \"$@\"\n",
-            record.display(),
-            library.display(),
-            Launch::program_under_test().display()
-        );
-        tenure_harness::write_script(&program, &script);
-
-        let mut launch = Launch::single_member(program, home.path());
+        let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+        launch.wrapper = vec![
+            "env".to_owned(),
+            format!("RECORDER_FILE={}", record.display()),
+            format!("LD_PRELOAD={}", library.display()),
+        ];
         let flags = ["--snapshot-count=300", "--snapshot-catchup-entries=20", "--log-segment-bytes=4MiB"];
         launch.extra_flags.extend(flags.map(str::to_owned));
         let files = RecordedFiles::new(&launch.data_dir, &record);

@@ -45,8 +45,7 @@ fn hung_disk_is_reported_until_it_recovers() {
     // Dropped before the cluster: a process that waits for a frozen disk cannot be killed.
     let volume = Volume::new(home.path()).unwrap();
     cluster.members[0].launch.data_dir = volume.path().join("data");
-    cluster.members.iter_mut().for_each(Server::spawn);
-    cluster.members.iter_mut().for_each(Server::wait_until_ready);
+    cluster.start_all();
     let member = &cluster.members[0];
 
     volume.stall();

@@ -4,9 +4,8 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tempfile::TempDir;
 use tenure_harness::http::Request;
-use tenure_harness::{Cluster, Launch, Server};
+use tenure_harness::{Cluster, Server};
 
 fn send(port: u16, method: &str, path: &str, headers: &str, body: &str) -> (String, String) {
     let response = Request { method, path, host: "127.0.0.1", headers, body }.send(port);
@@ -56,12 +55,7 @@ fn console_is_served_with_csp_and_etag() {
 
 #[test]
 fn console_actions_require_auth_or_full_mode() {
-    let start_with = |flag: &str| {
-        let home = TempDir::new().unwrap();
-        let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-        launch.extra_flags.push(flag.to_owned());
-        Server::start_as(launch, home)
-    };
+    let start_with = |flag| Server::start_with(&[flag]);
 
     assert_eq!(settings(start_with("--console=read").launch.client_port)["actions"], json!(false));
     assert_eq!(settings(start_with("--console=full").launch.client_port)["actions"], json!(true));

@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{SinkExt, StreamExt};
+use tenure_harness::Server;
 use tenure_harness::http::{Request, send_raw};
-use tenure_harness::{Launch, Server};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use transcript::Exchange;
@@ -51,10 +51,7 @@ fn gateway_matches_etcd_3_4_recording() {
 /// Repeats the recorded requests and compares the responses. Returns the listed differences that
 /// did not occur.
 fn replay(exchanges: Vec<Exchange>, prefix: &str, reasons: &BTreeMap<String, String>) -> Vec<String> {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    launch.name = "n1".to_owned();
-    let server = Server::start_as(launch, home);
+    let server = Server::start_configured(|launch| launch.name = "n1".to_owned());
     let port = server.launch.client_port;
 
     assert!(exchanges.len() > 140, "the transcript is complete");
@@ -177,10 +174,7 @@ fn foreign_origins_are_rejected_unless_cors_allows_them() {
     assert_eq!(put(port, "any.name", "").status, 200);
     assert!(read_key(port).contains("kvs"));
 
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    launch.extra_flags = vec!["--cors=*".to_owned()];
-    let permissive = Server::start_as(launch, home);
+    let permissive = Server::start_with(&["--cors=*"]);
     let response = put(permissive.launch.client_port, "any.name", "Origin: http://evil.example\r\n");
     assert_eq!(response.status, 200, "{response:?}");
     assert_eq!(response.header("access-control-allow-origin"), Some("*"));
@@ -188,13 +182,11 @@ fn foreign_origins_are_rejected_unless_cors_allows_them() {
 
 #[test]
 fn flags_restrict_origins_hosts_and_gateway() {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    launch.extra_flags =
-        ["--cors=https://app.example.com", "--host-whitelist=here", "--enable-grpc-gateway=false"]
-            .map(str::to_owned)
-            .to_vec();
-    let server = Server::start_as(launch, home);
+    let server = Server::start_with(&[
+        "--cors=https://app.example.com",
+        "--host-whitelist=here",
+        "--enable-grpc-gateway=false",
+    ]);
     let port = server.launch.client_port;
 
     let allowed = |origin: &str| {

@@ -140,8 +140,7 @@ fn replacement_moves_to_other_urls_and_refuses_the_old_log() {
     let mut cluster = Cluster::prepared(3, &[]);
     let wal_dir = cluster.members[2].launch.data_dir.with_extension("wal");
     cluster.members[2].launch.extra_flags.push(format!("--wal-dir={}", wal_dir.display()));
-    cluster.members.iter_mut().for_each(Server::spawn);
-    cluster.members.iter_mut().for_each(Server::wait_until_ready);
+    cluster.start_all();
     run(&cluster, "put kept yes");
 
     lose_disk(&mut cluster.members[2]);
@@ -179,8 +178,7 @@ fn member_subcommands_accept_names() {
 fn move_leader_warns_only_if_priorities_will_reverse_it() {
     let mut cluster = Cluster::prepared(2, &["--max-feature-level=4", "--election-timeout=2000"]);
     cluster.members[0].launch.extra_flags.push("--leader-priority=7".to_owned());
-    cluster.members.iter_mut().for_each(Server::spawn);
-    cluster.members.iter_mut().for_each(Server::wait_until_ready);
+    cluster.start_all();
     let endpoint = cluster.members[0].endpoint();
     let warning = |name| {
         let output = eventually("the transfer", TIMEOUT, || {

@@ -6,7 +6,7 @@ use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
-use tenure_harness::{Launch, Server};
+use tenure_harness::Server;
 use tenure_proto::authpb::Permission;
 use tenure_proto::authpb::permission::Type;
 use tenure_proto::etcdserverpb::*;
@@ -166,8 +166,5 @@ pub fn basic_auth(name: &str, password: &str) -> String {
 }
 
 pub fn start_server(extra: &[&str]) -> Server {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    launch.extra_flags = ["--bcrypt-cost=4"].iter().chain(extra).map(ToString::to_string).collect();
-    Server::start_as(launch, home)
+    Server::start_with(&[&["--bcrypt-cost=4"], extra].concat())
 }

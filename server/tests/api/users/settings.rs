@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 use serde_json::json;
-use tenure_harness::{Launch, Server};
+use tenure_harness::{Cluster, Launch};
 use tonic::Code;
 
 use super::callers::{User, enable_auth, start_server};
@@ -61,10 +61,7 @@ fn unusable_settings_fail_the_check_and_the_start() {
         let (is_valid, _, errors) = check(files.path(), &[&flag]);
         assert!(!is_valid && errors.contains(expected), "{flag}: {errors}");
 
-        let home = tempfile::tempdir().unwrap();
-        let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-        launch.extra_flags.push(flag.clone());
-        let mut server = Server::prepared(launch, home);
+        let mut server = Cluster::prepared(1, &[&flag]).members.remove(0);
         server.spawn();
         assert_eq!(server.wait_for_exit(), Some(1), "{flag}");
         assert!(server.log().contains(expected), "{flag}");

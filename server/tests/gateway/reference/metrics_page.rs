@@ -96,11 +96,7 @@ fn scrape_with_tls() -> Families {
 }
 
 fn scrape_with(configure: impl FnOnce(&mut Launch)) -> Families {
-    let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
-    configure(&mut launch);
-
-    let server = Server::start_as(launch, home);
+    let server = Server::start_configured(configure);
     scrape(server.launch.client_port)
 }
 

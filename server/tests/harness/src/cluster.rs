@@ -28,13 +28,20 @@ impl Cluster {
     /// Like [`start`](Cluster::start), with additional flags for every member.
     pub fn start_with(size: usize, extra_flags: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepared(size, extra_flags);
-        for member in &mut cluster.members {
-            member.spawn();
-        }
-        for member in &mut cluster.members {
-            member.wait_until_ready();
-        }
+        cluster.start_all();
         cluster
+    }
+
+    /// Starts all members, which must be stopped, and waits until they serve.
+    pub fn start_all(&mut self) {
+        self.members.iter_mut().for_each(Server::spawn);
+        self.members.iter_mut().for_each(Server::wait_until_ready);
+    }
+
+    /// Starts these members together and waits until they serve.
+    pub fn start_members(&mut self, members: &[usize]) {
+        members.iter().for_each(|member| self.members[*member].spawn());
+        members.iter().for_each(|member| self.members[*member].wait_until_ready());
     }
 
     /// Prepares the members of a new cluster without starting them.

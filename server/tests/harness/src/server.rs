@@ -130,7 +130,22 @@ impl Launch {
 impl Server {
     /// Starts the server under test and waits until it is ready.
     pub fn start() -> Server {
-        Server::start_program(Launch::program_under_test())
+        Server::start_with(&[])
+    }
+
+    /// Like [`start`](Server::start), with additional flags.
+    pub fn start_with(extra_flags: &[&str]) -> Server {
+        Server::start_configured(|launch| {
+            launch.extra_flags = extra_flags.iter().map(ToString::to_string).collect();
+        })
+    }
+
+    /// Like [`start`](Server::start), but lets `configure` change the settings first.
+    pub fn start_configured(configure: impl FnOnce(&mut Launch)) -> Server {
+        let dir = tempfile::tempdir().expect("cannot create a temporary directory");
+        let mut launch = Launch::single_member(Launch::program_under_test(), dir.path());
+        configure(&mut launch);
+        Server::start_as(launch, dir)
     }
 
     pub fn start_program(program: PathBuf) -> Server {
