@@ -11,7 +11,8 @@ use tenure_proto::etcdserverpb::*;
 use tenure_state::{RecordId, Records, Write};
 use tonic::transport::Channel;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+use super::support::TIMEOUT;
+
 const AGREED: &str = "corruption check passed";
 
 async fn kv(cluster: &Cluster, member: usize) -> KvClient<Channel> {

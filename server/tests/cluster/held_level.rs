@@ -14,10 +14,11 @@ use tenure_state::level::LATEST;
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
-use super::mixed_versions::{assert_same_data, earlier_release, known_level, level_of_log};
+use super::mixed_versions::{assert_same_data, known_level, level_of_log};
 use super::rpcs::call_all;
 use super::support::{
-    TIMEOUT, add_member, call, has_key, wait_for_any_log, wait_for_level, wait_for_log, write_key,
+    TIMEOUT, add_member, call, earlier_release, has_key, own_id, wait_for_any_log, wait_for_level,
+    wait_for_log, write_key,
 };
 
 const HELD: u32 = LATEST - 1;
@@ -35,8 +36,7 @@ fn level_gauges(member: &Server) -> [u32; 3] {
 
 /// Makes `member` the leader.
 async fn move_leader(cluster: &Cluster, member: usize) {
-    let id =
-        call(&cluster.members[member], "/v3/maintenance/status", &json!({}))["header"]["member_id"].take();
+    let id = own_id(&cluster.members[member]);
     let request = json!({"targetID": id}).to_string();
     for _ in 0..20 {
         let leader = cluster.leader().await;
@@ -183,7 +183,7 @@ fn start_version(member: &mut Server, program: PathBuf, limit: Option<u32>) {
 /// Replaces member 2, so that its identity, log and store are all created by this version.
 fn replace_last_member(cluster: &mut Cluster) {
     let member = &mut cluster.members[2];
-    let id = call(member, "/v3/maintenance/status", &json!({}))["header"]["member_id"].take();
+    let id = own_id(member);
     let peer_urls = [member.launch.peer_url()];
     member.stop();
     fs::remove_dir_all(&member.launch.data_dir).unwrap();

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 use tenure_harness::{Cluster, Server};
 
-use super::support::{WAITING, add_member, call, has_key, wait_for_log, write_key};
+use super::support::{WAITING, add_member, call, has_key, own_id, wait_for_log, write_key};
 
 fn wipe(member: &mut Server) {
     member.kill();
@@ -26,7 +26,7 @@ fn assert_refused(member: &mut Server) {
 #[test]
 fn wiped_member_is_refused_and_can_be_replaced() {
     let mut cluster = Cluster::start(3);
-    let id = call(&cluster.members[1], "/v3/maintenance/status", &json!({}))["header"]["member_id"].take();
+    let id = own_id(&cluster.members[1]);
     assert!(!has_key(&cluster.members[2]));
 
     cluster.members[2].stop();

@@ -11,11 +11,12 @@ use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_harness::{Cluster, Etcd, NEW, OLD, Program, free_port};
 use tenure_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest, PutRequest,
-    RangeRequest,
+    MemberAddRequest, MemberRemoveRequest, MemberUpdateRequest, PutRequest, RangeRequest,
 };
 use tokio::task::JoinSet;
 use tonic::Code;
+
+use super::support::members;
 
 /// Time limit for anything that takes one or two elections, even on a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -58,11 +59,6 @@ fn hex_id(etcd: Etcd, cluster: &Cluster, via: usize, member: usize) -> String {
     let listed = etcdctl_ok(etcd, cluster, via, &["member", "list"]);
     let line = listed.lines().find(|line| line.contains(&url)).unwrap_or_else(|| panic!("{url}: {listed}"));
     line.split(',').next().unwrap().to_owned()
-}
-
-async fn members(cluster: &Cluster, via: usize) -> Vec<Member> {
-    let mut client = ClusterClient::connect(cluster.members[via].endpoint()).await.unwrap();
-    client.member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner().members
 }
 
 async fn member_id(cluster: &Cluster, via: usize, member: usize) -> u64 {

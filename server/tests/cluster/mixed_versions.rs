@@ -1,7 +1,6 @@
 //! Nothing above the cluster's feature level reaches the log, and an earlier version cannot join a
 //! cluster above its own level.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -22,7 +21,9 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status};
 
 use super::rpcs::call_all;
-use super::support::{TIMEOUT, add_member, call, has_key, wait_for_any_log, wait_for_level, write_key};
+use super::support::{
+    TIMEOUT, add_member, call, earlier_release, has_key, wait_for_any_log, wait_for_level, write_key,
+};
 
 const FLAGS: [&str; 3] = ["--strict-reconfig-check=false", "--bcrypt-cost=4", "--election-timeout=2000"];
 
@@ -139,10 +140,6 @@ async fn lagging_follower_accepts_commands_of_raised_level() {
     follower.resume();
     wait_for_level(&cluster, LATEST);
     client.role_add(role).await.unwrap();
-}
-
-pub fn earlier_release() -> PathBuf {
-    std::env::var_os("TENURE_EARLIER").expect("TENURE_EARLIER must name an earlier tenured").into()
 }
 
 /// Returns the highest level that member 0 knows.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_harness::Cluster;
-use tenure_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, PutRequest, RangeRequest, RangeResponse,
-};
+use tenure_proto::etcdserverpb::{MemberAddRequest, PutRequest, RangeRequest, RangeResponse};
+
+use super::support::members;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const KEYS: usize = 200;
@@ -23,11 +23,6 @@ async fn put(endpoint: &str, key: &str) {
 async fn get_all(endpoint: &str) -> RangeResponse {
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
     KvClient::connect(endpoint.to_owned()).await.unwrap().range(all).await.unwrap().into_inner()
-}
-
-async fn members(endpoint: &str) -> Vec<Member> {
-    let mut client = ClusterClient::connect(endpoint.to_owned()).await.unwrap();
-    client.member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner().members
 }
 
 /// Adds a member to the survivor's cluster and starts it.
@@ -68,7 +63,7 @@ async fn forced_cluster_keeps_data_and_accepts_new_members() {
     let log = cluster.members[survivor].latest_log();
     assert!(log.contains("made this member the only member of its cluster"), "{log}");
     assert_eq!(get_all(&endpoint).await.count, KEYS as i64, "all keys are kept");
-    assert_eq!(members(&endpoint).await.len(), 1);
+    assert_eq!(members(&cluster, survivor).await.len(), 1);
     put(&endpoint, "afterwards").await;
 
     let newcomer = add_member(&mut cluster, survivor).await;
@@ -84,7 +79,7 @@ async fn forced_cluster_keeps_data_and_accepts_new_members() {
     cluster.members[survivor].restart();
     let log = cluster.members[survivor].latest_log();
     assert!(log.contains("was already applied at an earlier start and is ignored"), "{log}");
-    assert_eq!(members(&endpoint).await.len(), 2, "the new member is not forgotten");
+    assert_eq!(members(&cluster, survivor).await.len(), 2, "the new member is not forgotten");
 }
 
 #[tokio::test]
@@ -100,7 +95,7 @@ async fn force_new_cluster_works_after_graceful_stop() {
     cluster.members[survivor].launch.extra_flags.clear();
     cluster.members[survivor].restart();
     put(&endpoint, "afterwards").await;
-    assert_eq!(members(&endpoint).await.len(), 1);
+    assert_eq!(members(&cluster, survivor).await.len(), 1);
 }
 
 #[test]

@@ -10,10 +10,10 @@ use futures::future::try_join_all;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_harness::{Cluster, Deadline};
 use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-/// Time limit for anything that a healthy cluster does within one or two elections.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use super::support::{TIMEOUT, channel};
+
 /// Number of concurrent requests.
 const WRITERS: u32 = 32;
 /// Low enough that the log soon no longer covers what a stopped member missed.
@@ -27,7 +27,7 @@ const RECEIVING_SNAPSHOT: &str = "receiving a snapshot";
 
 /// Returns a client of a member. It connects with its first request.
 fn client(cluster: &Cluster, member: usize) -> KvClient<Channel> {
-    KvClient::new(Endpoint::from_shared(cluster.members[member].endpoint()).unwrap().connect_lazy())
+    KvClient::new(channel(cluster, member))
 }
 
 async fn put(client: &KvClient<Channel>, key: u32) -> Result<(), tonic::Status> {

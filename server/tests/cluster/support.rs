@@ -1,12 +1,32 @@
-//! Helpers that start members and call them over JSON.
+//! Helpers that call members and wait for lines in their logs.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_harness::{Cluster, Server, eventually, post};
+use tenure_proto::etcdserverpb::{Member, MemberListRequest};
+use tonic::transport::{Channel, Endpoint};
 
+/// Time limit for anything that a healthy cluster does within one or two elections.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub const WAITING: &str = "is waiting for a quorum";
+
+pub fn earlier_release() -> PathBuf {
+    std::env::var_os("TENURE_EARLIER").expect("TENURE_EARLIER must name an earlier tenured").into()
+}
+
+/// Returns a channel to a member. It connects with its first request.
+pub fn channel(cluster: &Cluster, member: usize) -> Channel {
+    Endpoint::from_shared(cluster.members[member].endpoint()).unwrap().connect_lazy()
+}
+
+/// Returns the member list, as a linearizable read through `via`.
+pub async fn members(cluster: &Cluster, via: usize) -> Vec<Member> {
+    let mut client = ClusterClient::new(channel(cluster, via));
+    client.member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner().members
+}
 
 pub fn wait_for_log(member: &Server, text: &str) {
     eventually(text, TIMEOUT, || member.latest_log().contains(text).then_some(()));
@@ -33,6 +53,11 @@ pub fn call(member: &Server, path: &str, request: &Value) -> Value {
         assert!(head.starts_with("HTTP/1.1 200"), "{path}: {body}");
         Some(serde_json::from_str(&body).unwrap())
     })
+}
+
+/// Returns the ID that a running member reports for itself, as the JSON API takes it.
+pub fn own_id(member: &Server) -> Value {
+    call(member, "/v3/maintenance/status", &json!({}))["header"]["member_id"].take()
 }
 
 /// Adds a member through member 0, without starting it.

@@ -2,25 +2,18 @@
 //! members. Old and new servers must hold the same history, and the feature level is raised once
 //! the last member is new. `TENURE_EARLIER` names the earlier `tenured`.
 
-use std::path::PathBuf;
-use std::time::Duration;
-
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
-use tenure_harness::{Cluster, Deadline};
+use tenure_harness::{Cluster, eventually};
 use tenure_proto::etcdserverpb::{HashKvRequest, PutRequest};
 use tenure_state::level::LATEST;
-use tonic::transport::{Channel, Endpoint};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+use super::support::{TIMEOUT, channel, earlier_release};
+
 /// Number of puts through each member in each phase.
 const PUTS: usize = 100;
 /// Logged by the leader when it raises the level.
 const RAISED: &str = "feature level of the cluster; members of earlier versions can no longer join it";
-
-fn channel(cluster: &Cluster, member: usize) -> Channel {
-    Endpoint::from_shared(cluster.members[member].endpoint()).unwrap().connect_lazy()
-}
 
 /// Puts different keys through all members at the same time. All puts must succeed.
 async fn write_through_all(cluster: &Cluster, phase: &str) {
@@ -56,17 +49,13 @@ fn is_level_raised(cluster: &Cluster) -> bool {
 }
 
 fn wait_until_raised(cluster: &Cluster) {
-    let deadline = Deadline::after(TIMEOUT);
-    while !is_level_raised(cluster) {
-        assert!(deadline.pause(), "the feature level was not raised within {TIMEOUT:?}");
-    }
+    eventually("the feature level is raised", TIMEOUT, || is_level_raised(cluster).then_some(()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
 async fn rolling_upgrade_from_earlier_release_keeps_state_equal() {
-    let earlier = std::env::var_os("TENURE_EARLIER").map(PathBuf::from);
-    let earlier = earlier.expect("TENURE_EARLIER must name the tenured of an earlier release");
+    let earlier = earlier_release();
     let mut cluster = Cluster::prepared(3, &[]);
     let current = cluster.members[0].launch.program.clone();
     for member in &mut cluster.members {
