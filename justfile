@@ -93,16 +93,16 @@ bench etcd="etcd" *flags:
 bench-locks *flags:
     cargo build --release --bin tenured
     .ci/etcd-newest.sh
-    go build -C bench/locks -o "$PWD/target/bench-locks" .
+    go build -C bench/go -o "$PWD/target/bench-locks" ./locks
     for members in 1 3; do \
         target/bench-locks --members "$members" --tenured "${CARGO_TARGET_DIR:-target}/release/tenured" \
             --etcd "${TENURE_PEERS:-$HOME/.cache/tenure-peers}/etcd-3.7.4/etcd" {{ flags }} || exit; \
     done
 
-# Loads three members and kills their leader; bench/capacity/README.md describes the scenarios.
+# Loads three members and kills their leader; bench/go/capacity/README.md describes the scenarios.
 bench-capacity scenarios="locks patroni registry" *flags:
     cargo build --release --bin tenured
-    go build -C bench/capacity -o ../../target/release/tenure-capacity .
+    go build -C bench/go -o ../../target/release/tenure-capacity ./capacity
     status=0; for scenario in {{ scenarios }}; do \
         target/release/tenure-capacity --server target/release/tenured --dir target --scenario $scenario {{ flags }} || status=$?; \
         if [ $status -gt 1 ]; then break; fi; \

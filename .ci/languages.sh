@@ -37,11 +37,12 @@ fi
   TENURE_BIN="$(dirname "$server")" ../conformance/cluster.py run "$server" go test -race ./...
   for example in examples/*; do ../conformance/cluster.py run "$server" go run "./$example"; done
 )
-for benchmark in bench/locks bench/capacity; do
-  test -z "$(gofmt -l "$benchmark")"
-  go vet -C "$benchmark" ./...
-  TENURE_BIN="$(dirname "$server")" go test -C "$benchmark" ./...
-done
+(
+  cd bench/go
+  test -z "$(gofmt -l .)"
+  go vet ./...
+  TENURE_BIN="$(dirname "$server")" go test ./...
+)
 
 # The short form of server/tests/faults/README.md's test with guards, with holders in both languages.
 go build -C clients/go -o "$tools/holder" ./internal/holder

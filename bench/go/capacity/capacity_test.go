@@ -20,7 +20,7 @@ import (
 
 // tiny returns options with short phases. The TTLs stay, so a busy machine causes no loss.
 func tiny(t *testing.T, arguments string) options {
-	server := filepath.Join(cmp.Or(os.Getenv("TENURE_BIN"), "../../target/debug"), "tenured")
+	server := filepath.Join(cmp.Or(os.Getenv("TENURE_BIN"), "../../../target/debug"), "tenured")
 	common := []string{"--server", server, "--dir", t.TempDir(), "--scale", "0.001", "--service-size", "5", "--steady", "500ms"}
 	o, err := parse(append(common, strings.Fields(arguments)...))
 	if err != nil {

@@ -1,4 +1,4 @@
-module example.org/tenure.git/bench/locks
+module example.org/tenure.git/bench/go
 
 go 1.26.0
 
