@@ -19,7 +19,7 @@ fi
   cd clients/python
   "$tools/bin/ruff" format --check . ../conformance
   "$tools/bin/ruff" check . ../conformance
-  "$tools/bin/mypy" --strict src examples ../conformance/cluster.py ../conformance/holders
+  "$tools/bin/mypy" --strict src examples ../conformance
   export PYTHONPATH="$PWD/src"
   pg_virtualenv -t ../conformance/cluster.py run "$server" "$tools/bin/pytest" --quiet tests
   for example in examples/*.py; do ../conformance/cluster.py run "$server" python3 "$example"; done

@@ -25,5 +25,5 @@ for file in "${python[@]}"; do
 
   ruff check --quiet --config clients/python/pyproject.toml "$file"
   ruff format --quiet --diff --config clients/python/pyproject.toml "$file"
-  if [[ $file != */tests/* ]]; then mypy --strict --no-error-summary "$file"; fi
+  if [[ $file != */tests/* ]]; then MYPYPATH=clients/conformance mypy --strict --no-error-summary "$file"; fi
 done

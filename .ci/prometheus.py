@@ -8,14 +8,11 @@ An alert compares with a bound and gives nothing while all is well, so its compa
 each series that is compared, and nothing if there is nothing to compare.
 """
 
-import contextlib
 import json
 import math
 import pathlib
-import random
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -26,26 +23,18 @@ import urllib.parse
 import urllib.request
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT / "clients/conformance"))
+from launcher import Members, free_ports
+
 GRAFANA = ROOT / "grafana"
 DASHBOARDS = ["cluster", "recipes", "registry"]
 # For data to be there, seconds: elections, leases that run out, and windows that fill.
 BOUND = 100
 LONG = 2 * 60
 INTERVAL = "2s"
-# In no order, each once.
-PORTS = iter(random.sample(range(12_000, 32_000), 20_000))
 # The job whose targets the registry gives, and the service; and a job that leaves out instances that drain.
 SCRAPED = "scraped"
 UNDRAINED = "undrained"
-
-
-def free_port():
-    """One that this run has not given away, below those that the kernel gives to whoever asks for any."""
-    for port in PORTS:
-        with contextlib.suppress(OSError):
-            socket.create_server(("127.0.0.1", port)).close()
-            return port
-    sys.exit("prometheus.py: no port from 12000 to 31999 is free on 127.0.0.1; end what holds them")
 
 
 class Processes:
@@ -108,20 +97,13 @@ def wait_for(what, bound, is_so):
 
 def start_cluster(processes, binaries):
     """Three members, in order; gives the ports of their clients and of their metrics."""
-    client, peer, metrics = ([free_port() for _ in range(3)] for _ in range(3))
-    founders = ",".join(f"m{at}=http://127.0.0.1:{port}" for at, port in enumerate(peer))
-    for at in range(3):
-        processes.start(
-            f"m{at}", binaries / "tenured", "--name", f"m{at}", "--data-dir", processes.home / f"m{at}",
-            "--listen-client-urls", f"http://127.0.0.1:{client[at]}",
-            "--advertise-client-urls", f"http://127.0.0.1:{client[at]}",
-            "--listen-peer-urls", f"http://127.0.0.1:{peer[at]},https://127.0.0.1:{peer[at]}", "--peer-auto-tls",
-            "--initial-advertise-peer-urls", f"http://127.0.0.1:{peer[at]}",
-            "--initial-cluster", founders, "--listen-metrics-urls", f"http://127.0.0.1:{metrics[at]}",
-        )  # fmt: skip
-    for port in client:
-        wait_for("a member that is well", 60, lambda port=port: get(port, "/health")["health"] == "true")
-    return client, metrics
+    members, metrics = Members(binaries / "tenured", processes.home), free_ports(3)
+    for at, peer in enumerate(members.peer_ports):
+        peers = f"http://127.0.0.1:{peer},https://127.0.0.1:{peer}"
+        members.start(at, "--peer-auto-tls", f"--listen-metrics-urls=http://127.0.0.1:{metrics[at]}", listen_peer_urls=peers)
+        processes.running.append(members.processes[at])
+    members.wait()
+    return members.ports, metrics
 
 
 def start_load(processes, binaries, client, long):
@@ -179,7 +161,7 @@ def start_prometheus(processes, client, metrics):
         action: drop
 """
     config.write_text((begun + targets + discovery).replace(": 15s", f": {INTERVAL}"))
-    port = free_port()
+    [port] = free_ports(1)
     processes.start(
         "prometheus", "prometheus", f"--config.file={config}", f"--storage.tsdb.path={processes.home / 'tsdb'}",
         f"--web.listen-address=127.0.0.1:{port}",

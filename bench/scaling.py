@@ -14,9 +14,7 @@ import http.client
 import itertools
 import json
 import shutil
-import socket
 import statistics
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -24,6 +22,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "clients/conformance"))
+from launcher import Members
 
 SIZES = (1_000, 10_000)
 ROUNDS = 9
@@ -39,12 +40,6 @@ Json = dict[str, Any]
 Measure = Callable[[str, str, Json], Json]
 
 numbers = itertools.count(100_000)
-
-
-def free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return int(listener.getsockname()[1])
 
 
 class Server:
@@ -84,21 +79,15 @@ class Server:
 
 @contextmanager
 def serve(binary: str, data: Path) -> Iterator[Server]:
-    port = free_port()
-    url = f"http://127.0.0.1:{port}"
-    command = [binary, f"--data-dir={data}", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
-    command += [f"--listen-peer-urls=http://127.0.0.1:{free_port()}", "--log-level=error"]
-    with subprocess.Popen(command) as process:
-        try:
-            server = Server(process.pid, port)
-            while process.poll() is None:
-                with suppress(OSError):
-                    server.call("/v1/sessions/list", {"limit": 1})
-                    break
-                time.sleep(0.2)
-            yield server
-        finally:
-            process.terminate()
+    with closing(Members(binary, data.parent, 1)) as members:
+        members.start(0, "--log-level=error", data_dir=data)
+        members.wait()
+        process = members.processes[0]
+        yield Server(process.pid, members.ports[0])
+
+        # A clean shutdown leaves no log for the copies to replay.
+        process.terminate()
+        process.wait()
 
 
 def lock(name: str, session: int, number: int, mode: str = "EXCLUSIVE") -> Json:

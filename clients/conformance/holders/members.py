@@ -7,9 +7,9 @@ import itertools
 import os
 import posixpath
 import signal
-import socket
-import subprocess
 from pathlib import Path
+
+from launcher import Members
 
 from .api import Message, call_once
 from .history import require
@@ -18,18 +18,6 @@ from .waiting import attempts
 
 MEMBERS = range(3)
 MEMBER_FAULTS = ("pause-member", "kill-member", "isolate-member", "no-quorum")
-#: Blocks of ports below the ephemeral range, so that a restarted member finds its own still free.
-PORT_BLOCKS = range(17000, 19000, 8)
-
-
-def reserve_ports() -> socket.socket:
-    """Find a free block. The returned socket occupies its first port, which keeps other runs away."""
-    for first in PORT_BLOCKS:
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", first)) as guard:
-            for port in range(first + 1, first + PORT_BLOCKS.step):
-                socket.create_server(("127.0.0.1", port)).close()
-            return guard.dup()
-    raise OSError(f"no free ports from {PORT_BLOCKS.start} to {PORT_BLOCKS.stop}")
 
 
 def environment() -> dict[str, str]:
@@ -52,52 +40,28 @@ def local_ports(pid: int) -> set[int]:
     return {int(row[1].split(":")[1], 16) for row in rows if f"socket:[{row[9]}]" in files}
 
 
-class Cluster:
+class Cluster(Members):
     def __init__(self, binary: Path, home: Path) -> None:
-        self.binary = binary
-        self.home = home
-        self.guard = reserve_ports()
-        self.ports: list[int] = [self.guard.getsockname()[1] + 1 + member for member in MEMBERS]
-        self.peer_ports = [port + len(MEMBERS) for port in self.ports]
+        super().__init__(binary, home, len(MEMBERS), env=environment())
         self.peers = Link()
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
         #: Members that the orchestrator's own calls avoid.
         self.faulty: set[int] = set()
         self.turns = itertools.count()
 
-    def start(self, member: int, *flags: str) -> None:
-        """Start a member. Its peers reach it through `self.peers` if that link listens."""
-        peers = [f"http://127.0.0.1:{port}" for port in self.peers.ports or self.peer_ports]
-        command = [
-            str(self.binary),
-            f"--name=m{member}",
-            f"--data-dir={self.home}/m{member}",
-            f"--listen-client-urls=http://127.0.0.1:{self.ports[member]}",
-            f"--advertise-client-urls=http://127.0.0.1:{self.ports[member]}",
-            f"--listen-peer-urls=http://127.0.0.1:{self.peer_ports[member]}",
-            f"--initial-advertise-peer-urls={peers[member]}",
-            "--initial-cluster=" + ",".join(f"m{one}={peers[one]}" for one in MEMBERS),
-            "--heartbeat-interval=200",
-            "--log-segment-bytes=8MiB",
-            *flags,
-        ]
+    def advertised_peer_ports(self) -> list[int]:
+        return self.peers.ports or self.peer_ports
 
-        self.home.mkdir(exist_ok=True)
-        with (self.home / f"m{member}.log").open("a") as log:
-            self.processes[member] = subprocess.Popen(command, stdout=log, stderr=log, env=environment())
-        self.faulty.discard(member)
+    def start(self, number: int, *flags: str, **settings: object) -> None:
+        super().start(number, "--heartbeat-interval=200", "--log-segment-bytes=8MiB", *flags, **settings)
+        self.faulty.discard(number)
 
-    def kill(self, member: int) -> None:
-        self.faulty.add(member)
-        process = self.processes.pop(member)
-        process.kill()
-        process.wait()
+    def kill(self, number: int) -> None:
+        self.faulty.add(number)
+        super().kill(number)
 
     def close(self) -> None:
-        for member in list(self.processes):
-            self.kill(member)
+        super().close()
         self.peers.close()
-        self.guard.close()
 
     def inject(self, fault: str, member: int) -> None:
         self.faulty.add(member)

@@ -12,10 +12,14 @@ import threading
 import time
 import urllib.request
 from concurrent.futures import Future
+from pathlib import Path
 
 import pytest
 
 from tenure._loop import call, run
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "conformance"))
+from launcher import Members
 
 PATIENCE = 30
 
@@ -71,29 +75,22 @@ class Member:
 
     def __init__(self, program, home):
         self.program = program
-        self.data = home / "data"
-        self.process = None
-        with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
-            self.address = one.getsockname()
-            self.peer = f"http://127.0.0.1:{two.getsockname()[1]}"
-        self.endpoint = f"127.0.0.1:{self.address[1]}"
+        self.members = Members(program, home, 1)
+        self.data = home / "m0"
+        self.peer = f"http://127.0.0.1:{self.members.peer_ports[0]}"
+        self.endpoint = self.members.endpoints
 
     def start(self, *flags, scheme="http"):
         url = f"{scheme}://{self.endpoint}"
-        command = [self.program, "--name=m", f"--data-dir={self.data}", f"--initial-cluster=m={self.peer}"]
-        command += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", *flags]
-        command += [f"--listen-peer-urls={self.peer}", f"--initial-advertise-peer-urls={self.peer}"]
-        self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        self.members.start(0, *flags, listen_client_urls=url, advertise_client_urls=url)
         eventually(self._listens)
 
     def _listens(self):
         with socket.socket() as probe:
-            return probe.connect_ex(self.address) == 0
+            return probe.connect_ex(("127.0.0.1", self.members.ports[0])) == 0
 
     def kill(self):
-        if self.process is not None:
-            self.process.kill()
-            self.process.wait()
+        self.members.close()
 
 
 class Proxy:

@@ -79,8 +79,8 @@ def restore(member, *flags):
     member.kill()
     shutil.rmtree(member.data)
     flags += (
-        "--name=m",
-        f"--initial-cluster=m={member.peer}",
+        "--name=m0",
+        f"--initial-cluster=m0={member.peer}",
         f"--initial-advertise-peer-urls={member.peer}",
     )
     command(

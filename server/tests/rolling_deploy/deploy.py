@@ -7,10 +7,8 @@ proxies' configurations and the flags of `tenure register` come from the documen
 
 import contextlib
 import http.client
-import json
 import re
 import shlex
-import socket
 import subprocess
 import sys
 import tempfile
@@ -18,6 +16,9 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "clients/conformance"))
+from launcher import Members, free_ports
 
 HERE = Path(__file__).resolve().parent
 DOCS = HERE.parents[2] / "docs"
@@ -27,22 +28,6 @@ BATCH = 10
 REQUEST_INTERVAL_S = 0.025
 TIMEOUT_S = 120
 EXIT_NOT_RUN = 77
-#: Below the range from which the kernel picks ports for outgoing connections.
-PORTS = iter(range(19_600, 32_000))
-
-
-def free_port() -> int:
-    """Return a port that is unused for TCP and UDP."""
-    for port in PORTS:
-        with (
-            contextlib.suppress(OSError),
-            socket.socket() as tcp,
-            socket.socket(type=socket.SOCK_DGRAM) as udp,
-        ):
-            tcp.bind(("127.0.0.1", port))
-            udp.bind(("127.0.0.1", port))
-            return port
-    raise RuntimeError("no free port")
 
 
 def documented(page: str, pattern: str) -> str:
@@ -69,11 +54,11 @@ def wait_until(description: str, condition: Callable[[], object]) -> None:
         time.sleep(0.05)
 
 
-def request(port: int, method: str, path: str) -> tuple[int, str]:
+def request(port: int, path: str) -> tuple[int, str]:
     """Send a request on a new connection. Return the status and body, or 0 and the error."""
     try:
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
-            connection.request(method, path, "{}" if method == "POST" else None)
+            connection.request("GET", path)
             response = connection.getresponse()
             return response.status, response.read().decode()
     except (OSError, http.client.HTTPException) as error:
@@ -94,7 +79,7 @@ class Load(threading.Thread):
     def run(self) -> None:
         """Record who responds, and every failure."""
         while not self.stopped.wait(REQUEST_INTERVAL_S):
-            status, body = request(self.port, "GET", "/")
+            status, body = request(self.port, "/")
             self.sent += 1
             if status == http.HTTPStatus.OK:
                 self.responders.add(body)
@@ -109,9 +94,9 @@ class Site:
         self.binaries = binaries
         self.home = home
         self.processes: list[subprocess.Popen[bytes]] = []
-        self.members: dict[int, subprocess.Popen[bytes]] = {}
-        self.dns_ports = [free_port() for _ in range(MEMBERS)]
-        self.instance_ports = [free_port() for _ in range(INSTANCES)]
+        self.members = Members(binaries / "tenured", home, MEMBERS)
+        self.dns_ports = free_ports(MEMBERS)
+        self.instance_ports = free_ports(INSTANCES)
 
     def start(self, log: str, command: list[str]) -> subprocess.Popen[bytes]:
         """Start a process that is stopped with the site."""
@@ -124,36 +109,14 @@ class Site:
 
     def tenure(self, log: str, arguments: list[str]) -> subprocess.Popen[bytes]:
         """Start `tenure` with the addresses of all members."""
-        endpoints = ",".join(f"127.0.0.1:{port}" for port in self.members)
+        endpoints = self.members.endpoints
         return self.start(log, [str(self.binaries / "tenure"), "--endpoints", endpoints, *arguments])
 
     def start_members(self) -> None:
-        """Start the cluster, and wait until it has a leader."""
-        peers = {f"m{number}": f"http://127.0.0.1:{free_port()}" for number in range(MEMBERS)}
-        for (name, peer_url), dns_port in zip(peers.items(), self.dns_ports, strict=True):
-            port = free_port()
-            flags = {
-                "name": name,
-                "data-dir": name,
-                "listen-client-urls": f"http://127.0.0.1:{port}",
-                "advertise-client-urls": f"http://127.0.0.1:{port}",
-                "listen-peer-urls": peer_url,
-                "initial-advertise-peer-urls": peer_url,
-                "initial-cluster": ",".join(f"{other}={url}" for other, url in peers.items()),
-                "listen-dns": f"127.0.0.1:{dns_port}",
-            }
-            arguments = [f"--{flag}={value}" for flag, value in flags.items()]
-            self.members[port] = self.start(name, [str(self.binaries / "tenured"), *arguments])
-        wait_until("the cluster has a leader", self.leader)
-
-    def leader(self) -> subprocess.Popen[bytes] | None:
-        """Return the process of the Raft leader."""
-        for port, process in self.members.items():
-            code, body = request(port, "POST", "/v3/maintenance/status")
-            status = json.loads(body) if code == http.HTTPStatus.OK else {}
-            if "leader" in status and status["leader"] == status["header"]["member_id"]:
-                return process
-        return None
+        """Start the cluster, and wait until it serves."""
+        for number, port in enumerate(self.dns_ports):
+            self.members.start(number, f"--listen-dns=127.0.0.1:{port}")
+        self.members.wait()
 
     def start_instance(self, number: int, version: str) -> subprocess.Popen[bytes]:
         """Run a backend under `tenure register`, and wait until it listens."""
@@ -171,14 +134,14 @@ class Site:
             # Like a service manager, start it again if the cluster was unavailable.
             if process.poll() == EXIT_NOT_RUN:
                 process = self.tenure("instances", command)
-            return request(port, "GET", "/")[0] == http.HTTPStatus.OK
+            return request(port, "/")[0] == http.HTTPStatus.OK
 
         wait_until(f"instance {number} listens", listens)
         return process
 
     def start_haproxy(self) -> Load:
         """Start HAProxy, and return a client for it."""
-        port = free_port()
+        [port] = free_ports(1)
         config = documented("dns.md", r"```haproxy\n(.*?)```")
         config = replace(config, "bind :8080", f"bind 127.0.0.1:{port}")
         for number, dns_port in enumerate(self.dns_ports, start=1):
@@ -190,7 +153,7 @@ class Site:
 
     def start_nginx(self) -> Load:
         """Start nginx and `tenure render`, and return a client for nginx."""
-        port = free_port()
+        [port] = free_ports(1)
         paths = "".join(
             f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         )
@@ -221,6 +184,7 @@ class Site:
             else:
                 process.kill()
             process.wait()
+        self.members.close()
 
 
 def wait_for_traffic(loads: list[Load], version: str, numbers: range) -> None:
@@ -236,9 +200,7 @@ def deploy(site: Site) -> list[Load]:
     site.start_members()
     instances = [site.start_instance(number, "v1") for number in range(INSTANCES)]
     loads = [site.start_haproxy(), site.start_nginx()]
-    wait_until(
-        "the proxies serve", lambda: all(request(load.port, "GET", "/")[1][:2] == "v1" for load in loads)
-    )
+    wait_until("the proxies serve", lambda: all(request(load.port, "/")[1][:2] == "v1" for load in loads))
     for load in loads:
         load.start()
     wait_for_traffic(loads, "v1", range(INSTANCES))
@@ -246,10 +208,7 @@ def deploy(site: Site) -> list[Load]:
     for first in range(0, INSTANCES, BATCH):
         batch = range(first, first + BATCH)
         if first == BATCH:
-            leader = site.leader()
-            if leader is None:
-                raise RuntimeError("the cluster has no leader to kill")
-            leader.kill()
+            site.members.kill(site.members.find_leader())
 
         for number in batch:
             instances[number].terminate()
