@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks the client libraries for Python and Go: linters, types, tests against three members with faults, and holders of locks
-# that are paused, killed and cut off (the given server, built tenured by default).
+# Checks the client libraries for Python and Go, and the Go benchmarks: linters, types, and tests
+# against three members with faults (the given server, built tenured by default).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -43,9 +43,3 @@ fi
   go vet ./...
   TENURE_BIN="$(dirname "$server")" go test ./...
 )
-
-# The short form of server/tests/faults/README.md's test with guards, with holders in both languages.
-go build -C clients/go -o "$tools/holder" ./internal/holder
-for holder in "$PWD/clients/conformance/holder.py" "$tools/holder"; do
-  TENURE_HOLDERS="$holder" cargo test --locked --workspace --test faults fencing -- --include-ignored --skip no_acknowledged_element
-done

@@ -43,6 +43,8 @@ def check(history: History) -> list[Finding]:
         *stale_starts(history, entered),
         *delays(history, entered),
         *handles(history),
+        *late_writes(history, entered),
+        *sets(history),
     ]
 
 
@@ -107,3 +109,23 @@ def handles(history: History) -> Iterator[Finding]:
 
         for crash in history.of(job, "crash"):
             yield Finding("crash", f"{job}: {crash.text}")
+
+
+def late_writes(history: History, entered: list[Interval]) -> Iterator[Finding]:
+    """Find writes that succeeded after a conflicting grant, whose token is its revision."""
+    for writer, successor in itertools.permutations(entered, 2):
+        if writer.conflicts(successor):
+            for write in history.of(writer.job, "wrote"):
+                if writer.token < successor.token < write.token:
+                    yield Finding("unfenced", f"{writer} wrote at revision {write.token}, after {successor}")
+
+
+def sets(history: History) -> Iterator[Finding]:
+    """Check that a set has the elements whose writes were acknowledged, and none that was refused."""
+    for job in history.requests:
+        for final in history.of(job, "set"):
+            is_present = job in final.text.split()
+            if is_present and history.of(job, "refused"):
+                yield Finding("refused-write", f"the write of {job} was refused, but is in the set")
+            if not is_present and any(write.token <= final.token for write in history.of(job, "wrote")):
+                yield Finding("lost-write", f"the write of {job} was acknowledged, but is not in the set")

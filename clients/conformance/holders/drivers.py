@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+import weakref
 from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Callable
@@ -68,8 +69,8 @@ class Process:
 
     def close(self) -> None:
         self.reading.cancel()
-        self.input.close()
         self.child.kill()
+        self.input.close()
 
 
 class Driver(Process):
@@ -79,7 +80,8 @@ class Driver(Process):
         with log.open("a") as errors:
             super().__init__(command, self.on_line, self.on_exit, errors.fileno())
         self.log = log
-        self.histories: dict[str, History] = {}
+        #: By job. They stay after `done`, because a write may return later.
+        self.histories: weakref.WeakValueDictionary[str, History] = weakref.WeakValueDictionary()
 
     def send(self, op: str, **fields: object) -> None:
         # `on_exit` reports a driver that has ended.
@@ -90,13 +92,12 @@ class Driver(Process):
         event = Event(**json.loads(line))
         if history := self.histories.get(event.job):
             history.events.append(event)
-        if event.kind == "done":
-            del self.histories[event.job]
 
     def on_exit(self, code: int) -> None:
         for job, history in self.histories.items():
-            history.note("crash", f"the driver exited with code {code}; see {self.log}", job)
-            history.note("done", job=job)
+            if not history.of(job, "done"):
+                history.note("crash", f"the driver exited with code {code}; see {self.log}", job)
+                history.note("done", job=job)
 
 
 @dataclasses.dataclass(eq=False)
@@ -159,6 +160,12 @@ class Client(ABC):
         else:
             self.link.inject(fault)
         self.history.note("fault", fault, self.name)
+
+    def kill(self) -> None:
+        for process in self.processes:
+            process.close()
+        for job in self.jobs:
+            self.history.note("done", "killed", job.id)
 
     def heal(self) -> None:
         self.history.note("heal", job=self.name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import dataclasses
 import itertools
 import random
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import Any, Callable
 
 from .drivers import CliClient, Client, Driver, Job, LibraryClient
-from .history import Finding, History, Request, assume
+from .history import Event, Finding, History, Request, assume, now
 from .members import Cluster
 from .proxy import Link
 from .resources import Entry, Resource
@@ -153,6 +154,16 @@ class Episode:
         for job in self.jobs:
             await job.reaches("done")
         await self.agree()
+
+    async def read_sets(self) -> None:
+        """Record for the checker what has become of each write."""
+        for job in self.jobs:
+            if job.saw("read"):
+                key = base64.b64encode(job.request.names[0].encode()).decode()
+                response = await self.cluster.call("/v3/kv/range", key=key)
+                value = "".join(base64.b64decode(pair["value"]).decode() for pair in response.get("kvs", []))
+                revision = int(response["header"]["revision"])
+                self.history.events.append(Event(now(), job.id, "set", revision, text=value))
 
     async def close(self) -> None:
         for job in self.jobs:

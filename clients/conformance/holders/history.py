@@ -52,6 +52,9 @@ class Request:
     foreground: bool = False
     #: Python: the first such job to start its code pauses the whole process.
     freeze: bool = False
+    #: Libraries: read the set in the key `names[0]`, and so many seconds later write it back with the
+    #: job's id added, under the guard.
+    write_after: float | None = None
 
 
 @dataclass(frozen=True)
@@ -64,6 +67,7 @@ class Event:
     - `unread`: the job cannot have read its grant before now.
     - `delay`: the lock `text` has a delay from revision `token` on, at least up to `until`.
     - `capacity`: after revision `token`, the semaphore has `text` permits.
+    - `set`: at revision `token`, the key to which the job writes has the value `text`.
     """
 
     time: float

@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 import weakref
+from collections.abc import Iterator
 from typing import Any
 
 import tenure
@@ -20,6 +21,8 @@ import tenure.aio
 
 TICK = 0.1
 has_frozen = threading.Event()
+#: The event loop itself keeps only weak references to tasks.
+writers: set[asyncio.Task[None]] = set()
 
 
 def now() -> float:
@@ -64,6 +67,34 @@ class Job:
             has_frozen.set()
             signal.raise_signal(signal.SIGSTOP)
 
+    @contextlib.contextmanager
+    def reporting_write(self) -> Iterator[None]:
+        try:
+            yield
+        except tenure.Stale:
+            self.emit("refused")
+        except tenure.Error as error:
+            self.emit("unsure", text=repr(error))
+        except Exception as error:
+            self.emit("crash", text=repr(error))
+
+    def with_own_element(self, found: Any) -> str:
+        self.emit("read")
+        return f"{found.text if found else ''} {self.command['job']}"
+
+    def add_blocking(self, kv: Any) -> None:
+        """Read the set, pause, and write it back. Only the guard stops this after the grant has ended."""
+        with self.reporting_write():
+            value = self.with_own_element(kv.get(self.command["names"][0]))
+            time.sleep(self.command["write_after"])
+            self.emit("wrote", token=kv.put(self.command["names"][0], value))
+
+    async def add_async(self, kv: Any) -> None:
+        with self.reporting_write():
+            value = self.with_own_element(await kv.get(self.command["names"][0]))
+            await asyncio.sleep(self.command["write_after"])
+            self.emit("wrote", token=await kv.put(self.command["names"][0], value))
+
     def tick(self, held: Any) -> bool:
         """Check the handle, and return whether the work continues."""
         # The clock is read first, so that a pause can only make the deadline earlier.
@@ -88,6 +119,8 @@ class Job:
             with self.grant() as held:
                 try:
                     self.enter(held)
+                    if self.command["write_after"] is not None:
+                        threading.Thread(target=self.add_blocking, args=[held.kv], daemon=True).start()
                     while self.tick(held):
                         time.sleep(TICK)
                 finally:
@@ -103,6 +136,9 @@ class Job:
             async with self.grant() as held:
                 try:
                     self.enter(held)
+                    if self.command["write_after"] is not None:
+                        writers.add(writer := asyncio.create_task(self.add_async(held.kv)))
+                        writer.add_done_callback(writers.discard)
                     await self.work(held)
                 except asyncio.CancelledError:
                     self.stop_slowly()

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Iterator
 from fnmatch import fnmatchcase
 
-from . import directed, wire
+from . import directed, fencing, wire
 from .api import Refused
 from .checker import check
 from .episode import Episode, Script, Setup
@@ -35,7 +35,8 @@ MEMBER_SCHEDULE = "random/member-faults"
 
 
 def directed_scripts(drivers: list[str]) -> dict[str, Script]:
-    scripts = {name: script for kind in drivers for name, script in directed.scripts(kind).items()}
+    tables = [module.scripts(kind) for kind in drivers for module in (directed, fencing)]
+    scripts = {name: script for table in tables for name, script in table.items()}
     # Alternating the drivers spreads the load.
     return {**wire.scripts(), **dict(sorted(scripts.items(), key=lambda item: item[0].split("/")[1]))}
 
@@ -173,6 +174,7 @@ async def complete(episode: Episode, script: Awaitable[None]) -> str:
     for client in episode.clients:
         client.heal()
     await episode.drain()
+    await episode.read_sets()
     return doubt
 
 

@@ -48,11 +48,15 @@ class Play:
         self.skip_delay = random.random() < 0.1
         self.pause = random.uniform(0, FAULT_SECONDS[plan.duration] / 4)
         self.resource = episode.resource("exclusive" if plan.mode == "two-locks" else plan.mode)
+        # The subject's write falls before, into or after the fault. Its rival writes at once.
+        writes = plan.mode in ("exclusive", "two-locks", "term") and plan.phase != "converting"
+        self.rival_write_after = 0 if writes else None
         self.request = Request(
             (episode.name, f"{episode.name}-second") if plan.mode == "two-locks" else (episode.name,),
             self.resource.mode,
             delay=0 if plan.mode == "term" else random.choice((0, 0, 2)),
             linger=random.choice((0, 0.5, 3)),
+            write_after=random.uniform(0, 1 + FAULT_SECONDS[plan.duration]) if writes else None,
             scoped=plan.driver == "rust"
             and plan.phase not in ("asked", "converting")
             and random.random() < 0.5,
@@ -104,7 +108,10 @@ class Play:
         rival = self.resource.exclusively()
         if (plan.phase, plan.mode) == ("converting", "exclusive"):
             rival = dataclasses.replace(rival, mode="shared")
-        await episode.enqueue(rival, other, candidate=SUCCESSOR, priority=int("preempt" in self.actions))
+        priority = int("preempt" in self.actions)
+        await episode.enqueue(
+            rival, other, candidate=SUCCESSOR, priority=priority, write_after=self.rival_write_after
+        )
 
         if plan.phase == "asked":
             await self.resource.request_release(await episode.listed(self.subject, granted=True))

@@ -79,3 +79,21 @@ class CheckerTest(unittest.TestCase):
         events = [*ran("a", 1, 0, 9), Event(1, "a", "lost")]
         assert rules([*events, Event(2, "a", "tick", until=5)]) == ["revived"]
         assert rules(events) == []
+
+    def test_write_must_precede_the_next_grant(self) -> None:
+        events = ran("a", 3, 0, 1) + ran("b", 6, 2, 3)
+        assert rules([*events, Event(4, "a", "wrote", 7)]) == ["unfenced"]
+        assert rules([*events, Event(4, "a", "wrote", 7), Event(1, "a", "excused")]) == ["unfenced"]
+        assert rules([*events, Event(4, "a", "wrote", 5), Event(2, "b", "wrote", 7)]) == []
+
+    def test_acknowledged_element_must_be_in_every_later_set(self) -> None:
+        wrote = Event(1, "a", "wrote", 5)
+        assert rules([wrote, Event(2, "a", "set", 5, text=" ab")]) == ["lost-write"]
+        assert rules([wrote, Event(2, "a", "set", 5, text=" a b")]) == []
+        assert rules([wrote, Event(2, "a", "set", 4, text=" b")]) == []
+
+    def test_refused_element_must_not_be_in_the_set(self) -> None:
+        present = Event(2, "a", "set", 5, text=" a")
+        assert rules([Event(1, "a", "refused"), present]) == ["refused-write"]
+        assert rules([Event(1, "a", "unsure"), present]) == []
+        assert rules([Event(1, "a", "refused"), Event(2, "a", "set", 5, text=" b")]) == []

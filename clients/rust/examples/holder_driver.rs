@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
-use tenure_client::{Client, Error, Held, Locked, Options, Session};
+use tenure_client::{Client, Error, Held, Kv, Locked, Options, Session};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::{AbortHandle, LocalSet, spawn_blocking, spawn_local};
 
@@ -49,7 +49,7 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
             }
             ("start", _) => {
                 let (sender, operations) = mpsc::channel(16);
-                let job = Job { id: id.clone(), linger: seconds(&command["linger"]), operations };
+                let job = Job::new(&command, operations);
                 let task = spawn_local(run(owners[&client].clone(), command, job));
                 jobs.insert(id.clone(), JobControl { operations: sender, task: task.abort_handle() });
                 spawn_local(async move { emit(&id, "done", json!({ "text": format!("{:?}", task.await) })) });
@@ -99,14 +99,28 @@ impl Owner {
 
 struct Job {
     id: String,
+    name: String,
     linger: Duration,
+    write_after: Option<Duration>,
     operations: mpsc::Receiver<String>,
+}
+
+impl Job {
+    fn new(command: &Value, operations: mpsc::Receiver<String>) -> Job {
+        Job {
+            id: text(&command["job"]),
+            name: text(&command["names"][0]),
+            linger: seconds(&command["linger"]),
+            write_after: command["write_after"].as_f64().map(Duration::from_secs_f64),
+            operations,
+        }
+    }
 }
 
 /// Acquires the term or lock that a `start` command describes, and runs the job under it.
 async fn run(owner: Arc<Owner>, command: Value, job: Job) -> Result<(), Error> {
     let session = owner.session().await?;
-    let name = text(&command["names"][0]);
+    let name = job.name.clone();
 
     if command["mode"] == "term" {
         let priority = command["priority"].as_i64().unwrap_or_default() as i32;
@@ -169,6 +183,9 @@ struct Work {
 impl Work {
     fn enter(job: Job, held: &Held) -> Work {
         emit(&job.id, "enter", json!({ "token": held.token() }));
+        if let Some(pause) = job.write_after {
+            spawn_local(add_to_set(held.kv(), job.name.clone(), job.id.clone(), pause));
+        }
         Work { job, reported: Duration::ZERO, lost_at: None }
     }
 
@@ -217,6 +234,25 @@ impl Work {
 impl Drop for Work {
     fn drop(&mut self) {
         emit(&self.job.id, "exit", json!({}));
+    }
+}
+
+/// Reads the set in `key`, pauses, and writes it back with `job` added. It ignores the state of the
+/// grant and outlives the job, so that only the guard protects the set.
+async fn add_to_set(kv: Kv, key: String, job: String, pause: Duration) {
+    let result = async {
+        let found = kv.get(&key).await?;
+        let before = found.first().map(|pair| String::from_utf8_lossy(&pair.value)).unwrap_or_default();
+        emit(&job, "read", json!({}));
+
+        tokio::time::sleep(pause).await;
+        kv.put(&key, format!("{before} {job}")).await
+    };
+
+    match result.await {
+        Ok(revision) => emit(&job, "wrote", json!({ "token": revision })),
+        Err(Error::Stale(_)) => emit(&job, "refused", json!({})),
+        Err(error) => emit(&job, "unsure", json!({ "text": error.to_string() })),
     }
 }
 

@@ -30,6 +30,7 @@ type command struct {
 	TTL, Timeout, Delay, Linger                 float64
 	Permits                                     uint32
 	Priority                                    int32
+	WriteAfter                                  *float64 `json:"write_after"`
 }
 
 type event struct {
@@ -112,6 +113,9 @@ func (j *job) run(ctx context.Context, client *tenure.Client) error {
 func (j *job) work(ctx context.Context, held *tenure.Held, asked <-chan string) error {
 	j.emit(event{Kind: "enter", Token: held.Token()})
 	defer j.emit(event{Kind: "exit"})
+	if j.WriteAfter != nil {
+		go func() { j.emit(j.addToSet(held.KV())) }()
+	}
 
 	var reported float64
 	var lost bool
@@ -140,6 +144,30 @@ func (j *job) work(ctx context.Context, held *tenure.Held, asked <-chan string) 
 		}
 	}
 	return ctx.Err()
+}
+
+// addToSet reads the set, pauses, writes it back with the job added, and returns the outcome. It
+// ignores the state of the grant and outlives the job, so that only the guard protects the set.
+func (j *job) addToSet(kv *tenure.KV) event {
+	found, err := kv.Get(context.Background(), j.Names[0])
+	if err != nil {
+		return event{Kind: "unsure", Text: err.Error()}
+	}
+	var before string
+	if found != nil {
+		before = string(found.Value)
+	}
+	j.emit(event{Kind: "read"})
+
+	time.Sleep(seconds(*j.WriteAfter))
+	revision, err := kv.Put(context.Background(), j.Names[0], before+" "+j.Job)
+	switch {
+	case err == nil:
+		return event{Kind: "wrote", Token: revision}
+	case errors.Is(err, tenure.ErrStale):
+		return event{Kind: "refused"}
+	}
+	return event{Kind: "unsure", Text: err.Error()}
 }
 
 func (j *job) emit(e event) {
