@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"example.org/tenure.git/bench/go/internal/servers"
 	tenure "example.org/tenure.git/clients/go"
 )
 
@@ -52,7 +53,7 @@ func runHooked(ctx context.Context, t *testing.T, arguments string, before func(
 		t.Fatal(err)
 	}
 
-	var members []*member
+	var members []*servers.Member
 	found, err := run(ctx, o, hooked{load, func(ctx context.Context, c *cluster) error {
 		members = c.members
 		if running := len(c.running()); running != memberCount-1 {
@@ -62,8 +63,8 @@ func runHooked(ctx context.Context, t *testing.T, arguments string, before func(
 	}}, t.Output())
 
 	for _, m := range members {
-		if syscall.Kill(m.pid(), 0) == nil {
-			t.Errorf("%s is still running", m.name)
+		if syscall.Kill(m.Pid(), 0) == nil {
+			t.Errorf("%s is still running", m.Name())
 		}
 	}
 	if left, _ := os.ReadDir(o.dir); len(left) > 0 {

@@ -3,42 +3,25 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
-	"net"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
+	"example.org/tenure.git/bench/go/internal/servers"
 	tenure "example.org/tenure.git/clients/go"
 )
 
 const memberCount = 3
 
-// logTail is how many bytes of a failed member's log are shown.
-const logTail = 2000
-
 type cluster struct {
 	dir     string
-	members []*member
+	members []*servers.Member
 	// inspector reads the cluster's state for the verification.
 	inspector *tenure.Client
-}
-
-type member struct {
-	name    string
-	address string
-	log     string
-	command *exec.Cmd
-	exited  chan struct{}
-	// killed tells an intended exit from a crash.
-	killed bool
 }
 
 // startCluster starts the members in a new directory below parent, and waits for a leader.
@@ -57,30 +40,14 @@ func startCluster(ctx context.Context, server, parent string) (*cluster, error) 
 	return c, nil
 }
 
-func (c *cluster) start(ctx context.Context, server string) error {
-	addresses, err := freeAddresses(2 * memberCount)
-	if err != nil {
+func (c *cluster) start(ctx context.Context, server string) (err error) {
+	if c.members, err = servers.Plan(c.dir, "member", memberCount); err != nil {
 		return err
 	}
-	clients, peers := addresses[:memberCount], addresses[memberCount:]
-
-	var initial []string
-	for index, peer := range peers {
-		initial = append(initial, fmt.Sprintf("m%d=http://%s", index+1, peer))
-	}
-	for index := range memberCount {
-		name := fmt.Sprintf("m%d", index+1)
-		client := "http://" + clients[index]
-		peer := "http://" + peers[index]
-		m := &member{name: name, address: clients[index], log: filepath.Join(c.dir, name+".log")}
-		err := m.start(server, "--name", name, "--data-dir", filepath.Join(c.dir, name),
-			"--listen-client-urls", client, "--advertise-client-urls", client,
-			"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-			"--initial-cluster", strings.Join(initial, ","))
-		if err != nil {
+	for _, m := range c.members {
+		if err := m.Start(m.EtcdCommand(server, c.members), func() {}); err != nil {
 			return fmt.Errorf("cannot start the server; check --server: %w", err)
 		}
-		c.members = append(c.members, m)
 	}
 
 	if _, _, err := c.leader(ctx); err != nil {
@@ -90,24 +57,10 @@ func (c *cluster) start(ctx context.Context, server string) error {
 	return err
 }
 
-// freeAddresses returns different loopback addresses that were free a moment ago.
-func freeAddresses(count int) ([]string, error) {
-	var addresses []string
-	for range count {
-		listener, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
-		}
-		defer listener.Close()
-		addresses = append(addresses, listener.Addr().String())
-	}
-	return addresses, nil
-}
-
 // stop kills the members and removes their data.
 func (c *cluster) stop() {
 	for _, m := range c.running() {
-		m.kill()
+		m.Kill()
 	}
 	if err := os.RemoveAll(c.dir); err != nil {
 		fmt.Fprintln(os.Stderr, "capacity: cannot remove the members' data:", err)
@@ -115,8 +68,8 @@ func (c *cluster) stop() {
 }
 
 // running returns the members that were not killed on purpose.
-func (c *cluster) running() []*member {
-	return slices.DeleteFunc(slices.Clone(c.members), func(m *member) bool { return m.killed })
+func (c *cluster) running() []*servers.Member {
+	return slices.DeleteFunc(slices.Clone(c.members), (*servers.Member).Killed)
 }
 
 // endpoints returns all addresses in the order of the client with this number. Six clients in a row
@@ -125,7 +78,7 @@ func (c *cluster) endpoints(client int) []string {
 	step := 1 + client/memberCount%2
 	var addresses []string
 	for place := range memberCount {
-		addresses = append(addresses, c.members[(client+place*step)%memberCount].address)
+		addresses = append(addresses, c.members[(client+place*step)%memberCount].Address())
 	}
 	return addresses
 }
@@ -140,17 +93,17 @@ func (c *cluster) open(ctx context.Context, client int) (*tenure.Client, error) 
 }
 
 // leader waits until all running members name the same one of them as leader, and returns its term.
-func (c *cluster) leader(ctx context.Context) (*member, string, error) {
+func (c *cluster) leader(ctx context.Context) (*servers.Member, string, error) {
 	for {
-		var leader *member
+		var leader *servers.Member
 		var term string
 		var named []string
 		for _, m := range c.running() {
-			if m.crashed() {
-				return nil, "", fmt.Errorf("%s has exited", m.name)
+			if m.Crashed() {
+				return nil, "", fmt.Errorf("%s has exited", m.Name())
 			}
 
-			status := m.status(ctx)
+			status := statusOf(ctx, m)
 			named = append(named, status.Leader)
 			if status.Leader != "" && status.Leader == status.Header.MemberID {
 				leader, term = m, status.Header.RaftTerm
@@ -173,58 +126,11 @@ func (c *cluster) explain(ctx context.Context, err error) error {
 	}
 
 	for _, m := range c.members {
-		if m.crashed() {
-			log, _ := os.ReadFile(m.log)
-			tail := cmp.Or(string(log[max(len(log)-logTail, 0):]), "(empty)")
-			err = fmt.Errorf("%w\n%s ended with %v; its log ends with:\n%s", err, m.name, m.command.ProcessState, tail)
+		if m.Crashed() {
+			err = fmt.Errorf("%w\n%s ended with %v; its log ends with:\n%s", err, m.Name(), m.ExitState(), m.LogTail())
 		}
 	}
 	return err
-}
-
-func (m *member) start(server string, flags ...string) error {
-	log, err := os.Create(m.log)
-	if err != nil {
-		return err
-	}
-	defer log.Close()
-
-	m.command = exec.Command(server, flags...)
-	m.command.Stdout, m.command.Stderr = log, log
-	// Settings meant for another server must not reach these members.
-	m.command.Env = slices.DeleteFunc(os.Environ(), func(variable string) bool {
-		return strings.HasPrefix(variable, "ETCD_") || strings.HasPrefix(variable, "TENURE_")
-	})
-	// Ctrl-C reaches only this process, and the member ends even if this process is killed.
-	m.command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
-	if err := m.command.Start(); err != nil {
-		return err
-	}
-
-	m.exited = make(chan struct{})
-	go func() {
-		_ = m.command.Wait()
-		close(m.exited)
-	}()
-	return nil
-}
-
-func (m *member) pid() int { return m.command.Process.Pid }
-
-// kill sends SIGKILL and waits for the exit.
-func (m *member) kill() {
-	m.killed = true
-	_ = m.command.Process.Kill()
-	<-m.exited
-}
-
-func (m *member) crashed() bool {
-	select {
-	case <-m.exited:
-		return !m.killed
-	default:
-		return false
-	}
 }
 
 type status struct {
@@ -232,9 +138,9 @@ type status struct {
 	Leader string
 }
 
-// status returns the member's status, which is empty if it does not answer.
-func (m *member) status(ctx context.Context) status {
-	link := newGateway([]string{m.address}, 5*time.Second)
+// statusOf returns a member's status, which is empty if it does not answer.
+func statusOf(ctx context.Context, m *servers.Member) status {
+	link := newGateway([]string{m.Address()}, 5*time.Second)
 	defer link.close()
 
 	var answer status

@@ -24,7 +24,7 @@ func newProbe(ctx context.Context, c *cluster, ttl time.Duration) (probe, error)
 func (p probe) await(ctx context.Context, c *cluster) error {
 	members := c.running()
 	return parallel(ctx, len(members), len(members), func(index int) error {
-		link := newGateway([]string{members[index].address}, 10*time.Second)
+		link := newGateway([]string{members[index].Address()}, 10*time.Second)
 		defer link.close()
 
 		for {
@@ -32,7 +32,7 @@ func (p probe) await(ctx context.Context, c *cluster) error {
 			if err == nil && !alive {
 				return errors.New("the probe's lease is gone")
 			}
-			if err == nil || ctx.Err() != nil || members[index].crashed() {
+			if err == nil || ctx.Err() != nil || members[index].Crashed() {
 				return err
 			}
 			_ = sleep(ctx, 10*time.Millisecond)

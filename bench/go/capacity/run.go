@@ -63,7 +63,7 @@ func run(ctx context.Context, o options, load scenario, out io.Writer) (losses, 
 	}
 	defer c.stop()
 	for _, m := range c.members {
-		row(out, m.name, "pid %d, %s", m.pid(), m.address)
+		row(out, m.Name(), "pid %d, %s", m.Pid(), m.Address())
 	}
 
 	if err := applyLoad(ctx, o, load, c, out); err != nil {
@@ -107,8 +107,8 @@ func applyLoad(ctx context.Context, o options, load scenario, c *cluster, out io
 		return err
 	}
 	killed := time.Now()
-	leader.kill()
-	row(out, "killed", "%s", leader.name)
+	leader.Kill()
+	row(out, "killed", "%s", leader.Name())
 
 	return measure(ctx, "after the kill", c, &left, out, func() error {
 		if err := renewals.await(ctx, c); err != nil {
@@ -137,7 +137,7 @@ func measure(ctx context.Context, phase string, c *cluster, left *margin, out io
 	if err != nil {
 		return err
 	}
-	row(out, phase, "%.1f s; then %s leads in term %s", after.at.Sub(before.at).Seconds(), leader.name, term)
+	row(out, phase, "%.1f s; then %s leads in term %s", after.at.Sub(before.at).Seconds(), leader.Name(), term)
 	row(out, "  CPU (cores)", "%s", after.coresSince(before))
 	row(out, "  peak RSS (MiB)", "%s", after.peaks())
 	if least, known := left.take(); known {

@@ -8,10 +8,9 @@ import (
 	"strings"
 	"syscall"
 	"time"
-)
 
-// ticksPerSecond is USER_HZ, the unit of the times in /proc.
-const ticksPerSecond = 100
+	"example.org/tenure.git/bench/go/internal/servers"
+)
 
 // spareFiles covers the files and connections that are not part of the load.
 const spareFiles = 256
@@ -19,7 +18,7 @@ const spareFiles = 256
 // usage is what one process has used since its start.
 type usage struct {
 	name    string
-	ticks   int64
+	cpu     time.Duration
 	peakKiB int64
 }
 
@@ -32,7 +31,7 @@ type sample struct {
 func sampleUsage(c *cluster) (sample, error) {
 	taken := sample{at: time.Now()}
 	for _, m := range c.running() {
-		used, err := readUsage(m.name, m.pid())
+		used, err := readUsage(m.Name(), m.Pid())
 		if err != nil {
 			return taken, err
 		}
@@ -45,19 +44,12 @@ func sampleUsage(c *cluster) (sample, error) {
 }
 
 func readUsage(name string, pid int) (usage, error) {
-	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	cpu, err := servers.CPUTime(pid)
 	if err != nil {
-		return usage{}, fmt.Errorf("cannot read the CPU time of %s: %w", name, err)
+		return usage{}, fmt.Errorf("%s: %w", name, err)
 	}
 
-	// The program's name, in parentheses, may contain spaces. utime and stime are fields 14 and 15.
-	fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:]))
-	var user, system int64
-	if _, err := fmt.Sscan(fields[11]+" "+fields[12], &user, &system); err != nil {
-		return usage{}, fmt.Errorf("cannot read the CPU time of %s: %w", name, err)
-	}
-
-	used := usage{name: name, ticks: user + system}
+	used := usage{name: name, cpu: cpu}
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	if err == nil {
 		_, peak, _ := strings.Cut(string(status), "VmHWM:")
@@ -73,7 +65,7 @@ func readUsage(name string, pid int) (usage, error) {
 func (s sample) coresSince(earlier sample) string {
 	var parts []string
 	for index, process := range s.processes {
-		seconds := float64(process.ticks-earlier.processes[index].ticks) / ticksPerSecond
+		seconds := (process.cpu - earlier.processes[index].cpu).Seconds()
 		parts = append(parts, fmt.Sprintf("%s %.3f", process.name, seconds/s.at.Sub(earlier.at).Seconds()))
 	}
 	return strings.Join(parts, ", ")

@@ -8,59 +8,32 @@ import (
 	"fmt"
 	"net"
 	"os"
-	"os/exec"
-	"path/filepath"
-	"strconv"
-	"syscall"
 	"time"
+
+	"example.org/tenure.git/bench/go/internal/servers"
 )
 
 const (
 	startTimeout = 90 * time.Second
 	probeTimeout = 5 * time.Second
-	logTailBytes = 2000
 )
-
-// member is the place of one server: its directory and its ports on loopback.
-type member struct {
-	id           int
-	dir          string
-	clientPort   int
-	peerPort     int
-	electionPort int
-}
-
-func (m member) name() string    { return "m" + strconv.Itoa(m.id) }
-func (m member) address() string { return loopback(m.clientPort) }
-
-func loopback(port int) string { return "127.0.0.1:" + strconv.Itoa(port) }
 
 type cluster struct {
 	system
-	members   []member
-	processes []*process
+	members []*servers.Member
 }
 
-type process struct {
-	*os.Process
-	exited chan struct{}
+// usage is the user and system CPU time of both sides.
+type usage struct {
+	servers time.Duration
+	clients time.Duration
 }
 
 // start starts the members below dir and waits until each grants a lock. It calls fail when a member
 // exits. The caller must call stop, also after an error.
-func (c *cluster) start(ctx context.Context, dir string, size int, fail func(error)) error {
-	ports, err := freePorts(3 * size)
-	if err != nil {
+func (c *cluster) start(ctx context.Context, dir string, size int, fail func(error)) (err error) {
+	if c.members, err = servers.Plan(dir, c.name, size); err != nil {
 		return err
-	}
-	for i := range size {
-		c.members = append(c.members, member{
-			id:           i + 1,
-			dir:          filepath.Join(dir, fmt.Sprintf("%s-%d", c.name, i+1)),
-			clientPort:   ports[3*i],
-			peerPort:     ports[3*i+1],
-			electionPort: ports[3*i+2],
-		})
 	}
 
 	for _, member := range c.members {
@@ -76,52 +49,30 @@ func (c *cluster) start(ctx context.Context, dir string, size int, fail func(err
 	return nil
 }
 
-func (c *cluster) spawn(self member, fail func(error)) error {
-	if err := os.Mkdir(self.dir, 0o700); err != nil {
+func (c *cluster) spawn(self *servers.Member, fail func(error)) error {
+	if err := os.Mkdir(self.Dir, 0o700); err != nil {
 		return err
 	}
 	words, err := c.command(self, c.members)
 	if err != nil {
 		return err
 	}
-	log, err := os.Create(self.dir + ".log")
-	if err != nil {
-		return err
-	}
-	defer log.Close()
 
-	command := exec.Command(words[0], words[1:]...)
-	command.Stdout = log
-	command.Stderr = log
-	// In its own group, the server does not see Ctrl-C. The kernel ends it if this program is killed.
-	command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
-	if err := command.Start(); err != nil {
-		return err
-	}
-
-	started := &process{Process: command.Process, exited: make(chan struct{})}
-	c.processes = append(c.processes, started)
-	go func() {
-		defer close(started.exited)
-		command.Wait()
-
-		// Redis forks to rewrite its log. Such a child must not outlive the server.
-		syscall.Kill(-started.Pid, syscall.SIGKILL)
-		fail(fmt.Errorf("%s member %d exited (%v); its log ends with:\n%s", c.name, self.id, command.ProcessState, logTail(self)))
-	}()
-	return nil
+	return self.Start(words, func() {
+		fail(fmt.Errorf("%s member %d exited (%v); its log ends with:\n%s", c.name, self.ID, self.ExitState(), self.LogTail()))
+	})
 }
 
-func (c *cluster) awaitReady(ctx context.Context, self member) error {
+func (c *cluster) awaitReady(ctx context.Context, self *servers.Member) error {
 	deadline := time.Now().Add(startTimeout)
 	for attempt := 0; ; attempt++ {
 		// A failed attempt may leave its lock held, so each has its own.
-		err := c.probe(ctx, self, fmt.Sprintf("ready-%d-%d", self.id, attempt))
+		err := c.probe(ctx, self, fmt.Sprintf("ready-%d-%d", self.ID, attempt))
 		if err == nil {
 			return nil
 		}
 		if time.Now().After(deadline) {
-			return fmt.Errorf("%s member %d granted no lock within %v: %w; its log ends with:\n%s", c.name, self.id, startTimeout, err, logTail(self))
+			return fmt.Errorf("%s member %d granted no lock within %v: %w; its log ends with:\n%s", c.name, self.ID, startTimeout, err, self.LogTail())
 		}
 
 		select {
@@ -132,18 +83,18 @@ func (c *cluster) awaitReady(ctx context.Context, self member) error {
 	}
 }
 
-func (c *cluster) probe(ctx context.Context, self member, lock string) error {
+func (c *cluster) probe(ctx context.Context, self *servers.Member, lock string) error {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 
 	// The libraries back off after a refused connection, which would delay the start.
-	connection, err := new(net.Dialer).DialContext(ctx, "tcp", self.address())
+	connection, err := new(net.Dialer).DialContext(ctx, "tcp", self.Address())
 	if err != nil {
 		return err
 	}
 	connection.Close()
 
-	client, err := c.connect(ctx, self.address(), lock)
+	client, err := c.connect(ctx, self.Address(), lock)
 	if err != nil {
 		return err
 	}
@@ -155,7 +106,7 @@ func (c *cluster) probe(ctx context.Context, self member, lock string) error {
 func (c *cluster) addresses(ctx context.Context) ([]string, error) {
 	var addresses []string
 	for _, member := range c.members {
-		addresses = append(addresses, member.address())
+		addresses = append(addresses, member.Address())
 	}
 	if len(addresses) == 1 {
 		return addresses, nil
@@ -173,45 +124,23 @@ func (c *cluster) addresses(ctx context.Context) ([]string, error) {
 	return nil, errors.New("the cluster has no leader")
 }
 
-// cpuTime returns the CPU time that all members have used.
-func (c *cluster) cpuTime() (time.Duration, error) {
-	var total time.Duration
-	for _, process := range c.processes {
-		used, err := processCPUTime(process.Pid)
+// usage returns the CPU time that the members and this process have used.
+func (c *cluster) usage() (total usage, err error) {
+	for _, member := range c.members {
+		used, err := servers.CPUTime(member.Pid())
 		if err != nil {
-			return 0, err
+			return usage{}, err
 		}
-		total += used
+		total.servers += used
 	}
-	return total, nil
+
+	total.clients, err = servers.CPUTime(os.Getpid())
+	return total, err
 }
 
 // stop kills the members and waits for them. Their data is not needed again.
 func (c *cluster) stop() {
-	for _, process := range c.processes {
-		process.Kill()
-		<-process.exited
+	for _, member := range c.members {
+		member.Kill()
 	}
-}
-
-// freePorts returns distinct ports that are currently unused on loopback.
-func freePorts(count int) ([]int, error) {
-	var ports []int
-	for range count {
-		listener, err := net.Listen("tcp", loopback(0))
-		if err != nil {
-			return nil, err
-		}
-		defer listener.Close()
-		ports = append(ports, listener.Addr().(*net.TCPAddr).Port)
-	}
-	return ports, nil
-}
-
-func logTail(self member) string {
-	text, err := os.ReadFile(self.dir + ".log")
-	if err != nil {
-		return err.Error()
-	}
-	return string(text[max(0, len(text)-logTailBytes):])
 }

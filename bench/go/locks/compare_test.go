@@ -11,6 +11,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"example.org/tenure.git/bench/go/internal/servers"
 )
 
 func briefSettings(t *testing.T, arguments ...string) *settings {
@@ -34,10 +36,10 @@ func requireNoData(t *testing.T, s *settings) {
 func fakeCluster(size int, do func(address string, work func()) error) *cluster {
 	c := &cluster{}
 	for i := range size {
-		c.members = append(c.members, member{clientPort: i + 1})
+		c.members = append(c.members, &servers.Member{ClientPort: i + 1})
 	}
 
-	c.isLeader = func(_ context.Context, address string) (bool, error) { return address == loopback(size), nil }
+	c.isLeader = func(_ context.Context, address string) (bool, error) { return address == servers.Loopback(size), nil }
 	c.connect = func(_ context.Context, address, _ string) (*client, error) {
 		return &client{do: func(work func()) error { return do(address, work) }, close: func() {}}, nil
 	}
@@ -111,7 +113,7 @@ func TestClientsAreSpreadStartingAtTheLeader(t *testing.T) {
 	if _, err := (workload{clients: 4, locks: 4}).measure(t.Context(), c, 0, -time.Second); err != nil {
 		t.Fatal(err)
 	}
-	if want := map[string]int{loopback(1): 2, loopback(2): 2, loopback(3): 4}; !maps.Equal(calls, want) {
+	if want := map[string]int{servers.Loopback(1): 2, servers.Loopback(2): 2, servers.Loopback(3): 4}; !maps.Equal(calls, want) {
 		t.Errorf("got %v, want %v", calls, want)
 	}
 }

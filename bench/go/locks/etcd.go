@@ -4,11 +4,12 @@ package main
 
 import (
 	"context"
-	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.uber.org/zap"
+
+	"example.org/tenure.git/bench/go/internal/servers"
 )
 
 func etcdSystem(s *settings) system {
@@ -18,32 +19,11 @@ func etcdSystem(s *settings) system {
 		installed: func() error {
 			return requireProgram(s.etcd, "run .ci/etcd-newest.sh and set --etcd, or install the Debian package etcd-server")
 		},
-		command: func(self member, all []member) ([]string, error) {
-			return etcdCommand(s.etcd, self, all), nil
+		command: func(self *servers.Member, all []*servers.Member) ([]string, error) {
+			return self.EtcdCommand(s.etcd, all), nil
 		},
 		isLeader: isEtcdLeader,
 		connect:  connectEtcd,
-	}
-}
-
-// etcdCommand returns the command line of a server that takes etcd's flags.
-func etcdCommand(program string, self member, all []member) []string {
-	var peers []string
-	for _, peer := range all {
-		peers = append(peers, peer.name()+"=http://"+loopback(peer.peerPort))
-	}
-
-	clientURL := "http://" + self.address()
-	peerURL := "http://" + loopback(self.peerPort)
-	return []string{
-		program,
-		"--name=" + self.name(),
-		"--data-dir=" + self.dir,
-		"--listen-client-urls=" + clientURL,
-		"--advertise-client-urls=" + clientURL,
-		"--listen-peer-urls=" + peerURL,
-		"--initial-advertise-peer-urls=" + peerURL,
-		"--initial-cluster=" + strings.Join(peers, ","),
 	}
 }
 

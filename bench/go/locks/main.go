@@ -13,6 +13,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"example.org/tenure.git/bench/go/internal/servers"
 )
 
 func main() {
@@ -60,7 +62,7 @@ func run(settings *settings) error {
 func clearEnvironment() {
 	for _, variable := range os.Environ() {
 		name, _, _ := strings.Cut(variable, "=")
-		if strings.HasPrefix(name, "TENURE_") || strings.HasPrefix(name, "ETCD_") {
+		if servers.IsSetting(name) {
 			os.Unsetenv(name)
 		}
 	}

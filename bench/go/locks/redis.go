@@ -10,6 +10,8 @@ import (
 	"github.com/bsm/redislock"
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/go-redis/v9/logging"
+
+	"example.org/tenure.git/bench/go/internal/servers"
 )
 
 func redisSystem(s *settings) system {
@@ -22,12 +24,12 @@ func redisSystem(s *settings) system {
 		installed: func() error {
 			return requireProgram(s.redis, "install the Debian package redis-server or set --redis-server")
 		},
-		command: func(self member, _ []member) ([]string, error) {
+		command: func(self *servers.Member, _ []*servers.Member) ([]string, error) {
 			return []string{
 				s.redis,
 				"--bind", "127.0.0.1",
-				"--port", strconv.Itoa(self.clientPort),
-				"--dir", self.dir,
+				"--port", strconv.Itoa(self.ClientPort),
+				"--dir", self.Dir,
 				"--appendonly", "yes",
 				"--appendfsync", "always",
 				"--save", "",

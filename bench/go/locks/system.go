@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"os/exec"
 	"time"
+
+	"example.org/tenure.git/bench/go/internal/servers"
 )
 
 // sessionTTL is the lifetime of sessions and Redis locks in all systems. It is Tenure's default.
@@ -19,7 +21,7 @@ type system struct {
 	// installed returns an error that says how to get a missing server.
 	installed func() error
 	// command writes the configuration of one member, if any, and returns its command line.
-	command func(self member, all []member) ([]string, error)
+	command func(self *servers.Member, all []*servers.Member) ([]string, error)
 	// isLeader asks a member for its role. It is nil for a system without replication.
 	isLeader func(ctx context.Context, address string) (bool, error)
 	// connect opens a connection and a session for the named lock. Calls fail once ctx has ended.

@@ -9,6 +9,7 @@ import (
 	"os"
 	"strings"
 
+	"example.org/tenure.git/bench/go/internal/servers"
 	tenure "example.org/tenure.git/clients/go"
 )
 
@@ -21,8 +22,8 @@ func tenureSystem(s *settings) system {
 		installed: func() error {
 			return requireProgram(s.tenured, "run `cargo build --release --bin tenured` and set --tenured")
 		},
-		command: func(self member, all []member) ([]string, error) {
-			return append(etcdCommand(s.tenured, self, all), strings.Fields(s.tenuredFlags)...), nil
+		command: func(self *servers.Member, all []*servers.Member) ([]string, error) {
+			return append(self.EtcdCommand(s.tenured, all), strings.Fields(s.tenuredFlags)...), nil
 		},
 		isLeader: isEtcdLeader,
 		connect:  connectTenure,

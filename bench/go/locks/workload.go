@@ -75,11 +75,11 @@ func (w workload) measure(ctx context.Context, c *cluster, round int, duration t
 
 	// Keep the garbage of the previous system out of this one's CPU time.
 	runtime.GC()
-	before, errBefore := readUsage(c)
+	before, errBefore := c.usage()
 	start := time.Now()
 	latencies := w.load(ctx, fail, clients, start.Add(duration))
 	elapsed := time.Since(start)
-	after, errAfter := readUsage(c)
+	after, errAfter := c.usage()
 	if err := errors.Join(context.Cause(ctx), errBefore, errAfter); err != nil {
 		return sample{}, err
 	}

@@ -14,6 +14,8 @@ import (
 	"strconv"
 
 	"github.com/go-zookeeper/zk"
+
+	"example.org/tenure.git/bench/go/internal/servers"
 )
 
 const zookeeperConfig = `dataDir=%s
@@ -37,7 +39,7 @@ func zookeeperSystem(s *settings) system {
 			}
 			return requireProgram(s.java, "install the Debian package default-jre-headless or set --java")
 		},
-		command: func(self member, all []member) ([]string, error) {
+		command: func(self *servers.Member, all []*servers.Member) ([]string, error) {
 			return zookeeperCommand(s, self, all)
 		},
 		isLeader: isZookeeperLeader,
@@ -46,19 +48,19 @@ func zookeeperSystem(s *settings) system {
 }
 
 // zookeeperCommand starts Java directly, because zkServer.sh would open a port for JMX.
-func zookeeperCommand(s *settings, self member, all []member) ([]string, error) {
-	config := fmt.Appendf(nil, zookeeperConfig, self.dir, self.clientPort)
+func zookeeperCommand(s *settings, self *servers.Member, all []*servers.Member) ([]string, error) {
+	config := fmt.Appendf(nil, zookeeperConfig, self.Dir, self.ClientPort)
 	if len(all) > 1 {
 		for _, peer := range all {
-			config = fmt.Appendf(config, "server.%d=%s:%d\n", peer.id, loopback(peer.peerPort), peer.electionPort)
+			config = fmt.Appendf(config, "server.%d=%s:%d\n", peer.ID, servers.Loopback(peer.PeerPort), peer.ElectionPort)
 		}
 	}
 
-	configFile := filepath.Join(self.dir, "zoo.cfg")
+	configFile := filepath.Join(self.Dir, "zoo.cfg")
 	if err := os.WriteFile(configFile, config, 0o600); err != nil {
 		return nil, err
 	}
-	if err := os.WriteFile(filepath.Join(self.dir, "myid"), []byte(strconv.Itoa(self.id)), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(self.Dir, "myid"), []byte(strconv.Itoa(self.ID)), 0o600); err != nil {
 		return nil, err
 	}
 
