@@ -30,7 +30,7 @@ format:
 lint:
     cargo clippy --workspace --all-targets --locked -- -D warnings
 
-# Lints shell and Python scripts (`.ci/checkers.sh` installs the linters).
+# Lints shell and Python scripts (`.ci/fetch/checkers.sh` installs the linters).
 scripts:
     .ci/lint-scripts.sh
 
@@ -50,7 +50,7 @@ peers:
 documents:
     RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc --workspace --no-deps --locked --document-private-items
 
-# Checks licences, sources and bans of dependencies (`.ci/checkers.sh` installs cargo-deny). Advisories need the network, so they have a recipe of their own.
+# Checks licences, sources and bans of dependencies (`.ci/fetch/checkers.sh` installs cargo-deny). Advisories need the network, so they have a recipe of their own.
 licences:
     cargo-deny check licenses bans sources
 
@@ -58,7 +58,7 @@ licences:
 advisories:
     cargo-deny check advisories
 
-# Checks the spelling of names and text (`.ci/checkers.sh` installs typos).
+# Checks the spelling of names and text (`.ci/fetch/checkers.sh` installs typos).
 spelling:
     typos
 
@@ -68,9 +68,9 @@ release:
 
 # Tests the packages in dist/, also those for arm64, and type-checks for macOS. Needs root.
 check-release:
-    .ci/packages.sh dist
-    .ci/arm64.sh
-    .ci/macos.sh
+    server/packages/checks/packages.sh dist
+    server/packages/checks/arm64.sh
+    server/packages/checks/macos.sh
 
 # One member on 127.0.0.1:2379, its data in default.etcd.
 run *flags:
@@ -92,7 +92,7 @@ bench etcd="etcd" *flags:
 # Compares locks with etcd, ZooKeeper and Redis through their Go libraries, on one and three members; see bench/README.md.
 bench-locks *flags:
     cargo build --release --bin tenured
-    .ci/etcd-newest.sh
+    .ci/fetch/etcd-newest.sh
     go build -C bench/go -o "$PWD/target/bench-locks" ./locks
     for members in 1 3; do \
         target/bench-locks --members "$members" --tenured "${CARGO_TARGET_DIR:-target}/release/tenured" \

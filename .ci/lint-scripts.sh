@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs shellcheck on all shell scripts, ruff on all Python files, and mypy on those that are not
-# tests. Skips the files in unlinted.txt. checkers.sh installs the tools.
+# tests. Skips the files in unlinted.txt. fetch/checkers.sh installs the tools.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -20,7 +20,7 @@ done < <(git ls-files --cached --others --exclude-standard | grep -vxFf .ci/unli
 shellcheck "${shell[@]}"
 
 for file in "${python[@]}"; do
-  # languages.sh checks these as packages, with their dependencies installed.
+  # steps/go-and-python.sh checks these as packages, with their dependencies installed.
   case $file in clients/python/* | clients/conformance/*) continue ;; esac
 
   ruff check --quiet --config clients/python/pyproject.toml "$file"

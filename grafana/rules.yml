@@ -1,5 +1,5 @@
 # Rules for Tenure clusters, and for clusters of etcd as far as both have the same names. The alerts that etcd-mixin has too are named as
-# there, with Tenure for etcd. Every expression compares once with a bound, so that .ci/prometheus.py can ask what it compares.
+# there, with Tenure for etcd. Every expression compares once with a bound, so that .ci/steps/prometheus.py can ask what it compares.
 # `runbook_url` is relative to the repository; prefix it with the address at which you host the docs.
 groups:
   - name: tenure-recorded

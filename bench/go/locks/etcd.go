@@ -17,7 +17,7 @@ func etcdSystem(s *settings) system {
 		name:   "etcd",
 		warmup: s.warmup,
 		installed: func() error {
-			return requireProgram(s.etcd, "run .ci/etcd-newest.sh and set --etcd, or install the Debian package etcd-server")
+			return requireProgram(s.etcd, "run .ci/fetch/etcd-newest.sh and set --etcd, or install the Debian package etcd-server")
 		},
 		command: func(self *servers.Member, all []*servers.Member) ([]string, error) {
 			return self.EtcdCommand(s.etcd, all), nil

@@ -1,4 +1,4 @@
-//! The program in the README. `.ci/documents.py` checks that both are equal, and runs it.
+//! The program in the README. `.ci/steps/documents.py` checks that both are equal, and runs it.
 #![allow(clippy::print_stdout)]
 
 use tenure_client::{Client, Error};

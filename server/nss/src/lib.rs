@@ -2,7 +2,8 @@
 //!
 //! A static glibc still loads the modules that `/etc/nsswitch.conf` names, such as `myhostname` or
 //! `mdns4_minimal`, and with them the host's own glibc. If that is another version, the process
-//! crashes. `.ci/name-lookups.sh` tests this with the libraries of a second distribution.
+//! crashes. `server/packages/checks/name-lookups.sh` tests this with the libraries of a second
+//! distribution.
 
 /// Restricts host name lookups to `/etc/hosts` and DNS, which glibc has built in since 2.34.
 ///

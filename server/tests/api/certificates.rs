@@ -233,7 +233,7 @@ fn assert_search_is_bounded(files: &Files) {
 }
 
 #[test]
-#[ignore = "needs etcd 3.7.4 from .ci/etcd-newest.sh"]
+#[ignore = "needs etcd 3.7.4 from .ci/fetch/etcd-newest.sh"]
 fn etcd_accepts_and_rejects_the_expected_certificates() {
     assert_table(&Files::create(), &NEWEST.server(), true);
 }

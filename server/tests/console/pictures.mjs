@@ -1,6 +1,6 @@
 /**
  * Fills a cluster with a small production system in trouble, and takes a picture of every page in light, dark and phone
- * size. `CONSOLE_PICTURES=FOLDER .ci/console.sh` runs it; docs/console has some of the pictures.
+ * size. `CONSOLE_PICTURES=FOLDER .ci/steps/console.sh` runs it; docs/console has some of the pictures.
  */
 
 import { setTimeout as sleep } from "node:timers/promises";

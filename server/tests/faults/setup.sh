@@ -3,4 +3,4 @@
 # file (e2fsprogs, mount), and a library that changes a process's time of day (faketime). Needs root, and can be run repeatedly.
 set -euo pipefail
 
-exec "$(dirname "$0")/../../../.ci/install.sh" iproute2 nftables e2fsprogs mount faketime
+exec "$(dirname "$0")/../../../.ci/fetch/install.sh" iproute2 nftables e2fsprogs mount faketime

@@ -1,5 +1,5 @@
-//! Tests what the server does for the web console. `.ci/console.sh` tests the console itself in a
-//! browser.
+//! Tests what the server does for the web console. `.ci/steps/console.sh` tests the console itself
+//! in a browser.
 
 use std::time::{Duration, Instant};
 

@@ -167,7 +167,7 @@ fn ci_starts_with_the_test_commands_of_the_readme() {
     let (_, step) = script.split_once("    test)\n").expect(".ci/run must have the step `test`");
     assert_eq!(
         step.lines().map(str::trim).take(2).collect::<Vec<_>>(),
-        [format!("timed .ci/install.sh {packages}"), format!("timed sh -c '{test}'")]
+        [format!("timed .ci/fetch/install.sh {packages}"), format!("timed sh -c '{test}'")]
     );
 }
 
@@ -177,7 +177,10 @@ fn ci_runs_every_ignored_test() {
     let command = format!("timed cargo test --workspace -- --ignored --skip {PATTERN}\n");
     assert!(read(".ci/run").contains(&command), ".ci/run must run the ignored tests");
     let command = format!("cargo test --locked --workspace {PATTERN} -- --ignored");
-    assert!(read(".ci/upgrades.sh").contains(&command), ".ci/upgrades.sh must run the skipped tests");
+    assert!(
+        read(".ci/steps/upgrades.sh").contains(&command),
+        ".ci/steps/upgrades.sh must run the skipped tests"
+    );
 
     for file in sources() {
         let mut lines = file.text.lines().map(str::trim);

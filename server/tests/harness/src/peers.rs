@@ -13,7 +13,7 @@ pub struct Etcd {
 pub const OLD: Etcd = Etcd { version: "3.4.23" };
 /// Server release whose behaviour the tests compare with.
 pub const NEW: Etcd = Etcd { version: "3.5.1" };
-/// Release whose certificate checks the tests compare with, built by `.ci/etcd-newest.sh`.
+/// Release whose certificate checks the tests compare with, built by `.ci/fetch/etcd-newest.sh`.
 pub const NEWEST: Etcd = Etcd { version: "3.7.4" };
 
 impl Etcd {
@@ -28,7 +28,7 @@ impl Etcd {
     /// Returns the path of one of the release's binaries.
     pub fn program(self, name: &str) -> PathBuf {
         let path = cache_dir().join(format!("etcd-{}", self.version)).join(name);
-        let script = if self == NEWEST { "etcd-newest" } else { "peers" };
+        let script = if self == NEWEST { "fetch/etcd-newest" } else { "peers" };
         assert!(
             path.is_file(),
             "{} does not exist: run `.ci/{script}.sh` once (it fetches the etcd binaries that tests compare with), \

@@ -1,0 +1,38 @@
+#!/usr/bin/env bash
+# Prints a folder with the binaries of each earlier release, oldest first. The first run builds them
+# from the repository's history into the cache of peers.sh, which takes a few minutes.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+cache="${TENURE_PEERS:-$HOME/.cache/tenure-peers}"
+releases=(7183b8047b20bdd1888cc48deac97413f132aa85 575ad698be386237459e8398cf8020264b74470c)
+
+work="$(mktemp -d)"
+trap 'rm -rf "$work"' EXIT
+
+# Builds the server and the command line of a commit into $cache/tenure-COMMIT, unless they exist.
+build_release() {
+  local commit="$1"
+  if [ -d "$cache/tenure-$commit" ]; then return; fi
+  if ! git cat-file -e "$commit^{commit}" 2> /dev/null; then
+    echo "earlier-releases.sh: this checkout lacks commit $commit; run 'git fetch --unshallow'" >&2
+    exit 1
+  fi
+
+  # The releases share their compiled dependencies. Cargo tells their own crates apart only by the
+  # time of modification, hence --touch.
+  mkdir "$work/$commit"
+  git archive "$commit" | tar --extract --touch --directory="$work/$commit"
+  cargo build --locked --manifest-path "$work/$commit/Cargo.toml" --target-dir "$work/target" \
+    --config 'profile.dev.debug=false' --config 'profile.dev.package."*".opt-level=0' \
+    --bin tenured --bin tenure
+
+  # A folder that an interrupted run has half filled must not count as complete.
+  install -D --target-directory="$cache/tenure-$commit.new" "$work/target/debug/tenured" "$work/target/debug/tenure"
+  mv "$cache/tenure-$commit.new" "$cache/tenure-$commit"
+}
+
+for commit in "${releases[@]}"; do
+  build_release "$commit"
+  echo "$cache/tenure-$commit"
+done

@@ -1,0 +1,538 @@
+#!/usr/bin/env python3
+"""Runs the code blocks of the README and the tutorials as they are printed.
+
+    .ci/steps/documents.py BINARIES [PAGE...]
+
+Each page gets a scratch directory and a network namespace, so that it can use the default ports.
+Commands in `console` and `sh` blocks run in one shell and must succeed. In `console` blocks their
+output must match too, except for the parts in VARYING. Every other block needs an entry in PAGES
+that says how to run it, or why it cannot be run.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import select
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+TIMEOUT_S = 300
+
+# Patterns in output that differ between runs, and their replacements.
+VARYING = [
+    (rf"\b(vm|{re.escape(socket.gethostname())}):\d+", "HOST:PID"),
+    (r"\b(token|revision) \d+", r"\1 N"),
+    (r"\b(for|in) \d+m?s\b", r"\1 DURATION"),
+]
+# The debug binaries stand in for the result of this command, which takes minutes.
+RELEASE_BUILD = "cargo build --release --bin tenured --bin tenure && "
+# Members in the examples of the client libraries. Each namespace has them on its loopback device.
+EXAMPLE_ADDRESSES = ["10.0.0.7", "10.0.0.8"]
+
+
+class Failure(Exception):
+    """A block that does not work as printed."""
+
+
+@dataclass(frozen=True)
+class Block:
+    line: int
+    language: str
+    text: str
+
+
+@dataclass(frozen=True)
+class Skip:
+    """A block that cannot be run."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class Shell:
+    """Commands. `prints` is text that the last one must print, if the page shows no output."""
+
+    prints: str = ""
+
+
+@dataclass(frozen=True)
+class Install:
+    """Commands that need a package registry, and so run outside the namespace."""
+
+    before: str = ""
+    after: str = ""
+
+
+@dataclass(frozen=True)
+class Serve:
+    """A command that serves on these client ports until the next such command, or the page's end."""
+
+    ports: tuple[int, ...] = (2379,)
+
+
+@dataclass(frozen=True)
+class Program:
+    """Code that must print `prints` and exit with `status`."""
+
+    prints: str
+    status: int = 0
+    # A complete program with BLOCK in place of a block that is a fragment.
+    template: str = "BLOCK"
+    # Code for the comment that starts with this text, where the page leaves a gap.
+    gap: tuple[str, str] | None = None
+    # For a program that never ends: a command to repeat until it has printed the text.
+    trigger: str = ""
+
+
+@dataclass(frozen=True)
+class Page:
+    # Actions by a text that occurs in exactly one block.
+    actions: dict[str, Skip | Shell | Install | Serve | Program]
+    # The page assumes a running member.
+    needs_member: bool = True
+    environment: dict[str, str] = field(default_factory=dict)
+
+
+PYTHON_WITH_REQUESTS = """
+from unittest.mock import Mock
+requests, url = Mock(), "http://localhost/"
+BLOCK
+print("posts:", requests.post.call_count)
+"""
+
+PYTHON_ONCE = """
+from tenure import Client
+db = Client()
+def write_report(slot, token): print("wrote the report")
+BLOCK
+"""
+
+GO_MODULE = """
+go mod init example
+echo 'package main; import _ "example.org/tenure.git/clients/go"' > main.go
+"""
+
+GO_LOCK = """
+package main
+import ("context"; "fmt")
+IMPORTS
+type table struct{}
+func (table) Write(_ context.Context, row string, token int64) error { fmt.Println("wrote", row); return nil }
+func main() {
+    ctx, store, row := context.Background(), table{}, "row"
+    BLOCK
+    if err != nil { panic(err) }
+}
+"""
+
+GO_KEYS = """
+package main
+import ("context"; "fmt"; tenure "example.org/tenure.git/clients/go")
+func main() {
+    db, _ := tenure.Open("127.0.0.1:2379")
+    panic(db.Lock("keys").Do(context.Background(), func(ctx context.Context, held *tenure.Locked) error {
+        BLOCK
+        return err
+    }))
+}
+"""
+
+GO_ONCE = """
+package main
+import ("context"; "log"; "time"; tenure "example.org/tenure.git/clients/go")
+func writeReport(context.Context, time.Time, int64) error { log.Print("wrote the report"); return nil }
+func main() {
+    ctx := context.Background()
+    db, _ := tenure.Open("127.0.0.1:2379")
+    BLOCK
+    if err != nil { panic(err) }
+}
+"""
+
+GO_WITH_ETCD = """
+package main
+import (
+    "context"; "fmt"
+    tenure "example.org/tenure.git/clients/go"
+    clientv3 "go.etcd.io/etcd/client/v3"
+)
+func main() {
+    db, _ := tenure.Open("127.0.0.1:2379")
+    etcd, _ := clientv3.NewFromURL("127.0.0.1:2379")
+    err := db.Lock("etcd").Do(context.Background(), func(ctx context.Context, held *tenure.Locked) error {
+        txn := etcd.Txn(ctx)
+        BLOCK
+        response, err := txn.Commit()
+        fmt.Println("succeeded", err == nil && response.Succeeded)
+        return err
+    })
+    if err != nil { panic(err) }
+}
+"""
+
+PAGES = {
+    "README.md": Page(
+        {
+            RELEASE_BUILD: Serve(),
+            "from tenure import": Program("written under token"),
+            "sudo apt install": Skip("the step `test` of .ci/run consists of these commands"),
+        },
+        needs_member=False,
+        environment={"PYTHONPATH": str(ROOT / "clients/python/src")},
+    ),
+    "docs/getting-started.md": Page(
+        {
+            RELEASE_BUILD: Serve(),
+            "tenure cluster --": Serve((2379, 2389, 2399)),
+            "dig @": Shell("10.0.0.7"),
+        },
+        needs_member=False,
+    ),
+    "docs/http-api.md": Page(
+        {
+            "tenure-unknown-fields:": Skip("it shows a response header"),
+            "new WebSocket": Program("events:", trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/foo"),
+        }
+    ),
+    "clients/python/README.md": Page(
+        {
+            "pip install": Install(before="python3 -m venv venv"),
+            "requests.post": Program("posts: 1", template=PYTHON_WITH_REQUESTS),
+            "write_report": Program("wrote the report", template=PYTHON_ONCE),
+            "db.kv.watch": Program(
+                "config/colour",
+                template="from tenure import Client\ndb = Client()\nBLOCK",
+                trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/config/colour",
+            ),
+            "FakeServer": Program("Lost: ", status=1),
+        }
+    ),
+    "clients/go/README.md": Page(
+        {
+            "go mod edit": Install(
+                before=GO_MODULE, after="go get go.etcd.io/etcd/client/v3@ETCD_CLIENT_VERSION"
+            ),
+            "tenure.Open": Program("wrote row", template=GO_LOCK),
+            "WatchAll": Program(
+                "todo/8",
+                template=GO_KEYS,
+                gap=("// Every change", 'fmt.Printf("%v %v %s %v\\n", result, pairs, change, err)'),
+                trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/todo/8",
+            ),
+            "DoOnce": Program("wrote the report", template=GO_ONCE),
+            "GuardKey": Program("succeeded true", template=GO_WITH_ETCD),
+        }
+    ),
+    "clients/rust/README.md": Page(
+        {
+            "[dependencies]": Skip("a new project would compile all dependencies again, for minutes"),
+            "#[tokio::main]": Program("written under token"),
+        }
+    ),
+}
+
+
+def read_blocks(text: str) -> Iterator[Block]:
+    for match in re.finditer(r"^( *)```(\w*)\n(.*?)^\1```$", text, re.MULTILINE | re.DOTALL):
+        body = re.sub(rf"(?m)^{match[1]}", "", match[3])
+        yield Block(text.count("\n", 0, match.start()) + 1, match[2], body)
+
+
+def read_commands(block: Block) -> Iterator[tuple[str, str | None]]:
+    """Yields each command with its printed output, which is None outside `console` blocks."""
+    lines = block.text.splitlines()
+    while lines:
+        command = lines.pop(0).removeprefix("$ ")
+        while lines and not is_complete(command):
+            command += "\n" + lines.pop(0)
+
+        output = []
+        while block.language == "console" and lines and not lines[0].startswith("$ "):
+            output.append(lines.pop(0))
+        yield command, "\n".join(output) if block.language == "console" else None
+
+
+def is_complete(command: str) -> bool:
+    syntax = subprocess.run(["bash", "-n", "-c", command], capture_output=True)
+    return syntax.returncode == 0 and not command.endswith("\\")
+
+
+def stable_part(output: str) -> str:
+    for pattern, replacement in VARYING:
+        output = re.sub(pattern, replacement, output)
+    return "\n".join(line.rstrip() for line in output.strip().splitlines())
+
+
+def wait_until(condition: Callable[[], bool], subject: str) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise Failure(f"timed out after {TIMEOUT_S} s while waiting for {subject}")
+        time.sleep(0.1)
+
+
+def stop(process: subprocess.Popen[str], first_signal: int = signal.SIGTERM) -> None:
+    """Ends a process that leads a process group, with the rest of the group."""
+    if process.poll() is not None:
+        return
+
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, first_signal)
+    try:
+        process.wait(30)
+    except subprocess.TimeoutExpired:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+class Machine:
+    """A reader's machine: a directory that resembles a built checkout, a network, and a shell."""
+
+    def __init__(self, binaries: Path, page: Page, cleanup: ExitStack) -> None:
+        self.binaries = binaries
+        self.cleanup = cleanup
+        self.server: subprocess.Popen[str] | None = None
+        self.files = 0
+
+        scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        self.home = scratch / "work"
+        (self.home / "target").mkdir(parents=True)
+        (self.home / "target/release").symlink_to(binaries)
+        (self.home / "clients").symlink_to(ROOT / "clients")
+        (scratch / "tenure").symlink_to(ROOT)
+
+        inherited = {name: value for name, value in os.environ.items() if not re.match("TENURE|ETCD", name)}
+        path = f"{self.home}/venv/bin:{os.environ['PATH']}"
+        self.environment = {**inherited, "PATH": path, "PYTHONUNBUFFERED": "1", **page.environment}
+
+        # The shell owns the namespace. Its first response shows that the namespace exists.
+        self.shell = subprocess.Popen(
+            ["unshare", "--net", "bash", "-o", "pipefail"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            cwd=self.home,
+            env=self.isolated_environment(),
+            start_new_session=True,
+        )
+        cleanup.callback(stop, self.shell)
+        self.type("ip link set lo up")
+        for address in EXAMPLE_ADDRESSES:
+            self.type(f"ip address add {address}/32 dev lo")
+
+    def isolated_environment(self) -> dict[str, str]:
+        return {**self.environment, "no_proxy": "*", "NO_PROXY": "*"}
+
+    def new_file(self, suffix: str) -> Path:
+        self.files += 1
+        return self.home / f"block{self.files}.{suffix}"
+
+    def type(self, command: str) -> str:
+        """Runs a command in the shell, and returns its output. The command must succeed."""
+        assert self.shell.stdin and self.shell.stdout
+        output = self.new_file("log")
+        self.shell.stdin.write(f"eval {shlex.quote(command)} < /dev/null &> {output}; echo $?\n")
+        self.shell.stdin.flush()
+
+        if not select.select([self.shell.stdout], [], [], TIMEOUT_S)[0]:
+            raise Failure(f"`{command}` did not end within {TIMEOUT_S} s:\n{output.read_text()}")
+        status = self.shell.stdout.readline().strip()
+        if not status:
+            raise Failure(f"the shell ended at `{command}`; network namespaces need root")
+        if status != "0":
+            raise Failure(f"`{command}` exited with status {status}:\n{output.read_text()}")
+        return output.read_text()
+
+    def start(self, command: str) -> tuple[subprocess.Popen[str], Path]:
+        """Starts a command in the namespace, as in another terminal. Returns it with its log."""
+        log = self.new_file("log")
+        with log.open("w") as output:
+            process = subprocess.Popen(
+                ["nsenter", f"--net=/proc/{self.shell.pid}/ns/net", "bash", "-c", command],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                text=True,
+                cwd=self.home,
+                env=self.isolated_environment(),
+                start_new_session=True,
+            )
+        self.cleanup.callback(stop, process)
+        return process, log
+
+    def install(self, commands: str) -> None:
+        """Runs commands outside the namespace."""
+        result = subprocess.run(
+            ["bash", "-e", "-c", commands],
+            capture_output=True,
+            text=True,
+            cwd=self.home,
+            env=self.environment,
+            timeout=TIMEOUT_S,
+        )
+        if result.returncode != 0:
+            raise Failure(f"`{commands.strip()}` failed:\n{result.stdout}{result.stderr}")
+
+    def serve(self, command: str, ports: tuple[int, ...]) -> None:
+        if self.server:
+            stop(self.server, signal.SIGINT)
+        server, log = self.start(command)
+        self.server = server
+
+        def is_ready() -> bool:
+            if server.poll() is not None:
+                raise Failure(f"`{command}` ended:\n{log.read_text()}")
+            probes = (self.type(f"curl -s 127.0.0.1:{port}/readyz || true") for port in ports)
+            return all(response == "ok\n" for response in probes)
+
+        wait_until(is_ready, f"`{command}`")
+
+    def revision(self) -> int:
+        response = self.type("""curl -s 127.0.0.1:2379/v3/kv/range -d '{"key":"YQ=="}'""")
+        return int(json.loads(response)["header"]["revision"])
+
+    def start_job(self, command: str) -> None:
+        """Types a background command, and waits for its first write, which a busy machine delays."""
+        before = self.revision()
+        self.type(command)
+        wait_until(lambda: self.revision() > before, f"`{command}`")
+
+
+def run_commands(machine: Machine, block: Block, action: Shell) -> None:
+    output = ""
+    for command, printed in read_commands(block):
+        if command.endswith("&"):
+            machine.start_job(command)
+            continue
+
+        output = machine.type(command)
+        if printed is not None and stable_part(output) != stable_part(printed):
+            raise Failure(f"`{command}` printed\n{output}\nbut the page shows\n{printed}")
+
+    if action.prints not in output:
+        raise Failure(f"expected {action.prints!r} in the output:\n{output}")
+
+
+def build_program(machine: Machine, block: Block, action: Program) -> str:
+    """Returns the command that runs a block of code."""
+    code = block.text
+    if action.gap:
+        comment, filling = action.gap
+        code = code.replace(comment, f"{filling} {comment}")
+
+    if block.language == "rust":
+        example = "clients/rust/examples/readme.rs"
+        if not (ROOT / example).read_text().endswith(f"\n\n{code}"):
+            raise Failure(f"the block differs from {example}; copy it there")
+        return str(machine.binaries / "examples/readme")
+
+    if block.language == "go":
+        imports = re.compile(r"(?m)^import .*\n")
+        template = action.template.replace("IMPORTS", "".join(imports.findall(code)))
+        source = machine.new_file("go")
+        source.write_text(template.replace("BLOCK", imports.sub("", code)))
+        machine.install(f"go build -o {source.stem} {source.name}")
+        return f"./{source.stem}"
+
+    interpreter = {"python": "python3", "js": "node --experimental-websocket"}[block.language]
+    source = machine.new_file(block.language)
+    source.write_text(action.template.replace("BLOCK", code))
+    return f"{interpreter} {source.name}"
+
+
+def run_program(machine: Machine, block: Block, action: Program) -> None:
+    process, log = machine.start(build_program(machine, block, action))
+
+    def is_done() -> bool:
+        if action.trigger:
+            machine.type(action.trigger)
+        return process.poll() is not None or bool(action.trigger and action.prints in log.read_text())
+
+    wait_until(is_done, "the program")
+    if process.poll() not in (None, action.status) or action.prints not in log.read_text():
+        expected = f"status {action.status} and {action.prints!r}"
+        raise Failure(f"expected {expected}, got status {process.poll()} and:\n{log.read_text()}")
+
+
+def etcd_client_version() -> str:
+    """Returns the version of etcd's Go client that the tests of client libraries use."""
+    modules = (ROOT / "server/tests/interop/libraries/go/go.mod").read_text()
+    return modules.split("go.etcd.io/etcd/client/v3 ")[1].split()[0]
+
+
+def run_block(machine: Machine, page: Page, block: Block) -> str:
+    """Runs a block, and returns its result for the report."""
+    default = Shell() if block.language in ("console", "sh") else None
+    action = next((action for text, action in page.actions.items() if text in block.text), default)
+
+    if action is None:
+        raise Failure("this block is not run; add it to PAGES in .ci/steps/documents.py")
+    if isinstance(action, Skip):
+        return f"skipped, because {action.reason}"
+
+    if isinstance(action, Shell):
+        run_commands(machine, block, action)
+    elif isinstance(action, Install):
+        after = action.after.replace("ETCD_CLIENT_VERSION", etcd_client_version())
+        for commands in (action.before, block.text, after):
+            machine.install(commands)
+    elif isinstance(action, Serve):
+        machine.serve(block.text.removeprefix(RELEASE_BUILD).strip(), action.ports)
+    else:
+        run_program(machine, block, action)
+    return "ok, without the build" if RELEASE_BUILD in block.text else "ok"
+
+
+def check_page(binaries: Path, name: str) -> bool:
+    """Runs a page up to its first failure, and prints a line for each block."""
+    page = PAGES[name]
+    blocks = list(read_blocks((ROOT / name).read_text()))
+    place = name
+    try:
+        for text in page.actions:
+            count = sum(text in block.text for block in blocks)
+            if count != 1:
+                raise Failure(f"{count} blocks contain {text!r}, not 1; update PAGES in .ci/steps/documents.py")
+
+        with ExitStack() as cleanup:
+            machine = Machine(binaries, page, cleanup)
+            if page.needs_member:
+                urls = ",".join(f"http://{host}:2379" for host in ["127.0.0.1", *EXAMPLE_ADDRESSES])
+                flags = f"--listen-client-urls {urls} --advertise-client-urls {urls}"
+                machine.serve(f"target/release/tenured {flags}", (2379,))
+
+            for block in blocks:
+                place = f"{name}:{block.line}"
+                sys.stdout.write(f"{place}: {run_block(machine, page, block)}\n")
+    except Failure as failure:
+        sys.stdout.write(f"{place}: FAILED: {failure}\n")
+        return False
+    return True
+
+
+def main() -> int:
+    names = sys.argv[2:] or list(PAGES)
+    if len(sys.argv) < 2 or not set(names) <= set(PAGES):
+        sys.exit(f"usage: documents.py BINARIES [PAGE...]; the pages are: {' '.join(PAGES)}")
+
+    binaries = Path(sys.argv[1]).resolve()
+    with ThreadPoolExecutor(len(names)) as pool:
+        results = list(pool.map(lambda name: check_page(binaries, name), names))
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

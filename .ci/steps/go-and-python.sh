@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# Checks the client libraries for Python and Go, and the Go benchmarks: linters, types, and tests
+# against three members with faults (the given server, built tenured by default).
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+server="$(realpath "${1:-${CARGO_TARGET_DIR:-target}/debug/tenured}")"
+tools="${TENURE_PEERS:-$HOME/.cache/tenure-peers}/languages-2"
+if [ ! -x "$tools/bin/pytest" ]; then
+  rm -rf "$tools"
+  python3 -m venv "$tools"
+  "$tools/bin/pip" install --quiet ruff==0.17.8 mypy==2.5.0 pytest==9.2.0 \
+    "eventlet==0.41.4" "gevent==26.9.0" "uvloop==0.24.0" "psycopg[binary]==3.3.11" "tooz==9.2.0" >&2
+fi
+.ci/fetch/postgres.sh
+.ci/fetch/install.sh nginx haproxy
+
+(
+  cd clients/python
+  "$tools/bin/ruff" format --check . ../conformance
+  "$tools/bin/ruff" check . ../conformance
+  "$tools/bin/mypy" --strict src examples ../conformance
+  export PYTHONPATH="$PWD/src"
+  pg_virtualenv -t ../conformance/cluster.py run "$server" "$tools/bin/pytest" --quiet tests
+  for example in examples/*.py; do ../conformance/cluster.py run "$server" python3 "$example"; done
+)
+if [ -n "${TENURE_LONG:-}" ]; then
+  # tooz brings its own tests, which import all of its drivers.
+  "$tools/bin/pip" install --quiet "tooz[etcd3gw,ipc,memcached,redis]==9.2.0" fixtures testtools -e clients/python
+  clients/conformance/cluster.py run "$server" sh -c \
+    'TOOZ_TEST_URL="tenure://${TENURE_ENDPOINTS%%,*}" exec "$0" --quiet --pyargs tooz.tests.test_coordination' "$tools/bin/pytest"
+fi
+(
+  cd clients/go
+  test -z "$(gofmt -l .)"
+  go vet ./...
+  TENURE_BIN="$(dirname "$server")" ../conformance/cluster.py run "$server" go test -race ./...
+  for example in examples/*; do ../conformance/cluster.py run "$server" go run "./$example"; done
+)
+(
+  cd bench/go
+  test -z "$(gofmt -l .)"
+  go vet ./...
+  TENURE_BIN="$(dirname "$server")" go test ./...
+)

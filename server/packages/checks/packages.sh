@@ -1,0 +1,138 @@
+#!/usr/bin/env bash
+# Installs the packages as users do: in a fresh Debian, an upgrade from the former version with its
+# data, purge; name lookups with the libraries of another distribution; the image unpacked and run;
+# the chart rendered and checked, and its backup and restore run as processes.
+#
+#   server/packages/checks/packages.sh          packs debug binaries, which it links statically like those for users
+#   server/packages/checks/packages.sh FOLDER   packs the static binaries in that folder
+#   server/packages/checks/packages.sh dist     tests the packages that `just release` has made
+set -euo pipefail
+cd "$(dirname "$0")/../../.."
+
+cache="${TENURE_PEERS:-$HOME/.cache/tenure-peers}"
+version="$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml | head -n 1)"
+port=23890
+
+as_root=()
+if [ "$(id -u)" != 0 ]; then as_root=(sudo -n); fi
+say() { echo "packages.sh: $*"; }
+need() {
+  command -v "$1" > /dev/null || "${as_root[@]}" apt-get -q install --yes "$1" > /dev/null || {
+    "${as_root[@]}" apt-get -q update > /dev/null
+    "${as_root[@]}" apt-get -q install --yes "$1" > /dev/null
+  }
+}
+
+need debootstrap
+need umoci
+need rpm
+if [ "${1:-}" != dist ]; then
+  programs="${1:-$(server/packages/checks/link-static.sh)}"
+  server/packages/release "$programs" > /dev/null
+fi
+
+home="$(mktemp -d)"
+pid=
+finish() {
+  if [ -n "$pid" ]; then "${as_root[@]}" kill "$pid" 2> /dev/null || true; wait "$pid" 2> /dev/null || true; fi
+  if mountpoint -q "$home/debian/proc"; then "${as_root[@]}" umount "$home/debian/proc"; fi
+  "${as_root[@]}" rm -rf --one-file-system "$home"
+}
+trap finish EXIT
+
+if [ ! -f "$cache/debian.tar" ]; then
+  say "fetching a Debian"
+  "${as_root[@]}" debootstrap --variant=minbase bookworm "$home/new" > /dev/null
+  "${as_root[@]}" tar --create --one-file-system --directory="$home/new" --file="$cache/debian.tar" .
+fi
+root="$home/debian"
+mkdir "$root"
+"${as_root[@]}" tar --extract --directory="$root" --file="$cache/debian.tar"
+"${as_root[@]}" mount --bind /proc "$root/proc"
+inside() { "${as_root[@]}" chroot "$root" "$@"; }
+
+# The server on a port of its own, as the unit starts it.
+start() {
+  "${as_root[@]}" chroot --userspec=tenure:tenure "$root" /usr/bin/tenured --config-file /etc/tenure/tenured.yml > "$home/log" 2>&1 < /dev/null &
+  pid=$!
+  for _ in $(seq 600); do
+    if grep -q 'ready to serve client requests' "$home/log"; then return; fi
+    sleep 0.1
+  done
+  cat "$home/log" >&2
+  exit 1
+}
+stop() {
+  "${as_root[@]}" kill "$pid"
+  wait "$pid" || true
+  pid=
+}
+tenure() { inside tenure --endpoints "127.0.0.1:$port" "$@"; }
+
+say "the previous release's binaries, with data"
+"${as_root[@]}" cp "dist/tenure_${version}_amd64.deb" "$root/new.deb"
+mkdir "$home/former"
+dpkg-deb --raw-extract "dist/tenure_${version}_amd64.deb" "$home/former"
+previous="$(.ci/fetch/earlier-releases.sh | tail -n 1)"
+cp "$previous/tenured" "$previous/tenure" "$home/former/usr/bin"
+sed -i 's/^Version: .*/Version: 0.1.0/' "$home/former/DEBIAN/control"
+dpkg-deb --root-owner-group -Znone --build "$home/former" "$home/former.deb" > /dev/null
+"${as_root[@]}" cp "$home/former.deb" "$root/former.deb"
+inside dpkg --install /former.deb | grep -q "systemctl enable --now tenured"
+printf 'listen-client-urls: http://127.0.0.1:%s\nadvertise-client-urls: http://127.0.0.1:%s\n' "$port" "$port" |
+  "${as_root[@]}" tee -a "$root/etc/tenure/tenured.yml" > /dev/null
+printf 'listen-peer-urls: http://127.0.0.1:%s\ninitial-advertise-peer-urls: http://127.0.0.1:%s\ninitial-cluster: default=http://127.0.0.1:%s\n' \
+  $((port + 1)) $((port + 1)) $((port + 1)) | "${as_root[@]}" tee -a "$root/etc/tenure/tenured.yml" > /dev/null
+start
+tenure put colour blue > /dev/null
+tenure lock jobs/nightly -- true
+stop
+
+say "the upgrade keeps data and settings"
+inside dpkg --install /new.deb > /dev/null
+start
+[ "$(tenure get colour)" = blue ]
+tenure lock jobs/nightly -- true
+stop
+inside sh -c 'test -f /usr/share/man/man1/tenure-lock.1.gz && test -f /usr/share/man/man8/tenured.8.gz && test -f /usr/lib/systemd/system/tenured.service'
+inside grep -q '^ExecStart=/usr/bin/tenure ' /usr/lib/systemd/system/tenure-backup.service
+inside test -f /usr/lib/systemd/system/tenure-backup.timer
+inside bash -c 'source /usr/share/bash-completion/completions/tenure && complete -p tenure' > /dev/null
+
+say "removal keeps data, purge does not"
+inside dpkg --remove tenure > /dev/null
+inside test -d /var/lib/tenure/data
+inside dpkg --purge tenure > /dev/null
+inside sh -c '! test -e /var/lib/tenure && ! test -e /etc/tenure && ! getent passwd tenure'
+
+say "the RPM package has the same files"
+diff <(rpm --query --queryformat '[%{FILEMODES:perms} %{FILENAMES}\n]' --package "dist/tenure-$version-1.x86_64.rpm" | sed -n 's/^-[^ ]* //p' | sort) \
+  <(dpkg-deb --fsys-tarfile "dist/tenure_${version}_amd64.deb" | tar --list | sed -n 's|^\.\(/.*[^/]\)$|\1|p' | sort)
+
+say "name lookups on Debian 13"
+"${as_root[@]}" server/packages/checks/name-lookups.sh "dist/tenure_${version}_amd64.deb"
+
+say "the image"
+mkdir "$home/image"
+tar --extract --directory="$home/image" --file="dist/tenure-$version-image.tar"
+"${as_root[@]}" umoci unpack --image "$home/image:$version" "$home/bundle" 2> /dev/null
+grep -q '/usr/local/bin/tenured' "$home/bundle/config.json"
+"${as_root[@]}" chroot --userspec=65532:65532 "$home/bundle/rootfs" /usr/local/bin/tenured --version | grep "Tenure Version: $version"
+
+say "the chart"
+# Installs what judges manifests.
+dpkg-deb --extract "dist/tenure_${version}_amd64.deb" "$home/current"
+server="$home/current/usr/bin/tenured"
+.ci/steps/deploy.sh "$server" > /dev/null
+helm="$cache/packages-2/bin/helm"
+"$helm" template tenure "dist/tenure-$version.tgz" --set updateStrategy=OnDelete > "$home/chart.yaml"
+"$cache/deploy/bin/python" .ci/steps/deploy.py "$server" "$home/chart.yaml"
+"$cache/deploy/bin/python" server/packages/checks/same.py "$home/chart.yaml" examples/deploy/kubernetes.yaml
+"$helm" template other examples/deploy/chart --set members=5,oneMemberPerNode=true --set storage.class=fast \
+  --set backup.schedule=@hourly --set backup.claim=backups > "$home/other.yaml"
+"$cache/deploy/bin/python" .ci/steps/deploy.py "$server" "$home/other.yaml"
+"$helm" template other examples/deploy/chart --set storage.class=fast,clusterState=existing \
+  --set backup.schedule=@hourly,backup.claim=backups,restore.file=backup.db > "$home/restore.yaml"
+"$cache/deploy/bin/python" .ci/steps/deploy.py "$server" "$home/restore.yaml"
+python3 server/packages/checks/chart.py "$helm" "dist/tenure-$version.tgz"
+"$cache/deploy/bin/python" server/packages/checks/chart-restore.py "$helm" "dist/tenure-$version.tgz" "$home/current/usr/bin"
