@@ -3,8 +3,8 @@
 # from the repository's history into the cache of peers.sh, which takes a few minutes.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
-cache="${TENURE_PEERS:-$HOME/.cache/tenure-peers}"
 releases=(7183b8047b20bdd1888cc48deac97413f132aa85 575ad698be386237459e8398cf8020264b74470c)
 
 work="$(mktemp -d)"
@@ -14,10 +14,7 @@ trap 'rm -rf "$work"' EXIT
 build_release() {
   local commit="$1"
   if [ -d "$cache/tenure-$commit" ]; then return; fi
-  if ! git cat-file -e "$commit^{commit}" 2> /dev/null; then
-    echo "earlier-releases.sh: this checkout lacks commit $commit; run 'git fetch --unshallow'" >&2
-    exit 1
-  fi
+  require_commit "$commit"
 
   # The releases share their compiled dependencies. Cargo tells their own crates apart only by the
   # time of modification, hence --touch.

@@ -2,9 +2,11 @@
 # Builds the etcd release that the table of certificates is checked against, from its Go module,
 # into the cache of peers.sh. Needs Go. The first run takes a few minutes; later ones do nothing.
 set -euo pipefail
+cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
 version=3.7.4
-target="${TENURE_PEERS:-$HOME/.cache/tenure-peers}/etcd-$version"
+target="$cache/etcd-$version"
 if [ -x "$target/etcd" ]; then exit 0; fi
 
 mkdir -p "$target"

@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
 # Installs the given Debian packages. Needs root or sudo only if one of them is missing.
 set -euo pipefail
+cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
 missing=()
 for package in "$@"; do
@@ -9,7 +11,6 @@ for package in "$@"; do
 done
 if [ "${#missing[@]}" = 0 ]; then exit 0; fi
 
-apt=(env DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=600)
-if [ "$(id -u)" != 0 ]; then apt=(sudo "${apt[@]}"); fi
+apt=("${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=600)
 "${apt[@]}" update
 "${apt[@]}" install --yes --no-install-recommends "${missing[@]}" > /dev/null

@@ -3,15 +3,11 @@
 # With CONSOLE_PICTURES=FOLDER it takes a picture of each page instead of running the tests.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
-programs="$(realpath "$(dirname "${1:-${CARGO_TARGET_DIR:-target}/debug/tenured}")")"
-export CONSOLE_TOOLS="${TENURE_PEERS:-$HOME/.cache/tenure-peers}/console-1"
-if [ ! -x /usr/bin/chromium ]; then
-  as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n "$@"; fi; }
-  export DEBIAN_FRONTEND=noninteractive
-  as_root apt-get install -y -qq --no-install-recommends chromium > /dev/null \
-    || { as_root apt-get -qq update && as_root apt-get install -y -qq --no-install-recommends chromium > /dev/null; }
-fi
+programs="$(realpath "$(dirname "${1:-$binaries/tenured}")")"
+export CONSOLE_TOOLS="$cache/console-1"
+.ci/fetch/install.sh chromium iproute2
 if [ ! -e "$CONSOLE_TOOLS/complete" ]; then
   rm -rf "$CONSOLE_TOOLS"
   mkdir -p "$CONSOLE_TOOLS"

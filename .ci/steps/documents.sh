@@ -3,10 +3,11 @@
 # network namespaces, Go, and Node.js 20.10 or later.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
 .ci/fetch/install.sh bind9-dnsutils curl etcd-client iproute2 jq python3-venv
 
 # The host in the Go client's module path is a placeholder, so Go must not contact it.
 GOPROXY="$(go env GOPROXY | sed 's/[,|]direct//')"
 export GOPROXY
-.ci/steps/documents.py "${CARGO_TARGET_DIR:-target}/debug" "$@"
+.ci/steps/documents.py "$binaries" "$@"

@@ -4,7 +4,8 @@
 # and the Go module proxy. First argument: the program to be tried instead of the built one.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
 .ci/peers.sh > /dev/null
 server/tests/interop/libraries/run ${1:+--server "$1"}
-server/tests/interop/libraries/secured/run --programs "${CARGO_TARGET_DIR:-target}/debug"
+server/tests/interop/libraries/secured/run --programs "$binaries"

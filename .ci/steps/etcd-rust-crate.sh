@@ -1,24 +1,19 @@
 #!/usr/bin/env bash
-# Runs client libraries that are not ours against a server: the given program (built tenured by default; any etcd will do).
+# Tests the crate etcd-client against one member.
+#
+#   etcd-rust-crate.sh [SERVER]    uses this tenured or etcd instead of the debug build
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
-server="${1:-${CARGO_TARGET_DIR:-target}/debug/tenured}"
-peers="${TENURE_PEERS:-$HOME/.cache/tenure-peers}"
+server="${1:-$binaries/tenured}"
 client_port="${TENURE_CLIENT_PORT:-23790}"
 peer_port="${TENURE_PEER_PORT:-23800}"
 
-if [ ! -x "$server" ]; then
-  echo "etcd-rust-crate.sh: $server is not there; build it with 'cargo build -p tenured'" >&2
-  exit 1
-fi
-if [ ! -x "$peers/protoc" ]; then
-  echo "etcd-rust-crate.sh: $peers/protoc is not there; run .ci/peers.sh" >&2
-  exit 1
-fi
+require_binary "$server"
+.ci/peers.sh > /dev/null
 
-# Built before the server starts: what takes minutes should not count against its patience, nor ours.
-export PROTOC="$peers/protoc"
+export PROTOC="$cache/protoc"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$PWD/target}/clients"
 project=server/tests/interop/clients/rust/Cargo.toml
 cargo fmt --manifest-path "$project" --check
@@ -44,7 +39,7 @@ peer="http://127.0.0.1:$peer_port"
 pid=$!
 for _ in $(seq 600); do
   if grep -q 'ready to serve client requests' "$home/server.log"; then break; fi
-  if ! kill -0 "$pid" 2>/dev/null; then echo "etcd-rust-crate.sh: $server ended instead of serving" >&2; exit 1; fi
+  if ! kill -0 "$pid" 2>/dev/null; then die "$server exited instead of serving"; fi
   sleep 0.1
 done
 

@@ -2,6 +2,7 @@
 # Checks that the generated Go code matches proto/. Works on a copy, and changes nothing.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
 copy="$(mktemp -d)"
 trap 'rm -rf "$copy"' EXIT
@@ -10,11 +11,10 @@ cp --recursive --parents proto clients/go/generate "$copy"
 # go.mod decides the generator's version.
 go build -C clients/go -o "$copy/protoc-gen-go" google.golang.org/protobuf/cmd/protoc-gen-go
 .ci/peers.sh > /dev/null
-PATH="$copy:${TENURE_PEERS:-$HOME/.cache/tenure-peers}:$PATH" "$copy/clients/go/generate"
+PATH="$copy:$cache:$PATH" "$copy/clients/go/generate"
 
 # The files name the version of protoc, which is not pinned.
 wire=clients/go/internal/wire
 if ! diff --recursive --unified --ignore-matching-lines='^//\s*protoc  ' "$wire" "$copy/$wire"; then
-  echo "generated.sh: $wire does not match proto/; run clients/go/generate" >&2
-  exit 1
+  die "$wire does not match proto/; run clients/go/generate"
 fi

@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
-# Does Patroni, which speaks JSON over HTTP to what it takes for etcd, found a cluster on the server and survive a switchover and the
-# crash of its primary, and do the DNS names follow? (The given program, built tenured by default.)
-# All faults, five times: examples/patroni/test --rounds 5
+# Tests that Patroni, which uses etcd's JSON gateway, bootstraps a cluster on Tenure and survives a
+# switchover and a crash of its primary, and that the DNS names follow the primary. For all faults,
+# five times each, run `examples/patroni/test --rounds 5`.
+#
+#   patroni.sh [TENURED]    uses this server instead of the debug build
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
-export TENURED="${1:-${CARGO_TARGET_DIR:-target}/debug/tenured}"
+export TENURED="${1:-$binaries/tenured}"
 timeout 600 examples/patroni/test bootstrap switchover kill

@@ -5,7 +5,8 @@
 # TENURE_BIN: the directory of tenured and tenure, if not target/debug.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
 .ci/fetch/install.sh haproxy nginx python3
 PATH="$PATH:/usr/sbin" exec python3 server/tests/rolling_deploy/deploy.py \
-  "${TENURE_BIN:-${CARGO_TARGET_DIR:-target}/debug}"
+  "${TENURE_BIN:-$binaries}"

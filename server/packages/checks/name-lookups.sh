@@ -5,8 +5,10 @@
 #
 #   server/packages/checks/name-lookups.sh PACKAGE.deb
 set -euo pipefail
+# shellcheck source=.ci/lib.sh
+source "$(dirname "$0")/../../../.ci/lib.sh"
 
-cache="${TENURE_PEERS:-$HOME/.cache/tenure-peers}/debian-13-libraries"
+libraries="$cache/debian-13-libraries"
 hosts_lines=(
   'files dns'
   'files mdns4_minimal [NOTFOUND=return] dns'
@@ -23,11 +25,11 @@ fetch_libraries() {
     -o "Dir::State::Lists=$apt/lists" -o "Dir::Cache=$apt" -o Dir::State::status=/dev/null
     -o Acquire::Languages=none -o APT::Sandbox::User=root)
 
-  mkdir -p "$apt/lists/partial" "$apt/packages" "$(dirname "$cache")"
+  mkdir -p "$apt/lists/partial" "$apt/packages" "$cache"
   echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" > "$apt/sources.list"
   apt-get "${options[@]}" update
   (cd "$apt/packages" && apt-get "${options[@]}" download libc6 libcap2 libgcc-s1 libnss-mdns libnss-myhostname libnss-resolve)
-  mv "$apt/packages" "$cache"
+  mv "$apt/packages" "$libraries"
 }
 
 # The test has a network of its own, so that its queries reach only the server that it starts.
@@ -37,8 +39,8 @@ if [ "${1:-}" != --isolated ]; then
   trap 'rm -rf "$home"' EXIT
 
   "$(dirname "$0")/../../../.ci/fetch/install.sh" iproute2
-  if [ ! -d "$cache" ]; then fetch_libraries; fi
-  for file in "$cache"/*.deb "$package"; do dpkg-deb --extract "$file" "$home/root"; done
+  if [ ! -d "$libraries" ]; then fetch_libraries; fi
+  for file in "$libraries"/*.deb "$package"; do dpkg-deb --extract "$file" "$home/root"; done
   ln -s usr/lib usr/lib64 "$home/root"
   mkdir "$home/root/dev"
   cp --archive /dev/random /dev/urandom "$home/root/dev"

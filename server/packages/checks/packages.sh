@@ -3,29 +3,19 @@
 # data, purge; name lookups with the libraries of another distribution; the image unpacked and run;
 # the chart rendered and checked, and its backup and restore run as processes.
 #
-#   server/packages/checks/packages.sh          packs debug binaries, which it links statically like those for users
-#   server/packages/checks/packages.sh FOLDER   packs the static binaries in that folder
-#   server/packages/checks/packages.sh dist     tests the packages that `just release` has made
+#   packages.sh          packs debug binaries, which it links statically like those for users
+#   packages.sh FOLDER   packs the static binaries in that folder
+#   packages.sh dist     tests the packages that `just release` has made
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
+source .ci/lib.sh
 
-cache="${TENURE_PEERS:-$HOME/.cache/tenure-peers}"
 version="$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml | head -n 1)"
 port=23890
 
-as_root=()
-if [ "$(id -u)" != 0 ]; then as_root=(sudo -n); fi
 say() { echo "packages.sh: $*"; }
-need() {
-  command -v "$1" > /dev/null || "${as_root[@]}" apt-get -q install --yes "$1" > /dev/null || {
-    "${as_root[@]}" apt-get -q update > /dev/null
-    "${as_root[@]}" apt-get -q install --yes "$1" > /dev/null
-  }
-}
 
-need debootstrap
-need umoci
-need rpm
+.ci/fetch/install.sh debootstrap rpm umoci
 if [ "${1:-}" != dist ]; then
   programs="${1:-$(server/packages/checks/link-static.sh)}"
   server/packages/release "$programs" > /dev/null
@@ -120,19 +110,19 @@ grep -q '/usr/local/bin/tenured' "$home/bundle/config.json"
 "${as_root[@]}" chroot --userspec=65532:65532 "$home/bundle/rootfs" /usr/local/bin/tenured --version | grep "Tenure Version: $version"
 
 say "the chart"
-# Installs what judges manifests.
 dpkg-deb --extract "dist/tenure_${version}_amd64.deb" "$home/current"
 server="$home/current/usr/bin/tenured"
 .ci/steps/deploy.sh "$server" > /dev/null
-helm="$cache/packages-2/bin/helm"
+helm="$(packaging_tools)/helm"
+python="$(kubernetes_tools)/python"
 "$helm" template tenure "dist/tenure-$version.tgz" --set updateStrategy=OnDelete > "$home/chart.yaml"
-"$cache/deploy/bin/python" .ci/steps/deploy.py "$server" "$home/chart.yaml"
-"$cache/deploy/bin/python" server/packages/checks/same.py "$home/chart.yaml" examples/deploy/kubernetes.yaml
+"$python" .ci/steps/deploy.py "$server" "$home/chart.yaml"
+"$python" server/packages/checks/same.py "$home/chart.yaml" examples/deploy/kubernetes.yaml
 "$helm" template other examples/deploy/chart --set members=5,oneMemberPerNode=true --set storage.class=fast \
   --set backup.schedule=@hourly --set backup.claim=backups > "$home/other.yaml"
-"$cache/deploy/bin/python" .ci/steps/deploy.py "$server" "$home/other.yaml"
+"$python" .ci/steps/deploy.py "$server" "$home/other.yaml"
 "$helm" template other examples/deploy/chart --set storage.class=fast,clusterState=existing \
   --set backup.schedule=@hourly,backup.claim=backups,restore.file=backup.db > "$home/restore.yaml"
-"$cache/deploy/bin/python" .ci/steps/deploy.py "$server" "$home/restore.yaml"
+"$python" .ci/steps/deploy.py "$server" "$home/restore.yaml"
 python3 server/packages/checks/chart.py "$helm" "dist/tenure-$version.tgz"
-"$cache/deploy/bin/python" server/packages/checks/chart-restore.py "$helm" "dist/tenure-$version.tgz" "$home/current/usr/bin"
+"$python" server/packages/checks/chart-restore.py "$helm" "dist/tenure-$version.tgz" "$home/current/usr/bin"
