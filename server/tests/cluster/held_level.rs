@@ -18,7 +18,7 @@ use super::mixed_versions::{assert_same_data, known_level, level_of_log};
 use super::rpcs::call_all;
 use super::support::{
     TIMEOUT, add_member, call, earlier_release, has_key, own_id, wait_for_any_log, wait_for_level,
-    wait_for_log, write_key,
+    wait_for_log, wait_for_snapshot, write_key,
 };
 
 const HELD: u32 = LATEST - 1;
@@ -221,7 +221,7 @@ async fn upgrade_with_max_feature_level_rolls_back_to_earlier_release_under_load
     cluster.members[0].kill();
     load.wait_for_writes(1_200);
     start_version(&mut cluster.members[0], earlier_release(), None);
-    wait_for_log(&cluster.members[0], "a snapshot is coming");
+    wait_for_snapshot(&cluster.members[0]);
 
     // It leads members of this version, and must not raise the level either.
     move_leader(&cluster, 0).await;

@@ -22,7 +22,8 @@ use tonic::{Code, Request, Response, Status};
 
 use super::rpcs::call_all;
 use super::support::{
-    TIMEOUT, add_member, call, earlier_release, has_key, wait_for_any_log, wait_for_level, write_key,
+    TIMEOUT, add_member, call, earlier_release, has_key, wait_for_any_log, wait_for_level, wait_for_snapshot,
+    write_key,
 };
 
 const FLAGS: [&str; 3] = ["--strict-reconfig-check=false", "--bcrypt-cost=4", "--election-timeout=2000"];
@@ -223,7 +224,7 @@ fn earlier_release_member_needing_snapshot_is_reported() {
     cluster.members[added].launch.program = earlier_release();
     cluster.members[added].spawn();
 
-    wait_for_any_log(&cluster, "a snapshot is coming");
+    wait_for_snapshot(&cluster.members[added]);
     wait_for_any_log(&cluster, "it cannot join until it is upgraded");
     cluster.members[added].kill();
     assert!(!cluster.members[added].log().contains("ready to serve"));

@@ -36,6 +36,13 @@ pub fn wait_for_any_log(cluster: &Cluster, text: &str) {
     eventually(text, TIMEOUT, || cluster.members.iter().find(|member| member.log().contains(text)));
 }
 
+/// Waits until a member has begun to receive a snapshot since its last start.
+pub fn wait_for_snapshot(member: &Server) {
+    // The second wording is that of 0.1.0.
+    let lines = ["receiving a snapshot", "a snapshot is coming"];
+    eventually(lines[0], TIMEOUT, || lines.iter().find(|line| member.latest_log().contains(*line)));
+}
+
 pub fn wait_for_level(cluster: &Cluster, level: u32) {
     // Earlier releases log the number under the key `level`.
     let lines = ["feature_level", "level"].map(|key| format!(r#"can no longer join it","{key}":{level}"#));

@@ -14,12 +14,11 @@ use tenure_client::{Client, Options, TlsFiles};
 use tenure_harness::{Launch, Server, eventually};
 use tokio::sync::watch;
 
+use crate::fixture::earlier::{earlier_level, earlier_program};
 use crate::fixture::running::until;
 use crate::fixture::{TIMEOUT, free_ports};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// The earlier release's feature level.
-const EARLIER_LEVEL: u32 = 4;
 
 /// A child process that is killed when it is dropped.
 struct Process(Child);
@@ -43,6 +42,8 @@ struct Deployment {
     members: [Option<Process>; 3],
     home: TempDir,
     ports: [u16; 3],
+    /// The earlier release's feature level.
+    earlier_level: u64,
 }
 
 impl Deployment {
@@ -110,7 +111,7 @@ impl Deployment {
     /// Starts a member. `held` decides whether its configuration file limits the feature level.
     fn start(&mut self, member: usize, program: &Path, held: bool) {
         let name = NAMES[member];
-        let limit = format!("max-feature-level: {EARLIER_LEVEL}\n");
+        let limit = format!("max-feature-level: {}\n", self.earlier_level);
         let settings = self.read(&format!("live/{name}/tenured.yml")).replace(&limit, "");
         self.write(&format!("live/{name}/tenured.yml"), &if held { limit + &settings } else { settings });
 
@@ -253,11 +254,13 @@ async fn write_keys(client: Client, acknowledged: watch::Sender<BTreeSet<String>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
 async fn maintenance_and_upgrade_from_earlier_release_keep_data_and_locks() {
-    let earlier = PathBuf::from(std::env::var_os("TENURE_EARLIER").expect("TENURE_EARLIER must be set"));
+    let earlier = earlier_program();
+    let earlier_level = earlier_level();
     let current = Launch::program_under_test();
     let port = free_ports(3);
     let home = tempfile::tempdir().unwrap();
-    let mut cluster = Deployment { members: [None, None, None], home, ports: [port, port + 10, port + 20] };
+    let ports = [port, port + 10, port + 20];
+    let mut cluster = Deployment { members: [None, None, None], home, ports, earlier_level };
 
     cluster.secure(&earlier.with_file_name("tenure"), "live");
     (0..NAMES.len()).for_each(|member| cluster.start(member, &earlier, false));
@@ -279,7 +282,7 @@ async fn maintenance_and_upgrade_from_earlier_release_keep_data_and_locks() {
     };
 
     cluster.roll(&current, true);
-    cluster.wait_for_level(|status| status["featureLevel"] == EARLIER_LEVEL);
+    cluster.wait_for_level(|status| status["featureLevel"] == earlier_level);
     check_clients(&cluster);
     cluster.check_backup_with(&earlier);
 
@@ -287,7 +290,7 @@ async fn maintenance_and_upgrade_from_earlier_release_keep_data_and_locks() {
     check_clients(&cluster);
 
     cluster.roll(&current, false);
-    cluster.wait_for_level(|status| status["featureLevel"].as_u64() > Some(EARLIER_LEVEL.into()));
+    cluster.wait_for_level(|status| status["featureLevel"].as_u64() > Some(earlier_level));
     check_clients(&cluster);
 
     cluster.rotate_ca();

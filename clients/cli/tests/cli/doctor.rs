@@ -5,6 +5,7 @@ use tenure_harness::{Cluster, Launch, Server, eventually, free_port};
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType};
 
+use crate::fixture::earlier::earlier_program;
 use crate::fixture::etcd::Etcd;
 use crate::fixture::{Client, TIMEOUT, run_err, run_ok, tenure};
 
@@ -250,7 +251,7 @@ fn doctor_reports_checks_that_it_could_not_run() {
 #[ignore = "needs an earlier release in TENURE_EARLIER"]
 fn doctor_finds_a_member_of_an_earlier_release() {
     let mut cluster = Cluster::prepared(3, &[]);
-    cluster.members[0].launch.program = std::env::var_os("TENURE_EARLIER").unwrap().into();
+    cluster.members[0].launch.program = earlier_program();
     cluster.members.iter_mut().for_each(Server::spawn);
     let endpoint = cluster.members[1].endpoint();
     expect_findings(&endpoint, &[], &["mixed-versions"]);

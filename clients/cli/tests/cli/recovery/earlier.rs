@@ -3,6 +3,7 @@
 use tenure_harness::Launch;
 
 use super::*;
+use crate::fixture::earlier::{earlier_level, earlier_program};
 
 /// Turns a restored directory into one of version 0.2.0, which wrote no such file.
 fn forget_seed_file(member: &Server) {
@@ -64,10 +65,6 @@ async fn interrupted_force_is_completed_at_the_next_start() {
     }
 }
 
-fn earlier_program() -> std::path::PathBuf {
-    std::env::var_os("TENURE_EARLIER").unwrap().into()
-}
-
 #[tokio::test]
 #[ignore = "needs an earlier tenured in TENURE_EARLIER"]
 async fn earlier_release_runs_on_a_restore_and_its_upgrade_keeps_the_history() {
@@ -108,7 +105,7 @@ async fn earlier_release_runs_on_a_recovered_directory_whose_level_is_held() {
     let earlier = Server::start_program(earlier_program());
     client(&earlier).put("key", "value", 0).await;
     let mut server = restore(&save(&earlier), 1, &[]).members.remove(0);
-    restart_with(&mut server, &["--max-feature-level=4"]);
+    restart_with(&mut server, &[&format!("--max-feature-level={}", earlier_level())]);
     let (id, previous) = (cluster_id(&server), token(&server));
 
     server.launch.program = earlier_program();
