@@ -66,10 +66,11 @@ spelling:
 release:
     server/packages/release
 
-# Tests the packages in dist/, also those for arm64, and type-checks for macOS. Needs root.
-check-release:
+# Checks advisories, the packages in dist/ (also for arm64), upgrades from older releases, and types for macOS. Needs root.
+check-release: advisories
     server/packages/checks/packages.sh dist
     server/packages/checks/arm64.sh
+    server/packages/checks/older-releases.sh
     server/packages/checks/macos.sh
 
 # One member on 127.0.0.1:2379, its data in default.etcd.

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Prints a folder with the binaries of each earlier release, oldest first. The first run builds them
-# from the repository's history into the cache of peers.sh, which takes a few minutes.
+# Prints a folder with the binaries of each given release. The first run builds them from the
+# repository's history into the cache, which takes a few minutes.
+#
+#   earlier-releases.sh COMMIT...
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
-
-releases=(7183b8047b20bdd1888cc48deac97413f132aa85 575ad698be386237459e8398cf8020264b74470c)
 
 work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT
@@ -29,7 +29,7 @@ build_release() {
   mv "$cache/tenure-$commit.new" "$cache/tenure-$commit"
 }
 
-for commit in "${releases[@]}"; do
+for commit in "$@"; do
   build_release "$commit"
   echo "$cache/tenure-$commit"
 done

@@ -1,12 +1,9 @@
 #!/usr/bin/env bash
-# Runs the upgrade and rollback tests against the earlier releases.
+# Runs the upgrade and rollback tests against the latest release. `just check-release` tests the
+# older ones.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
-folders="$(.ci/fetch/earlier-releases.sh)"
-
-TENURE_EARLIER="$(tail -n 1 <<< "$folders")/tenured" cargo test --locked --workspace earlier_release -- --ignored
-
-# Only the rolling upgrade: the first release lacks `tenure secure`, and hashes some histories differently.
-TENURE_EARLIER="$(head -n 1 <<< "$folders")/tenured" cargo test --locked --workspace --test cluster \
-  rolling_upgrade_from_earlier_release -- --ignored
+folder="$(.ci/fetch/earlier-releases.sh "$latest_release")"
+TENURE_EARLIER="$folder/tenured" cargo test --locked --workspace earlier_release -- --ignored

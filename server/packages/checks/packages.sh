@@ -63,9 +63,10 @@ say "the previous release's binaries, with data"
 "${as_root[@]}" cp "dist/tenure_${version}_amd64.deb" "$root/new.deb"
 mkdir "$home/former"
 dpkg-deb --raw-extract "dist/tenure_${version}_amd64.deb" "$home/former"
-previous="$(.ci/fetch/earlier-releases.sh | tail -n 1)"
+previous="$(.ci/fetch/earlier-releases.sh "$latest_release")"
 cp "$previous/tenured" "$previous/tenure" "$home/former/usr/bin"
-sed -i 's/^Version: .*/Version: 0.1.0/' "$home/former/DEBIAN/control"
+# For dpkg, a version with a tilde precedes the same version without it.
+sed -i "s/^Version: .*/Version: $version~previous/" "$home/former/DEBIAN/control"
 dpkg-deb --root-owner-group -Znone --build "$home/former" "$home/former.deb" > /dev/null
 "${as_root[@]}" cp "$home/former.deb" "$root/former.deb"
 inside dpkg --install /former.deb | grep -q "systemctl enable --now tenured"
