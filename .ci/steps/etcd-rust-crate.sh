@@ -17,7 +17,9 @@ export PROTOC="$cache/protoc"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$PWD/target}/clients"
 project=server/tests/interop/clients/rust/Cargo.toml
 cargo fmt --manifest-path "$project" --check
-cargo clippy --locked --manifest-path "$project" --all-targets -- -D warnings
+# Clippy lints while it compiles the tests; `cargo clippy` would compile all dependencies once more.
+# The manifest turns warnings into errors.
+export RUSTC_WORKSPACE_WRAPPER=clippy-driver
 cargo test --locked --manifest-path "$project" --no-run
 
 home="$(mktemp -d)"
