@@ -1,0 +1,36 @@
+#!/usr/bin/env bash
+# Fails if the public interface of the Go or Python library has an incompatible change since the
+# latest release. Works on a copy, and changes nothing.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+source .ci/lib.sh
+
+apidiff_version=v0.0.0-20261121134650-e1094eeca1b5
+griffe_version=2.4.1
+
+require_commit "$latest_release"
+work="$(mktemp -d)"
+trap 'rm -rf "$work"' EXIT
+status=0
+
+# apidiff must be built with the Go release whose export data it reads, so only Go caches it.
+GOBIN="$work" go install "golang.org/x/exp/cmd/apidiff@$apidiff_version"
+git archive "$latest_release" clients/go | tar --extract --directory="$work"
+module="$(go list -C clients/go -m)"
+(cd "$work/clients/go" && "$work/apidiff" -m -w "$work/released" "$module")
+(cd clients/go && "$work/apidiff" -m -w "$work/current" "$module")
+
+# Its exit code does not depend on what it finds.
+changes="$("$work/apidiff" -m -incompatible "$work/released" "$work/current")"
+if [ -n "$changes" ]; then
+  echo "$changes" >&2
+  status=1
+fi
+
+# griffe adds a branch and a worktree to the repository in which it runs.
+tools="$(python_tools griffe "griffe==$griffe_version")"
+git clone --quiet --shared --no-checkout . "$work/clone"
+cp --recursive --parents clients/python/src "$work/clone"
+(cd "$work/clone" && "$tools/griffe" check tenure --search clients/python/src --against "$latest_release") || status=1
+
+[ "$status" = 0 ] || die "the libraries must keep the interfaces of the latest release; see docs/compatibility.md"
