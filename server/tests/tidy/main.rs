@@ -174,7 +174,7 @@ fn ci_starts_with_the_test_commands_of_the_readme() {
 #[test]
 fn ci_runs_every_ignored_test() {
     const PATTERN: &str = "earlier_release";
-    let command = format!("timed cargo test --workspace -- --ignored --skip {PATTERN}\n");
+    let command = format!("timed cargo test --workspace --no-fail-fast -- --ignored --skip {PATTERN}\n");
     assert!(read(".ci/run").contains(&command), ".ci/run must run the ignored tests");
     let command = format!("cargo test --locked --workspace {PATTERN} -- --ignored");
     assert!(
