@@ -505,7 +505,7 @@ def check_page(binaries: Path, name: str) -> bool:
         for text in page.actions:
             count = sum(text in block.text for block in blocks)
             if count != 1:
-                raise Failure(f"{count} blocks contain {text!r}, not 1; update PAGES in .ci/steps/documents.py")
+                raise Failure(f"{count} blocks contain {text!r}, not 1; update PAGES in documents.py")
 
         with ExitStack() as cleanup:
             machine = Machine(binaries, page, cleanup)
