@@ -48,66 +48,20 @@
 //! The crate logs through `tracing`, and [`Client::connection_events`] reports sessions that are
 //! suspended or lost. A proxy in front of the cluster must pass gRPC or plain TCP.
 //!
+//! The source has four groups of modules:
+//!
 //! ```text
-//! client  pool  options  backoff      calls: choice of the member, timeouts, retries
-//! address  availability               members' addresses; how many members respond
-//! login  pin                          the user's token and the cluster's ID for each call
-//! kv  txn  watch  lease  members      features of every etcd server
-//! users                               users, roles and permissions
-//! remote                              the same features, as the recipes use them
-//! session  deadline  clock            leases that renew themselves, and their deadlines
-//! renewal  ledger  grant              renewals, and the grants that they vouch for
-//! acquisition  untracked  nesting     ending acquisitions; older servers; deadlock detection
-//! lifecycle  tls                      connection states and closing; certificate files
-//! lock  election  held  observer      code that runs while a lock or a term is held
-//! once                                jobs that start at most once per period
-//! registry  check  resolver  balance  service registration, health checks and discovery
-//! feed  admin                         streams that reconnect; calls for operators
-//! deprecated                          former names of public items
-//! error                               errors, and which calls may be repeated
+//! recipes      locks, elections, jobs and the registry
+//! holder       sessions and grants, and how long they may be relied on
+//! api          the server's calls: keys, watches, leases, members, users and administration
+//! connection   members, retries, authentication, TLS and errors
 //! ```
 
-mod acquisition;
-mod address;
-mod admin;
-mod availability;
-mod backoff;
-mod balance;
-mod check;
-mod client;
-mod clock;
-mod deadline;
+mod api;
+mod connection;
 mod deprecated;
-mod election;
-mod error;
-mod feed;
-mod grant;
-mod held;
-mod key;
-mod kv;
-mod lease;
-mod ledger;
-mod lifecycle;
-mod lock;
-mod login;
-mod members;
-mod nesting;
-mod observer;
-mod once;
-mod options;
-mod pin;
-mod pool;
-mod registry;
-mod remote;
-mod renewal;
-mod resolver;
-mod session;
-#[cfg(feature = "tls")]
-mod tls;
-mod txn;
-mod untracked;
-mod users;
-mod watch;
+mod holder;
+mod recipes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -124,36 +78,38 @@ pub use tenure_proto::tenure::v1::election_event::Event as ObserverEvent;
 #[cfg(feature = "tls")]
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-pub use address::url as endpoint_url;
-pub use admin::{Admin, ResponseStream};
-pub use availability::Availability;
-pub use balance::Picked;
-pub use check::{CheckResult, CheckTimes};
-pub use client::{Client, MemberStatus};
-pub use clock::whole_seconds;
-pub use deprecated::*;
-pub use election::{Candidate, Election, Term};
-pub use error::{CLUSTER_CHANGED, Error};
-pub use held::Held;
-pub use key::end_of_prefix;
-pub use kv::{Delete, Found, Get, Kv, Put};
-pub use lease::{LeaseTtl, Leases};
-pub use lifecycle::{ConnectionEvent, ConnectionState};
-pub use lock::{Lock, Locked};
-pub use members::Members;
-pub use nesting::DEADLOCK;
-pub use observer::Observer;
-pub use once::{INVALID_RUN, Once, OnceOutcome, Run, RunState, SLOT_IN_FUTURE, Start, Started, slot_at};
-pub use options::Options;
-pub use registry::{ALREADY_REGISTERED, Instance, Registered, Registry};
-pub use remote::Remote;
-pub use resolver::Resolver;
-pub use session::{Loss, Session, State};
+pub use api::admin::{Admin, ResponseStream};
+pub use api::key::end_of_prefix;
+pub use api::kv::{Delete, Found, Get, Kv, Put};
+pub use api::lease::{LeaseTtl, Leases};
+pub use api::members::Members;
+pub use api::remote::Remote;
+pub use api::txn::{Outcome, Txn, when};
+pub use api::users::Users;
+pub use api::watch::{Watch, WatchBuilder};
+pub use connection::address::url as endpoint_url;
+pub use connection::availability::Availability;
+pub use connection::client::{Client, MemberStatus};
+pub use connection::clock::whole_seconds;
+pub use connection::error::{CLUSTER_CHANGED, Error};
+pub use connection::lifecycle::{ConnectionEvent, ConnectionState};
+pub use connection::options::Options;
 #[cfg(feature = "tls")]
-pub use tls::TlsFiles;
-pub use txn::{Outcome, Txn, when};
-pub use users::Users;
-pub use watch::{Watch, WatchBuilder};
+pub use connection::tls::TlsFiles;
+pub use deprecated::*;
+pub use holder::held::Held;
+pub use holder::nesting::DEADLOCK;
+pub use holder::session::{Loss, Session, State};
+pub use recipes::balance::Picked;
+pub use recipes::check::{CheckResult, CheckTimes};
+pub use recipes::election::{Candidate, Election, Term};
+pub use recipes::lock::{Lock, Locked};
+pub use recipes::observer::Observer;
+pub use recipes::once::{
+    INVALID_RUN, Once, OnceOutcome, Run, RunState, SLOT_IN_FUTURE, Start, Started, slot_at,
+};
+pub use recipes::registry::{ALREADY_REGISTERED, Instance, Registered, Registry};
+pub use recipes::resolver::Resolver;
 
 impl Client {
     /// Returns access to keys and values.

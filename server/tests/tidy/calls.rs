@@ -22,7 +22,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             "server/sim/src/member.rs",
             "server/sim/src/main.rs",
             "server/sim/src/time.rs",
-            "clients/rust/src/clock.rs",
+            "clients/rust/src/connection/clock.rs",
             "clients/cli/",
             "bench/",
         ],
@@ -39,7 +39,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             // Reads the operator's keys for JSON Web Tokens.
             "server/src/credentials/jwt.rs",
             // Reads a client's certificates again when they are renewed.
-            "clients/rust/src/tls.rs",
+            "clients/rust/src/connection/tls.rs",
             // Reads the configuration file for `config`.
             "server/src/main.rs",
             // Reads what the operating system reports about this process.
@@ -103,7 +103,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             "server/src/main.rs",
             "server/src/planted.rs",
             // Reads the host name on Windows.
-            "clients/rust/src/session.rs",
+            "clients/rust/src/holder/session.rs",
             "clients/cli/",
             "examples/",
             "bench/",

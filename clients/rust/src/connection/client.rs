@@ -1,0 +1,494 @@
+//! A connection to a cluster. Sends a call to one member after another until one responds, for as
+//! long as the kind of call allows. The requests themselves are built in the other files.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_proto::etcdserverpb::{StatusRequest, StatusResponse};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::backoff::Backoff;
+use super::clock::Moment;
+use super::error::{CLUSTER_CHANGED, Error, Fault, refusing_cluster};
+use super::lifecycle::Lifecycle;
+use super::login::{Channel, Login};
+use super::options::Options;
+use super::pin::Generation;
+use super::pool::{Pool, Route, Secure};
+
+/// A connection to a cluster. Clones share it.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), tenure_client::Error> {
+/// let client = tenure_client::Client::connect("127.0.0.1:2379,127.0.0.1:2389,127.0.0.1:2399")?;
+/// client.kv().put("hello", "world").await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Client {
+    shared: Arc<Shared>,
+    /// If set, the calls of this handle fail once the client has moved on to another cluster.
+    generation: Option<Generation>,
+}
+
+struct Shared {
+    pool: Pool,
+    login: Arc<Login>,
+    options: Options,
+    lifecycle: Lifecycle,
+}
+
+/// The condition under which a call may be sent again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Retry {
+    /// Always, even to a recovered cluster: the call depends on no earlier response.
+    Stateless,
+    /// Always within one cluster: the call is a read or an idempotent write.
+    Idempotent,
+    /// Only if the previous attempt was certainly not executed.
+    IfNotExecuted,
+}
+
+/// The status that one member reports about itself.
+#[derive(Clone, Debug)]
+pub struct MemberStatus {
+    /// The address as it was given to the client.
+    pub address: String,
+    pub status: Result<StatusResponse, Error>,
+}
+
+impl Client {
+    /// Creates a client. `endpoints` are the members' client addresses, separated by commas.
+    /// Connections are made when they are first needed, so this fails only if an address is
+    /// invalid. Must be called within a Tokio runtime.
+    pub fn connect(endpoints: &str) -> Result<Client, Error> {
+        Client::with_options(endpoints, Options::default())
+    }
+
+    /// Creates a client for the comma-separated `endpoints`, with custom timeouts or TLS settings.
+    pub fn with_options(endpoints: &str, options: Options) -> Result<Client, Error> {
+        Client::with_transport(endpoints, options, None)
+    }
+
+    /// Creates a client whose TLS settings come from `secure`, if given, instead of `options`.
+    pub(crate) fn with_transport(
+        endpoints: &str,
+        options: Options,
+        secure: Option<Secure>,
+    ) -> Result<Client, Error> {
+        let login = Arc::default();
+        let pool = Pool::new(endpoints, &options, secure, &login)?;
+        let shared = Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() });
+        Ok(Client { shared, generation: None })
+    }
+
+    /// Sets the credentials of this client and all its clones. The client logs in before the first
+    /// call, and again whenever its auth token is rejected. Calls also succeed if authentication is
+    /// disabled.
+    pub fn as_user(self, name: impl Into<String>, password: impl Into<String>) -> Client {
+        self.shared.login.set_user(name.into(), password.into());
+        self
+    }
+
+    /// Returns the generation of the cluster that this handle's calls go to.
+    pub(crate) fn generation(&self) -> Generation {
+        self.generation.unwrap_or_else(|| self.pool().pin.generation())
+    }
+
+    /// Returns a handle whose calls go only to the cluster of `generation`.
+    pub(crate) fn within(&self, generation: Generation) -> Client {
+        Client { shared: self.shared.clone(), generation: Some(generation) }
+    }
+
+    /// Fails if this handle is restricted to a cluster that the client has left.
+    pub(crate) fn check_cluster(&self) -> Result<(), Error> {
+        self.generation.map_or(Ok(()), |generation| self.pool().pin.check(generation))
+    }
+
+    /// Returns whether a stream's cancel `reason` is an auth error that logging in could fix.
+    pub(crate) fn may_log_in_after(&self, reason: &str) -> bool {
+        self.shared.login.is_needed_after_reason(reason)
+    }
+
+    pub(crate) fn has_user(&self) -> bool {
+        self.shared.login.has_user()
+    }
+
+    /// Logs in again to replace the current auth token, trying the members in turn.
+    pub(crate) async fn log_in(&self) -> Result<(), Error> {
+        let send = |channel: Channel| async move { channel.log_in(channel.token()).await.map(Response::new) };
+        self.open_stream(send).await.map(drop)
+    }
+
+    /// Returns the members' addresses as they were given.
+    pub fn endpoints(&self) -> Vec<&str> {
+        self.shared.pool.members().iter().map(|member| member.address.as_str()).collect()
+    }
+
+    /// Asks every member for its status. Members that do not respond are included, with an error.
+    /// A member of another cluster returns its status, without an effect on later calls.
+    pub async fn status(&self) -> Vec<MemberStatus> {
+        let queries = self.shared.pool.members().iter().map(|member| async {
+            if self.lifecycle().is_closed() {
+                return MemberStatus { address: member.address.clone(), status: Err(Error::Closed) };
+            }
+
+            let send = |channel| send_status(channel, Request::new(StatusRequest {}));
+            let call = self.authenticated(self.pool().channel(member), send);
+            let call = tokio::time::timeout(self.options().attempt_timeout, call);
+            let status = match call.await {
+                Ok(Ok(response)) => Ok(response),
+                Ok(Err(fault)) => Err(fault.into_error(&member.address)),
+                Err(_) => Err(Error::Unavailable(format!("{} did not respond", member.address))),
+            };
+            MemberStatus { address: member.address.clone(), status }
+        });
+
+        futures::future::join_all(queries).await
+    }
+
+    pub(crate) fn channels(&self) -> Vec<Channel> {
+        self.shared.pool.members().iter().map(|member| self.pool().channel(member)).collect()
+    }
+
+    /// Returns a channel to an address outside the configured endpoints, or `None` if the address
+    /// is invalid.
+    pub(crate) fn channel_to(&self, address: &str) -> Option<Channel> {
+        let pool = Pool::new(address, self.options(), self.pool().secure(), &self.shared.login).ok()?;
+        pool.members().first().map(|member| pool.channel(member))
+    }
+
+    pub(crate) fn options(&self) -> &Options {
+        &self.shared.options
+    }
+
+    pub(crate) fn pool(&self) -> &Pool {
+        &self.shared.pool
+    }
+
+    pub(crate) fn lifecycle(&self) -> &Lifecycle {
+        &self.shared.lifecycle
+    }
+
+    /// Sends a unary request, failing over to other members as far as `retry` allows.
+    pub(crate) async fn call<M, T, F, A>(&self, retry: Retry, message: M, send: F) -> Result<T, Error>
+    where
+        M: Clone,
+        F: Fn(Channel, Request<M>) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.call_with_wait(Duration::ZERO, retry, message, send).await
+    }
+
+    /// Sends a request that the server may hold for up to `max_wait` before it responds. The
+    /// timeouts are extended by that time.
+    pub(crate) async fn call_with_wait<M, T, F, A>(
+        &self,
+        max_wait: Duration,
+        retry: Retry,
+        message: M,
+        send: F,
+    ) -> Result<T, Error>
+    where
+        M: Clone,
+        F: Fn(Channel, Request<M>) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        let call = self.call_with_retries(retry, max_wait, |channel, timeout| {
+            let mut request = Request::new(message.clone());
+            request.set_timeout(timeout);
+            send(channel, request)
+        });
+        let (_, response) = call.await?;
+        Ok(response)
+    }
+
+    /// Opens a response stream, trying the members in turn. The timeout applies only to opening it.
+    /// Also returns the route to the member, for [`Client::receive`].
+    pub(crate) async fn open_stream<T, F, A>(&self, send: F) -> Result<(Route, T), Error>
+    where
+        F: Fn(Channel) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.call_with_retries(Retry::Stateless, Duration::ZERO, |channel, _| send(channel)).await
+    }
+
+    /// Sends a request to the current member once, with the time limit `timeout`. If the member does
+    /// not respond, later calls go to the next one.
+    pub(crate) async fn call_once<T, F, A>(&self, timeout: Duration, send: F) -> Result<(Route, T), Fault>
+    where
+        F: Fn(Channel) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        let pool = self.pool();
+        let route = pool.route();
+        let member = pool.member(route);
+        let deadline = Moment::now().after(timeout);
+        // Checked after the route was chosen, so that the route has this handle's generation.
+        self.check_cluster().map_err(Fault::Definite)?;
+
+        // Box this large future, which would otherwise inflate the future of every caller.
+        let call = Box::pin(async { self.authenticated(pool.pinned_channel(route), send).await });
+        let response = tokio::select! {
+            biased;
+            _ = self.lifecycle().closed() => return Err(Fault::Definite(Error::Closed)),
+            response = tokio::time::timeout(timeout, call) => response,
+        };
+        let fault = match response {
+            Ok(Ok(response)) => {
+                pool.mark_reached();
+                return Ok((route, response));
+            }
+            Ok(Err(fault)) => fault.with_address(&member.address),
+            Err(_) => Fault::Lost(format!("{} did not respond within {timeout:.1?}", member.address)),
+        };
+
+        tracing::debug!(member = member.address, ?fault, "attempt failed");
+        match fault {
+            Fault::Definite(_) => {}
+            // A member that times out may be frozen, so its open streams fail over too.
+            Fault::Lost(_) if Moment::now() >= deadline => {
+                pool.reconnect(route);
+                pool.abandon(route);
+            }
+            // Behind a load balancer, a new connection may reach the right cluster.
+            Fault::WrongCluster { .. } => {
+                pool.reconnect(route);
+                pool.fail_over(route);
+            }
+            _ => pool.fail_over(route),
+        }
+
+        // Even a failed call shows that the member is reachable, unless it never connected.
+        if !matches!(fault, Fault::NotConnected(_)) {
+            pool.mark_reached();
+        }
+        Err(fault)
+    }
+
+    /// Sends a request, after logging in if necessary. If the auth token is rejected, logs in again
+    /// and retries once.
+    async fn authenticated<T, F, A>(&self, channel: Channel, send: F) -> Result<T, Fault>
+    where
+        F: Fn(Channel) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        let generation = channel.generation();
+        // If only the login's response is lost, the request itself was certainly not executed.
+        let login_failed = |status| match self.fault(&status, generation) {
+            Fault::Lost(text) => Fault::NotExecuted(text),
+            Fault::WrongCluster { text, .. } => Fault::WrongCluster { text, was_executed: false },
+            fault => fault,
+        };
+        channel.ensure_logged_in().await.map_err(login_failed)?;
+
+        let token = channel.token();
+        match send(channel.clone()).await {
+            Ok(response) => return Ok(response.into_inner()),
+            Err(status) if self.shared.login.is_needed_after(&status) => {}
+            Err(status) => return Err(self.fault(&status, generation)),
+        }
+
+        channel.log_in(token).await.map_err(login_failed)?;
+        send(channel).await.map(Response::into_inner).map_err(|status| self.classify(&status, generation))
+    }
+
+    /// Converts the status of a call of `generation` to a [`Fault`]. A refusal by another cluster
+    /// may move the client to that cluster.
+    fn fault(&self, status: &Status, generation: Generation) -> Fault {
+        let observed =
+            refusing_cluster(status).map(|(id, revision)| self.pool().pin.observe(generation, id, revision));
+        let Some(Err(mismatch)) = observed else { return Fault::from_status(status) };
+
+        let was_executed = false;
+        Fault::from_mismatch(mismatch, was_executed)
+    }
+
+    /// Converts a status to a [`Fault`]. If the client has credentials, an auth error is retryable
+    /// and makes the next call log in again.
+    fn classify(&self, status: &Status, generation: Generation) -> Fault {
+        if self.shared.login.is_needed_after(status) {
+            // A stream can open and fail only afterwards, so reopening it alone would never log in.
+            self.shared.login.expire();
+            Fault::NotExecuted(status.message().to_owned())
+        } else {
+            self.fault(status, generation)
+        }
+    }
+
+    /// Returns the next message of a stream. Returns `None` if the caller must reopen the stream:
+    /// the connection broke, the client failed over to another member or moved to another cluster,
+    /// or no message arrived before `deadline`. Cancel-safe.
+    pub(crate) async fn receive<T>(
+        &self,
+        (route, stream): &mut (Route, Streaming<T>),
+        deadline: Moment,
+    ) -> Result<Option<T>, Error> {
+        let fault = tokio::select! {
+            biased;
+            _ = self.lifecycle().closed() => return Err(Error::Closed),
+            message = stream.message() => match message {
+                Ok(Some(message)) => return Ok(Some(message)),
+                Ok(None) => Fault::Lost("the member ended the stream".into()),
+                Err(status) => self.classify(&status, route.generation),
+            },
+            () = self.pool().abandoned(*route) => return Ok(None),
+            () = tokio::time::sleep(deadline.since(Moment::now())) => Fault::Lost("the stream timed out".into()),
+        };
+        if let Fault::Definite(error) = fault {
+            return Err(error);
+        }
+
+        tracing::debug!(member = self.pool().member(*route).address, ?fault, "reopening a stream");
+        self.pool().fail_over(*route);
+
+        // A server that ignores the cluster ID opens every stream, so only a unary call can find
+        // out that no endpoint is left.
+        if let Fault::WrongCluster { .. } = fault
+            && let Err(error) = self.call(Retry::Stateless, StatusRequest {}, send_status).await
+            && error.reason() == CLUSTER_CHANGED
+        {
+            return Err(error);
+        }
+        Ok(None)
+    }
+
+    /// Tries the members in turn until one gives a definite response, `retry` forbids another
+    /// attempt, or the request timeout plus `max_wait` has passed. `send` receives the timeout of
+    /// each attempt. If no member has ever been reached, gives up after the first-contact timeout.
+    async fn call_with_retries<T, F, A>(
+        &self,
+        retry: Retry,
+        max_wait: Duration,
+        send: F,
+    ) -> Result<(Route, T), Error>
+    where
+        F: Fn(Channel, Duration) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        let start = Moment::now();
+        let deadline = start.after(max_wait + self.options().request_timeout);
+        let mut backoff = Backoff::default();
+        let mut attempt = 1;
+        let mut outcome_unknown = false;
+        let mut wrong_members = WrongMembers::default();
+        let client = if retry == Retry::Stateless { self.clone() } else { self.within(self.generation()) };
+
+        loop {
+            let remaining = deadline.since(Moment::now());
+            let timeout = match retry {
+                Retry::Stateless | Retry::Idempotent => {
+                    remaining.min(max_wait + self.options().attempt_timeout)
+                }
+                // An earlier timeout would gain nothing, as the call could not be sent again.
+                Retry::IfNotExecuted => remaining,
+            };
+
+            let route = self.pool().route();
+            let response = tokio::select! {
+                biased;
+                response = client.call_once(timeout, |channel| send(channel, timeout)) => response,
+                // A long poll cannot detect a frozen member, so retry when another call detects
+                // one.
+                () = self.pool().abandoned(route), if !max_wait.is_zero() => {
+                    Err(Fault::Lost("the member stopped responding".into()))
+                }
+            };
+            let fault = match response {
+                Ok(response) => return Ok(response),
+                Err(Fault::Definite(error)) => return Err(error),
+                Err(Fault::Lost(text) | Fault::WrongCluster { text, was_executed: true })
+                    if retry == Retry::IfNotExecuted =>
+                {
+                    return Err(Error::Unknown(text));
+                }
+                Err(fault) => fault,
+            };
+
+            client.check_cluster()?;
+            if let Fault::WrongCluster { text, .. } = &fault {
+                wrong_members.add(self.pool(), route, text)?;
+            }
+
+            // Try the next member immediately, and back off only after a full round of failures.
+            let delay =
+                if attempt % self.shared.pool.len() == 0 { backoff.next_delay() } else { Duration::ZERO };
+            outcome_unknown |= matches!(fault, Fault::Lost(_));
+
+            // All members were tried, and none has ever accepted a connection.
+            let never_connected = attempt >= self.shared.pool.len() && !self.shared.pool.was_reached();
+            let retry_at = Moment::now().after(delay);
+            let is_unreachable =
+                never_connected && retry_at >= start.after(self.options().first_contact_timeout);
+            if retry_at >= deadline || is_unreachable {
+                // A wrong cluster explains more than a member that is down.
+                let fault = wrong_members.last.map_or(fault, Fault::NotExecuted);
+                let error = fault.into_error(&format!("after {attempt} attempts"));
+                // An earlier attempt may have been executed, whatever the last one reported.
+                return Err(if outcome_unknown { Error::Unknown(error.to_string()) } else { error });
+            }
+
+            tokio::time::sleep(delay).await;
+            attempt += 1;
+        }
+    }
+}
+
+async fn send_status(
+    channel: Channel,
+    request: Request<StatusRequest>,
+) -> Result<Response<StatusResponse>, Status> {
+    MaintenanceClient::new(channel).status(request).await
+}
+
+/// The endpoints at which the attempts of one call have found a wrong cluster.
+#[derive(Default)]
+struct WrongMembers {
+    addresses: BTreeSet<String>,
+    /// The description of the latest one.
+    last: Option<String>,
+}
+
+impl WrongMembers {
+    /// Records the member of `route`. Fails if no other endpoint is left.
+    fn add(&mut self, pool: &Pool, route: Route, text: &str) -> Result<(), Error> {
+        self.addresses.insert(pool.member(route).address.clone());
+        if pool.members().iter().all(|member| self.addresses.contains(&member.address)) {
+            return Err(Error::cluster_changed(text.to_owned()));
+        }
+
+        self.last = Some(text.to_owned());
+        Ok(())
+    }
+}
+
+impl Fault {
+    /// Prefixes the message of a transient fault with the address of the member that failed.
+    fn with_address(self, address: &str) -> Fault {
+        match self {
+            Fault::NotConnected(text) => Fault::NotConnected(format!("{address}: {text}")),
+            Fault::NotExecuted(text) => Fault::NotExecuted(format!("{address}: {text}")),
+            Fault::Lost(text) => Fault::Lost(format!("{address}: {text}")),
+            Fault::WrongCluster { text, was_executed } => {
+                Fault::WrongCluster { text: format!("{address}: {text}"), was_executed }
+            }
+            other => other,
+        }
+    }
+
+    /// Converts the fault to the caller's error. `context` is appended to transient errors.
+    pub(crate) fn into_error(self, context: &str) -> Error {
+        match self {
+            Fault::NotConnected(text) | Fault::NotExecuted(text) => {
+                Error::Unavailable(format!("{text} ({context})"))
+            }
+            Fault::Lost(text) => Error::Unknown(format!("{text} ({context})")),
+            Fault::WrongCluster { text, .. } => Error::cluster_changed(text),
+            Fault::Definite(error) => error,
+        }
+    }
+}

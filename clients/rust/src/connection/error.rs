@@ -1,0 +1,341 @@
+//! Errors of calls. This is the only file that interprets a gRPC status, which decides whether a
+//! call may be sent again.
+
+use std::collections::BTreeMap;
+use std::error::Error as _;
+
+use prost::Message;
+use tenure_recipes::{Cause, Failure, Outage};
+use tonic::body::Body;
+use tonic::codegen::http::{Response, StatusCode};
+use tonic::{Code, ConnectError, Status};
+
+use super::pin::Mismatch;
+
+/// The [`Error::reason`] of a call that was meant for another cluster than the one that responds,
+/// usually after a recovery. The call is not sent again, because it may depend on lost state.
+pub const CLUSTER_CHANGED: &str = "CLUSTER_CHANGED";
+
+/// The reason why a call failed. The variant tells whether the call may have been executed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The call was certainly not executed: no member could be reached, or there was no leader. The
+    /// client tried the members in turn until the timeout.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The call may have been executed, or may still be: its response was lost. Check the outcome
+    /// before you repeat it.
+    #[error("{0}")]
+    Unknown(String),
+    /// The requested revision has been compacted. `at` is the first revision that is still
+    /// available, or 0 if the server does not report it. Read the current state and continue from
+    /// there.
+    #[error("the requested revision has been compacted{}", compaction_advice(*.at))]
+    Compacted { at: i64 },
+    /// The guard no longer holds, so another client may be the holder. Nothing was written. Stop
+    /// the work that the guard protected.
+    #[error("{0}")]
+    Stale(String),
+    /// The grant has ended, or the session that held it. The text gives the reason.
+    #[error("lost: {0}")]
+    Lost(String),
+    /// The server understood the request and refused it. `reason` is a machine-readable code, and
+    /// empty if the server gives none.
+    #[error("{text}")]
+    Refused { code: Code, reason: String, text: String },
+    /// The client's configuration is invalid.
+    #[error("{0}")]
+    Setup(String),
+    /// The client was closed. A call that was in progress may have been executed.
+    #[error("the client is closed")]
+    Closed,
+}
+
+fn compaction_advice(oldest_revision: i64) -> String {
+    const ADVICE: &str = "read the current state and continue from there";
+    match oldest_revision {
+        0 => format!("; {ADVICE}"),
+        revision => format!(" (the oldest available revision is {revision}); {ADVICE}"),
+    }
+}
+
+impl Error {
+    /// Returns the machine-readable reason with which one of Tenure's own services refused the
+    /// call. Empty for all other errors.
+    pub fn reason(&self) -> &str {
+        match self {
+            Error::Refused { reason, .. } => reason,
+            _ => "",
+        }
+    }
+
+    /// Returns whether the server does not know the requested lease, session or other object.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Error::Refused { code: Code::NotFound, .. })
+    }
+
+    /// Returns whether the call failed for lack of a response, so that a later one may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Error::Unavailable(_) | Error::Unknown(_))
+    }
+
+    /// Returns whether a quota or queue was full, which may be temporary.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        matches!(self, Error::Refused { code: Code::ResourceExhausted, .. })
+    }
+
+    pub(crate) fn cluster_changed(text: String) -> Error {
+        Error::Refused { code: Code::FailedPrecondition, reason: CLUSTER_CHANGED.to_owned(), text }
+    }
+
+    pub(crate) fn refused(text: impl Into<String>) -> Error {
+        Error::Refused { code: Code::FailedPrecondition, reason: String::new(), text: text.into() }
+    }
+}
+
+/// The result of a failed attempt. It decides whether the call may be sent again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// Not executed, because there was no connection to the member.
+    NotConnected(String),
+    /// Not executed. Any call may be sent again.
+    NotExecuted(String),
+    /// May have been executed.
+    Lost(String),
+    /// The member belongs to a cluster that this client must not use. A server that ignores the
+    /// cluster ID of a call has executed it.
+    WrongCluster { text: String, was_executed: bool },
+    /// A definite response. Every member would give the same one.
+    Definite(Error),
+}
+
+/// Messages with which etcd and Tenure report that a request was not proposed.
+const NOT_PROPOSED: [&str; 2] = ["etcdserver: no leader", "etcdserver: too many requests"];
+/// Reasons with which Tenure's own services report that a request was not proposed.
+const REASONS_NOT_PROPOSED: [&str; 4] = ["NO_LEADER", "OVERLOADED", "NO_QUORUM", "NOT_SERVING"];
+/// Errors that a proxy causes if it speaks HTTP/1 to the client or to the member.
+const HTTP1_SYMPTOMS: [&str; 2] = ["frame with invalid size", "missing grpc-status trailer"];
+
+impl Fault {
+    /// Classifies a status. A transient failure counts as possibly executed, unless the request is
+    /// known not to have been sent or proposed.
+    pub(crate) fn from_status(status: &Status) -> Fault {
+        if let Some(mismatch) = status.source().and_then(|source| source.downcast_ref::<Mismatch>()) {
+            let was_executed = true;
+            return Fault::from_mismatch(mismatch.clone(), was_executed);
+        }
+
+        let text = status.message();
+        let reason = decode_info(status).reason;
+        let not_proposed = NOT_PROPOSED.contains(&text) || REASONS_NOT_PROPOSED.contains(&reason.as_str());
+
+        match status.code() {
+            _ if never_sent(status) => Fault::NotConnected(root_cause(status)),
+            Code::Unavailable | Code::Unknown if not_proposed => Fault::NotExecuted(text.to_owned()),
+            Code::Unavailable
+            | Code::Unknown
+            | Code::DeadlineExceeded
+            | Code::Cancelled
+            | Code::Internal
+            | Code::Aborted => Fault::Lost(describe_lost_response(status)),
+            Code::OutOfRange if text.contains("has been compacted") => {
+                // The status does not include the compaction revision.
+                Fault::Definite(Error::Compacted { at: 0 })
+            }
+            Code::FailedPrecondition if reason == "STALE_TOKEN" || text.starts_with("tenure: the guard") => {
+                Fault::Definite(Error::Stale(text.to_owned()))
+            }
+            Code::NotFound if reason == "SESSION_GONE" => Fault::Definite(Error::Lost(text.to_owned())),
+            code => Fault::Definite(Error::Refused { code, reason, text: text.to_owned() }),
+        }
+    }
+
+    /// Classifies a response of another cluster. After a move, the generation of the call decides
+    /// whether it is sent again.
+    pub(crate) fn from_mismatch(mismatch: Mismatch, was_executed: bool) -> Fault {
+        match mismatch {
+            Mismatch::Rejected(text) => Fault::WrongCluster { text, was_executed },
+            Mismatch::Moved if was_executed => Fault::Lost(mismatch.to_string()),
+            Mismatch::Moved => Fault::NotExecuted(mismatch.to_string()),
+        }
+    }
+}
+
+/// Returns the cluster ID and revision of a member that refused a call for another cluster.
+pub(crate) fn refusing_cluster(status: &Status) -> Option<(u64, i64)> {
+    let info = Some(decode_info(status)).filter(|info| info.reason == CLUSTER_CHANGED)?;
+    let id = u64::from_str_radix(info.metadata.get("cluster_id")?, 16).ok()?;
+    Some((id, info.metadata.get("revision")?.parse().ok()?))
+}
+
+/// Converts a proxy's HTTP error page to a gRPC status. tonic would otherwise try to decode the
+/// page as a gRPC message.
+pub(crate) fn translate_error_page(response: Response<Body>) -> Response<Body> {
+    let status = response.status();
+    if status == StatusCode::OK || response.headers().contains_key("grpc-status") {
+        return response;
+    }
+
+    let (code, hint) = match status {
+        StatusCode::PAYLOAD_TOO_LARGE => (Code::ResourceExhausted, "; raise its limit for request bodies"),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (Code::PermissionDenied, ""),
+        _ => (Code::Unavailable, ""),
+    };
+    Status::new(code, format!("a proxy responded with HTTP {status}{hint}")).into_http()
+}
+
+/// Returns whether the request was never sent: no connection was made, or the connection closed
+/// while the request was still queued, as happens when a server is stopped.
+fn never_sent(status: &Status) -> bool {
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        if error.is::<ConnectError>() || error.downcast_ref().is_some_and(hyper::Error::is_canceled) {
+            return true;
+        }
+        cause = error.source();
+    }
+    false
+}
+
+/// Returns the message of the innermost error, usually an OS error. The errors that wrap it add
+/// nothing useful for users.
+fn root_cause(status: &Status) -> String {
+    let mut cause: &dyn std::error::Error = status;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    cause.to_string()
+}
+
+/// Describes a lost response, with a hint if the symptoms point to an HTTP/1 proxy.
+fn describe_lost_response(status: &Status) -> String {
+    let text = match status.source() {
+        Some(_) => format!("connection lost ({})", root_cause(status)),
+        None => status.message().to_owned(),
+    };
+
+    if HTTP1_SYMPTOMS.iter().any(|symptom| text.contains(symptom)) {
+        return format!("{text}; a proxy must pass gRPC (nginx: grpc_pass; HAProxy: mode tcp or proto h2)");
+    }
+    text
+}
+
+/// The fields of `google.rpc.Status` that this client reads.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Details {
+    #[prost(message, repeated, tag = "3")]
+    details: Vec<Detail>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Detail {
+    #[prost(string, tag = "1")]
+    type_url: String,
+    #[prost(bytes = "vec", tag = "2")]
+    value: Vec<u8>,
+}
+
+/// `google.rpc.ErrorInfo`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct ErrorInfo {
+    #[prost(string, tag = "1")]
+    reason: String,
+    #[prost(btree_map = "string, string", tag = "3")]
+    metadata: BTreeMap<String, String>,
+}
+
+/// Returns the status's `ErrorInfo`. It is empty if there is none or it cannot be decoded.
+fn decode_info(status: &Status) -> ErrorInfo {
+    let details = Details::decode(status.details()).unwrap_or_default().details;
+    let info = details.iter().find(|detail| detail.type_url.ends_with("/google.rpc.ErrorInfo"));
+    let info = info.and_then(|detail| ErrorInfo::decode(&detail.value[..]).ok());
+    info.unwrap_or_default()
+}
+
+/// Converts an error into the form that recipes expect.
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        match error {
+            Error::Unavailable(text) => Failure::Unavailable(Outage::new(Cause::NoQuorum, text)),
+            Error::Unknown(text) => Failure::Unknown(Outage::new(Cause::NoQuorum, text)),
+            Error::Compacted { at } => Failure::Compacted { at },
+            Error::Closed => Failure::Invalid(error.to_string()),
+            Error::Lost(_) => Failure::LeaseUnknown,
+            Error::Stale(text) | Error::Setup(text) => Failure::Invalid(text),
+            Error::Refused { code, text, .. } => match code {
+                Code::NotFound if text.contains("lease not found") => Failure::LeaseUnknown,
+                Code::FailedPrecondition if text.contains("lease already exists") => Failure::LeaseExists,
+                Code::ResourceExhausted => Failure::Exhausted(text),
+                Code::PermissionDenied | Code::Unauthenticated => Failure::Denied(text),
+                _ => Failure::Invalid(text),
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fault(code: Code, text: &str) -> Fault {
+        Fault::from_status(&Status::new(code, text))
+    }
+
+    #[test]
+    fn outcome_is_unknown_unless_the_request_was_not_proposed() {
+        assert!(matches!(fault(Code::Unavailable, "etcdserver: no leader"), Fault::NotExecuted(_)));
+        assert!(matches!(fault(Code::Unknown, "etcdserver: too many requests"), Fault::NotExecuted(_)));
+
+        for text in
+            ["etcdserver: leader changed", "etcdserver: request timed out", "etcdserver: server stopped", ""]
+        {
+            assert!(matches!(fault(Code::Unavailable, text), Fault::Lost(_)), "{text}");
+        }
+        for code in [Code::DeadlineExceeded, Code::Cancelled, Code::Unknown, Code::Internal] {
+            assert!(matches!(fault(code, "whatever"), Fault::Lost(_)), "{code:?}");
+        }
+    }
+
+    #[test]
+    fn proxy_error_502_is_transient_and_413_is_final() {
+        let fault = |status: u16| {
+            let page = Response::builder().status(status).body(Body::empty()).unwrap();
+            Fault::from_status(&Status::from_header_map(translate_error_page(page).headers()).unwrap())
+        };
+
+        assert_eq!(fault(502), Fault::Lost("a proxy responded with HTTP 502 Bad Gateway".into()));
+        assert!(matches!(fault(413), Fault::Definite(Error::Refused { code: Code::ResourceExhausted, .. })));
+    }
+
+    #[test]
+    fn not_found_status_is_final() {
+        let text = "etcdserver: requested lease not found";
+        let Fault::Definite(error) = fault(Code::NotFound, text) else { panic!("expected a final error") };
+        assert!(error.is_not_found());
+        assert_eq!(Failure::from(error), Failure::LeaseUnknown);
+    }
+
+    fn with_reason(code: Code, reason: &str, text: &str) -> Status {
+        let info = ErrorInfo { reason: reason.into(), ..ErrorInfo::default() }.encode_to_vec();
+        let detail = Detail { type_url: "type.googleapis.com/google.rpc.ErrorInfo".into(), value: info };
+        Status::with_details(code, text, Details { details: vec![detail] }.encode_to_vec().into())
+    }
+
+    #[test]
+    fn error_reason_is_decoded_from_status_details() {
+        let status = with_reason(Code::FailedPrecondition, "STALE_TOKEN", "not the holder");
+
+        assert_eq!(Fault::from_status(&status), Fault::Definite(Error::Stale("not the holder".into())));
+        assert_eq!(
+            decode_info(&Status::with_details(Code::Unavailable, "", vec![0xff, 1].into())).reason,
+            ""
+        );
+    }
+
+    #[test]
+    fn member_that_is_not_serving_has_executed_nothing() {
+        let status = with_reason(Code::Unavailable, "NOT_SERVING", "waiting");
+        assert_eq!(Fault::from_status(&status), Fault::NotExecuted("waiting".into()));
+    }
+}

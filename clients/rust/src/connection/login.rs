@@ -1,0 +1,186 @@
+//! Logs in as a user, and adds the token and the expected cluster ID to every call.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+
+use futures::future::{BoxFuture, TryFutureExt};
+use parking_lot::RwLock;
+use tenure_grpc::etcdserverpb::auth_client::AuthClient;
+use tenure_proto::etcdserverpb::AuthenticateRequest;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{HeaderValue, Request};
+use tonic::{Code, Status};
+
+use super::error::{refusing_cluster, translate_error_page};
+use super::pin::{CheckedBody, ClusterPin, Generation};
+
+/// Metadata with the token, as etcd's clients name it. HTTP/2 sends a repeated value in one byte, but
+/// not that of `authorization`.
+const TOKEN: &str = "token";
+/// Metadata of a client that has a password but no token, because authentication was disabled at its
+/// login. Once it is enabled, the server asks for a login instead of using the client's certificate.
+const HAS_PASSWORD: &str = "tenure-has-password";
+const CLUSTER_ID: &str = "tenure-cluster-id";
+/// Error messages that call for a login although their code is not `Unauthenticated`.
+const LOGIN_NEEDED: [&str; 2] =
+    ["etcdserver: user name is empty", "etcdserver: revision of auth store is old"];
+const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
+
+/// The user of a client, and the token of its last login. Shared by all connections.
+#[derive(Default)]
+pub(crate) struct Login {
+    /// Name and password.
+    user: RwLock<Option<(String, String)>>,
+    token: RwLock<Option<HeaderValue>>,
+    /// This user has a token, or authentication was disabled when it asked for one.
+    is_initialized: AtomicBool,
+}
+
+impl Login {
+    pub fn set_user(&self, name: String, password: String) {
+        *self.user.write() = Some((name, password));
+    }
+
+    pub fn has_user(&self) -> bool {
+        self.user.read().is_some()
+    }
+
+    fn token(&self) -> Option<HeaderValue> {
+        self.token.read().clone()
+    }
+
+    /// Makes the next call log in first.
+    pub fn expire(&self) {
+        self.is_initialized.store(false, Ordering::Relaxed);
+    }
+
+    /// Discards the token, which another cluster must not receive, and makes the next call log in.
+    pub fn forget(&self) {
+        *self.token.write() = None;
+        self.expire();
+    }
+
+    /// Returns whether `status` is an auth error and the client has credentials to log in with.
+    pub fn is_needed_after(&self, status: &Status) -> bool {
+        let is_auth_error = match status.code() {
+            Code::Unauthenticated => true,
+            Code::InvalidArgument => LOGIN_NEEDED.contains(&status.message()),
+            _ => false,
+        };
+        is_auth_error && self.has_user()
+    }
+
+    /// Returns whether a stream's cancel `reason` is an auth error and the client has credentials.
+    pub fn is_needed_after_reason(&self, reason: &str) -> bool {
+        let is_auth_error = LOGIN_NEEDED.iter().chain([&INVALID_TOKEN]).any(|text| reason.contains(text));
+        is_auth_error && self.has_user()
+    }
+}
+
+/// A connection to a member whose calls carry the token.
+#[derive(Clone)]
+pub struct Channel {
+    inner: tonic::transport::Channel,
+    login: Arc<Login>,
+    /// Held during a login, so that calls that fail together log in once. Each connection has its
+    /// own, so that a frozen member does not block logins at the others.
+    logging_in: Arc<tokio::sync::Mutex<()>>,
+    /// The cluster that calls are meant for. `None` accepts responses of any cluster.
+    expected: Option<(Arc<ClusterPin>, Generation)>,
+}
+
+impl Channel {
+    pub(crate) fn new(inner: tonic::transport::Channel, login: Arc<Login>) -> Channel {
+        Channel { inner, login, logging_in: Arc::default(), expected: None }
+    }
+
+    /// Restricts the channel's calls to the cluster of `generation`.
+    pub(crate) fn expecting(self, pin: Arc<ClusterPin>, generation: Generation) -> Channel {
+        Channel { expected: Some((pin, generation)), ..self }
+    }
+
+    /// Returns the generation that the channel is restricted to, or 0 if there is none.
+    pub(crate) fn generation(&self) -> Generation {
+        self.expected.as_ref().map_or(0, |(_, generation)| *generation)
+    }
+
+    /// Logs in if the client has credentials but no usable login. Without an auth token, the
+    /// server could authenticate calls as the user named in the client certificate instead.
+    pub(crate) async fn ensure_logged_in(&self) -> Result<(), Status> {
+        if self.login.is_initialized.load(Ordering::Relaxed) || !self.login.has_user() {
+            return Ok(());
+        }
+        self.log_in(self.token()).await
+    }
+
+    /// Logs in to replace the auth token `rejected`, which is `None` for the first login. Does
+    /// nothing if a concurrent call has already replaced that token.
+    pub(crate) async fn log_in(&self, rejected: Option<HeaderValue>) -> Result<(), Status> {
+        let _guard = self.logging_in.lock().await;
+        if self.login.token() != rejected {
+            return Ok(());
+        }
+
+        let Some((name, password)) = self.login.user.read().clone() else { return Ok(()) };
+        let request = AuthenticateRequest { name, password };
+        // The login itself must not carry the rejected token.
+        let anonymous = Channel { login: Arc::default(), ..self.clone() };
+        let token = match AuthClient::new(anonymous).authenticate(request).await {
+            Ok(response) => Some(HeaderValue::try_from(response.into_inner().token).map_err(|_| {
+                Status::internal("the auth token from the member is not a valid header value")
+            })?),
+            // Authentication was disabled, so calls need no token.
+            Err(status)
+                if status.code() == Code::FailedPrecondition && refusing_cluster(&status).is_none() =>
+            {
+                None
+            }
+            Err(status) => return Err(status),
+        };
+
+        *self.login.token.write() = token;
+        self.login.is_initialized.store(true, Ordering::Relaxed);
+
+        // The client may have moved to another cluster since the response arrived.
+        if self.expected.as_ref().is_some_and(|(pin, generation)| pin.generation() != *generation) {
+            self.login.forget();
+        }
+        Ok(())
+    }
+
+    pub(crate) fn token(&self) -> Option<HeaderValue> {
+        self.login.token()
+    }
+}
+
+impl Service<Request<Body>> for Channel {
+    type Response = <tonic::transport::Channel as Service<Request<Body>>>::Response;
+    type Error = <tonic::transport::Channel as Service<Request<Body>>>::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Service::poll_ready(&mut self.inner, context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(token) = self.login.token() {
+            request.headers_mut().insert(TOKEN, token);
+        } else if self.login.has_user() {
+            // Tell the member that this client can log in, although it has no token yet.
+            request.headers_mut().insert(HAS_PASSWORD, HeaderValue::from_static("true"));
+        }
+
+        let expected = self.expected.clone();
+        if let Some(id) = expected.as_ref().and_then(|(pin, generation)| pin.metadata(*generation)) {
+            request.headers_mut().insert(CLUSTER_ID, id);
+        }
+
+        let response = self.inner.call(request).map_ok(translate_error_page);
+        Box::pin(response.map_ok(|response| match expected {
+            Some((pin, generation)) => response.map(|body| CheckedBody::wrap(body, pin, generation)),
+            None => response,
+        }))
+    }
+}

@@ -1,0 +1,19 @@
+//! The holder protocol (docs/internals/holder-protocol.md), which locks and elections share: it
+//! decides for how long a session and its grants may be relied on.
+//!
+//! ```text
+//! session  deadline        leases that renew themselves, and their deadlines
+//! renewal  ledger  grant   renewals, and the grants that they vouch for
+//! acquisition  untracked   ending acquisitions; older servers
+//! held  nesting            code that runs under a grant; deadlock detection
+//! ```
+
+pub(crate) mod acquisition;
+pub(crate) mod deadline;
+pub(crate) mod grant;
+pub(crate) mod held;
+pub(crate) mod ledger;
+pub(crate) mod nesting;
+pub(crate) mod renewal;
+pub(crate) mod session;
+pub(crate) mod untracked;

@@ -1,0 +1,158 @@
+//! The state that locks and elections share while a holder's code runs: the guard, the time left,
+//! and the notice that the grant has ended. Only acquisition and release differ between the two.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use tenure_proto::tenure::v1::Guard;
+
+use super::acquisition::Identity;
+use super::grant::Grant;
+use super::nesting;
+use super::session::Session;
+use crate::api::kv::Kv;
+use crate::connection::clock::{Moment, sleep_until};
+use crate::connection::error::Error;
+
+/// A grant of a lock or a term. It is valid for as long as [`Held::check`] succeeds. Clones refer
+/// to the same grant.
+#[derive(Clone)]
+pub struct Held {
+    identity: Identity,
+    guard: Guard,
+    grant: Grant,
+}
+
+impl Held {
+    pub(crate) fn new(identity: Identity, guard: Guard, grant: Grant) -> Held {
+        Held { identity, guard, grant }
+    }
+
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    pub(crate) fn grant(&self) -> &Grant {
+        &self.grant
+    }
+
+    /// Returns the name of the lock or election.
+    pub fn name(&self) -> &str {
+        &self.identity.name
+    }
+
+    /// Returns the fencing token. Later grants of the same name have greater tokens. A service that
+    /// stores data for the holder should remember the greatest token it has seen and refuse all
+    /// smaller ones.
+    pub fn token(&self) -> i64 {
+        self.guard.token
+    }
+
+    /// Returns the guard that makes writes conditional on this grant. Use it in a transaction, or
+    /// in the `tenure-guard` metadata of a write.
+    pub fn guard(&self) -> &Guard {
+        &self.guard
+    }
+
+    /// Returns a [`Kv`] whose writes are refused once this grant has ended.
+    pub fn kv(&self) -> Kv {
+        self.session().core().client.kv().with_guard(&self.guard)
+    }
+
+    pub fn session(&self) -> &Session {
+        &self.identity.session
+    }
+
+    /// Returns an error if the grant has ended. This is a cheap local check, so call it before each
+    /// step that has effects outside this process.
+    pub fn check(&self) -> Result<(), Error> {
+        // Read the session before the grant. A concurrent renewal can extend the session and end
+        // the grant, and the opposite order could see only the extension.
+        let session_result = self.session().check();
+        match self.grant.read(|status| status.end.clone()) {
+            Some(end) => Err(Error::Lost(end.reason)),
+            None => session_result,
+        }
+    }
+
+    /// Returns how long the grant may still be relied on. Zero once it has ended. Use it as the
+    /// time limit for any step that cannot be cancelled.
+    pub fn remaining(&self) -> Duration {
+        // Read the session before the grant. A concurrent renewal can extend the session and end
+        // the grant, and the opposite order could see only the extension.
+        let remaining = self.session().remaining();
+        if self.grant.has_ended() { Duration::ZERO } else { remaining }
+    }
+
+    /// Returns the time left until the holder's work must have stopped. This is [`Held::remaining`]
+    /// plus a grace period for shutting down. Renewals extend it only while the grant is valid.
+    pub fn time_to_stop(&self) -> Duration {
+        self.limit().since(Moment::now())
+    }
+
+    /// Returns the time by which the work must have stopped. Renewals do not extend an ended grant.
+    fn limit(&self) -> Moment {
+        // Read the session before the grant. A concurrent renewal can extend the session and end
+        // the grant, and the opposite order could see only the extension.
+        let limit = self.session().core().deadline().limit();
+        self.grant.read(|status| status.end.as_ref().map_or(limit, |end| end.limit))
+    }
+
+    /// Waits until the grant has ended, and returns the reason. Await it alongside the work.
+    pub async fn lost(&self) -> Error {
+        tokio::select! {
+            biased;
+            end = self.grant.wait_for(|status| status.end.clone()) => Error::Lost(end.reason),
+            loss = self.session().lost() => self.session().core().error(loss),
+        }
+    }
+
+    /// Marks the grant as ended locally, without contacting the server.
+    pub(crate) fn end(&self, reason: &str) {
+        self.grant.end(reason, self.limit());
+    }
+
+    /// Runs `work` if the grant is valid, and drops it once [`Held::time_to_stop`] is zero. Fails if
+    /// the grant ended before `work` did. `work` no longer runs when this function returns.
+    pub(crate) async fn run_guarded<A: Future>(&self, work: impl FnOnce() -> A) -> Result<A::Output, Error> {
+        // Register the work before checking the grant. A concurrent `Session::close` then either
+        // waits for the work or makes the check fail.
+        let _running = self.session().core().running.subscribe();
+        self.check()?;
+
+        let mut work = pin!(nesting::scope(self.identity.clone(), async { work().await }));
+        // Check the deadline on every poll: after a process pause, the work may wake before the
+        // timer.
+        let guarded = poll_fn(|context| {
+            if self.time_to_stop().is_zero() {
+                return Poll::Ready(None);
+            }
+            work.as_mut().poll(context).map(Some)
+        });
+        let output = tokio::select! {
+            biased;
+            () = self.wait_for_stop_deadline() => None,
+            output = guarded => output,
+        };
+
+        self.check()?;
+        output.ok_or_else(|| Error::Lost("the grant's deadline has passed".into()))
+    }
+
+    /// Waits until the grant has ended and the time for stopping its work has run out.
+    async fn wait_for_stop_deadline(&self) {
+        let error = self.lost().await;
+        tracing::warn!(name = self.name(), token = self.token(), %error, "grant ended; stopping its work");
+
+        // Closing the session can bring the limit forward.
+        loop {
+            let limit = self.limit();
+            tokio::select! {
+                () = sleep_until(limit) => return,
+                _ = self.grant.wait_for(|status| status.end.clone().filter(|end| end.limit < limit)) => {}
+            }
+        }
+    }
+}

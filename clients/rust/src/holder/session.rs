@@ -1,0 +1,476 @@
+//! Sessions. A session is a lease that is renewed for as long as a handle to it exists. It tells by
+//! this machine's clock when it must be treated as lost, whatever the network does. Locks,
+//! candidacies and registrations depend on sessions.
+//!
+//! One task per session renews it. The task ends with the last handle, so that nothing outlives the
+//! work it was for. A holder's safety does not depend on that task being scheduled in time, because
+//! [`Session::state`] reads the clock itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
+use tenure_proto::tenure::v1::{CloseSessionRequest, EndAcquisitionsRequest, OpenSessionRequest};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
+use tonic::Code;
+
+use super::deadline::Deadline;
+use super::ledger::Ledger;
+use super::{nesting, renewal};
+use crate::api::lease;
+use crate::connection::client::{Client, Retry};
+use crate::connection::clock::{Moment, seconds, sleep_until, whole_seconds};
+use crate::connection::error::Error;
+use crate::connection::lifecycle::{ConnectionState, Resource};
+use crate::connection::login::Channel;
+use crate::connection::pin::Generation;
+
+/// Time that work has to return after its session was closed.
+const CLOSE_GRACE: Duration = Duration::from_secs(5);
+/// The server's limit of labels per session, lock or candidate.
+const LABELS_MAX: usize = 32;
+/// The server's limit of ids per `EndAcquisitions`.
+const END_BATCH_MAX: usize = 1_000;
+
+/// The state of a session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum State {
+    /// The session is alive, and everything it holds is held.
+    Held,
+    /// A renewal is overdue. Everything the session holds is still held. The state may return to
+    /// `Held`, or become `Lost` soon.
+    Doubtful,
+    /// Nothing that the session held may be relied on any more. This state is final.
+    Lost(Loss),
+}
+
+/// The reason why a session is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Loss {
+    /// No renewal was confirmed in time. The server has ended the session or will end it.
+    #[error("no renewal was confirmed in time")]
+    NotRenewed,
+    /// The server reported that the session no longer exists, or a recovery has replaced its cluster.
+    #[error("the server ended the session")]
+    Ended,
+    /// This client closed the session.
+    #[error("the session was closed")]
+    Closed,
+}
+
+/// A session. It is renewed for as long as a clone of it exists, and then expires after its TTL.
+/// [`Session::close`] ends it at once.
+///
+/// ```no_run
+/// # use std::time::Duration;
+/// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
+/// let session = client.session(Duration::from_secs(15)).await?;
+/// client.kv().put("workers/7", "here").lease(session.id()).await?;
+/// let loss = session.lost().await;
+/// println!("session lost: {loss}");
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Session {
+    handle: Arc<Handle>,
+}
+
+struct Handle {
+    /// The application's client, which follows a recovered cluster.
+    client: Client,
+    core: Arc<SessionCore>,
+    renewal: JoinHandle<()>,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        // The task of a lost session ends by itself, after it has announced the loss.
+        if self.core.check().is_ok() {
+            self.renewal.abort();
+        }
+    }
+}
+
+/// State shared by the handles and the renewal task.
+pub(crate) struct SessionCore {
+    pub id: i64,
+    /// Restricted to the cluster that opened the session. All calls for the session must use it.
+    pub client: Client,
+    /// The server has no Sessions service.
+    pub is_plain_lease: bool,
+    /// The server's wall clock in Unix milliseconds when it opened the session, and that moment here.
+    opened_at: Option<(i64, Moment)>,
+    pub ledger: Mutex<Ledger>,
+    /// The server's latest refusal of a renewal since the last confirmed one.
+    pub refusal: Mutex<Option<String>>,
+    /// Starts the report stream.
+    pub needs_reports: Notify,
+    /// Has one receiver for each piece of user code that runs under a grant.
+    pub running: watch::Sender<()>,
+    /// Runs the releases of dropped grants, which may be dropped on any thread.
+    pub runtime: tokio::runtime::Handle,
+    /// Signals changes of the ledger.
+    changed: watch::Sender<()>,
+    closed_on_server: AtomicBool,
+    /// Acquisitions whose end the server has not confirmed.
+    ids_to_end: Mutex<BTreeSet<i64>>,
+    /// Held by the caller that sends `ids_to_end` to the server.
+    end_lock: tokio::sync::Mutex<()>,
+}
+
+/// The lease that the server has granted for a new session.
+struct SessionLease {
+    id: i64,
+    ttl_s: i64,
+    generation: Generation,
+    /// The TTL started no earlier than this.
+    sent: Moment,
+    /// The server's wall clock when it opened the session, if it reported that.
+    opened_unix_ms: Option<i64>,
+    is_plain_lease: bool,
+    tracks_acquisitions: bool,
+}
+
+impl SessionLease {
+    /// Opens a session with the server's Sessions service, which stores the labels. If the server
+    /// has no such service, grants a plain lease.
+    async fn obtain(
+        client: &Client,
+        ttl_s: i64,
+        labels: BTreeMap<String, String>,
+    ) -> Result<SessionLease, Error> {
+        // The random key makes the request idempotent: a retry returns the same session.
+        let client_key = format!("{:016x}{:016x}", lease::new_id(), lease::new_id());
+        let request = OpenSessionRequest { ttl: ttl_s, labels: with_process_labels(labels), client_key };
+
+        // A repeated request renews the session, so the TTL counts from the last attempt.
+        let send = |channel: Channel, request| async move {
+            let sent = Moment::now();
+            let generation = channel.generation();
+            let response = sessions(channel).open(request).await?;
+            Ok(response.map(|opened| (sent, generation, opened)))
+        };
+        let (sent, generation, opened) = match client.call(Retry::Stateless, request, send).await {
+            Ok(response) => response,
+            Err(Error::Refused { code: Code::Unimplemented, .. }) => {
+                return SessionLease::grant_plain(client, ttl_s).await;
+            }
+            Err(error) => return Err(error),
+        };
+
+        let session = opened.session.unwrap_or_default();
+        Ok(SessionLease {
+            id: session.id,
+            ttl_s: session.ttl,
+            generation,
+            sent,
+            opened_unix_ms: (session.opened_unix_ms > 0).then_some(session.opened_unix_ms),
+            is_plain_lease: false,
+            tracks_acquisitions: opened.tracks_acquisitions,
+        })
+    }
+
+    /// Grants a plain etcd lease.
+    async fn grant_plain(client: &Client, ttl_s: i64) -> Result<SessionLease, Error> {
+        let sent = Moment::now();
+        let generation = client.generation();
+        let (id, ttl_s) = client.within(generation).leases().grant(ttl_s).await?;
+        Ok(SessionLease {
+            id,
+            ttl_s,
+            generation,
+            sent,
+            opened_unix_ms: None,
+            is_plain_lease: true,
+            tracks_acquisitions: false,
+        })
+    }
+}
+
+impl Session {
+    /// Opens a session and starts the task that renews it. If the server has no Sessions service,
+    /// the session is a plain lease without labels.
+    pub(crate) async fn open(
+        client: &Client,
+        ttl: Duration,
+        labels: BTreeMap<String, String>,
+    ) -> Result<Session, Error> {
+        let SessionLease { id, ttl_s, generation, sent, opened_unix_ms, is_plain_lease, tracks_acquisitions } =
+            SessionLease::obtain(client, whole_seconds(ttl).max(1), labels).await?;
+
+        let deadline = Deadline::confirmed(seconds(ttl_s), sent, Moment::now());
+        let core = Arc::new(SessionCore {
+            id,
+            client: client.within(generation),
+            is_plain_lease,
+            opened_at: opened_unix_ms.map(|unix_ms| (unix_ms, sent)),
+            ledger: Mutex::new(Ledger::new(deadline, tracks_acquisitions)),
+            refusal: Mutex::default(),
+            needs_reports: Notify::new(),
+            ids_to_end: Mutex::default(),
+            end_lock: tokio::sync::Mutex::default(),
+            running: watch::Sender::new(()),
+            runtime: tokio::runtime::Handle::current(),
+            changed: watch::Sender::new(()),
+            closed_on_server: AtomicBool::new(false),
+        });
+        client.lifecycle().adopt(core.clone()).await?;
+
+        tracing::debug!(session = format_args!("{id:x}"), ttl_s, "session opened");
+        client.lifecycle().announce(id, ConnectionState::Connected);
+        let renewal = tokio::spawn(renewal::maintain(core.clone()));
+        Ok(Session { handle: Arc::new(Handle { client: client.clone(), core, renewal }) })
+    }
+
+    pub(crate) fn core(&self) -> &SessionCore {
+        &self.handle.core
+    }
+
+    /// Returns a handle of `client` for calls that name this session, which must not reach a recovered
+    /// cluster. Fails if the session is lost. `client` need not be the one that opened the session.
+    pub(crate) fn restrict(&self, client: &Client) -> Result<Client, Error> {
+        let client = client.within(client.generation());
+        self.check().map(|()| client)
+    }
+
+    /// Estimates the server's wall clock in Unix milliseconds. Returns `None` for a plain lease.
+    pub(crate) fn server_unix_ms(&self) -> Option<i64> {
+        let (unix_ms, moment) = self.core().opened_at?;
+        let elapsed_ms = i64::try_from(Moment::now().since(moment).as_millis()).ok()?;
+        Some(unix_ms.saturating_add(elapsed_ms))
+    }
+
+    /// Returns the session's id. It is a lease id, so keys can be attached to it.
+    pub fn id(&self) -> i64 {
+        self.handle.core.id
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.handle.client
+    }
+
+    /// Returns the session's state without contacting the server. The state is derived from the
+    /// local clock, so it is correct even if the renewal task has been stalled.
+    pub fn state(&self) -> State {
+        self.handle.core.state()
+    }
+
+    /// Returns how long the session's locks, terms and keys may still be relied on. Zero once the
+    /// session is lost.
+    pub fn remaining(&self) -> Duration {
+        let core = &self.handle.core;
+        match core.state() {
+            State::Lost(_) => Duration::ZERO,
+            State::Held | State::Doubtful => core.deadline().stop_at().since(Moment::now()),
+        }
+    }
+
+    /// Returns the time until the server may expire the session and hand over its grants. This is
+    /// slightly longer than [`Session::remaining`].
+    pub fn remaining_at_server(&self) -> Duration {
+        self.handle.core.deadline().end_at().since(Moment::now())
+    }
+
+    /// Returns an error if the session is lost.
+    pub fn check(&self) -> Result<(), Error> {
+        self.core().check()
+    }
+
+    /// Waits until the session is lost, and returns the reason.
+    pub async fn lost(&self) -> Loss {
+        self.core().lost().await
+    }
+
+    /// Closes the session and releases everything that it holds, so that other clients need not
+    /// wait for the TTL.
+    ///
+    /// All grants of the session become invalid immediately. Work started by `run` gets 5 s to
+    /// return before it is dropped, and the grants are released only after that. If called from
+    /// such work, this method returns immediately and closing completes in the background. Work
+    /// under a manually managed [`Locked`](crate::Locked) is not awaited, so stop it first.
+    pub async fn close(&self) -> Result<(), Error> {
+        let closing = tokio::spawn(self.handle.core.clone().close());
+
+        // Closing waits for all work under this session's grants, so waiting from there would
+        // deadlock.
+        if nesting::enclosing().iter().any(|grant| grant.session.id() == self.id()) {
+            return Ok(());
+        }
+        closing.await.unwrap_or(Err(Error::Closed))
+    }
+}
+
+impl SessionCore {
+    fn state(&self) -> State {
+        // The clock is read under the lock, so that no renewal revives a session seen as lost.
+        let mut ledger = self.ledger.lock();
+        let now = Moment::now();
+
+        // Checked here and not by a task, so that the loss takes effect at once.
+        if !matches!(ledger.state(now), State::Lost(_))
+            && let Err(change) = self.client.check_cluster()
+        {
+            ledger.mark_lost(Loss::Ended, &change.to_string(), now, Duration::MAX);
+        }
+        ledger.state(now)
+    }
+
+    pub fn check(&self) -> Result<(), Error> {
+        match self.state() {
+            State::Lost(loss) => Err(self.error(loss)),
+            State::Held | State::Doubtful => Ok(()),
+        }
+    }
+
+    pub fn deadline(&self) -> Deadline {
+        self.ledger.lock().deadline
+    }
+
+    /// Waits until the session is ended or its deadline passes, and returns the reason.
+    pub async fn lost(&self) -> Loss {
+        let mut changes = self.changed.subscribe();
+        loop {
+            if let State::Lost(loss) = self.state() {
+                return loss;
+            }
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = self.client.pool().pin.ended(self.client.generation()) => {}
+                () = sleep_until(self.deadline().stop_at()) => {}
+            }
+        }
+    }
+
+    /// Applies `update` to the ledger, and wakes all tasks that are waiting for a change.
+    pub fn update<T>(&self, update: impl FnOnce(&mut Ledger) -> T) -> T {
+        let result = update(&mut self.ledger.lock());
+        self.changed.send_replace(());
+        result
+    }
+
+    /// Calls `attempt` now and after each change of the ledger, until it returns `Some`.
+    pub async fn wait_for<T>(&self, mut attempt: impl FnMut(&mut Ledger) -> Option<T>) -> T {
+        let mut changes = self.changed.subscribe();
+        loop {
+            if let Some(value) = attempt(&mut self.ledger.lock()) {
+                return value;
+            }
+            // Cannot fail: `self` owns the sender.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Records that the server has reported the session as gone.
+    pub fn mark_ended(&self, reason: &str) {
+        self.update(|ledger| ledger.mark_lost(Loss::Ended, reason, Moment::now(), Duration::MAX));
+    }
+
+    pub fn is_closed_on_server(&self) -> bool {
+        self.closed_on_server.load(Ordering::Relaxed)
+    }
+
+    /// Converts `loss` to an error. If the server rejected a renewal, includes the server's
+    /// message.
+    pub fn error(&self, loss: Loss) -> Error {
+        if let (Loss::Ended, Err(change)) = (loss, self.client.check_cluster()) {
+            return Error::Lost(change.to_string());
+        }
+
+        match (loss, &*self.refusal.lock()) {
+            (Loss::NotRenewed, Some(refusal)) => Error::Lost(format!("{loss}: {refusal}")),
+            _ => Error::Lost(loss.to_string()),
+        }
+    }
+
+    /// Ends the given acquisitions on the server. Concurrent calls are batched, because each
+    /// request makes the server read the whole session.
+    pub async fn end_acquisitions(&self, ids: Vec<i64>) -> Result<(), Error> {
+        self.ids_to_end.lock().extend(&ids);
+        let timeout = self.client.options().request_timeout;
+        let guard = tokio::time::timeout(timeout, self.end_lock.lock()).await;
+        let _guard = guard.map_err(|_| {
+            Error::Unknown(format!("timed out after {timeout:?} waiting for a previous release request"))
+        })?;
+
+        // A concurrent caller may already have sent these ids in its batch.
+        while ids.iter().any(|id| self.ids_to_end.lock().contains(id)) {
+            let batch: Vec<i64> = self.ids_to_end.lock().iter().copied().take(END_BATCH_MAX).collect();
+            let request = EndAcquisitionsRequest { session: self.id, acquisition_ids: batch.clone() };
+            let send = |channel, request| async move { sessions(channel).end_acquisitions(request).await };
+            self.client.call(Retry::Idempotent, request, send).await?;
+
+            // The batch is sorted, because it was taken from an ordered set.
+            self.ids_to_end.lock().retain(|id| batch.binary_search(id).is_err());
+        }
+        Ok(())
+    }
+
+    /// Waits for the work under the session's grants to stop, then ends the session on the server.
+    /// If the work does not stop in time, fails and leaves the session to expire.
+    async fn close_on_server(&self) -> Result<(), Error> {
+        if self.is_closed_on_server() {
+            return Ok(());
+        }
+
+        // The timeout covers work that cannot be cancelled because it blocks or is never polled.
+        let has_stopped = tokio::time::timeout(CLOSE_GRACE * 2, self.running.closed()).await.is_ok();
+        if !has_stopped {
+            let text = format!(
+                "cannot close session {:x}: its tasks are still running; it will expire instead",
+                self.id
+            );
+            return Err(Error::refused(text));
+        }
+
+        let result = if self.is_plain_lease {
+            self.client.leases().revoke(self.id).await
+        } else {
+            let send = |channel, request| async move { sessions(channel).close(request).await };
+            self.client
+                .call(Retry::Idempotent, CloseSessionRequest { session: self.id }, send)
+                .await
+                .map(drop)
+        };
+
+        // If a recovered cluster has a copy of the session, that copy expires.
+        if self.client.check_cluster().is_ok() {
+            result?;
+        }
+        self.closed_on_server.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl Resource for SessionCore {
+    fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
+        self.update(|ledger| {
+            ledger.mark_lost(Loss::Closed, &Loss::Closed.to_string(), Moment::now(), CLOSE_GRACE)
+        });
+        Box::pin(async move { self.close_on_server().await })
+    }
+}
+
+/// Adds the `host` and `pid` labels, without overwriting a label or exceeding [`LABELS_MAX`].
+pub(crate) fn with_process_labels(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    #[cfg(unix)]
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    #[cfg(windows)]
+    let host = std::env::var("COMPUTERNAME").unwrap_or_default();
+
+    for (key, value) in [("host", host), ("pid", std::process::id().to_string())] {
+        if labels.len() < LABELS_MAX {
+            labels.entry(key.to_owned()).or_insert(value);
+        }
+    }
+    labels
+}
+
+pub(crate) fn sessions(channel: Channel) -> SessionsClient<Channel> {
+    SessionsClient::new(channel).max_decoding_message_size(usize::MAX)
+}

@@ -1,0 +1,17 @@
+//! Locks, elections, jobs and the registry, as applications use them. Their state machines are in
+//! `tenure_recipes` and run on the server.
+//!
+//! ```text
+//! lock  election  observer             code that runs while a lock or a term is held
+//! once                                 jobs that start at most once per period
+//! registry  check  resolver  balance   service registration, health checks and discovery
+//! ```
+
+pub(crate) mod balance;
+pub(crate) mod check;
+pub(crate) mod election;
+pub(crate) mod lock;
+pub(crate) mod observer;
+pub(crate) mod once;
+pub(crate) mod registry;
+pub(crate) mod resolver;

@@ -1,0 +1,443 @@
+//! Elections: becomes a candidate, leads for one term, hands over on request, and observes who
+//! leads. The server decides on the leader. A leader resigns only after its code has ended.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::ops::Deref;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
+use tenure_proto::tenure::v1::acquisition::State as ReportedState;
+use tenure_proto::tenure::v1::campaign_event::Elected;
+use tenure_proto::tenure::v1::election_proclaim_response::Outcome as ProclaimOutcome;
+use tenure_proto::tenure::v1::stand_response::Outcome as StandOutcome;
+use tenure_proto::tenure::v1::{
+    CampaignRequest, ElectionHistoryRequest, ElectionLeaderRequest, ElectionLeaderResponse,
+    ElectionProclaimRequest, ElectionTerm, Handover,
+};
+
+use super::observer::Observer;
+use crate::connection::backoff::Backoff;
+use crate::connection::client::{Client, Retry};
+use crate::connection::clock::{Moment, sleep_until};
+use crate::connection::error::Error;
+use crate::connection::login::Channel;
+use crate::holder::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
+use crate::holder::held::Held;
+use crate::holder::nesting::EnclosingHolders;
+use crate::holder::session::{Session, with_process_labels};
+use crate::holder::untracked::Campaign;
+
+/// Maximum number of terms per request.
+const HISTORY_MAX: i64 = 1_000;
+
+/// A named election.
+///
+/// ```no_run
+/// # async fn serve() {}
+/// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
+/// let candidate = client.election("db/main").candidate("n1").value("10.0.0.1:5432");
+/// loop {
+///     candidate
+///         .run(|term| async move {
+///             println!("leading, epoch {}, token {}", term.epoch(), term.token());
+///             tokio::select! {
+///                 () = serve() => {}
+///                 error = term.lost() => println!("stopping: {error}"),
+///                 handover = term.handover() => println!("{} is to take over", handover.to_candidate_id),
+///             }
+///         })
+///         .await?;
+/// }
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Election {
+    client: Client,
+    name: String,
+}
+
+impl Election {
+    pub(crate) fn new(client: Client, name: impl Into<String>) -> Election {
+        Election { client, name: name.into() }
+    }
+
+    /// Returns a builder for a candidate. The campaign starts when [`Candidate::run`] is called.
+    /// `id` must be unique within the election.
+    pub fn candidate(&self, id: impl Into<String>) -> Candidate {
+        let request = CampaignRequest {
+            name: self.name.clone(),
+            candidate_id: id.into(),
+            ..CampaignRequest::default()
+        };
+        Candidate {
+            client: self.client.clone(),
+            request,
+            ttl: Duration::from_secs(15),
+            session: None,
+            outer_sessions: Vec::new(),
+        }
+    }
+
+    /// Returns the leader and the candidates. If there is no leader, the response says why.
+    pub async fn leader(&self) -> Result<ElectionLeaderResponse, Error> {
+        let request = ElectionLeaderRequest { name: self.name.clone(), detail: true };
+        let send = |channel, request| async move { elections(channel).leader(request).await };
+        self.client.call(Retry::Stateless, request, send).await
+    }
+
+    /// Observes the election, starting with the current term or vacancy. Each term and each vacancy
+    /// is reported once and in order.
+    pub fn observe(&self) -> Observer {
+        self.observe_from(0)
+    }
+
+    /// Observes the election starting at `epoch`, which may be in the past. Epochs that the server
+    /// no longer stores are reported as a gap.
+    pub fn observe_from(&self, epoch: i64) -> Observer {
+        Observer::new(self.client.clone(), &self.name, epoch)
+    }
+
+    /// Returns the latest terms on record, newest first. `limit` is at most 1,000.
+    pub async fn history(&self, limit: i64) -> Result<Vec<ElectionTerm>, Error> {
+        let limit = limit.clamp(1, HISTORY_MAX);
+        let request = ElectionHistoryRequest { name: self.name.clone(), before_epoch: 0, limit };
+        let send = |channel, request| async move { elections(channel).history(request).await };
+        Ok(self.client.call(Retry::Stateless, request, send).await?.terms)
+    }
+}
+
+/// A candidate of an election. It campaigns while [`Candidate::run`] runs.
+#[derive(Clone)]
+#[must_use = "a candidate does not campaign until it is run"]
+pub struct Candidate {
+    client: Client,
+    request: CampaignRequest,
+    ttl: Duration,
+    session: Option<Session>,
+    outer_sessions: Vec<i64>,
+}
+
+impl Candidate {
+    /// Sets the priority. The candidate with the greatest priority is elected.
+    pub fn priority(mut self, priority: i32) -> Candidate {
+        self.request.priority = priority;
+        self
+    }
+
+    /// Sets the rank, which decides among equal priorities; the greatest wins. Meant for a measured
+    /// quantity, such as a replica's replication position.
+    pub fn rank(mut self, rank: i64) -> Candidate {
+        self.request.rank = rank;
+        self
+    }
+
+    /// Sets the value to publish when this candidate is elected, such as its address.
+    pub fn value(mut self, value: impl Into<String>) -> Candidate {
+        self.request.value = value.into();
+        self
+    }
+
+    pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Candidate {
+        self.request.labels.insert(key.into(), value.into());
+        self
+    }
+
+    pub fn labels(mut self, labels: BTreeMap<String, String>) -> Candidate {
+        self.request.labels = labels;
+        self
+    }
+
+    /// Sets the TTL of the candidate's session: how long the others wait if this process dies. The
+    /// default is 15 s. Has no effect with [`Candidate::session`].
+    pub fn ttl(mut self, ttl: Duration) -> Candidate {
+        self.ttl = ttl;
+        self
+    }
+
+    /// Campaigns with an existing session instead of opening a new one.
+    pub fn session(mut self, session: &Session) -> Candidate {
+        self.session = Some(session.clone());
+        self
+    }
+
+    /// Declares sessions that keep their grants until the caller has finished, such as the session
+    /// of a parent process. If one of these sessions leads the election, the campaign fails with
+    /// the reason [`DEADLOCK`](crate::DEADLOCK) instead of waiting forever.
+    pub fn nested_in(mut self, sessions: impl IntoIterator<Item = i64>) -> Candidate {
+        self.outer_sessions.extend(sessions);
+        self
+    }
+
+    /// Waits until this candidate is elected, runs `lead` for that one term, and resigns when
+    /// `lead` has returned. The successor is the target of a handover if there is one, otherwise
+    /// the next candidate in order. Candidates with the same id and session lead in turn.
+    ///
+    /// Returns an error if the term is lost, or if the session is lost before the election. If the
+    /// future is dropped, the candidate withdraws. If no member responds after `lead` has returned,
+    /// resigning continues in the background, or the candidate's own session expires.
+    pub async fn run<T, F, A>(&self, lead: F) -> Result<T, Error>
+    where
+        F: FnOnce(Term) -> A,
+        A: Future<Output = T>,
+    {
+        let elected = self.wait_until_elected(None).await?;
+        elected.ok_or_else(|| Error::refused("an unlimited wait timed out"))?.run(lead).await
+    }
+
+    /// Waits up to `wait` to be elected, runs `lead` for that term, and resigns. On timeout,
+    /// withdraws and returns `None`. The timeout interrupts neither `lead` nor the initial campaign
+    /// request. See [`Candidate::run`] for errors and cancellation.
+    pub async fn run_within<T, F, A>(&self, wait: Duration, lead: F) -> Result<Option<T>, Error>
+    where
+        F: FnOnce(Term) -> A,
+        A: Future<Output = T>,
+    {
+        match self.wait_until_elected(Some(wait)).await? {
+            Some(leadership) => leadership.run(lead).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Runs `lead` for one term after another until `stop` completes. Campaigns again after every
+    /// term, loss and outage. `stop` ends a running term as a loss does: [`Held::lost`] returns,
+    /// and the leader resigns once `lead` has ended.
+    ///
+    /// Fails if the candidate is invalid or not permitted, the client is closed, or the session of
+    /// [`Candidate::session`] is lost.
+    pub async fn run_until<F, A>(&self, stop: impl Future<Output = ()>, mut lead: F) -> Result<(), Error>
+    where
+        F: FnMut(Term) -> A,
+        A: Future<Output = ()>,
+    {
+        let mut stop = pin!(stop);
+        loop {
+            let leadership = tokio::select! {
+                biased;
+                () = &mut stop => return Ok(()),
+                leadership = self.campaign_with_retries() => leadership?,
+            };
+
+            let held = leadership.term.held.clone();
+            let mut leading = pin!(leadership.run(&mut lead));
+            tokio::select! {
+                _ = &mut leading => continue,
+                () = &mut stop => held.end("the candidate was stopped"),
+            }
+
+            // The only possible error is the loss caused above.
+            let _ = leading.await;
+            return Ok(());
+        }
+    }
+
+    /// Campaigns until elected. Retries after outages, full queues and the loss of its session.
+    async fn campaign_with_retries(&self) -> Result<Leadership, Error> {
+        let mut backoff = Backoff::default();
+        loop {
+            match self.wait_until_elected(None).await {
+                Ok(Some(leadership)) => return Ok(leadership),
+                // The next attempt opens a new session, unless the caller supplied one.
+                Ok(None) | Err(Error::Lost(_)) => {
+                    if let Some(session) = &self.session {
+                        session.check()?;
+                    }
+                }
+                Err(error) if error.is_transient() || error.is_exhausted() => {
+                    tracing::warn!(election = self.request.name, %error, "campaign failed; retrying");
+                }
+                Err(error) => return Err(error),
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Opens a session if necessary, and campaigns until elected. Returns `None` if `wait` elapses
+    /// first. Fails if the session is lost or waiting would deadlock. On `None`, closes the session
+    /// if this call opened it.
+    async fn wait_until_elected(&self, wait: Option<Duration>) -> Result<Option<Leadership>, Error> {
+        let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
+        let session = match &self.session {
+            Some(session) => session.clone(),
+            None => self.client.session(self.ttl).await?,
+        };
+        let owner = self.request.candidate_id.clone();
+        let identity = Identity { session, kind: Kind::Term, name: self.request.name.clone(), owner };
+        let enclosing = EnclosingHolders::of(&identity, &self.outer_sessions, wait.is_some());
+
+        let elected = tokio::select! {
+            biased;
+            loss = identity.session.lost() => return Err(identity.session.core().error(loss)),
+            // The campaign itself may have revealed that the session is lost.
+            elected = self.campaign(&identity, deadline) => elected.or_else(|error| identity.session.check().and(Err(error)))?,
+            error = enclosing.detect_deadlock(&identity) => return Err(error),
+        };
+
+        if elected.is_none() && self.session.is_none() {
+            // If this fails, the session expires.
+            let _ = identity.session.close().await;
+        }
+        Ok(elected)
+    }
+
+    /// Campaigns until elected, or returns `None` at `deadline`. If the server ends the candidacy
+    /// or the term before the caller can start leading, campaigns again.
+    async fn campaign(&self, identity: &Identity, deadline: Moment) -> Result<Option<Leadership>, Error> {
+        let owns_session = self.session.is_none();
+        let mut backoff = Backoff::default();
+
+        loop {
+            let mut acquisition = tokio::select! {
+                biased;
+                acquisition = Acquisition::begin(identity.clone(), owns_session) => acquisition?,
+                () = sleep_until(deadline) => return Ok(None),
+            };
+            let session_id = identity.session.id();
+            let request = CampaignRequest {
+                session_id,
+                acquisition_id: acquisition.wire_id(),
+                labels: with_process_labels(self.request.labels.clone()),
+                ..self.request.clone()
+            };
+
+            // Session reports do not list an untracked candidacy, so it needs its own stream.
+            let mut stream =
+                (!acquisition.is_tracked()).then(|| Campaign::new(&identity.session, request.clone()));
+            let elected = match &mut stream {
+                Some(stream) => stream.elected(deadline).await?,
+                None => self.stand(&acquisition, request, deadline).await?,
+            };
+
+            // `accept` fails if the term has ended before the response arrived.
+            if let Some(elected) = elected
+                && let Ok(held) = acquisition.accept(elected.token, elected.guard)
+            {
+                if let Some(stream) = stream {
+                    acquisition.follow(stream.follow(held.clone()));
+                }
+                let term = Term { held, epoch: elected.epoch, seq: Arc::default() };
+                return Ok(Some(Leadership { term, acquisition }));
+            }
+
+            // Either the deadline has passed, or the server has ended the candidacy.
+            drop(stream);
+            identity.session.check()?;
+            acquisition.discard().await;
+            if Moment::now() >= deadline {
+                return Ok(None);
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Enters the election and waits to be elected, using session reports to detect changes.
+    /// Returns `None` if the server ends the candidacy or `deadline` passes.
+    async fn stand(
+        &self,
+        acquisition: &Acquisition,
+        request: CampaignRequest,
+        deadline: Moment,
+    ) -> Result<Option<Elected>, Error> {
+        // Reports before this revision cannot contain a change of this candidacy.
+        let mut min_revision = 0;
+        let admin = acquisition.session().restrict(&self.client)?.admin();
+        loop {
+            let response = match admin.stand(request.clone()).await {
+                Ok(response) => response,
+                Err(error) if error.reason() == ACQUISITION_ENDED => return Ok(None),
+                Err(error) if error.is_transient() && Moment::now() < deadline => continue,
+                Err(error) => return Err(error),
+            };
+            if response.outcome() == StandOutcome::Leading {
+                let guard = response.guard;
+                return Ok(response.term.map(|term| Elected { epoch: term.epoch, token: term.token, guard }));
+            }
+
+            // Repeat the request once a newer report no longer lists the candidacy as waiting.
+            min_revision = min_revision.max(response.header.map_or(0, |header| header.revision));
+            let changed = acquisition.session().core().wait_for(move |ledger| {
+                let revision = ledger.report_revision();
+                let is_waiting = acquisition.reported_state(ledger) == Some(ReportedState::Waiting);
+                (revision >= min_revision && !is_waiting).then_some(revision)
+            });
+            tokio::select! {
+                revision = changed => min_revision = revision + 1,
+                () = sleep_until(deadline) => return Ok(None),
+            }
+        }
+    }
+}
+
+/// A term whose code has not started yet.
+struct Leadership {
+    term: Term,
+    acquisition: Acquisition,
+}
+
+impl Leadership {
+    /// Runs `lead` under the term, and resigns afterwards.
+    async fn run<A: Future>(self, lead: impl FnOnce(Term) -> A) -> Result<A::Output, Error> {
+        let result = self.term.run_guarded(|| lead(self.term.clone())).await;
+        // The work is done even if no member responds. Resigning then continues in the background.
+        let _ = self.acquisition.end().await;
+        result
+    }
+}
+
+/// A term that this candidate leads. It dereferences to [`Held`].
+#[derive(Clone)]
+pub struct Term {
+    held: Held,
+    epoch: i64,
+    /// Sequence number of the last published value.
+    seq: Arc<AtomicI64>,
+}
+
+impl Deref for Term {
+    type Target = Held;
+
+    fn deref(&self) -> &Held {
+        &self.held
+    }
+}
+
+impl Term {
+    /// Returns the number of the term: 1 for the election's first term, then increasing by one.
+    pub fn epoch(&self) -> i64 {
+        self.epoch
+    }
+
+    /// Waits until a planned switchover asks this leader to step down. If the leader's code returns
+    /// before the switchover's deadline, leadership passes to the successor atomically.
+    pub async fn handover(&self) -> Handover {
+        self.grant().wait_for(|status| status.handover.clone()).await
+    }
+
+    /// Publishes a new value for this leader, which observers receive. Returns [`Error::Stale`] if
+    /// the term has ended.
+    pub async fn proclaim(&self, value: impl Into<String>) -> Result<(), Error> {
+        // The sequence number keeps a delayed request from overwriting a later value.
+        let seq = self.seq.fetch_add(1, Ordering::Relaxed) + 1;
+        let name = self.name().to_owned();
+        let token = self.token();
+        let value = value.into();
+        let request = ElectionProclaimRequest { name, token, seq, value };
+
+        let send = |channel, request| async move { elections(channel).proclaim(request).await };
+        let response = self.session().core().client.call(Retry::Idempotent, request, send).await?;
+        match response.outcome() {
+            ProclaimOutcome::NotCurrent => Err(Error::Stale("cannot proclaim: the term has ended".into())),
+            // `Superseded` means that this value or a later one is already published.
+            ProclaimOutcome::Proclaimed | ProclaimOutcome::Superseded | ProclaimOutcome::Unspecified => {
+                Ok(())
+            }
+        }
+    }
+}
+
+pub(crate) fn elections(channel: Channel) -> ElectionsClient<Channel> {
+    ElectionsClient::new(channel).max_decoding_message_size(usize::MAX)
+}

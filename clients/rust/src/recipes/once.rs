@@ -1,0 +1,230 @@
+//! Jobs that start at most once per period, although several processes try to. A run is identified
+//! by its slot, the start of its period. The holder of the job's lock records the slot in a key
+//! before it starts the job, and later callers skip a slot that is recorded.
+
+mod record;
+mod slot;
+mod started;
+
+use std::fmt::Display;
+use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::time::Duration;
+
+use futures::FutureExt;
+
+pub use self::record::{INVALID_RUN, Run, RunState};
+use self::slot::Slot;
+pub use self::slot::{SLOT_IN_FUTURE, slot_at};
+pub use self::started::Started;
+use super::lock::Lock;
+use crate::connection::backoff::Backoff;
+use crate::connection::clock::{unix_ms, whole_seconds};
+use crate::connection::error::Error;
+use crate::holder::held::Held;
+
+/// Shortest wait for the lock. Callers usually arrive in the same second, and the one that got the
+/// lock needs a moment to record its start. The others must then skip, not report a busy lock.
+const WAIT_MIN: Duration = Duration::from_secs(3);
+
+/// A job that starts at most once per slot. This is not "exactly once": if the process dies after
+/// the start was recorded, that run is lost, unless another caller uses [`Once::retry`].
+///
+/// ```no_run
+/// # use std::time::Duration;
+/// use tenure_client::OnceOutcome;
+/// # async fn report(slot: i64) -> std::io::Result<()> { Ok(()) }
+/// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
+/// let job = client.lock("jobs/report").once_per(Duration::from_secs(3600));
+/// match job.run(|_held, run| report(run.slot)).await? {
+///     OnceOutcome::Ran(result) => println!("ran here: {result:?}"),
+///     OnceOutcome::Skipped(run) => println!("already started on {}", run.host),
+///     OnceOutcome::Busy => println!("the lock was held for the rest of the hour"),
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+#[must_use = "the job is not started until `run` or `start` is called"]
+pub struct Once {
+    lock: Lock,
+    period: Option<Duration>,
+    slot: Option<i64>,
+    retry: bool,
+    wait: Option<Duration>,
+}
+
+/// The result of [`Once::run`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the job may have failed"]
+pub enum OnceOutcome<T> {
+    /// This caller ran the job, with this result.
+    Ran(T),
+    /// This run has already started the slot, or a later one.
+    Skipped(Run),
+    /// The slot is still due, but the lock was not granted in time.
+    Busy,
+}
+
+/// The result of [`Once::start`].
+#[must_use = "the slot is already marked as started, so run the job or the slot is skipped"]
+pub enum Start {
+    /// This caller must run the job now.
+    Started(Box<Started>),
+    /// This run has already started the slot, or a later one.
+    Skipped(Run),
+    /// The slot is still due, but the lock was not granted in time.
+    Busy,
+}
+
+impl Lock {
+    /// Prepares a job that starts at most once per `period`, a whole number of seconds. Each call of
+    /// [`Once::run`] takes its slot from the wall clock; see [`slot_at`]. The lock must be exclusive.
+    pub fn once_per(self, period: Duration) -> Once {
+        Once { lock: self, period: Some(period), slot: None, retry: false, wait: None }
+    }
+
+    /// Prepares a job that starts at most once for `slot`, its scheduled time in Unix seconds. Use it
+    /// for schedules without a fixed period, such as monthly ones.
+    pub fn once_for(self, slot: i64) -> Once {
+        Once { lock: self, period: None, slot: Some(slot), retry: false, wait: None }
+    }
+
+    /// Returns the latest run of the job under this lock, or `None` if it has never run.
+    pub async fn last_run(&self) -> Result<Option<Run>, Error> {
+        Ok(record::read(self.client(), self.name()).await?.run)
+    }
+
+    /// Returns whether `run` lost the lock without recording a result. Its result is then unknown.
+    pub async fn is_interrupted(&self, run: &Run) -> Result<bool, Error> {
+        if run.state != RunState::Started || self.check_token(run.token).await? {
+            return Ok(false);
+        }
+
+        // The job may have finished since the caller read its record.
+        Ok(self.last_run().await?.as_ref() == Some(run))
+    }
+}
+
+impl Once {
+    /// Uses this slot, in Unix seconds, instead of the current one. It is not rounded.
+    pub fn slot(mut self, slot: i64) -> Once {
+        self.slot = Some(slot);
+        self
+    }
+
+    /// Starts a slot again unless it has succeeded. Each call makes at most one attempt, and waits
+    /// for an attempt that is still running. The job must tolerate repetition.
+    pub fn retry(mut self) -> Once {
+        self.retry = true;
+        self
+    }
+
+    /// Limits the wait for the lock. By default it ends with the slot, or never if there is no
+    /// period. It lasts at least 3 s, so that a simultaneous caller can record its start.
+    pub fn wait(mut self, wait: Duration) -> Once {
+        self.wait = Some(wait);
+        self
+    }
+
+    /// Runs `work` like [`Lock::run`] if the slot is due, and records its result, also after a
+    /// panic. A failure to record the result is only logged. If the lock is lost or the future is
+    /// dropped, the run counts as interrupted.
+    pub async fn run<T, E, F, A>(&self, work: F) -> Result<OnceOutcome<Result<T, E>>, Error>
+    where
+        E: Display,
+        F: FnOnce(Held, Run) -> A,
+        A: Future<Output = Result<T, E>>,
+    {
+        let started = match self.start().await? {
+            Start::Started(started) => started,
+            Start::Skipped(run) => return Ok(OnceOutcome::Skipped(run)),
+            Start::Busy => return Ok(OnceOutcome::Busy),
+        };
+
+        let guarded = started.run_guarded(|| work(started.held(), started.record().clone()));
+        let output = AssertUnwindSafe(guarded).catch_unwind().await;
+
+        // From the outside in, the errors are a panic, the loss of the lock, and the error of
+        // `work`.
+        let result = match &output {
+            Ok(Ok(Ok(_))) => Ok(()),
+            Ok(Ok(Err(error))) => Err(error.to_string()),
+            Ok(Err(loss)) => Err(loss.to_string()),
+            Err(_) => Err("the job panicked".to_owned()),
+        };
+        if let Err(error) = started.record_result(result).await {
+            tracing::warn!(name = started.name(), %error, "cannot record the job's result");
+        }
+
+        // If this fails, the lock is released in the background.
+        let _ = started.release().await;
+        output.unwrap_or_else(|panic| resume_unwind(panic)).map(OnceOutcome::Ran)
+    }
+
+    /// Acquires the lock and records the start of the slot, if it is due. Prefer [`Once::run`],
+    /// unless the job needs its own supervision, as a child process does. Returns `Skipped` if the
+    /// slot is done or another caller is running it, and `Busy` if the wait for the lock ends for
+    /// another reason.
+    pub async fn start(&self) -> Result<Start, Error> {
+        let slot = self.current_slot()?;
+        match self.lock.last_run().await {
+            Ok(Some(run)) if slot.is_done_by(&run) => return Ok(Start::Skipped(run)),
+            Err(error) if !error.is_transient() => return Err(error),
+            // Waiting for the lock may outlast an outage, and the key is read again then.
+            Ok(_) | Err(_) => {}
+        }
+
+        let wait = self.wait.or_else(|| slot.remaining()).map(|wait| wait.max(WAIT_MIN));
+        let locked = tokio::select! {
+            biased;
+            locked = self.lock.acquire_with_timeout(wait) => locked?,
+            run = self.wait_until_done(slot) => return Ok(Start::Skipped(run)),
+        };
+        if let Some(locked) = locked {
+            return Started::begin(locked, slot).await;
+        }
+
+        // The slot is not due while another caller runs it, even if this one would retry it.
+        match self.lock.last_run().await? {
+            Some(run) if slot.is_done_by(&run) => Ok(Start::Skipped(run)),
+            Some(run) if run.slot == slot.start && self.lock.check_token(run.token).await? => {
+                Ok(Start::Skipped(run))
+            }
+            _ => Ok(Start::Busy),
+        }
+    }
+
+    /// Validates the options and returns the slot to run now.
+    fn current_slot(&self) -> Result<Slot, Error> {
+        if !self.lock.is_exclusive() {
+            let name = self.lock.name();
+            return Err(Error::Setup(format!(
+                "the job {name} needs an exclusive lock, not a shared one or permits"
+            )));
+        }
+        if let Some(period) = self.period.filter(|period| period.is_zero() || period.subsec_nanos() != 0) {
+            let text =
+                format!("the period must be a whole number of seconds and at least 1s, got {period:?}");
+            return Err(Error::Setup(text));
+        }
+
+        let period = self.period.unwrap_or_default();
+        let start = self.slot.unwrap_or_else(|| slot_at(unix_ms() / 1_000, period));
+        record::check_slot(start).map_err(Error::Setup)?;
+        Ok(Slot { start, period_s: whole_seconds(period), retry: self.retry })
+    }
+
+    /// Polls the record until another run rules out `slot`, so that this caller need not wait for the
+    /// end of that run. Errors are left to the read under the lock.
+    async fn wait_until_done(&self, slot: Slot) -> Run {
+        let mut backoff = Backoff::default();
+        loop {
+            tokio::time::sleep(backoff.next_delay()).await;
+            if let Ok(Some(run)) = self.lock.last_run().await
+                && slot.is_done_by(&run)
+            {
+                return run;
+            }
+        }
+    }
+}

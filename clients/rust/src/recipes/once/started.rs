@@ -1,0 +1,166 @@
+//! The part of a job that happens under its lock: recording the start, and later the result.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::time::Duration;
+
+use super::Start;
+use super::record::{self, Run, RunState};
+use super::slot::Slot;
+use crate::connection::backoff::Backoff;
+use crate::connection::clock::unix_ms;
+use crate::connection::error::Error;
+use crate::holder::held::Held;
+use crate::holder::session::with_process_labels;
+use crate::recipes::lock::Locked;
+
+/// Maximum length of [`Run::error`].
+const ERROR_BYTES_MAX: usize = 256;
+/// Time for which recording a result is retried. It covers several elections of a leader.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A held lock whose slot is recorded as started. It dereferences to [`Locked`]. Run the job, record
+/// its result, and call [`Started::release`]. Without a result, the run counts as interrupted.
+pub struct Started {
+    locked: Locked,
+    run: Run,
+}
+
+impl Deref for Started {
+    type Target = Locked;
+
+    fn deref(&self) -> &Locked {
+        &self.locked
+    }
+}
+
+impl Started {
+    /// Records the start of `slot`. Releases the lock instead if the slot is done or on an error.
+    pub(super) async fn begin(locked: Locked, slot: Slot) -> Result<Start, Error> {
+        let not_started = match retry_while_held(&locked, || claim(&locked, slot)).await {
+            Ok(Claim::Ours(run)) => match locked.check() {
+                Ok(()) => return Ok(Start::Started(Box::new(Started { locked, run }))),
+                Err(error) => Err(error),
+            },
+            Ok(Claim::Done(run)) => Ok(Start::Skipped(run)),
+            Err(error) => Err(error),
+        };
+
+        // If this fails, the lock is released in the background.
+        let _ = locked.release().await;
+        not_started
+    }
+
+    /// Returns the record of this run, with its slot and attempt.
+    pub fn record(&self) -> &Run {
+        &self.run
+    }
+
+    /// Records that the job succeeded, or failed with an error. The text is cut to 256 bytes.
+    pub async fn record_result(&self, result: Result<(), String>) -> Result<(), Error> {
+        let state = if result.is_ok() { RunState::Succeeded } else { RunState::Failed };
+        let error = result.err().map(|text| text[..text.floor_char_boundary(ERROR_BYTES_MAX)].to_owned());
+        self.finish(Run { state, error, ..self.run.clone() }).await
+    }
+
+    /// Records the exit code of a command. Only 0 counts as success.
+    pub async fn record_exit_code(&self, code: i64) -> Result<(), Error> {
+        let state = if code == 0 { RunState::Succeeded } else { RunState::Failed };
+        self.finish(Run { state, exit_code: Some(code), ..self.run.clone() }).await
+    }
+
+    /// Releases the lock, like [`Locked::release`].
+    pub async fn release(self) -> Result<(), Error> {
+        self.locked.release().await
+    }
+
+    /// Replaces the record of the start by `finished`. Fails if the lock is lost, or if another
+    /// client has changed the key, such as an operator who reset the job.
+    async fn finish(&self, mut finished: Run) -> Result<(), Error> {
+        finished.finished_unix_ms = Some(unix_ms());
+        let key = Run::key(self.name());
+
+        // `Ok(None)` means that the key changed between the read and the write, and causes a retry.
+        let attempt = || async {
+            let stored = record::read(&self.session().core().client, self.name()).await?;
+            match stored.run {
+                // An earlier attempt succeeded, and its response was lost.
+                Some(run) if run == finished => Ok(Some(())),
+                Some(run) if run == self.run => {
+                    Ok(record::write(self, &finished, stored.mod_revision).await?.then_some(()))
+                }
+                _ => Err(Error::refused(format!("{key} was changed or deleted while the job ran"))),
+            }
+        };
+        let recorded = tokio::time::timeout(RECORD_TIMEOUT, retry_while_held(self, attempt)).await;
+        recorded.unwrap_or_else(|_| {
+            Err(Error::Unknown(format!("the write of {key} was not confirmed within {RECORD_TIMEOUT:?}")))
+        })
+    }
+}
+
+/// The result of claiming a slot.
+enum Claim {
+    /// The start is recorded for this grant.
+    Ours(Run),
+    /// Another run rules out a start.
+    Done(Run),
+}
+
+/// Reads the key and, if `slot` is due, records its start. Returns `None` if the key changed between
+/// the read and the write. Safe to repeat after an unknown outcome.
+async fn claim(held: &Held, slot: Slot) -> Result<Option<Claim>, Error> {
+    let stored = record::read(&held.session().core().client, held.name()).await?;
+    let previous_attempt = match stored.run {
+        // Each grant has its own token, so this is an earlier write whose response was lost.
+        Some(run) if (run.token, run.slot, run.state) == (held.token(), slot.start, RunState::Started) => {
+            return Ok(Some(Claim::Ours(run)));
+        }
+        Some(run) if slot.is_done_by(&run) => return Ok(Some(Claim::Done(run))),
+        Some(run) if run.slot == slot.start => run.attempt.max(1),
+        _ => 0,
+    };
+
+    if let Some(server_unix_ms) = held.session().server_unix_ms() {
+        slot.check_clock(server_unix_ms)?;
+    }
+
+    let run = Run {
+        slot: slot.start,
+        period_s: slot.period_s,
+        host: with_process_labels(BTreeMap::new()).remove("host").unwrap_or_default(),
+        pid: std::process::id().into(),
+        token: held.token(),
+        attempt: previous_attempt.saturating_add(1),
+        started_unix_ms: unix_ms(),
+        state: RunState::Started,
+        finished_unix_ms: None,
+        exit_code: None,
+        error: None,
+    };
+    Ok(record::write(held, &run, stored.mod_revision).await?.then_some(Claim::Ours(run)))
+}
+
+/// Repeats `attempt` after `None` and after transient errors. Fails as soon as the grant ends.
+async fn retry_while_held<T, F, A>(held: &Held, attempt: F) -> Result<T, Error>
+where
+    F: Fn() -> A,
+    A: Future<Output = Result<Option<T>, Error>>,
+{
+    let attempts = async {
+        let mut backoff = Backoff::default();
+        loop {
+            match attempt().await {
+                Ok(Some(value)) => return Ok(value),
+                Err(error) if !error.is_transient() => return Err(error),
+                Ok(None) | Err(_) => tokio::time::sleep(backoff.next_delay()).await,
+            }
+        }
+    };
+
+    tokio::select! {
+        biased;
+        error = held.lost() => Err(error),
+        result = attempts => result,
+    }
+}

@@ -1,0 +1,568 @@
+//! The service registry: registers an instance and keeps its registration alive and current.
+//! `resolver` finds the instances of others.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tenure_grpc::tenure_v1::registry_client::RegistryClient;
+use tenure_proto::tenure::v1::heartbeat_result::Outcome as HeartbeatOutcome;
+use tenure_proto::tenure::v1::register_response::Outcome as RegisterOutcome;
+use tenure_proto::tenure::v1::set_instance_request::Change;
+use tenure_proto::tenure::v1::set_instance_response::Outcome as SetOutcome;
+use tenure_proto::tenure::v1::{
+    DeregisterRequest, Drain, Endpoint, Health, Heartbeat, HeartbeatRequest, HeartbeatResult,
+    RegisterRequest, RegisterResponse, Registration, SetInstanceRequest,
+};
+use tokio::sync::{Notify, watch};
+use tonic::Code;
+
+use super::check::{Check, CheckResult, CheckTimes};
+use super::resolver::Resolver;
+use crate::connection::backoff::Backoff;
+use crate::connection::client::{Client, Retry};
+use crate::connection::clock::{Moment, sleep_until, unix_ms, whole_seconds};
+use crate::connection::error::Error;
+use crate::connection::lifecycle::Resource;
+use crate::connection::login::Channel;
+use crate::connection::pin::Generation;
+
+/// The [`Error::reason`] of a refused registration whose id belongs to another live process.
+pub const ALREADY_REGISTERED: &str = "ALREADY_REGISTERED";
+
+/// Access to the service registry.
+#[derive(Clone)]
+pub struct Registry {
+    client: Client,
+}
+
+impl Registry {
+    pub(crate) fn new(client: Client) -> Registry {
+        Registry { client }
+    }
+
+    /// Returns a builder for a service instance; call [`Instance::register`] to register it. `id`
+    /// must be unique within the service.
+    pub fn instance(&self, service: impl Into<String>, id: impl Into<String>) -> Instance {
+        let registration = Registration {
+            service: service.into(),
+            id: id.into(),
+            // The wall clock gives a restarted process a greater incarnation than its predecessor.
+            incarnation: unix_ms().max(1),
+            ..Registration::default()
+        };
+
+        Instance {
+            client: self.client.clone(),
+            registration,
+            takeover: false,
+            health: Health::Passing,
+            check: None,
+        }
+    }
+
+    /// Finds the routable instances of a service and keeps the set up to date. Returns once the
+    /// current set is known.
+    pub async fn resolve(&self, service: &str) -> Result<Resolver, Error> {
+        Resolver::start(self.client.clone(), service).await
+    }
+
+    /// Stops routing new traffic to an instance. The instance has until the deadline in `drain` to
+    /// finish its in-flight work. Set `persistent` for a drain that survives its restart.
+    pub async fn drain(&self, service: &str, id: &str, drain: Drain) -> Result<(), Error> {
+        let request = SetInstanceRequest {
+            service: service.to_owned(),
+            id: id.to_owned(),
+            change: Some(Change::Drain(drain)),
+            ..SetInstanceRequest::default()
+        };
+        let send = |channel, request| async move { registry(channel).set_instance(request).await };
+        let response = self.client.call(Retry::Idempotent, request, send).await?;
+
+        match response.outcome() {
+            SetOutcome::Set | SetOutcome::Unspecified => Ok(()),
+            SetOutcome::NotRegistered => {
+                Err(Error::refused(format!("service {service} has no instance {id}")))
+            }
+            SetOutcome::MinAvailable => Err(Error::refused(format!(
+                "draining {id} would leave {} routable instances of {service}, fewer than its policy requires",
+                response.routable
+            ))),
+            SetOutcome::Changed => Err(Error::refused(format!(
+                "instance {id} of {service} was modified concurrently; check it and retry"
+            ))),
+        }
+    }
+}
+
+/// The description of an instance that is to be registered.
+///
+/// ```no_run
+/// # use std::time::Duration;
+/// # async fn serve() {}
+/// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
+/// let registered = client
+///     .registry()
+///     .instance("web", "web-1")
+///     .endpoint("http", "10.0.0.1", 8080)
+///     .label("version", "1.2.3")
+///     .register()
+///     .await?;
+/// serve().await;
+/// registered.deregister().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+#[must_use = "an instance is not registered until `register` is called"]
+pub struct Instance {
+    client: Client,
+    registration: Registration,
+    takeover: bool,
+    health: Health,
+    check: Option<Check>,
+}
+
+impl Instance {
+    /// Adds an endpoint on which the instance listens. `name` states its purpose, such as `http`.
+    pub fn endpoint(mut self, name: impl Into<String>, host: impl Into<String>, port: u16) -> Instance {
+        let name = name.into();
+        let host = host.into();
+        let port = u32::from(port);
+        self.registration.endpoints.push(Endpoint { name, host, port, protocol: String::new() });
+        self
+    }
+
+    pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Instance {
+        self.registration.labels.insert(key.into(), value.into());
+        self
+    }
+
+    pub fn zone(mut self, zone: impl Into<String>) -> Instance {
+        self.registration.zone = zone.into();
+        self
+    }
+
+    pub fn version(mut self, version: impl Into<String>) -> Instance {
+        self.registration.version = version.into();
+        self
+    }
+
+    /// Sets the instance's share of the traffic relative to other instances. The default is 100.
+    pub fn weight(mut self, weight: u16) -> Instance {
+        self.registration.weight = Some(u32::from(weight));
+        self
+    }
+
+    /// Sets how long the instance counts as alive after a heartbeat, rounded up to whole seconds.
+    /// The default is the TTL of the service's policy.
+    pub fn ttl(mut self, ttl: Duration) -> Instance {
+        self.registration.ttl_s = whole_seconds(ttl).max(1);
+        self
+    }
+
+    /// Replaces an instance with the same id even if it still counts as alive. Set this if the
+    /// process is a restart of that instance.
+    pub fn takeover(mut self) -> Instance {
+        self.takeover = true;
+        self
+    }
+
+    /// Sets the health with which the instance is registered. The default is passing. An instance
+    /// that is starting receives no traffic until [`Registered::set_health`] says otherwise.
+    pub fn health(mut self, health: Health) -> Instance {
+        self.health = health;
+        self
+    }
+
+    /// Sets a health check that runs periodically while the instance is registered. Until the first
+    /// check passes, the instance receives no traffic; its initial health is [`Health::Starting`].
+    ///
+    /// ```no_run
+    /// # async fn ping() -> std::io::Result<()> { Ok(()) }
+    /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
+    /// use tenure_client::CheckTimes;
+    ///
+    /// let web = client.registry().instance("web", "web-1").endpoint("", "10.0.0.1", 8080);
+    /// let registered = web.check(CheckTimes::default(), || async { ping().await }).register().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn check<A, R>(mut self, times: CheckTimes, probe: impl Fn() -> A + Send + Sync + 'static) -> Instance
+    where
+        A: Future<Output = R> + Send + 'static,
+        R: Into<CheckResult> + 'static,
+    {
+        self.check = Some(Check::new(times, probe));
+        self.health(Health::Starting)
+    }
+
+    /// Registers the instance, and starts its heartbeats and its health check. Fails with the
+    /// reason [`ALREADY_REGISTERED`] if another live process has the id, unless
+    /// [`Instance::takeover`] is set.
+    pub async fn register(self) -> Result<Registered, Error> {
+        let service = self.registration.service.clone();
+        let id = self.registration.id.clone();
+        let desired = Desired { registration: self.registration, health: self.health, note: String::new() };
+
+        let sent = Moment::now();
+        let request = RegisterRequest { takeover: self.takeover, ..desired.register_request() };
+        let generation = self.client.generation();
+        let send = |channel, request| async move { registry(channel).register(request).await };
+        let response = self.client.call(Retry::Stateless, request, send).await?;
+        let ttl = match response.outcome() {
+            RegisterOutcome::Registered => ttl_from_seconds(response.ttl_s),
+            RegisterOutcome::AlreadyRegistered => {
+                let text = format!(
+                    "instance {id} of {service} is already registered by another process; enable takeover \
+                     if this is a restart"
+                );
+                let reason = ALREADY_REGISTERED.to_owned();
+                return Err(Error::Refused { code: Code::FailedPrecondition, reason, text });
+            }
+            RegisterOutcome::Superseded | RegisterOutcome::Deregistered | RegisterOutcome::Unspecified => {
+                return Err(Error::refused(format!(
+                    "instance {id} of {service} was registered or deregistered after this process started; \
+                     check the system clock"
+                )));
+            }
+        };
+
+        let shared = Arc::new(Shared {
+            desired: Mutex::new(desired),
+            drain: Mutex::default(),
+            changed: Notify::new(),
+            stopped: watch::Sender::new(false),
+            was_removed: AtomicBool::new(false),
+            client: self.client.clone(),
+        });
+        self.client.lifecycle().adopt(shared.clone()).await?;
+
+        // Use separate tasks, so that a blocking health check does not delay heartbeats.
+        shared.spawn(send_heartbeats(shared.clone(), generation, ttl, sent));
+        if let Some(check) = self.check {
+            let state = shared.clone();
+            shared.spawn(check.run(move |result| state.set_health(result.health, result.note)));
+        }
+        Ok(Registered { client: self.client, shared })
+    }
+}
+
+/// A registered instance. Others can find it for as long as this value exists. If it is dropped
+/// without [`Registered::deregister`], the instance counts as lost after its TTL.
+pub struct Registered {
+    client: Client,
+    shared: Arc<Shared>,
+}
+
+impl Drop for Registered {
+    fn drop(&mut self) {
+        self.shared.stopped.send_replace(true);
+    }
+}
+
+struct Shared {
+    desired: Mutex<Desired>,
+    /// The drain that this process has requested.
+    drain: Mutex<Option<Drain>>,
+    /// Wakes the heartbeat task before the next heartbeat is due.
+    changed: Notify,
+    /// Ends the heartbeats and checks.
+    stopped: watch::Sender<bool>,
+    /// Someone else has deregistered the instance.
+    was_removed: AtomicBool,
+    client: Client,
+}
+
+/// The data that the registry should have about the instance.
+#[derive(Clone)]
+struct Desired {
+    registration: Registration,
+    health: Health,
+    note: String,
+}
+
+impl Registered {
+    /// Sets the instance's health and an explanatory note, and reports them in an immediate
+    /// heartbeat. The values are kept if the instance has to register again.
+    pub fn set_health(&self, health: Health, note: impl Into<String>) {
+        self.shared.set_health(health, note.into());
+    }
+
+    /// Applies `change` to the registration and publishes the result atomically. Changes to the
+    /// service, id and incarnation are ignored. Fails if another process has taken the id.
+    pub async fn update(&self, change: impl FnOnce(&mut Registration)) -> Result<(), Error> {
+        let desired = {
+            let mut desired = self.shared.desired.lock();
+            let previous = desired.registration.clone();
+            change(&mut desired.registration);
+
+            // Keep the identity. The sequence number lets the server ignore delayed updates.
+            desired.registration.service = previous.service;
+            desired.registration.id = previous.id;
+            desired.registration.incarnation = previous.incarnation;
+            desired.registration.sequence = previous.sequence + 1;
+            desired.clone()
+        };
+
+        let response = self.client.admin().register(desired.register_request()).await?;
+        if is_registered(&response, &desired.registration) {
+            return Ok(());
+        }
+
+        let (service, id) = desired.identity();
+        Err(Error::refused(format!(
+            "instance {id} of {service} was deregistered or taken over by another process"
+        )))
+    }
+
+    /// Drains this instance: it receives no new work from now on. Finish the remaining work, then
+    /// call [`Registered::deregister`]. Fails if another process has taken the id.
+    pub async fn drain(&self, deadline: Duration) -> Result<(), Error> {
+        let (service, id) = self.shared.desired.lock().identity();
+
+        // A drain request has no incarnation, so check with a heartbeat that no other process has
+        // taken the id over. This heartbeat does not change the health.
+        let incarnation = self.shared.desired.lock().registration.incarnation;
+        let heartbeat =
+            Heartbeat { service: service.clone(), id: id.clone(), incarnation, ..Heartbeat::default() };
+        let request = HeartbeatRequest { heartbeats: vec![heartbeat] };
+        let send = |channel, request| async move { registry(channel).beat(request).await };
+        let response = self.client.call(Retry::Idempotent, request, send).await?;
+        if response.results.iter().any(|result| result.outcome() == HeartbeatOutcome::Superseded) {
+            return Err(Error::refused(format!(
+                "instance {id} of {service} was taken over by another process"
+            )));
+        }
+
+        let deadline_s = whole_seconds(deadline).max(1);
+        let drain = Drain { deadline_s, ..Drain::default() };
+        Registry::new(self.client.clone()).drain(&service, &id, drain.clone()).await?;
+
+        // Kept so that the drain can be restored if the registry loses the instance.
+        *self.shared.drain.lock() = Some(drain);
+        Ok(())
+    }
+
+    /// Waits until another process has taken the id, or the client is closed. From then on this
+    /// instance sends no heartbeats.
+    pub async fn replaced(&self) {
+        let mut stopped = self.shared.stopped.subscribe();
+        // This cannot fail, as the sender lives as long as `self`.
+        let _ = stopped.wait_for(|stopped| *stopped).await;
+    }
+
+    /// Returns whether [`Registered::replaced`] has completed because someone else deregistered the
+    /// instance.
+    pub fn was_removed(&self) -> bool {
+        self.shared.was_removed.load(Ordering::Relaxed)
+    }
+
+    /// Removes the instance from the registry at once.
+    pub async fn deregister(self) -> Result<(), Error> {
+        self.withdraw().await
+    }
+
+    /// Removes the instance like [`Registered::deregister`], but can be repeated after a failure.
+    pub async fn withdraw(&self) -> Result<(), Error> {
+        self.shared.clone().close().await
+    }
+}
+
+impl Resource for Shared {
+    /// Stops the heartbeats and checks immediately. The returned future deregisters the instance.
+    fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
+        self.stopped.send_replace(true);
+
+        let (service, id) = self.desired.lock().identity();
+        let incarnation = self.desired.lock().registration.incarnation;
+        let request = DeregisterRequest { service, id, incarnation };
+        let send = |channel, request| async move { registry(channel).deregister(request).await };
+        Box::pin(async move { self.client.call(Retry::Stateless, request, send).await.map(drop) })
+    }
+}
+
+impl Desired {
+    fn identity(&self) -> (String, String) {
+        (self.registration.service.clone(), self.registration.id.clone())
+    }
+
+    /// Returns a request that registers this data without replacing another process's instance.
+    fn register_request(&self) -> RegisterRequest {
+        RegisterRequest {
+            registration: Some(self.registration.clone()),
+            health: self.health.into(),
+            note: self.note.clone(),
+            takeover: false,
+        }
+    }
+
+    fn heartbeat(&self) -> HeartbeatRequest {
+        let (service, id) = self.identity();
+        let incarnation = self.registration.incarnation;
+        let health = self.health.into();
+        let note = self.note.clone();
+        HeartbeatRequest { heartbeats: vec![Heartbeat { service, id, incarnation, health, note }] }
+    }
+}
+
+/// Returns whether `response` shows that this process owns the instance: `registration` was either
+/// accepted, or superseded by a newer update from the same process.
+fn is_registered(response: &RegisterResponse, registration: &Registration) -> bool {
+    let stored = response.instance.as_ref().and_then(|instance| instance.registration.as_ref());
+    let is_same_incarnation = stored.is_some_and(|stored| stored.incarnation == registration.incarnation);
+    match response.outcome() {
+        RegisterOutcome::Registered => true,
+        RegisterOutcome::Superseded => is_same_incarnation,
+        RegisterOutcome::AlreadyRegistered | RegisterOutcome::Deregistered | RegisterOutcome::Unspecified => {
+            false
+        }
+    }
+}
+
+/// Sends a heartbeat about every third of the TTL. If the server no longer knows the instance, or
+/// the cluster was recovered, registers it again and restores its drain. Returns once the instance
+/// has been replaced by another process or deregistered. `generation` and `sent` are those of the
+/// initial registration.
+async fn send_heartbeats(
+    shared: Arc<Shared>,
+    mut generation: Generation,
+    mut ttl: Duration,
+    mut sent: Moment,
+) {
+    let client = &shared.client;
+    let mut backoff = Backoff::default();
+    let mut must_restore_drain = false;
+    let mut round_trip = Duration::ZERO;
+
+    loop {
+        if must_restore_drain {
+            must_restore_drain = shared.restore_drain().await.is_err();
+        }
+
+        // The jitter keeps many instances from sending in step. A health change is sent at once.
+        let due = sent.after((ttl / 3).mul_f64(rand::random_range(0.9..1.1)));
+        tokio::select! {
+            () = sleep_until(due) => {}
+            () = shared.changed.notified() => {}
+        }
+
+        let mut desired = shared.desired.lock().clone();
+        let attempt_start = Moment::now();
+        // The timeout adapts to a slow link, but leaves time to try another member.
+        let timeout = (2 * round_trip).clamp(ttl / 6, ttl / 2);
+        let attempt = client
+            .call_once(timeout, |channel| async { registry(channel).beat(desired.heartbeat()).await })
+            .await;
+        round_trip = Moment::now().since(attempt_start);
+        let (route, result) = match attempt {
+            Ok((route, response)) => (route, response.results.into_iter().next().unwrap_or_default()),
+            Err(_) => {
+                // Retry after this pause even if no heartbeat is due: it may carry a new health.
+                shared.trigger_heartbeat_after(backoff.next_delay().min(ttl / 6)).await;
+                continue;
+            }
+        };
+
+        // A recovered cluster may have an older description, or an earlier process with this id.
+        let is_recovered = route.generation != generation;
+        match if is_recovered { HeartbeatOutcome::NotRegistered } else { result.outcome() } {
+            HeartbeatOutcome::Alive => {
+                backoff = Backoff::default();
+                ttl = renewed_ttl(&result, ttl);
+                sent = attempt_start;
+            }
+            // The registry has lost the instance, or sent no result. Register in either case.
+            HeartbeatOutcome::NotRegistered | HeartbeatOutcome::Unspecified => {
+                // A draining instance must not be routable until its drain is restored.
+                must_restore_drain = shared.drain.lock().is_some();
+                if must_restore_drain {
+                    desired.health = Health::Starting;
+                }
+                let request = RegisterRequest { takeover: is_recovered, ..desired.register_request() };
+                match client.within(route.generation).admin().register(request).await {
+                    Ok(response) if is_registered(&response, &desired.registration) => {
+                        generation = route.generation;
+                        sent = attempt_start;
+                    }
+                    Ok(response) => {
+                        let was_removed = response.outcome() == RegisterOutcome::Deregistered;
+                        shared.was_removed.store(was_removed, Ordering::Relaxed);
+                        return shared.mark_replaced();
+                    }
+                    // The next heartbeat leads here again.
+                    Err(_) => shared.trigger_heartbeat_after(backoff.next_delay().min(ttl / 6)).await,
+                }
+            }
+            HeartbeatOutcome::Superseded => return shared.mark_replaced(),
+        }
+    }
+}
+
+impl Shared {
+    fn set_health(&self, health: Health, note: String) {
+        let mut desired = self.desired.lock();
+        desired.health = health;
+        desired.note = note;
+        self.changed.notify_one();
+    }
+
+    /// Sleeps for `pause`, then makes the next heartbeat due at once.
+    async fn trigger_heartbeat_after(&self, pause: Duration) {
+        tokio::time::sleep(pause).await;
+        self.changed.notify_one();
+    }
+
+    /// Repeats this process's drain request, if any, after the instance had to register again.
+    async fn restore_drain(&self) -> Result<(), Error> {
+        let Some(drain) = self.drain.lock().clone() else { return Ok(()) };
+        let (service, id) = self.desired.lock().identity();
+
+        // The drain was accepted before, so the policy's minimum of instances must not refuse it.
+        let request = SetInstanceRequest {
+            service,
+            id,
+            change: Some(Change::Drain(drain)),
+            force: true,
+            if_revision: 0,
+        };
+        let send = |channel, request| async move { registry(channel).set_instance(request).await };
+        self.client.call(Retry::Idempotent, request, send).await.map(drop)
+    }
+
+    /// Stops the heartbeats and checks, and wakes [`Registered::replaced`].
+    fn mark_replaced(&self) {
+        let (service, id) = self.desired.lock().identity();
+        tracing::warn!(service, id, "the instance was deregistered or replaced");
+        self.stopped.send_replace(true);
+    }
+
+    /// Runs a task until the registration is stopped.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut stopped = self.stopped.subscribe();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = stopped.wait_for(|stopped| *stopped) => {}
+                () = task => {}
+            }
+        });
+    }
+}
+
+/// Returns the TTL in a heartbeat result, or `previous` if the result has no TTL because the
+/// instance is bound to a session.
+fn renewed_ttl(result: &HeartbeatResult, previous: Duration) -> Duration {
+    if result.ttl_s > 0 { ttl_from_seconds(result.ttl_s) } else { previous }
+}
+
+/// Converts a TTL to a duration of at least one second, so that heartbeats cannot spin.
+fn ttl_from_seconds(count: i64) -> Duration {
+    Duration::from_secs(u64::try_from(count).unwrap_or_default().max(1))
+}
+
+pub(crate) fn registry(channel: Channel) -> RegistryClient<Channel> {
+    RegistryClient::new(channel).max_decoding_message_size(usize::MAX)
+}

@@ -1,0 +1,297 @@
+//! Service discovery: keeps the instances of a service up to date with one watch. While no member
+//! can be reached, the last known instances remain available. A reset never empties the set: the
+//! old instances remain until a new snapshot is complete.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenure_proto::tenure::v1::service_range::Which;
+use tenure_proto::tenure::v1::watch_instances_response::Event;
+use tenure_proto::tenure::v1::{
+    Instance, InstanceSelector, ServiceRange, WatchInstancesRequest, WatchInstancesResponse,
+};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::balance::{Balancer, Picked};
+use super::registry::registry;
+use crate::connection::client::Client;
+use crate::connection::clock::Moment;
+use crate::connection::error::Error;
+use crate::connection::feed::{Feed, HEARTBEAT};
+
+/// The routable instances of a service, kept up to date.
+///
+/// ```no_run
+/// # async fn call(host: &str, port: u32) {}
+/// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
+/// let web = client.registry().resolve("web").await?;
+/// while let Some(picked) = web.pick() {
+///     let endpoint = &picked.registration().endpoints[0];
+///     call(&endpoint.host, endpoint.port).await;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+pub struct Resolver {
+    state: watch::Receiver<ResolverState>,
+    /// The set that [`Resolver::changed`] reported last.
+    seen: Arc<Vec<Instance>>,
+    balancer: Balancer,
+    task: JoinHandle<()>,
+}
+
+#[derive(Clone)]
+struct ResolverState {
+    instances: Arc<Vec<Instance>>,
+    /// Time of the last message from the registry.
+    last_received: Moment,
+    error: Option<Error>,
+}
+
+impl Drop for Resolver {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Resolver {
+    /// Starts watching the service's routable instances, and waits for the first complete snapshot.
+    pub(crate) async fn start(client: Client, service: &str) -> Result<Resolver, Error> {
+        let request = WatchInstancesRequest {
+            services: Some(ServiceRange { which: Some(Which::Service(service.to_owned())) }),
+            selector: Some(InstanceSelector { routable: true, ..InstanceSelector::default() }),
+            ..WatchInstancesRequest::default()
+        };
+        let feed = Feed::new(client, request, |channel, request| {
+            Box::pin(async move { registry(channel).watch(request).await })
+        })
+        .across_clusters(|request| request.after_revision = 0);
+
+        let seen: Arc<Vec<Instance>> = Arc::default();
+        let initial = ResolverState { instances: seen.clone(), last_received: Moment::now(), error: None };
+        let (sender, state) = watch::channel(initial);
+        let task = tokio::spawn(follow(feed.with_heartbeat(HEARTBEAT), sender));
+
+        let mut resolver = Resolver { state, seen, balancer: Balancer::default(), task };
+        resolver.changed().await?;
+        Ok(resolver)
+    }
+
+    /// Returns the routable instances, ordered by id. While no member can be reached, these are the
+    /// last known ones.
+    pub fn instances(&self) -> Arc<Vec<Instance>> {
+        self.state.borrow().instances.clone()
+    }
+
+    /// Returns the time since the last message from the registry, which sends one at least every
+    /// ten seconds.
+    pub fn age(&self) -> Duration {
+        Moment::now().since(self.state.borrow().last_received)
+    }
+
+    /// Waits until [`Resolver::instances`] has changed since the previous call to this method.
+    pub async fn changed(&mut self) -> Result<(), Error> {
+        loop {
+            // The block ends the borrow before the await below.
+            {
+                let state = self.state.borrow_and_update();
+                if let Some(error) = &state.error {
+                    return Err(error.clone());
+                }
+                // Every message updates the state, but only a change replaces the `Arc`.
+                if !Arc::ptr_eq(&state.instances, &self.seen) {
+                    self.seen = state.instances.clone();
+                    return Ok(());
+                }
+            }
+
+            if self.state.changed().await.is_err() {
+                return Err(Error::refused("the registry watch has stopped"));
+            }
+        }
+    }
+
+    /// Picks an instance for a request by the power of two choices: draws two random instances, and
+    /// takes the one with fewer in-flight requests relative to its weight. The request counts as in
+    /// flight until the returned value is dropped. Returns `None` if there is no instance.
+    pub fn pick(&self) -> Option<Picked> {
+        self.balancer.pick(&self.instances())
+    }
+}
+
+/// Applies the watch's messages and publishes the resulting instances, until a final error.
+async fn follow(
+    mut feed: Feed<WatchInstancesRequest, WatchInstancesResponse>,
+    sender: watch::Sender<ResolverState>,
+) {
+    let mut mirror = Mirror::default();
+    let mut open_count = 0;
+
+    loop {
+        let response = match feed.next().await {
+            Ok(response) => response,
+            Err(error) => {
+                sender.send_modify(|state| state.error = Some(error));
+                return;
+            }
+        };
+
+        // A reopened stream starts an interrupted snapshot from the beginning.
+        if feed.open_count != open_count {
+            open_count = feed.open_count;
+            mirror.discard_partial_snapshot();
+            // The feed has reset this to 0 if the stream comes from a recovered cluster.
+            mirror.revision = feed.request.after_revision;
+        }
+
+        let changed = match response.event {
+            Some(event) => mirror.apply(event),
+            None => false,
+        };
+        feed.request.after_revision = mirror.revision;
+
+        sender.send_modify(|state| {
+            state.last_received = Moment::now();
+            if changed {
+                state.instances = Arc::new(mirror.instances.values().cloned().collect());
+            }
+        });
+    }
+}
+
+/// The set of instances that results from a watch's messages.
+#[derive(Default)]
+struct Mirror {
+    /// Keyed by service and id.
+    instances: BTreeMap<(String, String), Instance>,
+    /// The revision up to which `instances` is complete. 0 makes the next stream start with a
+    /// snapshot.
+    revision: i64,
+    /// Parts of a snapshot that is not yet complete.
+    partial_snapshot: BTreeMap<(String, String), Instance>,
+}
+
+impl Mirror {
+    /// Discards the parts of an interrupted snapshot.
+    fn discard_partial_snapshot(&mut self) {
+        self.partial_snapshot.clear();
+    }
+
+    /// Applies a watch event. Returns whether the set of instances may have changed.
+    fn apply(&mut self, event: Event) -> bool {
+        match event {
+            Event::SnapshotPart(part) => {
+                self.partial_snapshot
+                    .extend(part.instances.into_iter().map(|instance| (instance_key(&instance), instance)));
+                false
+            }
+            Event::SnapshotEnd(end) => {
+                self.instances = std::mem::take(&mut self.partial_snapshot);
+                self.revision = end.revision;
+                true
+            }
+            Event::Delta(delta) if delta.revision > self.revision => {
+                self.instances
+                    .extend(delta.upserts.into_iter().map(|instance| (instance_key(&instance), instance)));
+                for removal in delta.removals {
+                    self.instances.remove(&(removal.service, removal.id));
+                }
+                self.revision = delta.revision;
+                true
+            }
+            // The set already includes this revision.
+            Event::Delta(_) => false,
+            Event::Bookmark(bookmark) => {
+                self.revision = self.revision.max(bookmark.revision);
+                false
+            }
+            Event::Reset(_) => {
+                self.partial_snapshot.clear();
+                // If the stream breaks before the new snapshot is complete, the next stream must
+                // start with a snapshot.
+                self.revision = 0;
+                false
+            }
+        }
+    }
+}
+
+/// Returns the instance's service and id.
+fn instance_key(instance: &Instance) -> (String, String) {
+    let registration = instance.registration.as_ref();
+    registration
+        .map(|registration| (registration.service.clone(), registration.id.clone()))
+        .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use tenure_proto::tenure::v1::Registration;
+    use tenure_proto::tenure::v1::watch_instances_response::{
+        Bookmark, Delta, Removal, Reset, SnapshotEnd, SnapshotPart,
+    };
+
+    use super::*;
+
+    fn instance(id: &str) -> Instance {
+        let registration = Registration { service: "web".into(), id: id.into(), ..Registration::default() };
+        Instance { registration: Some(registration), ..Instance::default() }
+    }
+
+    fn part(ids: &[&str]) -> Event {
+        Event::SnapshotPart(SnapshotPart { instances: ids.iter().map(|id| instance(id)).collect() })
+    }
+
+    fn end(revision: i64) -> Event {
+        Event::SnapshotEnd(SnapshotEnd { revision })
+    }
+
+    fn delta(revision: i64, upserts: &[&str], removals: &[&str]) -> Event {
+        let removal = |id: &&str| Removal { service: "web".into(), id: (*id).into(), ..Removal::default() };
+        Event::Delta(Delta {
+            revision,
+            upserts: upserts.iter().map(|id| instance(id)).collect(),
+            removals: removals.iter().map(removal).collect(),
+        })
+    }
+
+    fn ids(mirror: &Mirror) -> Vec<&str> {
+        mirror.instances.keys().map(|(_, id)| id.as_str()).collect()
+    }
+
+    #[test]
+    fn reset_keeps_instances_until_the_snapshot_is_complete() {
+        let mut mirror = Mirror::default();
+        assert!(!mirror.apply(part(&["a"])));
+        assert!(!mirror.apply(part(&["b"])));
+        assert!(ids(&mirror).is_empty());
+        assert!(mirror.apply(end(10)));
+        assert_eq!(ids(&mirror), ["a", "b"]);
+
+        mirror.apply(Event::Reset(Reset { compact_revision: 20 }));
+        mirror.apply(part(&["c"]));
+        assert_eq!((ids(&mirror), mirror.revision), (vec!["a", "b"], 0));
+
+        // The stream breaks. Parts of the interrupted snapshot must not reappear.
+        mirror.discard_partial_snapshot();
+        mirror.apply(part(&["d"]));
+        assert!(mirror.apply(end(30)));
+        assert_eq!((ids(&mirror), mirror.revision), (vec!["d"], 30));
+    }
+
+    #[test]
+    fn deltas_apply_once_and_in_order() {
+        let mut mirror = Mirror::default();
+        mirror.apply(end(10));
+
+        assert!(mirror.apply(delta(11, &["a", "b"], &[])));
+        assert!(mirror.apply(delta(12, &[], &["a"])));
+        assert!(!mirror.apply(delta(11, &["a"], &["b"])), "a repeated delta must be ignored");
+
+        mirror.apply(Event::Bookmark(Bookmark { revision: 20 }));
+        assert!(!mirror.apply(delta(20, &["c"], &[])));
+        assert_eq!((ids(&mirror), mirror.revision), (vec!["b"], 20));
+    }
+}
