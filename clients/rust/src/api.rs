@@ -5,6 +5,7 @@
 //! users                                 users, roles and permissions
 //! remote                                the same features, as `tenure_recipes` uses them
 //! admin                                 calls for operators
+//! stubs                                 the gRPC clients of Tenure's own services
 //! ```
 
 pub(crate) mod admin;
@@ -13,6 +14,7 @@ pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod members;
 pub(crate) mod remote;
+pub(crate) mod stubs;
 pub(crate) mod txn;
 pub(crate) mod users;
 pub(crate) mod watch;

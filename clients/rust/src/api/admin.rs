@@ -8,12 +8,10 @@ use tenure_grpc::tenure_v1::revisions_client::RevisionsClient;
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
 use tenure_proto::tenure::v1::*;
 
+use super::stubs::{elections, locks, registry};
 use crate::connection::client::{Client, Retry};
 use crate::connection::error::Error;
 use crate::connection::feed::Feed;
-use crate::recipes::election::elections;
-use crate::recipes::lock::locks;
-use crate::recipes::registry::registry;
 
 /// Access to the calls for operators. All of them are idempotent, and are repeated until a member
 /// responds or the timeout passes.

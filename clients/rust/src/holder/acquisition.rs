@@ -13,11 +13,10 @@ use super::grant::Grant;
 use super::held::Held;
 use super::ledger::Ledger;
 use super::session::{Loss, Session, State};
+use crate::api::stubs::{elections, locks};
 use crate::connection::backoff::Backoff;
 use crate::connection::client::Retry;
 use crate::connection::error::Error;
-use crate::recipes::election::elections;
-use crate::recipes::lock::locks;
 
 /// The [`Error::reason`] of a request whose acquisition has already ended.
 pub(crate) const ACQUISITION_ENDED: &str = "ACQUISITION_ENDED";

@@ -12,8 +12,9 @@ use tonic::{Request, Response, Status};
 
 use super::grant::with_attribution;
 use super::ledger::Renewal;
-use super::session::{Loss, SessionCore, sessions};
+use super::session::{Loss, SessionCore};
 use crate::api::lease;
+use crate::api::stubs::sessions;
 use crate::connection::backoff::Backoff;
 use crate::connection::clock::{Moment, seconds, sleep_until};
 use crate::connection::error::Error;

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
 use tenure_proto::tenure::v1::{CloseSessionRequest, EndAcquisitionsRequest, OpenSessionRequest};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -23,6 +22,7 @@ use super::deadline::Deadline;
 use super::ledger::Ledger;
 use super::{nesting, renewal};
 use crate::api::lease;
+use crate::api::stubs::sessions;
 use crate::connection::client::{Client, Retry};
 use crate::connection::clock::{Moment, seconds, sleep_until, whole_seconds};
 use crate::connection::error::Error;
@@ -469,8 +469,4 @@ pub(crate) fn with_process_labels(mut labels: BTreeMap<String, String>) -> BTree
         }
     }
     labels
-}
-
-pub(crate) fn sessions(channel: Channel) -> SessionsClient<Channel> {
-    SessionsClient::new(channel).max_decoding_message_size(usize::MAX)
 }

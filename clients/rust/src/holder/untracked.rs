@@ -8,11 +8,10 @@ use tenure_proto::tenure::v1::{CampaignEvent, CampaignRequest, FollowLockRequest
 use super::grant::with_attribution;
 use super::held::Held;
 use super::session::{Loss, Session};
+use crate::api::stubs::{elections, locks};
 use crate::connection::clock::{Moment, sleep_until};
 use crate::connection::error::Error;
 use crate::connection::feed::{Feed, HEARTBEAT};
-use crate::recipes::election::elections;
-use crate::recipes::lock::locks;
 
 const ENDED_WHILE_DISCONNECTED: &str = "the grant ended while this client was disconnected";
 

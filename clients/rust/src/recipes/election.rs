@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
 use tenure_proto::tenure::v1::acquisition::State as ReportedState;
 use tenure_proto::tenure::v1::campaign_event::Elected;
 use tenure_proto::tenure::v1::election_proclaim_response::Outcome as ProclaimOutcome;
@@ -20,11 +19,11 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::observer::Observer;
+use crate::api::stubs::elections;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::{Client, Retry};
 use crate::connection::clock::{Moment, sleep_until};
 use crate::connection::error::Error;
-use crate::connection::login::Channel;
 use crate::holder::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
 use crate::holder::held::Held;
 use crate::holder::nesting::EnclosingHolders;
@@ -436,8 +435,4 @@ impl Term {
             }
         }
     }
-}
-
-pub(crate) fn elections(channel: Channel) -> ElectionsClient<Channel> {
-    ElectionsClient::new(channel).max_decoding_message_size(usize::MAX)
 }

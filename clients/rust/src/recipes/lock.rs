@@ -8,7 +8,6 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_proto::tenure::v1::acquire_lock_response::Outcome;
 use tenure_proto::tenure::v1::acquisition::State as ReportedState;
 use tenure_proto::tenure::v1::convert_lock_response::Outcome as ConvertOutcome;
@@ -20,11 +19,11 @@ use tenure_proto::tenure::v1::{
 use tonic::Request;
 
 use crate::api::lease;
+use crate::api::stubs::locks;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::{Client, Retry};
 use crate::connection::clock::{Moment, whole_seconds};
 use crate::connection::error::Error;
-use crate::connection::login::Channel;
 use crate::holder::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
 use crate::holder::held::Held;
 use crate::holder::nesting::EnclosingHolders;
@@ -432,8 +431,4 @@ impl Locked {
     pub async fn release(self) -> Result<(), Error> {
         self.acquisition.end().await
     }
-}
-
-pub(crate) fn locks(channel: Channel) -> LocksClient<Channel> {
-    LocksClient::new(channel).max_decoding_message_size(usize::MAX)
 }

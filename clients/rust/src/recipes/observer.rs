@@ -5,7 +5,7 @@ use tenure_proto::tenure::v1::election_event::Event;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{ElectionEvent, ElectionHistoryRequest, ElectionObserveRequest};
 
-use super::election::elections;
+use crate::api::stubs::elections;
 use crate::connection::client::Client;
 use crate::connection::error::{CLUSTER_CHANGED, Error};
 use crate::connection::feed::{Feed, HEARTBEAT};

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tenure_grpc::tenure_v1::registry_client::RegistryClient;
 use tenure_proto::tenure::v1::heartbeat_result::Outcome as HeartbeatOutcome;
 use tenure_proto::tenure::v1::register_response::Outcome as RegisterOutcome;
 use tenure_proto::tenure::v1::set_instance_request::Change;
@@ -21,12 +20,12 @@ use tonic::Code;
 
 use super::check::{Check, CheckResult, CheckTimes};
 use super::resolver::Resolver;
+use crate::api::stubs::registry;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::{Client, Retry};
 use crate::connection::clock::{Moment, sleep_until, unix_ms, whole_seconds};
 use crate::connection::error::Error;
 use crate::connection::lifecycle::Resource;
-use crate::connection::login::Channel;
 use crate::connection::pin::Generation;
 
 /// The [`Error::reason`] of a refused registration whose id belongs to another live process.
@@ -561,8 +560,4 @@ fn renewed_ttl(result: &HeartbeatResult, previous: Duration) -> Duration {
 /// Converts a TTL to a duration of at least one second, so that heartbeats cannot spin.
 fn ttl_from_seconds(count: i64) -> Duration {
     Duration::from_secs(u64::try_from(count).unwrap_or_default().max(1))
-}
-
-pub(crate) fn registry(channel: Channel) -> RegistryClient<Channel> {
-    RegistryClient::new(channel).max_decoding_message_size(usize::MAX)
 }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::balance::{Balancer, Picked};
-use super::registry::registry;
+use crate::api::stubs::registry;
 use crate::connection::client::Client;
 use crate::connection::clock::Moment;
 use crate::connection::error::Error;
