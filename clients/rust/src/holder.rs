@@ -5,7 +5,7 @@
 //! session  deadline        leases that renew themselves, and their deadlines
 //! renewal  ledger  grant   renewals, and the grants that they vouch for
 //! acquisition  untracked   ending acquisitions; older servers
-//! held  nesting            code that runs under a grant; deadlock detection
+//! held  nesting            code that runs under a grant
 //! ```
 
 pub(crate) mod acquisition;

@@ -3,12 +3,14 @@
 //!
 //! ```text
 //! lock  election  observer             code that runs while a lock or a term is held
+//! deadlock                             nested acquisitions that would wait for their caller
 //! once                                 jobs that start at most once per period
 //! registry  check  resolver  balance   service registration, health checks and discovery
 //! ```
 
 pub(crate) mod balance;
 pub(crate) mod check;
+pub(crate) mod deadlock;
 pub(crate) mod election;
 pub(crate) mod lock;
 pub(crate) mod observer;

@@ -18,6 +18,7 @@ use tenure_proto::tenure::v1::{
 };
 use tonic::Request;
 
+use super::deadlock::EnclosingHolders;
 use crate::api::lease;
 use crate::api::stubs::locks;
 use crate::connection::backoff::Backoff;
@@ -26,7 +27,6 @@ use crate::connection::clock::{Moment, whole_seconds};
 use crate::connection::error::Error;
 use crate::holder::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
 use crate::holder::held::Held;
-use crate::holder::nesting::EnclosingHolders;
 use crate::holder::session::{Session, with_process_labels};
 use crate::holder::untracked;
 
