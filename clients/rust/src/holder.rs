@@ -6,9 +6,11 @@
 //! renewal  ledger  grant   renewals, and the grants that they vouch for
 //! acquisition  untracked   ending acquisitions; older servers
 //! held  nesting            code that runs under a grant
+//! all_sessions             connection events; closing the client
 //! ```
 
 pub(crate) mod acquisition;
+mod all_sessions;
 pub(crate) mod deadline;
 pub(crate) mod grant;
 pub(crate) mod held;

@@ -48,7 +48,7 @@
 //! The crate logs through `tracing`, and [`Client::connection_events`] reports sessions that are
 //! suspended or lost. A proxy in front of the cluster must pass gRPC or plain TCP.
 //!
-//! The source has four groups of modules:
+//! The source has four groups of modules. Each uses only those below it:
 //!
 //! ```text
 //! recipes      locks, elections, jobs and the registry

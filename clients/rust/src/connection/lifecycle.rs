@@ -3,15 +3,11 @@
 
 use std::sync::{Arc, Weak};
 
-use futures::future::{BoxFuture, join_all};
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 
-use super::client::Client;
 use super::error::Error;
-use crate::holder::nesting;
 
 /// Number of connection events that are kept for a slow reader.
 const EVENTS_MAX: usize = 1_024;
@@ -35,7 +31,7 @@ pub struct ConnectionEvent {
     pub state: ConnectionState,
 }
 
-/// A session or a registration, which [`Client::close`] ends.
+/// A session or a registration, which [`Client::close`](crate::Client::close) ends.
 pub(crate) trait Resource: Send + Sync {
     /// Stops the resource locally at once, and returns a future that removes it from the server.
     fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>>;
@@ -58,8 +54,8 @@ impl Lifecycle {
         }
     }
 
-    /// Registers a resource to be closed by [`Client::close`]. If the client is already closing,
-    /// closes the resource now and returns [`Error::Closed`].
+    /// Registers a resource to be closed by [`Client::close`](crate::Client::close). If the client
+    /// is already closing, closes the resource now and returns [`Error::Closed`].
     pub async fn adopt(&self, resource: Arc<dyn Resource>) -> Result<(), Error> {
         if let Some(resources) = self.resources.lock().as_mut() {
             // Prune dropped resources only when the vector is full, and leave half of it free, so
@@ -88,57 +84,24 @@ impl Lifecycle {
         self.closed.borrow().is_some()
     }
 
-    /// Publishes a session's new state to the readers of [`Client::connection_events`].
+    /// Publishes a session's new state to the readers of
+    /// [`Client::connection_events`](crate::Client::connection_events).
     pub fn announce(&self, session: i64, state: ConnectionState) {
         // Fails only if there are no subscribers.
         let _ = self.events.send(ConnectionEvent { session, state });
     }
-}
 
-impl Client {
-    /// Streams the connection state changes of all sessions until the client is closed. A slow
-    /// reader never delays renewals, but loses the oldest events if it lags by more than 1,024.
-    pub fn connection_events(&self) -> BoxStream<'static, ConnectionEvent> {
-        let events = stream::unfold(self.lifecycle().events.subscribe(), |mut events| async move {
-            loop {
-                match events.recv().await {
-                    Ok(event) => return Some((event, events)),
-                    Err(RecvError::Lagged(_)) => {}
-                    Err(RecvError::Closed) => return None,
-                }
-            }
-        });
-
-        let client = self.clone();
-        events.take_until(async move { client.lifecycle().closed().await }).boxed()
+    pub fn subscribe(&self) -> broadcast::Receiver<ConnectionEvent> {
+        self.events.subscribe()
     }
 
-    /// Closes this client and all its clones. Closes every session (see [`Session::close`]) and
-    /// deregisters every instance. Afterwards, all calls and streams fail with [`Error::Closed`].
-    /// The client is closed even on error; any remaining sessions and instances then expire.
-    ///
-    /// If called from work that runs under one of this client's locks or terms, returns immediately
-    /// and finishes closing after that work has returned.
-    ///
-    /// [`Session::close`]: crate::Session::close
-    pub async fn close(&self) -> Result<(), Error> {
-        // Only the first call starts closing. A task completes it even if that call is cancelled.
-        let resources = self.lifecycle().resources.lock().take();
-        if let Some(resources) = resources {
-            let closing: Vec<_> = resources.iter().filter_map(Weak::upgrade).map(Resource::close).collect();
-            let client = self.clone();
-            tokio::spawn(async move {
-                let result = join_all(closing).await.into_iter().collect();
-                client.lifecycle().closed.send_replace(Some(result));
-                client.pool().disconnect();
-            });
-        }
+    /// Refuses new resources, and returns the adopted ones. Returns `None` after the first call.
+    pub fn begin_closing(&self) -> Option<Vec<Weak<dyn Resource>>> {
+        self.resources.lock().take()
+    }
 
-        // Closing waits for all work under this client's grants, so waiting from there would
-        // deadlock.
-        let is_under_grant = nesting::enclosing()
-            .iter()
-            .any(|grant| std::ptr::eq(grant.session.client().lifecycle(), self.lifecycle()));
-        if is_under_grant { Ok(()) } else { self.lifecycle().closed().await }
+    /// Marks the client as closed, and wakes the callers of [`Lifecycle::closed`].
+    pub fn finish_closing(&self, result: Result<(), Error>) {
+        self.closed.send_replace(Some(result));
     }
 }
