@@ -2,11 +2,11 @@
 //! decides for how long a session and its grants may be relied on.
 //!
 //! ```text
-//! session  deadline        leases that renew themselves, and their deadlines
-//! renewal  ledger  grant   renewals, and the grants that they vouch for
-//! acquisition  untracked   ending acquisitions; older servers
-//! held  nesting            code that runs under a grant
-//! all_sessions             connection events; closing the client
+//! session  state  deadline   leases that renew themselves, and their deadlines
+//! renewal  ledger  grant     renewals, and the grants that they vouch for
+//! acquisition  untracked     ending acquisitions; older servers
+//! held  nesting              code that runs under a grant
+//! all_sessions               connection events; closing the client
 //! ```
 
 pub(crate) mod acquisition;
@@ -18,4 +18,5 @@ pub(crate) mod ledger;
 pub(crate) mod nesting;
 pub(crate) mod renewal;
 pub(crate) mod session;
+pub(crate) mod state;
 pub(crate) mod untracked;

@@ -10,8 +10,6 @@ use tonic::body::Body;
 use tonic::codegen::http::{Response, StatusCode};
 use tonic::{Code, ConnectError, Status};
 
-use super::pin::Mismatch;
-
 /// The [`Error::reason`] of a call that was meant for another cluster than the one that responds,
 /// usually after a recovery. The call is not sent again, because it may depend on lost state.
 pub const CLUSTER_CHANGED: &str = "CLUSTER_CHANGED";
@@ -108,6 +106,17 @@ pub(crate) enum Fault {
     WrongCluster { text: String, was_executed: bool },
     /// A definite response. Every member would give the same one.
     Definite(Error),
+}
+
+/// A response from another cluster than the one that the call was meant for.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Mismatch {
+    /// The client has moved to that cluster.
+    #[error("the cluster has changed")]
+    Moved,
+    /// The client must not use that cluster.
+    #[error("{0}")]
+    Rejected(String),
 }
 
 /// Messages with which etcd and Tenure report that a request was not proposed.

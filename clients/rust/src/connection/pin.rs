@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::HeaderValue;
 
-use super::error::Error;
+use super::error::{Error, Mismatch};
 use super::login::Login;
 
 /// Size of gRPC's prefix of a message: a flag for compression, and the length.
@@ -45,17 +45,6 @@ struct State {
     revision: i64,
     /// The cluster that was last rejected, so that retries do not repeat the warning.
     rejected: u64,
-}
-
-/// A response from another cluster than the one that the call was meant for.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Mismatch {
-    /// The client has moved to that cluster.
-    #[error("the cluster has changed")]
-    Moved,
-    /// The client must not use that cluster.
-    #[error("{0}")]
-    Rejected(String),
 }
 
 impl ClusterPin {

@@ -8,7 +8,7 @@ use tenure_proto::tenure::v1::{Acquisition, SessionReport};
 
 use super::deadline::{Deadline, Phase};
 use super::grant::Grant;
-use super::session::{Loss, State};
+use super::state::{Loss, State};
 use crate::connection::clock::Moment;
 use crate::connection::error::Error;
 

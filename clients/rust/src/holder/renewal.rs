@@ -12,7 +12,8 @@ use tonic::{Request, Response, Status};
 
 use super::grant::with_attribution;
 use super::ledger::Renewal;
-use super::session::{Loss, SessionCore};
+use super::session::SessionCore;
+use super::state::Loss;
 use crate::api::lease;
 use crate::api::stubs::sessions;
 use crate::connection::backoff::Backoff;

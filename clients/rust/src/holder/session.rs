@@ -20,6 +20,7 @@ use tonic::Code;
 
 use super::deadline::Deadline;
 use super::ledger::Ledger;
+use super::state::{Loss, State};
 use super::{nesting, renewal};
 use crate::api::lease;
 use crate::api::stubs::sessions;
@@ -36,32 +37,6 @@ const CLOSE_GRACE: Duration = Duration::from_secs(5);
 const LABELS_MAX: usize = 32;
 /// The server's limit of ids per `EndAcquisitions`.
 const END_BATCH_MAX: usize = 1_000;
-
-/// The state of a session.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum State {
-    /// The session is alive, and everything it holds is held.
-    Held,
-    /// A renewal is overdue. Everything the session holds is still held. The state may return to
-    /// `Held`, or become `Lost` soon.
-    Doubtful,
-    /// Nothing that the session held may be relied on any more. This state is final.
-    Lost(Loss),
-}
-
-/// The reason why a session is lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Loss {
-    /// No renewal was confirmed in time. The server has ended the session or will end it.
-    #[error("no renewal was confirmed in time")]
-    NotRenewed,
-    /// The server reported that the session no longer exists, or a recovery has replaced its cluster.
-    #[error("the server ended the session")]
-    Ended,
-    /// This client closed the session.
-    #[error("the session was closed")]
-    Closed,
-}
 
 /// A session. It is renewed for as long as a clone of it exists, and then expires after its TTL.
 /// [`Session::close`] ends it at once.

@@ -7,7 +7,8 @@ use tenure_proto::tenure::v1::{CampaignEvent, CampaignRequest, FollowLockRequest
 
 use super::grant::with_attribution;
 use super::held::Held;
-use super::session::{Loss, Session};
+use super::session::Session;
+use super::state::Loss;
 use crate::api::stubs::{elections, locks};
 use crate::connection::clock::{Moment, sleep_until};
 use crate::connection::error::Error;
