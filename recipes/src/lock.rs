@@ -9,45 +9,45 @@
 //!                  └─────► leave              └──────────► reconcile: the same, by any client
 //! ```
 //!
-//! `plan` is the core, and the other files call it. Only `wait` and `follow` wait. Nothing here
-//! measures time: callers decide how long they wait.
+//! `plan` is the core, and the other files call it. Only `wait`, `progress` and `watch_many` wait.
+//! Nothing here measures time: callers decide how long they wait.
 
 mod acquire;
 mod claim;
 mod convert;
-mod follow;
 mod inspect;
+mod inspect_many;
 pub mod keys;
 mod leave;
 mod lost;
-mod overview;
 mod plan;
 mod policy;
+mod progress;
 mod queue_limit;
-mod reading;
 mod reconcile;
+mod records;
 pub mod request;
 mod revoke;
 mod token;
 mod wait;
-mod watching;
+mod watch_many;
 
 pub use acquire::{Acquired, acquire};
 pub use claim::QueuePlace;
 pub use convert::{Converted, convert};
-pub use follow::{AcquireProgress, AcquireState, follow};
 pub use inspect::{Inspected, ahead, inspect, summary};
+pub use inspect_many::{Overview, list};
 pub use keys::Owner;
 pub use leave::{abandon, leave, release, release_tracked};
-pub use overview::{Overview, list};
 pub use policy::{policy, set_policy};
+pub use progress::{AcquireProgress, AcquireState, follow};
 pub use reconcile::{reconcile, reconcile_after};
 pub use request::LockRequest;
 pub use revoke::{BreakRequest, break_grant, revocation_wait_s};
 pub(crate) use revoke::{revoke_forfeited, revoke_killed};
 pub use token::{Checked, Floor, check, floor, holder, request_release};
 pub use wait::{Waited, wait, wait_unless_left};
-pub use watching::{LockUpdate, LocksWatch, watch};
+pub use watch_many::{LockUpdate, LocksWatch, watch};
 
 #[deprecated(note = "renamed to `BreakRequest`")]
 pub type Broke = BreakRequest;

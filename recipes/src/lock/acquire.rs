@@ -10,8 +10,8 @@ use super::claim::{Claim, QueuePlace, grant_message, grant_messages, queue_entry
 use super::keys::{Keys, ORIGINAL, Owner, UPGRADED, hexadecimal};
 use super::plan::{Grant, Plan};
 use super::queue_limit::Queue;
-use super::reading::{StoredRecord, decode_policy, read_waiters, record_prefix};
 use super::reconcile::{is_overdue, run_due_transitions};
+use super::records::{StoredRecord, decode_policy, read_waiters, record_prefix};
 use super::request::{LockRequest, admits, settle_capacity};
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::attempt::Attempt;

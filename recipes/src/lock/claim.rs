@@ -4,7 +4,7 @@ use tenure_proto::tenure::v1::{LockGrant, LockPlace, LockSpec};
 
 use super::keys::{Keys, ORIGINAL, Owner, UPGRADED};
 use super::plan::Grant;
-use super::reading::QueueEntry;
+use super::records::QueueEntry;
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::guard;
 use crate::key::Root;

@@ -7,7 +7,7 @@ use super::claim::grant_message;
 use super::keys::{Keys, Owner};
 use super::leave::{find, find_by_token};
 use super::plan::{Grant, Plan};
-use super::reading::StoredRecord;
+use super::records::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::attempt::Attempt;
 use crate::check;

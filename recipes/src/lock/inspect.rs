@@ -7,7 +7,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::{Keys, ORIGINAL, Owner, Part, UPGRADED, part};
-use super::reading::{QueueEntry, StoredRecord, decode_policy};
+use super::records::{QueueEntry, StoredRecord, decode_policy};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};

@@ -7,7 +7,7 @@ use tenure_proto::tenure::v1::{LockHolding, LockMode, LockQueued, LockSpec};
 use super::claim::{Claim, QueuePlace, grant_messages, queue_entry, read_claim};
 use super::keys::{Keys, ORIGINAL, Owner, Part, UPGRADED, part};
 use super::plan::{Grant, Plan};
-use super::reading::{QueueEntry, StoredRecord};
+use super::records::{QueueEntry, StoredRecord};
 use super::wait::Waited;
 use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::check;

@@ -27,7 +27,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::{Keys, ORIGINAL, Owner};
-use super::reading::{QueueEntry, StoredRecord, read_waiters};
+use super::records::{QueueEntry, StoredRecord, read_waiters};
 use super::request::{admits, exceeds_capacity};
 use crate::key::Root;
 use crate::primitives::{Failure, NO_LEASE, Primitives};

@@ -5,8 +5,8 @@ use tenure_proto::tenure::v1::{LockMode, LockPolicy};
 
 use super::keys::Keys;
 use super::plan::Plan;
-use super::reading::{StoredRecord, decode_policy};
 use super::reconcile::{evict_oversized, reconcile};
+use super::records::{StoredRecord, decode_policy};
 use super::{ATTEMPTS_MAX, contention_error, request};
 use crate::check;
 use crate::key::Root;

@@ -8,7 +8,7 @@ use super::keys::{Keys, Owner};
 use super::leave::remove_waiter;
 use super::lost::{LostHolder, Suspects};
 use super::plan::Plan;
-use super::reading::{QueueEntry, StoredRecord, read_waiters};
+use super::records::{QueueEntry, StoredRecord, read_waiters};
 use super::request::exceeds_capacity;
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::key::Root;

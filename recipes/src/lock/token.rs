@@ -8,7 +8,7 @@ use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
 
 use super::keys::{Keys, ORIGINAL, Owner, UPGRADED};
 use super::leave::{find, find_by_token};
-use super::reading::StoredRecord;
+use super::records::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};

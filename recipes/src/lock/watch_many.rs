@@ -3,8 +3,8 @@
 
 use tenure_proto::tenure::v1::LockSummary;
 
+use super::inspect_many::Overview;
 use super::keys::KIND;
-use super::overview::Overview;
 use crate::check;
 use crate::key::{Root, end_of_prefix};
 use crate::primitives::{Changes, Failure, Primitives};
