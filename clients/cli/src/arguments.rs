@@ -124,6 +124,16 @@ fn join_paragraphs(text: &str) -> String {
     joined
 }
 
+/// Parses a lease ID in hexadecimal, as `tenure` and etcdctl print it.
+pub fn parse_id(text: &str) -> Result<i64, String> {
+    let id = u64::from_str_radix(text.trim_start_matches("0x"), 16);
+    id.map(u64::cast_signed).map_err(|_| match text.parse::<i64>() {
+        // etcdctl's JSON has IDs in decimal.
+        Ok(id) => format!("expected a hexadecimal ID; if this ID is decimal, use {id:x}"),
+        Err(_) => "expected a hexadecimal ID".into(),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;

@@ -19,7 +19,7 @@ use tenure_recipes::registry::validate_check;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
-use crate::running::warn;
+use crate::output::warn;
 use crate::{duration, text_file};
 
 /// Number of bytes kept from the end of a script's output.

@@ -10,7 +10,8 @@ use tenure_client::{Held, Term};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::lock::{acquire_failure, close_session, open_session};
-use crate::running::{Job, Running, environment, outer_sessions, wait_for_loss, warn};
+use crate::output::warn;
+use crate::running::{Job, Running, environment, outer_sessions, wait_for_loss};
 use crate::signals::{self, Signals};
 use crate::{duration, whoami};
 

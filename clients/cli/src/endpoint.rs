@@ -12,8 +12,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::endpoints::{Endpoints, describe_waiting, waiting_reason_of};
 use crate::failure::Failure;
-use crate::output::{self, Format};
-use crate::running::warn;
+use crate::output::{self, Format, warn};
 use crate::{doctor, member};
 
 const HEALTH: &str = "\

@@ -14,7 +14,7 @@ use crate::certificates::Certificates;
 use crate::failure::Failure;
 use crate::handshake;
 use crate::login::{Login, Token};
-use crate::running::warn;
+use crate::output::warn;
 
 /// Time limit for finding a first member that accepts a connection.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -12,8 +12,7 @@ use tenure_client::{Client, whole_seconds};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::print_line;
-use crate::running::warn;
+use crate::output::{print_line, warn};
 use crate::{duration, instances, show, whoami};
 
 const BREAK: &str = "\
@@ -67,7 +66,7 @@ pub struct Break {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
     /// Session ID in hexadecimal, to select among shared holders with the same token
-    #[arg(long, value_name = "SESSION", value_parser = crate::lease::parse_id, requires = "owner")]
+    #[arg(long, value_name = "SESSION", value_parser = crate::arguments::parse_id, requires = "owner")]
     session: Option<i64>,
     /// Owner ID, to select among shared holders with the same token
     #[arg(long, value_name = "ID", requires = "session")]
@@ -362,7 +361,7 @@ fn not_found(service: &str, id: &str) -> String {
 #[derive(Args)]
 pub struct Kill {
     /// Session ID in hexadecimal, as shown by `tenure ls sessions`
-    #[arg(value_parser = crate::lease::parse_id)]
+    #[arg(value_parser = crate::arguments::parse_id)]
     session: i64,
     /// Reason to report to observers of the session's grants
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]

@@ -5,8 +5,7 @@ use tenure_client::{Client, INVALID_RUN, Run, RunState, end_of_prefix};
 
 use crate::duration;
 use crate::failure::Failure;
-use crate::output::escape;
-use crate::running::warn;
+use crate::output::{escape, warn};
 
 pub const HEADER: &[&str] = &["JOB", "SLOT", "STARTED", "PROCESS", "RESULT"];
 

@@ -12,8 +12,7 @@ use tenure_client::{Client, Kv};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, print_line};
-use crate::running::warn;
+use crate::output::{self, print_line, warn};
 
 const PUT: &str = "\
 Examples:
@@ -96,7 +95,7 @@ pub struct Put {
     #[arg(long)]
     hex: bool,
     /// ID of the lease to attach the key to, in hexadecimal
-    #[arg(long, value_name = "LEASE", value_parser = crate::lease::parse_id)]
+    #[arg(long, value_name = "LEASE", value_parser = crate::arguments::parse_id)]
     lease: Option<i64>,
     #[command(flatten)]
     guarded: GuardArgs,

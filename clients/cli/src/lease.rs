@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
+use crate::arguments::parse_id;
 use crate::duration;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
@@ -52,16 +53,6 @@ pub struct Ls {
     output: Format,
     #[command(flatten)]
     endpoints: Endpoints,
-}
-
-/// Parses a lease ID in hexadecimal, as `tenure` and etcdctl print it.
-pub fn parse_id(text: &str) -> Result<i64, String> {
-    let id = u64::from_str_radix(text.trim_start_matches("0x"), 16);
-    id.map(u64::cast_signed).map_err(|_| match text.parse::<i64>() {
-        // etcdctl's JSON has IDs in decimal.
-        Ok(id) => format!("expected a hexadecimal ID; if this ID is decimal, use {id:x}"),
-        Err(_) => "expected a hexadecimal ID".into(),
-    })
 }
 
 impl Lease {

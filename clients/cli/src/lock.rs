@@ -11,9 +11,9 @@ use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, Session, Start, State}
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::once::{self, OnceArgs};
-use crate::running::{Job, Running, environment, outer_sessions, wait_for_loss, warn};
-use crate::wait_progress;
-use crate::{duration, jobs, runnable, signals, whoami};
+use crate::output::warn;
+use crate::running::{Job, Running, environment, outer_sessions, wait_for_loss};
+use crate::{duration, jobs, runnable, signals, wait_progress, whoami};
 
 const EXAMPLES: &str = "\
 The command receives these environment variables: TENURE_TOKEN (the fencing token, which increases

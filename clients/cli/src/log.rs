@@ -14,8 +14,7 @@ use tenure_disk::wal::{LogId, OpenError, ReadOnlyLog};
 
 use self::entry::Entry;
 use crate::failure::Failure;
-use crate::output::{self, Format};
-use crate::running::warn;
+use crate::output::{self, Format, warn};
 
 const DUMP_HELP: &str = "\
 Prints one line for each entry, and never writes to the directory. The log holds requests, not their

@@ -10,8 +10,7 @@ use crate::denials::Denials;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::jobs::{self, LastRun};
-use crate::output::{self, Format, print_json, print_line};
-use crate::running::warn;
+use crate::output::{self, Format, print_json, print_line, warn};
 use crate::{duration, whoami};
 
 const EXAMPLES: &str = "\

@@ -273,7 +273,7 @@ fn main() -> ExitCode {
     match result {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
-            running::warn(&failure.message());
+            output::warn(&failure.message());
             failure.exit_code()
         }
     }

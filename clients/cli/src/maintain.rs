@@ -18,8 +18,7 @@ use crate::endpoint::{cluster_client, metadata_value};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::member::{display_name, find_member};
-use crate::output::{self, Format, print_line};
-use crate::running::warn;
+use crate::output::{self, Format, print_line, warn};
 
 const COMPACT: &str = "\
 Reads and watches at earlier revisions fail afterwards. The latest value of every key is kept.

@@ -15,8 +15,7 @@ use tonic::Response;
 
 use crate::endpoints::{Endpoints, describe_waiting};
 use crate::failure::Failure;
-use crate::output::{self, Format, print_line};
-use crate::running::warn;
+use crate::output::{self, Format, print_line, warn};
 
 /// Time limit for each call that reads a member's own list.
 const OWN_LIST_TIMEOUT: Duration = Duration::from_secs(3);

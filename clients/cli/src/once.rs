@@ -8,7 +8,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::failure::Failure;
-use crate::running::warn;
+use crate::output::warn;
 use crate::{duration, jobs, signals};
 
 const DAY_S: u64 = 86_400;

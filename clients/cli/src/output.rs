@@ -255,6 +255,17 @@ pub fn format_bytes(count: u64) -> String {
     indicatif::BinaryBytes(count).to_string()
 }
 
+/// Writes a line to standard error.
+pub fn warn(text: &str) {
+    // If standard error cannot be written, the exit code alone reports the problem.
+    let _ = writeln!(std::io::stderr(), "{}", format_warning(text));
+}
+
+/// Prefixes a message with the binary's name, unless the server has already done so.
+fn format_warning(text: &str) -> String {
+    format!("tenure: {}", escape(text.trim_start_matches("tenure: ")))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -292,5 +303,11 @@ mod tests {
         assert_eq!(columns.format_rows(Some(&["KEY", "V"]), row("abcd")), "KEY   V\nabcd  x");
         assert_eq!(columns.format_rows(None, row("a")), "a     x");
         assert_eq!(columns.format_rows(None, row("abcde")), "abcde  x");
+    }
+
+    #[test]
+    fn warning_has_exactly_one_prefix() {
+        assert_eq!(format_warning("invalid name"), "tenure: invalid name");
+        assert_eq!(format_warning("tenure: invalid name"), "tenure: invalid name");
     }
 }

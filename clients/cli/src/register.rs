@@ -20,7 +20,8 @@ use crate::duration;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::lock::release_or_warn;
-use crate::running::{Job, Lost, Running, warn};
+use crate::output::warn;
+use crate::running::{Job, Lost, Running};
 use crate::signals::{self, Signals};
 
 /// Time to wait for the deregistration before the command is stopped regardless.

@@ -27,8 +27,7 @@ use self::values::Values;
 use crate::duration;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, escape, print_line};
-use crate::running::warn;
+use crate::output::{self, escape, print_line, warn};
 
 const EXAMPLES: &str = "\
 Templates use Jinja syntax and can call these functions:

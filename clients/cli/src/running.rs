@@ -12,7 +12,7 @@ pub mod control;
 pub mod descendants;
 
 use std::ffi::OsString;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
@@ -29,7 +29,7 @@ use self::descendants::{
 };
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::escape;
+use crate::output::warn;
 use crate::signals::{self, Signals};
 use crate::{exec, supervisor};
 
@@ -400,26 +400,4 @@ impl Running {
 /// Returns the reason for a loss that the supervisor reported.
 fn expiry_reason() -> String {
     "lost: the session was not renewed in time, because tenure was paused or starved of CPU".to_owned()
-}
-
-/// Writes a line to standard error.
-pub fn warn(text: &str) {
-    // If standard error cannot be written, the exit code alone reports the problem.
-    let _ = writeln!(std::io::stderr(), "{}", format_warning(text));
-}
-
-/// Prefixes a message with the binary's name, unless the server has already done so.
-fn format_warning(text: &str) -> String {
-    format!("tenure: {}", escape(text.trim_start_matches("tenure: ")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn warning_has_exactly_one_prefix() {
-        assert_eq!(format_warning("invalid name"), "tenure: invalid name");
-        assert_eq!(format_warning("tenure: invalid name"), "tenure: invalid name");
-    }
 }

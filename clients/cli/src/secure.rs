@@ -21,8 +21,7 @@ use clap::Args;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose};
 
 use crate::failure::Failure;
-use crate::output::print_line;
-use crate::running::warn;
+use crate::output::{print_line, warn};
 use ca::Ca;
 use files::{KeyFiles, PendingFiles};
 use verify::Subject;

@@ -20,8 +20,7 @@ use tenure_client::Error;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::keys::key_bytes;
-use crate::output::{self, Format, print_line};
-use crate::running::warn;
+use crate::output::{self, Format, print_line, warn};
 use plan::{Action, Step};
 use scope::Scope;
 

@@ -9,9 +9,8 @@ use tenure_client::proto::etcdserverpb::*;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::login::prompt_password;
-use crate::output::{self, Field, Format, print_line};
+use crate::output::{self, Field, Format, print_line, warn};
 use crate::role;
-use crate::running::warn;
 
 const AUTH: &str = "\
 Examples:

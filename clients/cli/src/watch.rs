@@ -19,8 +19,7 @@ use crate::failure::Failure;
 use crate::instances;
 use crate::keys::{key_bytes, pair_json};
 use crate::ls::{LOCK_HEADER, leader_id, leader_value, lock_json, lock_row, term_json};
-use crate::output::{self, Format, print_json, print_line};
-use crate::running::warn;
+use crate::output::{self, Format, print_json, print_line, warn};
 use crate::show::inspect_lock;
 
 const EXAMPLES: &str = "\

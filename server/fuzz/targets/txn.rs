@@ -15,7 +15,7 @@ mod output {
 }
 
 /// A substitute for the command line's module.
-mod lease {
+mod arguments {
     pub fn parse_id(text: &str) -> Result<i64, String> {
         i64::from_str_radix(text, 16).map_err(|error| error.to_string())
     }

@@ -6,7 +6,7 @@ use super::policies::PolicyCopy;
 use super::rules::{CopyError, Existing};
 use super::users::UserCopy;
 use crate::failure::Failure;
-use crate::running::warn;
+use crate::output::warn;
 
 pub struct ClusterWide {
     users: UserCopy,

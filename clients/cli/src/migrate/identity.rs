@@ -5,7 +5,7 @@ use tenure_data::ids::{ClusterId, MemberId};
 
 use super::source::{Source, with_retries};
 use crate::failure::Failure;
-use crate::running::warn;
+use crate::output::warn;
 
 /// Number of a file's member IDs among which the founding members are searched.
 const MEMBERS_MAX: usize = 14;

@@ -18,7 +18,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::source::{KeyRange, Source, with_retries};
 use crate::failure::Failure;
-use crate::running::warn;
+use crate::output::warn;
 
 /// Maximum number of concurrent requests.
 const CONCURRENCY: usize = 32;

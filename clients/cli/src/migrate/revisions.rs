@@ -9,7 +9,7 @@ use tenure_client::proto::tenure::v1::RaiseRevisionRequest;
 use super::copy::Migration;
 use super::source::with_retries;
 use crate::failure::Failure;
-use crate::running::warn;
+use crate::output::warn;
 
 /// Revision of a cluster in which no key was ever written.
 const INITIAL_REVISION: i64 = 1;

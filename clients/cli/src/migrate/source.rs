@@ -12,7 +12,7 @@ use tenure_client::{Client, Error, end_of_prefix};
 
 use super::etcd_file::EtcdFile;
 use crate::failure::Failure;
-use crate::running::warn;
+use crate::output::warn;
 
 /// Prefix of the Tenure server's internal keys, which are never copied.
 pub const RESERVED: &[u8] = b"/_tenure/";

@@ -11,8 +11,7 @@ use super::accounts::{self, Accounts, Entry, ROOT, lossy_string};
 use super::rules::{CopyError, Existing};
 use super::source::{Source, with_retries};
 use crate::failure::Failure;
-use crate::output::print_line;
-use crate::running::warn;
+use crate::output::{print_line, warn};
 
 const SUBJECT: &str = "users and roles";
 

@@ -8,7 +8,7 @@ use tenure_client::Client;
 use tenure_health::strip_brackets;
 use tonic::codegen::http::Uri;
 
-use crate::running::warn;
+use crate::output::warn;
 use crate::whoami;
 
 /// Time limit for each step of the search.

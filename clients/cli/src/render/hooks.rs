@@ -11,8 +11,8 @@ use tokio::process::{Child, Command};
 use super::target::Target;
 use crate::duration::format_duration;
 use crate::failure::Failure;
+use crate::output::warn;
 use crate::runnable;
-use crate::running::warn;
 
 /// Time after which a command without a timeout is reported as still running.
 const SLOW_COMMAND: Duration = Duration::from_secs(15);

@@ -12,7 +12,7 @@ use rustix::fs::{OFlags, XattrFlags};
 use tempfile::{NamedTempFile, TempPath};
 
 use crate::failure::Failure;
-use crate::running::warn;
+use crate::output::warn;
 
 /// Mode of a file that did not exist, before the umask is applied.
 const NEW_FILE_MODE: u32 = 0o644;

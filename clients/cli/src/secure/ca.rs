@@ -19,7 +19,7 @@ use x509_parser::x509::X509Version;
 use super::files::{self, KeyFiles};
 use super::verify;
 use crate::failure::Failure;
-use crate::running::warn;
+use crate::output::warn;
 
 /// Lifetime of a generated CA, in days.
 pub const VALIDITY_DAYS: u32 = 7300;

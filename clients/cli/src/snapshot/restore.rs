@@ -15,8 +15,8 @@ use tenure_data::urls;
 
 use super::BackupFile;
 use crate::failure::Failure;
-use crate::running::warn;
-use crate::{output, progress};
+use crate::output::{self, warn};
+use crate::progress;
 
 const EXAMPLES: &str = "\
 1. Stop all members, and move their data directories aside.

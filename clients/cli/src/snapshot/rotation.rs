@@ -11,8 +11,7 @@ use tenure_data::ids::ClusterId;
 use time::OffsetDateTime;
 
 use crate::failure::Failure;
-use crate::output::{format_bytes, print_line};
-use crate::running::warn;
+use crate::output::{format_bytes, print_line, warn};
 
 /// Start and end of the name of a backup that is being written.
 const PARTIAL_PREFIX: &str = ".tenure-backup-";

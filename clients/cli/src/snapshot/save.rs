@@ -12,8 +12,8 @@ use super::stopped::OfflineState;
 use super::target::{Saved, Target};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::running::warn;
-use crate::{output, progress};
+use crate::output::{self, warn};
+use crate::progress;
 
 const EXAMPLES: &str = "\
 The backup is written to a temporary file, verified and then renamed. Only its owner can read it,

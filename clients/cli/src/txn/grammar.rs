@@ -66,7 +66,7 @@ pub fn parse_compare(text: &[u8]) -> Result<Compare, String> {
         b"version" | b"ver" => when::version(key, operator, integer()?),
         b"created" | b"create" => when::created(key, operator, integer()?),
         b"changed" | b"mod" => when::changed(key, operator, integer()?),
-        b"lease" => when::lease(key, operator, crate::lease::parse_id(&operand()?)?),
+        b"lease" => when::lease(key, operator, crate::arguments::parse_id(&operand()?)?),
         _ => return Err(invalid()),
     })
 }

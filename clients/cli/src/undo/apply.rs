@@ -6,9 +6,8 @@ use tenure_client::{Client, Error, Kv, Txn};
 
 use super::plan::{Action, Step, exceeds_limit};
 use crate::failure::Failure;
-use crate::output::escape_bytes;
+use crate::output::{escape_bytes, warn};
 use crate::progress::KeyProgress;
-use crate::running::warn;
 
 /// Maximum number of keys and bytes per transaction, within the server's default limits.
 const BATCH_KEYS_MAX: usize = 128;

@@ -9,8 +9,7 @@ use tenure_recipes::Root;
 use tenure_recipes::registry::projection_prefix;
 
 use crate::failure::Failure;
-use crate::output;
-use crate::running::warn;
+use crate::output::{self, warn};
 
 /// The range end that stands for "no upper limit" in etcd's API.
 const UNBOUNDED: &[u8] = &[0];
