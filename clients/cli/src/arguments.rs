@@ -1,14 +1,19 @@
 //! Preprocessing of the command line and its definition: global flags may precede the subcommand,
 //! and help texts are wrapped only once, at the terminal's width.
 
+mod advice;
+pub mod help;
+#[cfg(test)]
+mod reference;
+
 use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::io::Write;
 
 use clap::{ArgMatches, Args, Command};
 
-use crate::advice::with_tip;
-use crate::endpoints::Endpoints;
+use self::advice::with_tip;
+use crate::connection::Endpoints;
 
 /// Exit code for invalid arguments, as in clap.
 const USAGE_EXIT_CODE: i32 = 2;

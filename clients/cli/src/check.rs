@@ -25,7 +25,7 @@ use crate::{duration, text_file};
 /// Number of bytes kept from the end of a script's output.
 const OUTPUT_MAX: usize = 64 << 10;
 /// Runs the first argument as a script, and then prints its exit code between two [`EXIT_MARKER`]s.
-/// The process itself may be reaped elsewhere, see `running/descendants.rs`.
+/// The process itself may be reaped elsewhere, see `child/descendants.rs`.
 const SCRIPT: &str = r#"/bin/sh -c "$0" 2>&1; printf '<tenure-exit>%s<tenure-exit>' "$?""#;
 const EXIT_MARKER: &str = "<tenure-exit>";
 

@@ -17,7 +17,7 @@ use tenure_proto::etcdserverpb::StatusRequest;
 use tokio::sync::mpsc;
 
 use self::member::{Member, MemberEvent};
-use crate::endpoints::plain_endpoint;
+use crate::connection::plain_endpoint;
 use crate::failure::Failure;
 use crate::output::print_line;
 use crate::signals::{self, Signals};

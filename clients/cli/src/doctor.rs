@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use self::checks::{Finding, Thresholds};
 use self::report::Report;
 use self::survey::{Member, Survey};
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Format, escape};
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 use clap::Args;
 use tenure_client::{Held, Term};
 
-use crate::endpoints::Endpoints;
+use crate::child::{Job, Running, environment, outer_sessions, wait_for_loss};
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::lock::{acquire_failure, close_session, open_session};
 use crate::output::warn;
-use crate::running::{Job, Running, environment, outer_sessions, wait_for_loss};
 use crate::signals::{self, Signals};
-use crate::{duration, whoami};
+use crate::{duration, labels};
 
 const EXAMPLES: &str = "\
 Campaigns in the election and runs the command once elected. The command receives TENURE_EPOCH and
@@ -72,10 +72,10 @@ impl Elect {
     /// code. Fails if a signal arrives or `--wait` ends before the election.
     pub async fn run(self) -> Result<u8, Failure> {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
-        let labels = whoami::labels(&self.command);
+        let labels = labels::labels(&self.command);
         let session = open_session(&client, self.ttl, labels.clone(), &self.name).await?;
 
-        let id = self.id.clone().unwrap_or_else(whoami::hostname);
+        let id = self.id.clone().unwrap_or_else(labels::hostname);
         let candidate =
             client.election(&self.name).candidate(id).session(&session).nested_in(outer_sessions());
         let candidate = candidate.priority(self.priority).value(&self.value).labels(labels);

@@ -10,7 +10,7 @@ use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::StatusRequest;
 use tonic::metadata::MetadataMap;
 
-use crate::endpoints::{Endpoints, describe_waiting, waiting_reason_of};
+use crate::connection::{Endpoints, describe_waiting, waiting_reason_of};
 use crate::failure::Failure;
 use crate::output::{self, Format, warn};
 use crate::{doctor, member};

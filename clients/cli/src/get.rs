@@ -10,7 +10,7 @@ use tenure_client::{Client, Error, Found, end_of_prefix};
 use tonic::Code;
 
 use crate::authors;
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::keys::{key_bytes, pair_json};
 use crate::output::{self, Columns, print_line};

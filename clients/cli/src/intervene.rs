@@ -10,10 +10,10 @@ use tenure_client::proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, whole_seconds};
 
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{print_line, warn};
-use crate::{duration, instances, show, whoami};
+use crate::output::{instances, print_line, warn};
+use crate::{duration, labels, show};
 
 const BREAK: &str = "\
 Revokes only the grant with this fencing token, so a newer holder is never revoked by accident.
@@ -85,7 +85,7 @@ impl Break {
             name: self.name.clone(),
             token: self.token,
             reason: self.reason,
-            by: whoami::operator(),
+            by: labels::operator(),
             skip_delay: self.skip_delay,
             session_id: self.session.unwrap_or_default(),
             owner_id: self.owner.unwrap_or_default(),
@@ -153,12 +153,12 @@ impl Transfer {
             show::inspect_election(&client, &self.name).await?.term.unwrap_or_default();
         let request = TransferRequest {
             name: self.name.clone(),
-            transfer_id: format!("{}:{}:{token}", whoami::hostname(), std::process::id()),
+            transfer_id: format!("{}:{}:{token}", labels::hostname(), std::process::id()),
             to_candidate_id: self.to.clone(),
             deadline_s: whole_seconds(self.deadline).max(1),
             force: self.force,
             skip_delay: self.skip_delay,
-            requested_by: whoami::operator(),
+            requested_by: labels::operator(),
             ..TransferRequest::default()
         };
 
@@ -378,7 +378,7 @@ impl Kill {
         let session = self.session;
         let reason = self.reason;
         let request =
-            KillSessionRequest { session, reason, by: whoami::operator(), skip_delay: self.skip_delay };
+            KillSessionRequest { session, reason, by: labels::operator(), skip_delay: self.skip_delay };
         let response = self.endpoints.client()?.admin().kill_session(request).await?;
 
         announce_wait(response.max_wait_s);

@@ -10,7 +10,7 @@ use tenure_client::proto::mvccpb::KeyValue;
 use tenure_client::proto::tenure::v1::Guard;
 use tenure_client::{Client, Kv};
 
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, print_line, warn};
 

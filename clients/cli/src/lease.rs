@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use crate::arguments::parse_id;
+use crate::connection::Endpoints;
 use crate::duration;
-use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Field, Format, print_line};
 

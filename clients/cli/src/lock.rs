@@ -8,12 +8,12 @@ use clap::Args;
 use rustix::process::Signal;
 use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, Session, Start, State};
 
-use crate::endpoints::Endpoints;
+use crate::child::{Job, Running, environment, outer_sessions, runnable, wait_for_loss};
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::once::{self, OnceArgs};
-use crate::output::warn;
-use crate::running::{Job, Running, environment, outer_sessions, wait_for_loss};
-use crate::{duration, jobs, runnable, signals, wait_progress, whoami};
+use crate::output::{jobs, warn};
+use crate::{duration, labels, signals, wait_progress};
 
 const EXAMPLES: &str = "\
 The command receives these environment variables: TENURE_TOKEN (the fencing token, which increases
@@ -138,7 +138,7 @@ impl AcquireArgs {
         }
 
         let client = self.endpoints.client().map_err(Failure::before_command)?;
-        let labels = whoami::labels(&self.command);
+        let labels = labels::labels(&self.command);
         let session = open_session(&client, self.ttl, labels.clone(), name).await?;
 
         let mut lock = configure(client.lock(name)).session(&session).nested_in(outer_sessions());

@@ -6,12 +6,12 @@ use tenure_client::Client;
 use tenure_client::proto::tenure::v1::list_elections_response::Election;
 use tenure_client::proto::tenure::v1::*;
 
+use crate::connection::Endpoints;
 use crate::denials::Denials;
-use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::jobs::{self, LastRun};
+use crate::output::jobs::{self, LastRun};
 use crate::output::{self, Format, print_json, print_line, warn};
-use crate::{duration, whoami};
+use crate::{duration, labels};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -157,7 +157,7 @@ pub fn lock_row(lock: &LockSummary) -> Vec<String> {
     vec![
         lock.name.clone(),
         mode,
-        format!("{}{more}", whoami::display_name(&first.labels, &first.owner_id)),
+        format!("{}{more}", labels::display_name(&first.labels, &first.owner_id)),
         first.token.to_string(),
         duration::format_age(first.since_unix_ms),
         duration::format_seconds(first.remaining_s),
@@ -327,7 +327,7 @@ async fn list_sessions(client: &Client) -> Result<Listing, Failure> {
             let command = session.labels.get("command").cloned().unwrap_or_default();
             listing.rows.push(vec![
                 format!("{:x}", session.id),
-                whoami::display_name(&session.labels, "-"),
+                labels::display_name(&session.labels, "-"),
                 duration::format_seconds(session.ttl),
                 format!("{} ago", duration::format_age(session.opened_unix_ms)),
                 command,

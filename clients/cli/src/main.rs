@@ -4,7 +4,7 @@
 //! ```text
 //! get keys undo txn lease watch render   keys, leases, watches and templates
 //! lock elect register                    run a command under a grant or a registration
-//! running supervisor exec signals        start, supervise and stop that command
+//! child signals                          start, supervise and stop that command
 //! once runnable jobs                     start it once per period, and report its latest run
 //! ls show why intervene policy project   inspect and administer locks, elections and services
 //! member endpoint maintain cluster ui    manage the cluster
@@ -17,31 +17,25 @@
 //! output progress duration failure       output formats, errors and exit codes
 //! ```
 
-mod advice;
 mod arguments;
 mod authors;
-mod certificates;
 mod check;
+mod child;
 mod cluster;
+mod connection;
 mod denials;
 mod doctor;
 mod duration;
 mod elect;
 mod endpoint;
-mod endpoints;
-mod exec;
 mod failure;
 mod get;
-mod handshake;
-mod help;
-mod instances;
 mod intervene;
-mod jobs;
 mod keys;
+mod labels;
 mod lease;
 mod lock;
 mod log;
-mod login;
 mod ls;
 mod maintain;
 mod member;
@@ -49,20 +43,14 @@ mod migrate;
 mod once;
 mod output;
 mod policy;
-mod progress;
 mod project;
-#[cfg(test)]
-mod reference;
 mod register;
 mod render;
 mod role;
-mod runnable;
-mod running;
 mod secure;
 mod show;
 mod signals;
 mod snapshot;
-mod supervisor;
 mod text_file;
 mod txn;
 mod ui;
@@ -70,7 +58,6 @@ mod undo;
 mod user;
 mod wait_progress;
 mod watch;
-mod whoami;
 mod why;
 
 use std::ffi::OsString;
@@ -80,6 +67,8 @@ use std::process::ExitCode;
 use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
+use crate::arguments::help;
+use crate::child::{exec, supervisor};
 use crate::failure::Failure;
 
 const AFTER_HELP: &str = "\
@@ -267,7 +256,7 @@ fn main() -> ExitCode {
     } else {
         let matches = arguments::parse(command(), args);
         let parsed = Tenure::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-        block_on(async { endpoints::add_hint(run(parsed.subcommand).await).await })
+        block_on(async { connection::add_hint(run(parsed.subcommand).await).await })
     };
 
     match result {

@@ -14,8 +14,8 @@ use tenure_proto::etcdserverpb::{
 };
 use tonic::{Code, Status};
 
+use crate::connection::Endpoints;
 use crate::endpoint::{cluster_client, metadata_value};
-use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::member::{display_name, find_member};
 use crate::output::{self, Format, print_line, warn};

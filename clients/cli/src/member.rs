@@ -13,7 +13,7 @@ use tenure_client::{Client, Error};
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tonic::Response;
 
-use crate::endpoints::{Endpoints, describe_waiting};
+use crate::connection::{Endpoints, describe_waiting};
 use crate::failure::Failure;
 use crate::output::{self, Format, print_line, warn};
 

@@ -35,9 +35,9 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use tenure_client::{Client, Options};
 
-use crate::certificates::Certificates;
+use crate::connection::certificates::Certificates;
+use crate::connection::login::Login;
 use crate::failure::Failure;
-use crate::login::Login;
 use crate::output::{self, warn};
 use crate::signals::{self, Signals};
 use cluster_wide::ClusterWide;

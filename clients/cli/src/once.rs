@@ -8,8 +8,8 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::failure::Failure;
-use crate::output::warn;
-use crate::{duration, jobs, signals};
+use crate::output::{jobs, warn};
+use crate::{duration, signals};
 
 const DAY_S: u64 = 86_400;
 const PERIOD_MAX: Duration = Duration::from_secs(366 * DAY_S);

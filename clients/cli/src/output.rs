@@ -1,6 +1,10 @@
 //! Prints results as text for people or as JSON for programs. Text from other clients is escaped
 //! before it reaches the terminal.
 
+pub mod instances;
+pub mod jobs;
+pub mod progress;
+
 use std::io::{ErrorKind, Write};
 use std::os::fd::AsFd;
 

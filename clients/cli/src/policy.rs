@@ -12,8 +12,8 @@ use tenure_client::{Client, whole_seconds};
 use tenure_recipes::registry::{EffectivePolicy, interval_ms, timeout_ms};
 
 use crate::check::{self, RequestFlags};
+use crate::connection::Endpoints;
 use crate::duration;
-use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Field, Format};
 

@@ -7,7 +7,7 @@ use clap::Args;
 use tenure_client::proto::tenure::v1::Projection;
 use tenure_client::proto::tenure::v1::projection::{Into, Naming, SkyDns};
 
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{escape, print_line};
 use crate::{duration, policy};

@@ -16,12 +16,12 @@ use futures::future::join_all;
 use tenure_client::{Client, Error, Registered};
 
 use self::description::{Description, Planned};
+use crate::child::{Job, Lost, Running};
+use crate::connection::Endpoints;
 use crate::duration;
-use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::lock::release_or_warn;
 use crate::output::warn;
-use crate::running::{Job, Lost, Running};
 use crate::signals::{self, Signals};
 
 /// Time to wait for the deregistration before the command is stopped regardless.

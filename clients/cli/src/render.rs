@@ -24,8 +24,8 @@ use self::hooks::Hooks;
 use self::target::Target;
 use self::triggers::Triggers;
 use self::values::Values;
+use crate::connection::Endpoints;
 use crate::duration;
-use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, escape, print_line, warn};
 

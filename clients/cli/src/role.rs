@@ -9,7 +9,7 @@ use tenure_client::proto::etcdserverpb::*;
 use tenure_client::{Run, Users};
 use tenure_recipes::Root;
 
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Format, print_line};
 

@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 use tenure_client::Client;
 use tenure_client::proto::tenure::v1::*;
 
+use crate::connection::Endpoints;
 use crate::denials::Denials;
-use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::jobs::LastRun;
 use crate::ls::{holder_json, leader_id, leader_value, lock_json, term_json};
-use crate::output::{self, Format, escape, print_json, print_line};
-use crate::{duration, instances, whoami, why};
+use crate::output::jobs::LastRun;
+use crate::output::{self, Format, escape, instances, print_json, print_line};
+use crate::{duration, labels, why};
 
 const SHOW: &str = "\
 Shows every lock, election and service with this name. For the lock of a job that runs with
@@ -149,7 +149,7 @@ async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Va
 /// Formats the delay, the holders and the queue of a lock that is not free.
 fn lock_text(state: &InspectLockResponse, summary: &LockSummary) -> String {
     let holders = state.holders.iter().map(|holder| {
-        let holder_name = whoami::display_name(&holder.labels, &holder.owner_id);
+        let holder_name = labels::display_name(&holder.labels, &holder.owner_id);
         let token = holder.token.to_string();
         let since = duration::format_age(holder.since_unix_ms);
         vec![
@@ -197,7 +197,7 @@ fn queue_table(waiters: &[LockWaiter]) -> String {
         });
         vec![
             (position + 1).to_string(),
-            whoami::display_name(&waiter.labels, &waiter.owner_id),
+            labels::display_name(&waiter.labels, &waiter.owner_id),
             duration::format_age(waiter.since_unix_ms),
             requested.collect::<Vec<_>>().join(", "),
         ]
@@ -289,7 +289,7 @@ pub fn leader_process(state: &ElectionLeaderResponse) -> Option<String> {
     let may_be_running = !state.vacant || state.pause() == election_leader_response::Pause::Revocation;
     let leader = state.term.as_ref()?.leader.as_ref()?;
     (may_be_running && leader.labels.contains_key("pid"))
-        .then(|| whoami::display_name(&leader.labels, &leader.id))
+        .then(|| labels::display_name(&leader.labels, &leader.id))
 }
 
 impl Queue {

@@ -18,7 +18,7 @@ use tenure_data::backup::VerifiedBackup;
 
 use crate::failure::Failure;
 use crate::migrate::EtcdFile;
-use crate::progress;
+use crate::output::progress;
 
 /// Size of the read buffer for backups in bytes.
 const BUFFER_BYTES: usize = 1 << 20;

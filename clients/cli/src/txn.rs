@@ -14,7 +14,7 @@ use tenure_client::proto::etcdserverpb::{RequestOp, ResponseOp};
 use tenure_client::{Kv, Outcome};
 
 use self::grammar::{Keys, Operation};
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::keys::{GuardArgs, pair_json};
 use crate::output::{self, Format, print_json, print_line};

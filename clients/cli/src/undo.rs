@@ -17,7 +17,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use tenure_client::Error;
 
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::keys::key_bytes;
 use crate::output::{self, Format, print_line, warn};

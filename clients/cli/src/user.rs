@@ -6,9 +6,9 @@ use tenure_client::Users;
 use tenure_client::proto::authpb::UserAddOptions;
 use tenure_client::proto::etcdserverpb::*;
 
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
+use crate::connection::login::prompt_password;
 use crate::failure::Failure;
-use crate::login::prompt_password;
 use crate::output::{self, Field, Format, print_line, warn};
 use crate::role;
 

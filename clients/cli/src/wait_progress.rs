@@ -14,7 +14,7 @@ use tenure_client::Client;
 use tenure_client::proto::tenure::v1::{InspectLockResponse, LockMode, LockWaiter};
 
 use crate::show::inspect_lock;
-use crate::{duration, output, whoami, why};
+use crate::{duration, labels, output, why};
 
 /// Interval between two queries of the lock's state.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -136,7 +136,7 @@ fn describe_blocker(state: &InspectLockResponse) -> Vec<String> {
         let other_count = state.holders.len() - 1;
         let others = if other_count > 0 { format!(" and {other_count} more") } else { String::new() };
         let shared = if holder.mode() == LockMode::Shared { " shared" } else { "" };
-        let name = whoami::display_name(&holder.labels, &holder.owner_id);
+        let name = labels::display_name(&holder.labels, &holder.owner_id);
         let command = holder.labels.get("command").map(|command| format!(": {command}")).unwrap_or_default();
         // A negative remaining time means that it is unknown.
         let expiry = match holder.remaining_s {
@@ -166,7 +166,7 @@ fn describe_blocker(state: &InspectLockResponse) -> Vec<String> {
 
 fn list_waiters(waiters: &[LockWaiter]) -> String {
     let describe = |waiter: &LockWaiter| {
-        let name = whoami::display_name(&waiter.labels, &waiter.owner_id);
+        let name = labels::display_name(&waiter.labels, &waiter.owner_id);
         format!("{name} for {}", duration::format_age(waiter.since_unix_ms))
     };
     let names: Vec<String> = waiters.iter().take(LISTED_WAITERS_MAX).map(describe).collect();

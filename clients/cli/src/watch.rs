@@ -14,12 +14,11 @@ use tenure_client::proto::tenure::v1::watch_instances_response::Event;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, ObserverEvent};
 
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::instances;
 use crate::keys::{key_bytes, pair_json};
 use crate::ls::{LOCK_HEADER, leader_id, leader_value, lock_json, lock_row, term_json};
-use crate::output::{self, Format, print_json, print_line, warn};
+use crate::output::{self, Format, instances, print_json, print_line, warn};
 use crate::show::inspect_lock;
 
 const EXAMPLES: &str = "\

@@ -7,13 +7,13 @@ use tenure_client::proto::tenure::v1::{
     ElectionLeaderResponse, InspectLockResponse, LockHolder, LockMode, LockSummary, LockWaiter,
 };
 
+use crate::connection::Endpoints;
 use crate::denials::Denials;
-use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::ls::{leader_id, leader_value};
-use crate::output::{escape, print_line};
+use crate::output::{escape, instances, print_line};
 use crate::show::{inspect_election, inspect_lock, leader_process};
-use crate::{duration, instances, whoami};
+use crate::{duration, labels};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -126,14 +126,14 @@ fn explain_held_lock(name: &str, summary: &LockSummary, holders: &[LockHolder]) 
 fn explain_queue(waiters: &[LockWaiter]) -> String {
     let [next, rest @ ..] = waiters else { return " There are no waiters.".to_owned() };
 
-    let client = whoami::display_name(&next.labels, &next.owner_id);
+    let client = labels::display_name(&next.labels, &next.owner_id);
     let age = duration::format_age(next.since_unix_ms);
     let more = if rest.is_empty() { String::new() } else { format!(", followed by {} more", rest.len()) };
     format!(" Next is {client}, waiting for {age}{more}.")
 }
 
 fn describe_holder(holder: &LockHolder) -> String {
-    let client = whoami::display_name(&holder.labels, &holder.owner_id);
+    let client = labels::display_name(&holder.labels, &holder.owner_id);
     let command = holder.labels.get("command").map(|command| format!(" (`{command}`)")).unwrap_or_default();
     let since = duration::format_age(holder.since_unix_ms);
     let remaining = duration::format_seconds(holder.remaining_s);
@@ -145,7 +145,7 @@ fn describe_holder(holder: &LockHolder) -> String {
 
 /// Explains why successors wait for a revoked holder.
 pub fn describe_revoked(holder: &LockHolder) -> String {
-    let client = whoami::display_name(&holder.labels, &holder.owner_id);
+    let client = labels::display_name(&holder.labels, &holder.owner_id);
     // A negative remaining time means that it is unknown.
     let limit = if holder.remaining_s < 0 {
         "one session TTL".to_owned()

@@ -6,8 +6,11 @@
 
 #[path = "../../../clients/cli/src/failure.rs"]
 mod failure;
-#[path = "../../../clients/cli/src/progress.rs"]
-mod progress;
+
+#[path = "../../../clients/cli/src/output"]
+mod output {
+    pub mod progress;
+}
 
 #[path = "../../../clients/cli/src/migrate"]
 mod migrate {

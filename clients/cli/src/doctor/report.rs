@@ -8,7 +8,7 @@ use tenure_proto::etcdserverpb::{self, MemberListRequest, StatusRequest, StatusR
 use tonic::Code;
 
 use super::metrics::Metrics;
-use crate::endpoints::{Endpoints, waiting_reason};
+use crate::connection::{Endpoints, waiting_reason};
 use crate::failure::Failure;
 
 /// Time limit for each call to a member.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 
 use super::report::Report;
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 
 /// Time for which a disagreement must last. A former leader steps down, and a change of the
 /// membership spreads, within a few election timeouts.

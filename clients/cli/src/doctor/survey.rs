@@ -6,7 +6,7 @@ use tenure_proto::etcdserverpb;
 use super::metrics::Metrics;
 use super::report::{CALL_TIMEOUT, Report};
 use super::splits::{self, Split};
-use crate::endpoints::{Endpoints, waiting_reason};
+use crate::connection::{Endpoints, waiting_reason};
 use crate::failure::Failure;
 
 #[derive(Default)]

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tonic::transport::Uri;
 
 use super::{display_name, find_member, initial_cluster};
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{escape, print_line};
 

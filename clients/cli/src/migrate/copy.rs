@@ -9,7 +9,7 @@ use tenure_client::proto::mvccpb::KeyValue;
 use super::leases::Leases;
 use super::source::{KeyRange, MergedEntry, Scan, ScanError, Source, merge_next, with_retries};
 use super::target::{WriteStats, Writer};
-use crate::progress::KeyProgress;
+use crate::output::progress::KeyProgress;
 
 /// Both sides of a migration and its settings.
 pub struct Migration {

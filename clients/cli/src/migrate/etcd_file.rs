@@ -18,7 +18,7 @@ use tenure_data::ids::MemberId;
 use super::accounts::Accounts;
 use super::bolt::{self, Bolt, Error};
 use crate::failure::Failure;
-use crate::progress;
+use crate::output::progress;
 
 /// Size of the checksum that `etcdctl snapshot save` appends. Without it, the file's length is a
 /// multiple of the page size.

@@ -10,8 +10,8 @@ use super::copy::Migration;
 use super::source::{RESERVED, ScanError, Source, latest_revision};
 use super::target::Writer;
 use crate::failure::Failure;
+use crate::output::progress::StatusLine;
 use crate::output::warn;
-use crate::progress::StatusLine;
 use crate::signals::{self, Signals};
 
 /// Time to wait for further changes that can share a transaction.

@@ -12,8 +12,8 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 
-use crate::certificates::Certificates;
-use crate::endpoints::plain_endpoint;
+use crate::connection::certificates::Certificates;
+use crate::connection::plain_endpoint;
 
 const ROOT: &str = "/v2/keys/";
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,8 +8,8 @@ use tenure_client::Client;
 use tenure_health::strip_brackets;
 use tonic::codegen::http::Uri;
 
+use crate::labels;
 use crate::output::warn;
-use crate::whoami;
 
 /// Time limit for each step of the search.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,7 +29,7 @@ pub async fn detect(client: &Client) -> String {
         return address.to_string();
     }
 
-    let hostname = whoami::hostname();
+    let hostname = labels::hostname();
     match resolve(&hostname).await.first() {
         Some(address) => address.to_string(),
         // Without the member list, the cluster is not known to be on loopback.

@@ -10,7 +10,7 @@ use tenure_proto::tenure::v1::{Endpoint, HealthCheck, RegisterRequest, Registrat
 use tenure_recipes::registry::validate_registration;
 
 use crate::check::{Checks, LocalCheck};
-use crate::{duration, whoami};
+use crate::{duration, labels};
 
 #[derive(Args)]
 pub struct Description {
@@ -126,7 +126,7 @@ impl Description {
             ..Endpoint::default()
         });
         // The hostname outlasts a change of this machine's address, so it identifies the instance.
-        let default_id = || format!("{}:{}", host_of(first).unwrap_or_else(whoami::hostname), first.number);
+        let default_id = || format!("{}:{}", host_of(first).unwrap_or_else(labels::hostname), first.number);
         // A tag is a label with an empty value.
         let tags = self.tag.iter().map(|tag| (tag.trim().to_owned(), String::new()));
         let registration = Registration {
@@ -165,7 +165,7 @@ impl Planned {
     pub fn check_limits(&self) -> Result<(), String> {
         let mut registration = self.registration.clone();
         for endpoint in registration.endpoints.iter_mut().filter(|endpoint| endpoint.host.is_empty()) {
-            endpoint.host = whoami::hostname();
+            endpoint.host = labels::hostname();
         }
 
         let request = RegisterRequest { registration: Some(registration), ..RegisterRequest::default() };

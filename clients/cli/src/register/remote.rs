@@ -9,8 +9,8 @@ use tenure_proto::tenure::v1::{Health, HealthCheck, RegisterRequest, ServicePoli
 
 use super::description::Planned;
 use crate::failure::Failure;
-use crate::output::{escape, print_line};
-use crate::{instances, policy};
+use crate::output::{escape, instances, print_line};
+use crate::policy;
 
 /// Stores the instances' health check in their service's policy, and registers them. Changes
 /// nothing if their checks conflict, or if a running process has one of their IDs and `takeover` is

@@ -9,10 +9,10 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 
 use super::target::Target;
+use crate::child::runnable;
 use crate::duration::format_duration;
 use crate::failure::Failure;
 use crate::output::warn;
-use crate::runnable;
 
 /// Time after which a command without a timeout is reported as still running.
 const SLOW_COMMAND: Duration = Duration::from_secs(15);

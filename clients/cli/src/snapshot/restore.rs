@@ -15,8 +15,7 @@ use tenure_data::urls;
 
 use super::BackupFile;
 use crate::failure::Failure;
-use crate::output::{self, warn};
-use crate::progress;
+use crate::output::{self, progress, warn};
 
 const EXAMPLES: &str = "\
 1. Stop all members, and move their data directories aside.

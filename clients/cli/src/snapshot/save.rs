@@ -10,10 +10,9 @@ use super::rotation::{BackupName, Rotation, Standing};
 use super::source::{self, Download, IDLE_TIMEOUT};
 use super::stopped::OfflineState;
 use super::target::{Saved, Target};
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, warn};
-use crate::progress;
+use crate::output::{self, progress, warn};
 
 const EXAMPLES: &str = "\
 The backup is written to a temporary file, verified and then renamed. Only its owner can read it,

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::endpoints::{Endpoints, MemberChannel};
+use crate::connection::{Endpoints, MemberChannel};
 use crate::failure::Failure;
 
 /// Longest pause between two messages of a snapshot before the member counts as unreachable.

@@ -11,8 +11,7 @@ use tenure_proto::internal::Freshness;
 
 use super::BackupFile;
 use crate::failure::Failure;
-use crate::output::{self, Field, Format};
-use crate::progress;
+use crate::output::{self, Field, Format, progress};
 
 const EXAMPLES: &str = "\
 The hash matches that of `etcdctl endpoint hashkv --rev REVISION` for the same history.

@@ -14,8 +14,7 @@ use tenure_proto::internal::BackupHead;
 use super::BackupFile;
 use super::rotation::{BackupName, Standing};
 use crate::failure::Failure;
-use crate::output;
-use crate::progress;
+use crate::output::{self, progress};
 
 /// Size of the SHA-256 checksum at the end of a backup.
 const DIGEST_BYTES: usize = 32;

@@ -6,8 +6,8 @@ use tenure_client::{Client, Error, Kv, Txn};
 
 use super::plan::{Action, Step, exceeds_limit};
 use crate::failure::Failure;
+use crate::output::progress::KeyProgress;
 use crate::output::{escape_bytes, warn};
-use crate::progress::KeyProgress;
 
 /// Maximum number of keys and bytes per transaction, within the server's default limits.
 const BATCH_KEYS_MAX: usize = 128;

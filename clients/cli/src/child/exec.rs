@@ -12,8 +12,8 @@ use clap::Args;
 use rustix::process::Signal;
 use rustix::process::{Pid, getppid, setsid};
 
+use super::runnable;
 use crate::failure::Failure;
-use crate::runnable;
 
 /// Hidden subcommand by which `tenure` starts itself for this step.
 pub const SUBCOMMAND: &str = "__leash";

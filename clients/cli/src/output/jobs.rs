@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 use tenure_client::{Client, INVALID_RUN, Run, RunState, end_of_prefix};
 
+use super::{escape, warn};
 use crate::duration;
 use crate::failure::Failure;
-use crate::output::{escape, warn};
 
 pub const HEADER: &[&str] = &["JOB", "SLOT", "STARTED", "PROCESS", "RESULT"];
 

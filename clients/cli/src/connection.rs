@@ -1,5 +1,9 @@
 //! Addresses of the members to contact, and the error messages if none responds.
 
+pub mod certificates;
+mod handshake;
+pub mod login;
+
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -10,10 +14,9 @@ use tenure_proto::health::HealthCheckRequest;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::certificates::Certificates;
+use self::certificates::Certificates;
+use self::login::{Login, Token};
 use crate::failure::Failure;
-use crate::handshake;
-use crate::login::{Login, Token};
 use crate::output::warn;
 
 /// Time limit for finding a first member that accepts a connection.

@@ -23,12 +23,12 @@ use std::time::Duration;
 use clap::Args;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 
-use crate::exec;
-use crate::failure::Failure;
-use crate::running::control::{Control, Instruction, Report, now, receive_fd};
-use crate::running::descendants::{
+use super::control::{Control, Instruction, Report, now, receive_fd};
+use super::descendants::{
     Children, ExitedProcess, Process, ProcessGroup, can_list_descendants, descendants, signal_all,
 };
+use super::exec;
+use crate::failure::Failure;
 use crate::signals::Signals;
 
 /// Hidden subcommand by which `tenure` starts itself as the supervisor.

@@ -10,6 +10,9 @@
 
 pub mod control;
 pub mod descendants;
+pub mod exec;
+pub mod runnable;
+pub mod supervisor;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -27,11 +30,10 @@ use self::control::{Control, Instruction, Report, now, send_fd};
 use self::descendants::{
     Children, ExitedProcess, ProcessGroup, can_list_descendants, descendants, signal_all,
 };
-use crate::endpoints::Endpoints;
+use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::warn;
 use crate::signals::{self, Signals};
-use crate::{exec, supervisor};
 
 /// Variable with the sessions of all enclosing `tenure` processes, separated by commas.
 const OUTER_SESSIONS: &str = "TENURE_OUTER_SESSIONS";
