@@ -13,6 +13,7 @@ use tenure_grpc::health::health_client::HealthClient;
 use tenure_proto::health::HealthCheckRequest;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
 
 use self::certificates::Certificates;
 use self::login::{Login, Token};
@@ -364,4 +365,12 @@ fn root_cause(error: &dyn std::error::Error) -> String {
         cause = source;
     }
     cause.to_string()
+}
+
+/// Converts a gRPC status to a failure. Unavailability and timeouts count as unreachable.
+pub fn status_failure(status: &Status) -> Failure {
+    match status.code() {
+        Code::Unavailable | Code::DeadlineExceeded => Failure::unreachable(status.message()),
+        _ => Failure::failed(status.message()),
+    }
 }

@@ -1,4 +1,5 @@
-//! The subcommands `lock` and `sem`, which run a command while holding a lock or permits of one.
+//! The subcommand `lock`, which runs a command while holding a lock. `sem` acquires its permits in
+//! the same way.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -48,20 +49,12 @@ Examples:
   tenure lock db/schema --wait 10m --ttl 30s -- ./migrate.sh
   tenure lock catalogue --shared -- ./read-only-report.sh";
 
-const SEM_EXAMPLES: &str = "\
-Like `tenure lock`, but acquires permits of a counting semaphore. See `tenure lock --help` for the
-environment variables and exit codes.
-
-Examples:
-  tenure sem gpus --capacity 4 -- ./train.sh
-  tenure sem gpus --capacity 4 --permits 2 --wait 1h -- ./train-large.sh";
-
 /// The consequence of a failed release.
 const UNRELEASED: &str = "the lock will be released when its session expires";
 
 /// Options for acquiring a lock.
 #[derive(Args)]
-struct AcquireArgs {
+pub struct AcquireArgs {
     /// Fail immediately if the lock is not available
     #[arg(long, conflicts_with = "wait")]
     r#try: bool,
@@ -98,21 +91,6 @@ pub struct LockCommand {
     args: AcquireArgs,
 }
 
-#[derive(Args)]
-#[command(after_help = SEM_EXAMPLES)]
-pub struct Sem {
-    /// Name of the semaphore
-    name: String,
-    /// Total number of permits; must be the same for all callers [default: the current capacity]
-    #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
-    capacity: u32,
-    /// Number of permits to acquire
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    permits: u32,
-    #[command(flatten)]
-    args: AcquireArgs,
-}
-
 impl LockCommand {
     pub async fn run(self) -> Result<u8, Failure> {
         let shared = self.shared;
@@ -120,17 +98,14 @@ impl LockCommand {
     }
 }
 
-impl Sem {
-    pub async fn run(self) -> Result<u8, Failure> {
-        let permits = self.permits;
-        let capacity = self.capacity;
-        self.args.run(&self.name, &OnceArgs::default(), |lock| lock.permits(permits, capacity)).await
-    }
-}
-
 impl AcquireArgs {
     /// Runs the command under the lock and returns its exit code. `configure` sets the lock mode.
-    async fn run(self, name: &str, once: &OnceArgs, configure: impl Fn(Lock) -> Lock) -> Result<u8, Failure> {
+    pub async fn run(
+        self,
+        name: &str,
+        once: &OnceArgs,
+        configure: impl Fn(Lock) -> Lock,
+    ) -> Result<u8, Failure> {
         // Take the slot first, because connecting may last into the next period.
         let slot = once.current_slot();
         if slot.is_some() {

@@ -17,47 +17,66 @@
 //! output progress duration failure       output formats, errors and exit codes
 //! ```
 
+mod alarm;
 mod arguments;
+mod auth;
 mod authors;
+mod break_lock;
 mod check;
 mod child;
 mod cluster;
+mod compact;
 mod connection;
+mod defrag;
+mod del;
 mod denials;
+mod deregister;
 mod doctor;
+mod drain;
 mod duration;
 mod elect;
 mod endpoint;
 mod failure;
 mod get;
-mod intervene;
+mod grant;
+mod history;
+mod instance;
 mod keys;
+mod kill;
 mod labels;
 mod lease;
 mod lock;
 mod log;
 mod ls;
-mod maintain;
+mod maintenance;
 mod member;
 mod migrate;
+mod move_leader;
 mod once;
 mod output;
 mod policy;
 mod project;
+mod put;
+mod queue;
 mod register;
 mod render;
+mod revocation;
 mod role;
 mod secure;
+mod sem;
 mod show;
 mod signals;
 mod snapshot;
 mod text_file;
+mod transfer;
 mod txn;
 mod ui;
 mod undo;
+mod undrain;
 mod user;
 mod wait_progress;
 mod watch;
+mod whoami;
 mod why;
 
 use std::ffi::OsString;
@@ -111,7 +130,7 @@ enum PublicCommand {
     /// Run a command while holding a lock
     Lock(lock::LockCommand),
     /// Run a command while holding permits of a semaphore
-    Sem(lock::Sem),
+    Sem(sem::Sem),
     /// Campaign in an election and run a command as the leader
     Elect(elect::Elect),
     /// Register a service instance, and optionally run its command
@@ -124,21 +143,21 @@ enum PublicCommand {
     /// Explain the current state of a lock, election or service
     Why(why::Why),
     /// List the waiters of a lock
-    Queue(show::Queue),
+    Queue(queue::Queue),
     /// List the recent terms of an election
-    History(show::History),
+    History(history::History),
     /// Revoke a lock from its holder
-    Break(intervene::Break),
+    Break(break_lock::Break),
     /// Transfer the leadership of an election to another candidate
-    Transfer(intervene::Transfer),
+    Transfer(transfer::Transfer),
     /// Stop routing new traffic to an instance
-    Drain(intervene::Drain),
+    Drain(drain::Drain),
     /// Resume routing traffic to an instance
-    Undrain(intervene::Undrain),
+    Undrain(undrain::Undrain),
     /// Start or end the maintenance of an instance
-    Maintenance(intervene::Maintenance),
+    Maintenance(maintenance::Maintenance),
     /// Remove an instance from the registry
-    Deregister(intervene::Deregister),
+    Deregister(deregister::Deregister),
     /// Show or change the policy of a lock, election or service
     #[command(subcommand)]
     Policy(policy::Policy),
@@ -147,7 +166,7 @@ enum PublicCommand {
     /// Open the web console
     Ui(ui::Ui),
     /// Terminate a session and revoke all its grants
-    Kill(intervene::Kill),
+    Kill(kill::Kill),
     /// Watch keys, locks, an election or a service for changes
     Watch(watch::Watch),
     /// Render files from templates and keep them up to date
@@ -156,10 +175,10 @@ enum PublicCommand {
     Get(get::Get),
     /// Write a key
     #[command(alias = "set")]
-    Put(keys::Put),
+    Put(put::Put),
     /// Delete a key or all keys with a prefix
     #[command(aliases = ["delete", "rm"])]
-    Del(keys::Del),
+    Del(del::Del),
     /// Revert an accidental put or deletion
     Undo(undo::Undo),
     /// Run a conditional transaction
@@ -179,14 +198,14 @@ enum PublicCommand {
     #[command(subcommand)]
     Log(log::Log),
     /// Discard the key history before a revision
-    Compact(maintain::Compact),
+    Compact(compact::Compact),
     /// List or clear alarms
     #[command(subcommand)]
-    Alarm(maintain::Alarm),
+    Alarm(alarm::Alarm),
     /// Reclaim unused disk space
-    Defrag(maintain::Defrag),
+    Defrag(defrag::Defrag),
     /// Transfer the Raft leadership to another member
-    MoveLeader(maintain::MoveLeader),
+    MoveLeader(move_leader::MoveLeader),
     /// Save, verify or restore a backup
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
@@ -194,7 +213,7 @@ enum PublicCommand {
     Migrate(migrate::Migrate),
     /// Enable or disable authentication, or show its status
     #[command(subcommand)]
-    Auth(user::Auth),
+    Auth(auth::Auth),
     /// Manage users
     #[command(subcommand)]
     User(user::User),
@@ -202,9 +221,9 @@ enum PublicCommand {
     #[command(subcommand)]
     Role(role::Role),
     /// Grant a user access to locks, elections, services or keys
-    Grant(role::Grant),
+    Grant(grant::Grant),
     /// Show the current user and its permissions
-    Whoami(user::Whoami),
+    Whoami(whoami::Whoami),
     /// Generate certificates and configuration for a cluster with mTLS
     Secure(secure::Secure),
     /// Run a local test cluster until Ctrl-C

@@ -1,5 +1,4 @@
-//! The subcommands `show`, `queue` and `history`, which print one lock, election or service in
-//! full.
+//! The subcommand `show`, which prints one lock, election or service in full.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -22,46 +21,11 @@ Examples:
   tenure show jobs/nightly
   tenure show web -o json | jq .service";
 
-const QUEUE: &str = "\
-Examples:
-  tenure queue jobs/nightly";
-
-const HISTORY: &str = "\
-Examples:
-  tenure history db/main --limit 20";
-
 #[derive(Args)]
 #[command(after_help = SHOW)]
 pub struct Show {
     /// The name of a lock, an election or a service
     name: String,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
-    #[command(flatten)]
-    endpoints: Endpoints,
-}
-
-#[derive(Args)]
-#[command(after_help = QUEUE)]
-pub struct Queue {
-    /// The lock's name
-    name: String,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
-    #[command(flatten)]
-    endpoints: Endpoints,
-}
-
-#[derive(Args)]
-#[command(after_help = HISTORY)]
-pub struct History {
-    /// The election's name
-    name: String,
-    /// Maximum number of terms to show, newest first
-    #[arg(long, value_name = "N", default_value_t = 50)]
-    limit: i64,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -188,7 +152,7 @@ pub async fn inspect_lock(client: &Client, name: &str) -> Result<InspectLockResp
     Ok(client.admin().inspect_lock(request).await?)
 }
 
-fn queue_table(waiters: &[LockWaiter]) -> String {
+pub fn queue_table(waiters: &[LockWaiter]) -> String {
     let rows = waiters.iter().enumerate().map(|(position, waiter)| {
         let requested = waiter.locks.iter().map(|spec| match spec.mode() {
             LockMode::Exclusive => spec.name.clone(),
@@ -205,7 +169,7 @@ fn queue_table(waiters: &[LockWaiter]) -> String {
     output::format_table(&["POSITION", "WAITER", "WAITED", "REQUESTED"], rows.collect())
 }
 
-fn queue_json(waiters: &[LockWaiter]) -> Value {
+pub fn queue_json(waiters: &[LockWaiter]) -> Value {
     let to_json = |waiter: &LockWaiter| {
         json!({
             "session": format!("{:x}", waiter.session_id),
@@ -290,55 +254,4 @@ pub fn leader_process(state: &ElectionLeaderResponse) -> Option<String> {
     let leader = state.term.as_ref()?.leader.as_ref()?;
     (may_be_running && leader.labels.contains_key("pid"))
         .then(|| labels::display_name(&leader.labels, &leader.id))
-}
-
-impl Queue {
-    pub async fn run(self) -> Result<(), Failure> {
-        let state = inspect_lock(&self.endpoints.client()?, &self.name).await?;
-        match self.output {
-            Format::Json => print_json(&queue_json(&state.waiters)),
-            Format::Table => print_line(&queue_table(&state.waiters)),
-        }
-    }
-}
-
-/// Formats how long a term lasted, or has lasted so far. Returns `?` if a time was not recorded.
-fn term_length(term: &ElectionTerm) -> String {
-    match (term.end(), term.start_unix_ms, term.end_unix_ms) {
-        (election_term::End::Running, start, _) => duration::format_age(start),
-        (_, 0, _) | (_, _, 0) => "?".into(),
-        // The two times may come from the clocks of different members.
-        (_, start, end) => duration::format_seconds(end.saturating_sub(start).max(0) / 1_000),
-    }
-}
-
-impl History {
-    pub async fn run(self) -> Result<(), Failure> {
-        let terms = self.endpoints.client()?.election(self.name).history(self.limit).await?;
-
-        let row = |term: &ElectionTerm| {
-            let end = match term.end() {
-                election_term::End::Running => "(current)".to_owned(),
-                end => end.as_str_name().to_lowercase().replace('_', " "),
-            };
-            vec![
-                term.epoch.to_string(),
-                leader_id(term),
-                term.token.to_string(),
-                end,
-                term.note.clone(),
-                duration::format_utc(term.start_unix_ms),
-                term_length(term),
-            ]
-        };
-
-        let rows = terms.iter().map(row).collect();
-        let json = terms.iter().map(term_json).collect();
-        output::print_all(
-            self.output,
-            &["EPOCH", "LEADER", "TOKEN", "ENDED", "NOTE", "STARTED", "DURATION"],
-            rows,
-            Value::Array(json),
-        )
-    }
 }

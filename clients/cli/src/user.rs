@@ -1,4 +1,4 @@
-//! The `auth`, `user` and `whoami` subcommands.
+//! The `user` subcommands.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -9,14 +9,8 @@ use tenure_client::proto::etcdserverpb::*;
 use crate::connection::Endpoints;
 use crate::connection::login::prompt_password;
 use crate::failure::Failure;
-use crate::output::{self, Field, Format, print_line, warn};
+use crate::output::{self, Format, print_line, warn};
 use crate::role;
-
-const AUTH: &str = "\
-Examples:
-  tenure user add root --role root
-  tenure auth enable
-  tenure --user root auth disable";
 
 const USER_ADD: &str = "\
 If no password is given, a random one is generated and printed once.
@@ -26,30 +20,13 @@ Examples:
   tenure user add deploy --ask
   tenure user add db1.example --no-password --role patroni";
 
-#[derive(Subcommand)]
-#[command(after_help = AUTH)]
-pub enum Auth {
-    /// Show whether authentication is enabled
-    Status(OutputArgs),
-    /// Enable authentication; the user root must exist and have the role root
-    Enable(ConnectionArgs),
-    /// Disable authentication
-    Disable(ConnectionArgs),
-}
-
-#[derive(Args)]
-pub struct ConnectionArgs {
-    #[command(flatten)]
-    endpoints: Endpoints,
-}
-
 #[derive(Args)]
 pub struct OutputArgs {
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    pub output: Format,
     #[command(flatten)]
-    endpoints: Endpoints,
+    pub endpoints: Endpoints,
 }
 
 #[derive(Subcommand)]
@@ -168,29 +145,6 @@ fn random_password() -> String {
     (0..24).map(|_| char::from(LETTERS[rand::random_range(0..LETTERS.len())])).collect()
 }
 
-impl Auth {
-    pub async fn run(self) -> Result<(), Failure> {
-        match self {
-            Auth::Status(args) => {
-                let status = args.endpoints.client()?.users().status(AuthStatusRequest {}).await?;
-                let fields = vec![
-                    Field::new("enabled", "authentication enabled", status.enabled),
-                    Field::new("revision", "auth revision", status.auth_revision),
-                ];
-                output::print(args.output, fields)
-            }
-            Auth::Enable(args) => {
-                args.endpoints.client()?.users().enable(AuthEnableRequest {}).await?;
-                print_line("enabled: all requests now require authentication")
-            }
-            Auth::Disable(args) => {
-                args.endpoints.client()?.users().disable(AuthDisableRequest {}).await?;
-                print_line("disabled: all clients now have full access")
-            }
-        }
-    }
-}
-
 impl User {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
@@ -269,7 +223,7 @@ impl Add {
 }
 
 /// Prints a user's roles and their permissions.
-async fn show(users: &Users, name: &str, format: Format) -> Result<(), Failure> {
+pub async fn show(users: &Users, name: &str, format: Format) -> Result<(), Failure> {
     let roles = users.get(AuthUserGetRequest { name: name.to_owned() }).await?.roles;
     let mut permissions = Vec::new();
     for role in &roles {
@@ -295,29 +249,4 @@ async fn show(users: &Users, name: &str, format: Format) -> Result<(), Failure> 
         print_line(&format!("{}: {}", output::escape(name), output::escape(&roles.join(", "))))?;
     }
     output::print_all(format, &["ROLE", "ACCESS", "KEYS"], rows, json)
-}
-
-#[derive(Args)]
-pub struct Whoami {
-    #[command(flatten)]
-    args: OutputArgs,
-}
-
-impl Whoami {
-    pub async fn run(self) -> Result<(), Failure> {
-        let users = self.args.endpoints.client()?.users();
-        match users.whoami().await? {
-            Some(name) => show(&users, &name, self.args.output).await,
-            None if self.args.output == Format::Json => output::print_json(&json!({ "user": null })),
-            None => {
-                let status = users.status(AuthStatusRequest {}).await?;
-                print_line(if status.enabled {
-                    "anonymous: no user was given, or the common name of the certificate is not a user; \
-                     root can add it with `tenure user add NAME --no-password`"
-                } else {
-                    "anonymous: authentication is off, or no user or certificate was given"
-                })
-            }
-        }
-    }
 }

@@ -1,0 +1,56 @@
+//! Changes to one instance, which `drain`, `undrain`, `maintenance` and `deregister` share.
+
+use tenure_client::proto::tenure::v1::SetInstanceRequest;
+use tenure_client::proto::tenure::v1::set_instance_request::Change;
+use tenure_client::proto::tenure::v1::set_instance_response::Outcome;
+
+use crate::connection::Endpoints;
+use crate::failure::Failure;
+use crate::output::{print_line, warn};
+
+/// Applies `change` to an instance. `force` overrides the service's minimum of available instances.
+pub async fn update_instance(
+    endpoints: &Endpoints,
+    service: String,
+    id: String,
+    change: Change,
+    force: bool,
+) -> Result<(), Failure> {
+    let instance = format!("{id} of {service}");
+    let not_found = not_found(&service, &id);
+    let is_drain = matches!(change, Change::Drain(_));
+    let resumes_traffic = matches!(change, Change::Undrain(_) | Change::Maintenance(false));
+    let request = SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 };
+    let response = endpoints.client()?.admin().set_instance(request).await?;
+
+    match response.outcome() {
+        Outcome::Set | Outcome::Unspecified => {
+            let updated = response.instance.unwrap_or_default();
+            let has_persistent_drain = updated.drain.as_ref().is_some_and(|drain| drain.persistent);
+            if is_drain && !has_persistent_drain {
+                warn(
+                    "a member runs an earlier version, so the drain ends when the instance restarts; \
+                     upgrade all members",
+                );
+            }
+            if resumes_traffic && !updated.routable {
+                warn(&format!("{instance} still receives no traffic; `tenure why SERVICE` gives the reason"));
+            }
+            print_line("done")
+        }
+        Outcome::NotRegistered => Err(Failure::failed(not_found)),
+        Outcome::MinAvailable => {
+            let remaining = response.routable;
+            Err(Failure::failed(format!(
+                "only {remaining} routable instances would remain; use --force to proceed anyway"
+            )))
+        }
+        Outcome::Changed => {
+            Err(Failure::failed(format!("instance {instance} was modified concurrently; retry")))
+        }
+    }
+}
+
+pub fn not_found(service: &str, id: &str) -> String {
+    format!("instance {id} of {service} not found; `tenure show {service}` lists the instances")
+}
