@@ -2,82 +2,26 @@
 //! exit code. Subcommands use the same API as any other client of the cluster.
 //!
 //! ```text
-//! get keys undo txn lease watch render   keys, leases, watches and templates
-//! lock elect register                    run a command under a grant or a registration
-//! child signals                          start, supervise and stop that command
-//! once runnable jobs                     start it once per period, and report its latest run
-//! ls show why intervene policy project   inspect and administer locks, elections and services
-//! member endpoint maintain cluster ui    manage the cluster
-//! doctor log                             diagnose problems
-//! snapshot migrate                       backup, restore and migration from etcd
-//! user role secure                       authentication, RBAC and certificates
-//! endpoints certificates login           connection settings
-//! handshake                              the cause of TLS failures
-//! arguments help advice reference        parsing, help, tips and docs/cli.md
-//! output progress duration failure       output formats, errors and exit codes
+//! commands     the subcommands, grouped as in `tenure --help`
+//! child        starts, supervises and stops the command of `lock`, `sem`, `elect` and `register`
+//! connection   endpoints, certificates and credentials; why no member responds
+//! arguments    parsing, help, tips and docs/cli.md
+//! output       text, JSON, warnings and progress bars
+//! failure      errors and exit codes
+//! duration     durations as people write them
+//! labels       how processes describe themselves to other clients
+//! signals      signals from a terminal or a service manager
 //! ```
 
-mod alarm;
 mod arguments;
-mod auth;
-mod authors;
-mod break_lock;
-mod check;
 mod child;
-mod cluster;
-mod compact;
+mod commands;
 mod connection;
-mod defrag;
-mod del;
-mod denials;
-mod deregister;
-mod doctor;
-mod drain;
 mod duration;
-mod elect;
-mod endpoint;
 mod failure;
-mod get;
-mod grant;
-mod history;
-mod instance;
-mod keys;
-mod kill;
 mod labels;
-mod lease;
-mod lock;
-mod log;
-mod ls;
-mod maintenance;
-mod member;
-mod migrate;
-mod move_leader;
-mod once;
 mod output;
-mod policy;
-mod project;
-mod put;
-mod queue;
-mod register;
-mod render;
-mod revocation;
-mod role;
-mod secure;
-mod sem;
-mod show;
 mod signals;
-mod snapshot;
-mod text_file;
-mod transfer;
-mod txn;
-mod ui;
-mod undo;
-mod undrain;
-mod user;
-mod wait_progress;
-mod watch;
-mod whoami;
-mod why;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -88,6 +32,15 @@ use clap_complete::Shell;
 
 use crate::arguments::help;
 use crate::child::{exec, supervisor};
+use crate::commands::backup::{migrate, snapshot};
+use crate::commands::cluster::{alarm, compact, defrag, endpoint, local_cluster, member, move_leader};
+use crate::commands::diagnosis::{doctor, log};
+use crate::commands::elections::{elect, history, transfer};
+use crate::commands::inspection::{ls, policy, show, ui, watch, why};
+use crate::commands::keys::{del, get, lease, put, render, txn, undo};
+use crate::commands::locks::{break_lock, kill, lock, queue, sem};
+use crate::commands::registry::{deregister, drain, maintenance, project, register, undrain};
+use crate::commands::security::{auth, grant, role, secure, user, whoami};
 use crate::failure::Failure;
 
 const AFTER_HELP: &str = "\
@@ -227,7 +180,7 @@ enum PublicCommand {
     /// Generate certificates and configuration for a cluster with mTLS
     Secure(secure::Secure),
     /// Run a local test cluster until Ctrl-C
-    Cluster(cluster::Cluster),
+    Cluster(local_cluster::Cluster),
     /// Print a shell completion script
     Completion {
         /// Shell to generate the script for

@@ -12,7 +12,7 @@ mod output {
     pub mod progress;
 }
 
-#[path = "../../../clients/cli/src/migrate"]
+#[path = "../../../clients/cli/src/commands/backup/migrate"]
 mod migrate {
     mod bolt;
     pub mod etcd_file;

@@ -2,9 +2,9 @@
 
 #![no_main]
 
-#[path = "../../../clients/cli/src/txn/grammar.rs"]
+#[path = "../../../clients/cli/src/commands/keys/txn/grammar.rs"]
 mod grammar;
-#[path = "../../../clients/cli/src/txn/quotes.rs"]
+#[path = "../../../clients/cli/src/commands/keys/txn/quotes.rs"]
 mod quotes;
 
 /// A substitute for the command line's module.
@@ -26,7 +26,7 @@ use tenure_client::when::{self, Is};
 use tenure_fuzz::{test_literals, within_memory, write_seeds};
 
 libfuzzer_sys::fuzz_target!(
-    init: write_seeds(test_literals(include_str!("../../../clients/cli/src/txn/grammar.rs"))),
+    init: write_seeds(test_literals(include_str!("../../../clients/cli/src/commands/keys/txn/grammar.rs"))),
     |input: &[u8]| check(input)
 );
 

@@ -76,7 +76,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             "server/sim/",
             "clients/cli/src/main.rs",
             // Templates are rendered on a blocking thread, where their functions wait for the cluster.
-            "clients/cli/src/render/template.rs",
+            "clients/cli/src/commands/keys/render/template.rs",
             "bench/",
         ],
         advice: "do not block a runtime thread; use `simulation::blocking` or a thread of a lower layer",

@@ -1,0 +1,14 @@
+//! The subcommands, with one folder per heading of `tenure --help` and one file per subcommand. A
+//! file has the name of its subcommand, except `break_lock.rs` for `break` and `local_cluster.rs`
+//! for `cluster`.
+
+pub mod backup;
+pub mod cluster;
+pub mod diagnosis;
+pub mod elections;
+pub mod inspection;
+pub mod keys;
+pub mod locks;
+pub mod registry;
+mod revocation;
+pub mod security;

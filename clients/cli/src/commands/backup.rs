@@ -1,0 +1,4 @@
+//! Subcommands for backup and migration.
+
+pub mod migrate;
+pub mod snapshot;

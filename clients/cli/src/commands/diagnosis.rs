@@ -1,0 +1,4 @@
+//! Subcommands for diagnosis.
+
+pub mod doctor;
+pub mod log;

@@ -1,0 +1,5 @@
+//! Subcommands for elections.
+
+pub mod elect;
+pub mod history;
+pub mod transfer;

@@ -1,0 +1,108 @@
+//! The subcommand `transfer`, which hands the leadership of an election to another candidate.
+
+use std::time::Duration;
+
+use clap::Args;
+use tenure_client::proto::tenure::v1::transfer_event::{Phase, Reason};
+use tenure_client::proto::tenure::v1::{ElectionTerm, TransferRequest};
+use tenure_client::whole_seconds;
+
+use crate::commands::inspection::show;
+use crate::commands::revocation::announce_confirmation_wait;
+use crate::connection::Endpoints;
+use crate::failure::Failure;
+use crate::output::print_line;
+use crate::{duration, labels};
+
+const EXAMPLES: &str = "\
+Requests a handover from the leader. The old term ends and the new one starts in the same revision.
+A leader that misses the deadline keeps its leadership, unless --force is set: it is then deposed,
+and the successor waits for the deposed leader to stop, for at most one session TTL.
+
+Examples:
+  tenure transfer db/main --to n2
+  tenure transfer db/main --to n2 --deadline 60s --force";
+
+#[derive(Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Transfer {
+    /// Name of the election
+    name: String,
+    /// ID of the candidate that should become the leader
+    #[arg(long, value_name = "ID")]
+    to: String,
+    /// Time limit for the handover
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::parse)]
+    deadline: Duration,
+    /// Depose the leader if it misses the deadline
+    #[arg(long)]
+    force: bool,
+    /// Start the successor at the deadline, without waiting for the deposed leader to stop or for
+    /// the lock delay
+    #[arg(long, requires = "force")]
+    skip_delay: bool,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+impl Transfer {
+    /// Requests a leadership transfer and prints its progress until it completes or is aborted.
+    pub async fn run(self) -> Result<(), Failure> {
+        let client = self.endpoints.client()?;
+
+        // The transfer ID must be unique, so it combines the host name, the process ID and the
+        // current leader's fencing token.
+        let ElectionTerm { token, leader, .. } =
+            show::inspect_election(&client, &self.name).await?.term.unwrap_or_default();
+        let request = TransferRequest {
+            name: self.name.clone(),
+            transfer_id: format!("{}:{}:{token}", labels::hostname(), std::process::id()),
+            to_candidate_id: self.to.clone(),
+            deadline_s: whole_seconds(self.deadline).max(1),
+            force: self.force,
+            skip_delay: self.skip_delay,
+            requested_by: labels::operator(),
+            ..TransferRequest::default()
+        };
+
+        let mut events = client.admin().transfer(request);
+        loop {
+            let event = events.next().await?;
+            match event.phase() {
+                Phase::Requested => print_line("requested a handover from the leader")?,
+                Phase::Vacant => {
+                    print_line("the leader's term has ended; waiting for the successor")?;
+                    // Only a leader with an acquisition ID confirms that it has stopped.
+                    if let Some(leader) = &leader
+                        && leader.acquisition_id != 0
+                        && !self.skip_delay
+                    {
+                        announce_confirmation_wait(&client, leader.session_id).await;
+                    }
+                }
+                Phase::Committed => return print_line(&format!("{} leads, epoch {}", self.to, event.epoch)),
+                Phase::Forced => {
+                    return print_line(&format!(
+                        "{} leads, epoch {}, after the old leader was deposed or lost",
+                        self.to, event.epoch
+                    ));
+                }
+                Phase::Aborted => return Err(Failure::failed(abort_message(event.reason(), &self.to))),
+                Phase::Progress | Phase::Unspecified => {}
+            }
+        }
+    }
+}
+
+fn abort_message(reason: Reason, to: &str) -> String {
+    match reason {
+        Reason::Deadline => {
+            "the leader did not hand over before the deadline; use --force to depose it".to_owned()
+        }
+        Reason::TargetGone => format!("{to} is not an eligible candidate"),
+        Reason::Superseded => "another candidate was elected during the transfer".to_owned(),
+        Reason::Busy => "another transfer is in progress".to_owned(),
+        Reason::NoLeader => "the election has no leader".to_owned(),
+        Reason::None => "the transfer was aborted".to_owned(),
+    }
+}

@@ -1,0 +1,9 @@
+//! Subcommands for inspection and policies, which cover locks, elections and services alike.
+
+mod denials;
+pub mod ls;
+pub mod policy;
+pub mod show;
+pub mod ui;
+pub mod watch;
+pub mod why;

@@ -1,0 +1,258 @@
+//! The subcommand `show`, which prints one lock, election or service in full.
+
+use clap::Args;
+use serde_json::{Value, json};
+use tenure_client::Client;
+use tenure_client::proto::tenure::v1::*;
+
+use super::denials::Denials;
+use super::ls::{holder_json, leader_id, leader_value, lock_json, term_json};
+use super::why;
+use crate::connection::Endpoints;
+use crate::failure::Failure;
+use crate::output::jobs::LastRun;
+use crate::output::{self, Format, escape, instances, print_json, print_line};
+use crate::{duration, labels};
+
+const SHOW: &str = "\
+Shows every lock, election and service with this name. For the lock of a job that runs with
+--once-per, also shows when and where the job last ran, and its result.
+
+Examples:
+  tenure show jobs/nightly
+  tenure show web -o json | jq .service";
+
+#[derive(Args)]
+#[command(after_help = SHOW)]
+pub struct Show {
+    /// The name of a lock, an election or a service
+    name: String,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Format::Table)]
+    output: Format,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+/// The description of one lock, election or service, in both output formats.
+struct Section {
+    kind: &'static str,
+    text: String,
+    json: Value,
+}
+
+impl Show {
+    /// Prints the lock, the election and the service with this name. Fails if none of them is
+    /// visible to this user.
+    pub async fn run(self) -> Result<(), Failure> {
+        let client = self.endpoints.client()?;
+        let mut denials = Denials::default();
+        let reads = [
+            ("lock", denials.permit("lock", describe_lock(&client, &self.name).await)?),
+            ("election", denials.permit("election", describe_election(&client, &self.name).await)?),
+            ("service", denials.permit("service", instances::describe(&client, &self.name).await)?),
+        ];
+
+        // Omit the kinds that this user may not read, and those of which nothing has this name.
+        let mut sections = Vec::new();
+        for (kind, description) in reads {
+            if let Some((text, json)) = description.flatten() {
+                sections.push(Section { kind, text, json });
+            }
+        }
+
+        let denied_kinds = denials.finish()?;
+        if sections.is_empty() {
+            let note = match denied_kinds {
+                Some(kinds) => format!(" is visible; this user may not read the {kinds} of that name"),
+                None => String::new(),
+            };
+            return Err(Failure::failed(format!("no lock, election or service named {}{note}", self.name)));
+        }
+
+        match self.output {
+            Format::Json => {
+                let object: serde_json::Map<String, Value> =
+                    sections.into_iter().map(|section| (section.kind.to_owned(), section.json)).collect();
+                print_json(&Value::Object(object))
+            }
+            Format::Table => {
+                let texts: Vec<String> = sections.into_iter().map(|section| section.text).collect();
+                print_line(&texts.join("\n\n"))
+            }
+        }
+    }
+}
+
+/// Returns the lock as text and JSON, or `None` if it has no holder, no waiter, no delay and no
+/// recorded run.
+async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
+    let state = inspect_lock(client, name).await?;
+    let last_run = LastRun::read(client, name).await?;
+    let summary = LockSummary { name: name.to_owned(), ..state.lock.clone().unwrap_or_default() };
+    let is_free = state.holders.is_empty()
+        && state.waiters.is_empty()
+        && summary.delay.is_none()
+        && summary.revoked.is_empty();
+    if is_free && last_run.is_none() {
+        return Ok(None);
+    }
+
+    let mut text = format!("lock {}\n", escape(name));
+    text.push_str(&if is_free { "free".to_owned() } else { lock_text(&state, &summary) });
+    let mut json = lock_json(&summary);
+    json["holders"] = state.holders.iter().map(holder_json).collect();
+    json["waiters"] = queue_json(&state.waiters);
+
+    if let Some(last_run) = last_run {
+        text.push_str(&format!("\n\n{}", last_run.text()));
+        json["lastRun"] = last_run.json();
+    }
+    Ok(Some((text, json)))
+}
+
+/// Formats the delay, the holders and the queue of a lock that is not free.
+fn lock_text(state: &InspectLockResponse, summary: &LockSummary) -> String {
+    let holders = state.holders.iter().map(|holder| {
+        let holder_name = labels::display_name(&holder.labels, &holder.owner_id);
+        let token = holder.token.to_string();
+        let since = duration::format_age(holder.since_unix_ms);
+        vec![
+            holder_name,
+            format!("{:x}", holder.session_id),
+            token,
+            since,
+            duration::format_seconds(holder.remaining_s),
+        ]
+    });
+
+    let mut text = String::new();
+    if let Some(delay) = &summary.delay {
+        let remaining = duration::format_seconds(delay.remaining_s);
+        text.push_str(&format!(
+            "delayed for {remaining} because holder {} was lost\n",
+            escape(&delay.lost_owner_id)
+        ));
+    }
+    for holder in &summary.revoked {
+        text.push_str(&format!("{}\n", escape(&why::describe_revoked(holder))));
+    }
+    text.push_str(&output::format_table(
+        &["HOLDER", "SESSION", "TOKEN", "HELD", "LEASE-LEFT"],
+        holders.collect(),
+    ));
+    if !state.waiters.is_empty() {
+        text.push_str("\n\n");
+        text.push_str(&queue_table(&state.waiters));
+    }
+    text
+}
+
+pub async fn inspect_lock(client: &Client, name: &str) -> Result<InspectLockResponse, Failure> {
+    let request = InspectLockRequest { name: name.to_owned(), limit: 1_000 };
+    Ok(client.admin().inspect_lock(request).await?)
+}
+
+pub fn queue_table(waiters: &[LockWaiter]) -> String {
+    let rows = waiters.iter().enumerate().map(|(position, waiter)| {
+        let requested = waiter.locks.iter().map(|spec| match spec.mode() {
+            LockMode::Exclusive => spec.name.clone(),
+            LockMode::Shared => format!("{} (shared)", spec.name),
+            LockMode::Permits => format!("{} ({} permits)", spec.name, spec.permits.max(1)),
+        });
+        vec![
+            (position + 1).to_string(),
+            labels::display_name(&waiter.labels, &waiter.owner_id),
+            duration::format_age(waiter.since_unix_ms),
+            requested.collect::<Vec<_>>().join(", "),
+        ]
+    });
+    output::format_table(&["POSITION", "WAITER", "WAITED", "REQUESTED"], rows.collect())
+}
+
+pub fn queue_json(waiters: &[LockWaiter]) -> Value {
+    let to_json = |waiter: &LockWaiter| {
+        json!({
+            "session": format!("{:x}", waiter.session_id),
+            "owner": waiter.owner_id,
+            "labels": waiter.labels,
+            "sinceUnixMs": waiter.since_unix_ms,
+        })
+    };
+    waiters.iter().map(to_json).collect()
+}
+
+/// Returns the election as text and JSON, or `None` if it has never had a leader and has no
+/// candidates.
+async fn describe_election(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
+    let state = inspect_election(client, name).await?;
+    if state.term.is_none() && state.candidates.is_empty() {
+        return Ok(None);
+    }
+
+    let mut text = leadership_text(name, &state);
+    if !state.candidates.is_empty() {
+        text.push_str("\n\n");
+        text.push_str(&candidate_table(&state.candidates));
+    }
+
+    let json = json!({
+        "vacant": state.vacant,
+        "pause": state.pause().as_str_name(),
+        "term": state.term.as_ref().map(term_json),
+        "candidates": state.candidates.iter().map(|candidate| candidate.id.clone()).collect::<Vec<_>>(),
+        "handoverTo": state.handover.as_ref().map(|handover| handover.to_candidate_id.clone()),
+    });
+    Ok(Some((text, json)))
+}
+
+/// Formats the heading, the leader or the reason for the vacancy, and any requested handover.
+fn leadership_text(name: &str, state: &ElectionLeaderResponse) -> String {
+    let mut text = format!("election {}\n", escape(name));
+    match state.term.as_ref().filter(|_| !state.vacant) {
+        Some(term) => text.push_str(&format!(
+            "led by {} ({}), epoch {}, token {}",
+            escape(&leader_id(term)),
+            escape(&leader_value(term)),
+            term.epoch,
+            term.token
+        )),
+        None => text.push_str(&format!("vacant: {}", state.pause().as_str_name().to_lowercase())),
+    }
+    if let Some(process) = leader_process(state) {
+        let role = if state.vacant { "waiting for the revoked leader, process" } else { "process" };
+        text.push_str(&format!("\n{role} {}", escape(&process)));
+    }
+    if let Some(handover) = &state.handover {
+        text.push_str(&format!("\nhandover to {} requested", escape(&handover.to_candidate_id)));
+    }
+    text
+}
+
+/// Formats the waiting candidates as a table.
+fn candidate_table(candidates: &[Candidate]) -> String {
+    let rows = candidates.iter().map(|candidate| {
+        let eligible = if candidate.ineligible { "no" } else { "yes" };
+        vec![
+            candidate.id.clone(),
+            candidate.priority.to_string(),
+            candidate.rank.to_string(),
+            eligible.into(),
+            candidate.value.clone(),
+        ]
+    });
+    output::format_table(&["CANDIDATE", "PRIORITY", "RANK", "ELIGIBLE", "VALUE"], rows.collect())
+}
+
+pub async fn inspect_election(client: &Client, name: &str) -> Result<ElectionLeaderResponse, Failure> {
+    Ok(client.admin().election(ElectionLeaderRequest { name: name.to_owned(), detail: true }).await?)
+}
+
+/// Returns the leader's `host:pid`, if its labels provide them. A revoked leader counts for as long
+/// as the election waits for it to stop.
+pub fn leader_process(state: &ElectionLeaderResponse) -> Option<String> {
+    let may_be_running = !state.vacant || state.pause() == election_leader_response::Pause::Revocation;
+    let leader = state.term.as_ref()?.leader.as_ref()?;
+    (may_be_running && leader.labels.contains_key("pid"))
+        .then(|| labels::display_name(&leader.labels, &leader.id))
+}

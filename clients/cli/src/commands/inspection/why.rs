@@ -1,0 +1,212 @@
+//! The subcommand `why`, which explains in one paragraph why a lock is not free, who leads an
+//! election, or why instances of a service receive no traffic.
+
+use clap::Args;
+use tenure_client::proto::tenure::v1::election_leader_response::Pause;
+use tenure_client::proto::tenure::v1::{
+    ElectionLeaderResponse, InspectLockResponse, LockHolder, LockMode, LockSummary, LockWaiter,
+};
+
+use super::denials::Denials;
+use super::ls::{leader_id, leader_value};
+use super::show::{inspect_election, inspect_lock, leader_process};
+use crate::connection::Endpoints;
+use crate::failure::Failure;
+use crate::output::{escape, instances, print_line};
+use crate::{duration, labels};
+
+const EXAMPLES: &str = "\
+Examples:
+  tenure why jobs/nightly";
+
+/// Maximum number of holders that the paragraph names; there may be more.
+const LISTED_HOLDERS_MAX: usize = 3;
+
+#[derive(Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Why {
+    /// Name of a lock, an election or a service
+    name: String,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+impl Why {
+    /// Prints one paragraph each for the election, the service and the lock with this name. Omits
+    /// those that this user may not read.
+    pub async fn run(self) -> Result<(), Failure> {
+        let client = self.endpoints.client()?;
+        let mut denials = Denials::default();
+        let lock = denials.permit("lock", inspect_lock(&client, &self.name).await)?;
+        let election = denials.permit("election", inspect_election(&client, &self.name).await)?;
+        denials.finish()?;
+
+        let mut paragraphs = Vec::new();
+        // An unused election is mentioned only if the user may not read the lock of that name.
+        if let Some(election) = election
+            && (election.term.is_some() || !election.candidates.is_empty() || lock.is_none())
+        {
+            paragraphs.push(explain_election(&self.name, &election));
+        }
+        match instances::list(&client, &self.name).await {
+            Ok(found) if !found.is_empty() => paragraphs.push(instances::explain(&self.name, &found)),
+            Ok(_) | Err(tenure_client::Error::Refused { code: tonic::Code::PermissionDenied, .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        // If the name is that of an election or a service, a free lock is not mentioned.
+        if let Some(lock) = lock.filter(|lock| paragraphs.is_empty() || is_in_use(lock)) {
+            paragraphs.push(explain_lock(&self.name, &lock));
+        }
+
+        let paragraphs: Vec<String> = paragraphs.iter().map(|text| escape(text)).collect();
+        print_line(&paragraphs.join("\n"))
+    }
+}
+
+fn is_in_use(state: &InspectLockResponse) -> bool {
+    let is_blocked = state.lock.as_ref().is_some_and(|lock| lock.delay.is_some() || !lock.revoked.is_empty());
+    !state.holders.is_empty() || !state.waiters.is_empty() || is_blocked
+}
+
+/// Explains who holds or blocks the lock, and who waits for it.
+fn explain_lock(name: &str, state: &InspectLockResponse) -> String {
+    let summary = state.lock.clone().unwrap_or_default();
+    let mut text = if state.holders.is_empty() {
+        explain_unheld_lock(name, &summary)
+    } else {
+        explain_held_lock(name, &summary, &state.holders)
+    };
+
+    for holder in summary.revoked.iter().take(LISTED_HOLDERS_MAX) {
+        text.push_str(&format!(" {}.", describe_revoked(holder)));
+    }
+    if let Some(request) = state.holders.iter().find_map(|holder| holder.release_requested.as_ref()) {
+        text.push_str(&format!(
+            " {} has requested the release of the lock{}.",
+            request.by,
+            reason_suffix(&request.reason)
+        ));
+    }
+
+    text.push_str(&explain_queue(&state.waiters));
+    text
+}
+
+/// Returns the first sentence for a lock without holders, which may still be blocked.
+fn explain_unheld_lock(name: &str, summary: &LockSummary) -> String {
+    if !summary.revoked.is_empty() {
+        return format!("The lock {name} is not free yet.");
+    }
+    match &summary.delay {
+        Some(delay) => format!(
+            "The lock {name} is in its lock delay, because {} was lost{}; it will be free in {}.",
+            if delay.lost_owner_id.is_empty() { "a holder" } else { &delay.lost_owner_id },
+            reason_suffix(&delay.reason),
+            duration::format_seconds(delay.remaining_s)
+        ),
+        None => format!("The lock {name} is free."),
+    }
+}
+
+/// Returns the first sentence for a held lock. It names at most [`LISTED_HOLDERS_MAX`] holders.
+fn explain_held_lock(name: &str, summary: &LockSummary, holders: &[LockHolder]) -> String {
+    let listed: Vec<String> = holders.iter().take(LISTED_HOLDERS_MAX).map(describe_holder).collect();
+    let unlisted_count = holders.len() - listed.len();
+    let more = if unlisted_count > 0 { format!(", and {unlisted_count} more") } else { String::new() };
+
+    let mode = match summary.mode() {
+        LockMode::Exclusive => "held".to_owned(),
+        LockMode::Shared => "shared".to_owned(),
+        LockMode::Permits => format!("held ({} of {} permits)", summary.permits_used, summary.capacity),
+    };
+    format!("The lock {name} is {mode} by {}{more}.", listed.join("; "))
+}
+
+/// Returns the sentence about a lock's waiters, with a leading space.
+fn explain_queue(waiters: &[LockWaiter]) -> String {
+    let [next, rest @ ..] = waiters else { return " There are no waiters.".to_owned() };
+
+    let client = labels::display_name(&next.labels, &next.owner_id);
+    let age = duration::format_age(next.since_unix_ms);
+    let more = if rest.is_empty() { String::new() } else { format!(", followed by {} more", rest.len()) };
+    format!(" Next is {client}, waiting for {age}{more}.")
+}
+
+fn describe_holder(holder: &LockHolder) -> String {
+    let client = labels::display_name(&holder.labels, &holder.owner_id);
+    let command = holder.labels.get("command").map(|command| format!(" (`{command}`)")).unwrap_or_default();
+    let since = duration::format_age(holder.since_unix_ms);
+    let remaining = duration::format_seconds(holder.remaining_s);
+    format!(
+        "{client}{command} for {since} with token {} (the session expires in {remaining} unless renewed)",
+        holder.token
+    )
+}
+
+/// Explains why successors wait for a revoked holder.
+pub fn describe_revoked(holder: &LockHolder) -> String {
+    let client = labels::display_name(&holder.labels, &holder.owner_id);
+    // A negative remaining time means that it is unknown.
+    let limit = if holder.remaining_s < 0 {
+        "one session TTL".to_owned()
+    } else {
+        duration::format_seconds(holder.remaining_s)
+    };
+    format!(
+        "Token {} of {client} was revoked; successors wait up to {limit} for the holder to stop",
+        holder.token
+    )
+}
+
+fn reason_suffix(reason: &str) -> String {
+    if reason.is_empty() { String::new() } else { format!(" ({reason})") }
+}
+
+/// Explains who leads the election or why it is vacant, and who is next.
+fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
+    let mut text = match state.term.as_ref().filter(|_| !state.vacant) {
+        Some(term) => {
+            let value = leader_value(term);
+            let value = if value.is_empty() { String::new() } else { format!(" ({value})") };
+            format!(
+                "The election {name} is led by {}{value} in epoch {} with token {}.",
+                leader_id(term),
+                term.epoch,
+                term.token
+            )
+        }
+        None => {
+            format!("The election {name} has no leader: {}.", describe_pause(state.pause()))
+        }
+    };
+
+    if let Some(process) = leader_process(state) {
+        text.push_str(&format!(" The leader runs as process {process}."));
+    }
+    if let Some(handover) = &state.handover {
+        text.push_str(&format!(" A handover to {} has been requested.", handover.to_candidate_id));
+    }
+
+    match state.candidates.first() {
+        Some(first) => {
+            let count = state.candidates.len();
+            text.push_str(&format!(" Waiting candidates: {count}; the first in the queue is {}.", first.id));
+        }
+        None => text.push_str(" There are no other candidates."),
+    }
+    text
+}
+
+/// Returns the reason why a vacant election elects no candidate.
+fn describe_pause(pause: Pause) -> &'static str {
+    match pause {
+        Pause::LockDelay => "the last leader was lost, and the lock delay has not expired",
+        Pause::Revocation => {
+            "the last term was revoked; the successor waits until the deposed leader has stopped, \
+             for at most one session TTL"
+        }
+        Pause::Settle => "waiting for higher-priority candidates during the settling period",
+        Pause::NoCandidate => "there is no eligible candidate",
+        Pause::None => "the next leader is being elected",
+    }
+}

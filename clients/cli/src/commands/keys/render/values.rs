@@ -1,0 +1,211 @@
+//! Reads the values that templates use from the cluster.
+
+use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
+use std::sync::Arc;
+
+use minijinja::Value;
+use parking_lot::Mutex;
+use tenure_client::Client;
+use tenure_client::proto::etcdserverpb::ResponseHeader;
+use tenure_client::proto::tenure::v1::service_range::Which;
+use tenure_client::proto::tenure::v1::{
+    ElectionLeaderRequest, Instance, InstanceSelector, ListServicesRequest, LookupRequest, ServiceRange,
+};
+
+use super::raw_text;
+use crate::commands::inspection::ls;
+use crate::failure::Failure;
+
+/// A value that a template uses.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Dependency {
+    Key(Vec<u8>),
+    /// All keys with a prefix.
+    Keys(Vec<u8>),
+    Service(String),
+    /// The names of all services with a prefix.
+    Services(String),
+    Leader(String),
+}
+
+/// The values of one pass. Each is read once. All keys are read at the same revision, so that no
+/// file shows half of a transaction.
+pub struct Values {
+    client: Client,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    known: BTreeMap<Dependency, Value>,
+    /// The revision of the first read, or 0 before it. No value is older.
+    revision: i64,
+    /// The message of a read without a response. Later reads fail at once instead of timing out too.
+    outage: Option<String>,
+}
+
+impl Values {
+    pub fn new(client: Client) -> Arc<Values> {
+        Arc::new(Values { client, state: Mutex::default() })
+    }
+
+    /// Returns the dependencies that were read, and the revision after which they may have changed.
+    pub fn dependencies(&self) -> (Vec<Dependency>, i64) {
+        let state = self.state.lock();
+        (state.known.keys().cloned().collect(), state.revision)
+    }
+
+    /// Returns the value of a dependency, and caches it. A missing key or leader gives an undefined
+    /// value. The first read pins the revision at which later keys are read. After a read without a
+    /// response, further reads fail at once.
+    pub async fn get(&self, dependency: Dependency) -> Result<Value, Failure> {
+        let pinned_revision = {
+            let state = self.state.lock();
+            if let Some(value) = state.known.get(&dependency) {
+                return Ok(value.clone());
+            }
+            if let Some(message) = &state.outage {
+                return Err(Failure::unreachable(message));
+            }
+            state.revision
+        };
+
+        let result = self.read(&dependency, pinned_revision).await;
+
+        let mut state = self.state.lock();
+        let (value, revision) = result.inspect_err(|failure| {
+            state.outage = failure.had_no_response().then(|| failure.to_string());
+        })?;
+        // Revision 0 means that no read has pinned a revision yet.
+        if state.revision == 0 {
+            state.revision = revision;
+        }
+        state.known.insert(dependency, value.clone());
+        Ok(value)
+    }
+
+    /// Reads a dependency, keys as of `revision`. Returns its value and the cluster's revision.
+    async fn read(&self, dependency: &Dependency, revision: i64) -> Result<(Value, i64), Failure> {
+        match dependency {
+            Dependency::Key(key) => {
+                let response = self.client.kv().get(key).revision(revision).await?;
+                let value = response.first().map(|pair| raw_text::from_bytes(&pair.value));
+                Ok((value.map_or(Value::UNDEFINED, Value::from), response.revision))
+            }
+            Dependency::Keys(prefix) => {
+                let response = self.client.kv().get(prefix).prefix().revision(revision).await?;
+                let pairs = response.pairs.iter().map(|pair| {
+                    (raw_text::from_bytes(&pair.key[prefix.len()..]), raw_text::from_bytes(&pair.value))
+                });
+                Ok((pairs.collect::<BTreeMap<_, _>>().into(), response.revision))
+            }
+            Dependency::Service(name) => self.read_instances(name).await,
+            Dependency::Services(prefix) => self.read_service_names(prefix).await,
+            Dependency::Leader(name) => {
+                let request = ElectionLeaderRequest { name: name.clone(), detail: false };
+                let response = self.client.admin().election(request).await?;
+                let term = response.term.filter(|_| !response.vacant);
+                let value = term.map_or(Value::UNDEFINED, |term| ls::leader_value(&term).into());
+                Ok((value, revision_of(response.header)))
+            }
+        }
+    }
+
+    /// Reads the routable instances, ordered by id. The revision is that of the first page.
+    async fn read_instances(&self, service: &str) -> Result<(Value, i64), Failure> {
+        let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
+        let selector = Some(InstanceSelector { routable: true, ..InstanceSelector::default() });
+        let mut request = LookupRequest { services, selector, ..LookupRequest::default() };
+        let mut instances = Vec::new();
+        let mut first_revision = None;
+
+        loop {
+            let page = self.client.admin().lookup(request.clone()).await?;
+            let revision = *first_revision.get_or_insert(revision_of(page.header));
+            instances.extend(page.instances.iter().map(instance_value));
+            request.after = page.next;
+            if request.after.is_none() {
+                return Ok((instances.into(), revision));
+            }
+        }
+    }
+
+    /// Reads the names of the services, in order. The revision is that of the first page.
+    async fn read_service_names(&self, prefix: &str) -> Result<(Value, i64), Failure> {
+        let mut request = ListServicesRequest { prefix: prefix.to_owned(), ..ListServicesRequest::default() };
+        let mut names = Vec::new();
+        let mut first_revision = None;
+
+        loop {
+            let page = self.client.admin().list_services(request.clone()).await?;
+            let revision = *first_revision.get_or_insert(revision_of(page.header));
+            names.extend(page.services.into_iter().map(|service| service.name));
+            match names.last() {
+                Some(last) if page.more => request.after.clone_from(last),
+                _ => return Ok((names.into(), revision)),
+            }
+        }
+    }
+}
+
+fn revision_of(header: Option<ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}
+
+/// Converts an instance to a template value. `address`, `host` and `port` are those of its first
+/// endpoint.
+fn instance_value(instance: &Instance) -> Value {
+    let registration = instance.registration.clone().unwrap_or_default();
+    let endpoints = registration.endpoints.iter().map(|endpoint| {
+        Value::from(BTreeMap::<&str, Value>::from([
+            ("name", endpoint.name.as_str().into()),
+            ("address", address(&endpoint.host, endpoint.port).into()),
+            ("host", endpoint.host.as_str().into()),
+            ("protocol", endpoint.protocol.as_str().into()),
+            ("port", endpoint.port.into()),
+        ]))
+    });
+    let endpoints: Vec<Value> = endpoints.collect();
+    let first = registration.endpoints.first().cloned().unwrap_or_default();
+
+    Value::from(BTreeMap::<&str, Value>::from([
+        ("id", registration.id.into()),
+        ("address", address(&first.host, first.port).into()),
+        ("host", first.host.into()),
+        ("port", first.port.into()),
+        ("endpoints", endpoints.into()),
+        ("zone", registration.zone.into()),
+        ("version", registration.version.into()),
+        ("weight", instance.weight.into()),
+        ("labels", registration.labels.into()),
+    ]))
+}
+
+/// Returns `HOST:PORT`, with brackets for IPv6. Returns an empty string without a valid host and
+/// port, so that a registration cannot inject directives into a configuration file.
+fn address(host: &str, port: u32) -> String {
+    let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let is_name_or_ipv4 =
+        !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+
+    match (unbracketed.parse::<Ipv6Addr>(), port) {
+        (Ok(ipv6), 1..=65_535) => format!("[{ipv6}]:{port}"),
+        (Err(_), 1..=65_535) if is_name_or_ipv4 => format!("{host}:{port}"),
+        _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_brackets_ipv6_and_is_empty_for_invalid_endpoints() {
+        assert_eq!(address("web-1.example", 80), "web-1.example:80");
+        assert_eq!(address("::1", 80), "[::1]:80");
+        assert_eq!(address("[::1]", 80), "[::1]:80");
+        assert_eq!(address("a; include /etc/x", 80), "");
+        assert_eq!(address("10.0.0.1", 0), "");
+    }
+}

@@ -1,0 +1,278 @@
+//! The subcommand `lock`, which runs a command while holding a lock. `sem` acquires its permits in
+//! the same way.
+
+pub mod once;
+mod wait_progress;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::Args;
+use rustix::process::Signal;
+use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, Session, Start, State};
+
+use self::once::OnceArgs;
+use crate::child::{Job, Running, environment, outer_sessions, runnable, wait_for_loss};
+use crate::connection::Endpoints;
+use crate::failure::Failure;
+use crate::output::{jobs, warn};
+use crate::{duration, labels, signals};
+
+const EXAMPLES: &str = "\
+The command receives these environment variables: TENURE_TOKEN (the fencing token, which increases
+with each holder), TENURE_GUARD (for `tenure put --guard` and the tenure-guard metadata),
+TENURE_SESSION, TENURE_NAME and TENURE_ENDPOINTS. If the lock is lost, the command receives SIGTERM
+and is then killed with all its descendants before another client can acquire the lock. It is also
+killed if `tenure` dies.
+
+A lock only prevents overlap: if cron starts a short job on three hosts, it runs three times. With
+--once-per, the first host records the start of the period (the slot, in TENURE_SLOT as Unix
+seconds) in the key once/NAME, and the others exit with 0. Days start at midnight UTC and weeks on
+Thursday; use --slot for local days and for months. The wait for the lock ends with the period, and
+lasts at least 3s, also with --try. `tenure show NAME` prints the latest run, and `tenure del
+once/NAME` resets the job.
+
+Locks are not reentrant. A nested `tenure lock` or `tenure elect` that would wait for its own caller
+fails with 77, or with 75 if --wait is set. Callers are identified by TENURE_OUTER_SESSIONS; unset
+it for a background process that should wait.
+
+After the command exits, its background processes get a short grace period and are then stopped; see
+--keep-background.
+
+Exit codes: that of the command; 75 another client holds the lock, or a signal interrupted the wait;
+76 the lock was lost while the command ran; 77 the cluster is unreachable, has no leader or rejected
+the request; 126 the command is not executable; 127 it was not found. With 75, 77, 126 and 127 the
+command was not run.
+
+Examples:
+  tenure lock jobs/nightly --once-per 1d --quiet -- ./nightly.sh
+  tenure lock jobs/invoices --slot $(date -u +%Y-%m-01) --retry -- ./invoices.sh
+  tenure lock cache/refresh --try -- ./refresh.sh || [ $? = 75 ]
+  tenure lock db/schema --wait 10m --ttl 30s -- ./migrate.sh
+  tenure lock catalogue --shared -- ./read-only-report.sh";
+
+/// The consequence of a failed release.
+const UNRELEASED: &str = "the lock will be released when its session expires";
+
+/// Options for acquiring a lock.
+#[derive(Args)]
+pub struct AcquireArgs {
+    /// Fail immediately if the lock is not available
+    #[arg(long, conflicts_with = "wait")]
+    r#try: bool,
+    /// Maximum time to wait [default: unlimited, or until the period of a job ends]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    wait: Option<Duration>,
+    /// Session TTL: the failover delay if this machine dies; shorter network outages are tolerated
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse_ttl)]
+    ttl: Duration,
+    /// Keep the lock unavailable for this long if it is lost, so that in-flight requests can finish
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    delay: Option<Duration>,
+    /// Do not stop the background processes of CMD, such as daemons, when it exits
+    #[arg(long)]
+    keep_background: bool,
+    #[command(flatten)]
+    endpoints: Endpoints,
+    /// Command to run while the lock is held
+    #[arg(last = true, required = true, value_name = "CMD")]
+    command: Vec<OsString>,
+}
+
+#[derive(Args)]
+#[command(after_help = EXAMPLES)]
+pub struct LockCommand {
+    /// Name of the lock
+    name: String,
+    /// Acquire the lock in shared mode
+    #[arg(long)]
+    shared: bool,
+    #[command(flatten)]
+    once: OnceArgs,
+    #[command(flatten)]
+    args: AcquireArgs,
+}
+
+impl LockCommand {
+    pub async fn run(self) -> Result<u8, Failure> {
+        let shared = self.shared;
+        self.args.run(&self.name, &self.once, |lock| if shared { lock.shared() } else { lock }).await
+    }
+}
+
+impl AcquireArgs {
+    /// Runs the command under the lock and returns its exit code. `configure` sets the lock mode.
+    pub async fn run(
+        self,
+        name: &str,
+        once: &OnceArgs,
+        configure: impl Fn(Lock) -> Lock,
+    ) -> Result<u8, Failure> {
+        // Take the slot first, because connecting may last into the next period.
+        let slot = once.current_slot();
+        if slot.is_some() {
+            runnable::check(&self.command[0])?;
+        }
+
+        let client = self.endpoints.client().map_err(Failure::before_command)?;
+        let labels = labels::labels(&self.command);
+        let session = open_session(&client, self.ttl, labels.clone(), name).await?;
+
+        let mut lock = configure(client.lock(name)).session(&session).nested_in(outer_sessions());
+        for (key, value) in labels {
+            lock = lock.label(key, value);
+        }
+        if let Some(delay) = self.delay {
+            lock = lock.delay(delay);
+        }
+
+        let result = match slot {
+            Some(slot) => self.run_once(name, &lock, &session, once, slot).await,
+            None => self.run_locked(name, &lock, &session).await,
+        };
+        close_session(&session).await;
+        result
+    }
+
+    /// Returns the time limit that `--try` or `--wait` sets.
+    fn wait_limit(&self) -> Option<Duration> {
+        if self.r#try { Some(Duration::ZERO) } else { self.wait }
+    }
+
+    /// Acquires the lock, runs the command and releases the lock.
+    async fn run_locked(&self, name: &str, lock: &Lock, session: &Session) -> Result<u8, Failure> {
+        let acquisition = async {
+            match self.wait_limit() {
+                Some(wait) => lock.acquire_within(wait).await,
+                None => lock.acquire().await.map(Some),
+            }
+        };
+        let grant = self.wait_for(acquisition, name, session).await?;
+        let grant = grant.ok_or_else(|| Failure::not_acquired(busy_message(name)))?;
+
+        let result = self.run_command(&grant, None).await;
+        release_or_warn(grant.release(), UNRELEASED).await;
+        result
+    }
+
+    /// Runs the command under the lock and records its result, unless `slot` was already started.
+    /// Returns the command's exit code, or 0 if the slot is skipped.
+    async fn run_once(
+        &self,
+        name: &str,
+        lock: &Lock,
+        session: &Session,
+        once: &OnceArgs,
+        slot: i64,
+    ) -> Result<u8, Failure> {
+        let job = once.prepare(lock.clone(), slot, self.wait_limit());
+        let started = match self.wait_for(job.start(), name, session).await? {
+            Start::Started(started) => started,
+            Start::Skipped(run) => {
+                once.report_skip(lock, name, slot, &run).await;
+                return Ok(0);
+            }
+            Start::Busy => {
+                let text = format!("slot {} was not run: {}", jobs::format_slot(slot), busy_message(name));
+                return Err(Failure::not_acquired(text));
+            }
+        };
+
+        let result = self.run_command(&started, Some(slot)).await;
+        once::record_result(&started, &result).await;
+        release_or_warn(started.release(), UNRELEASED).await;
+        result
+    }
+
+    /// Waits for an acquisition or a signal, and displays the queue position meanwhile.
+    async fn wait_for<T>(
+        &self,
+        acquisition: impl Future<Output = Result<T, tenure_client::Error>>,
+        name: &str,
+        session: &Session,
+    ) -> Result<T, Failure> {
+        let waiting = signals::unless_signalled(async {
+            tokio::select! {
+                acquired = acquisition => acquired,
+                never = wait_progress::show_progress(session.client(), name, session.id()) => match never {},
+            }
+        });
+
+        let result_or_signal = waiting.await.map_err(Failure::before_command)?;
+        let acquired = result_or_signal.map_err(|signal| interrupted(signal, name))?;
+        acquired.map_err(|error| acquire_failure(error, self.wait_limit().is_some()))
+    }
+
+    /// Runs the command and returns its exit code once all its descendants have ended. The caller
+    /// must then release even a lost lock, which tells successors that they need not wait any longer.
+    async fn run_command(&self, grant: &Locked, slot: Option<i64>) -> Result<u8, Failure> {
+        let mut environment = environment(grant, &self.endpoints);
+        environment.extend(slot.map(|slot| ("TENURE_SLOT", slot.to_string())));
+        let running = Running::start(Job {
+            command: self.command.clone(),
+            environment,
+            held: Some(grant.held()),
+            keep_background: self.keep_background,
+        })?;
+
+        let request = async {
+            let request = grant.release_requested().await;
+            format!("{} requested the release of the lock: {}", request.by, request.reason)
+        };
+        running.wait(wait_for_loss(grant), request).await
+    }
+}
+
+fn busy_message(name: &str) -> String {
+    format!("{name} is held by another client; see `tenure why {name}`")
+}
+
+/// Opens a session for the lock or election `name`. Fails if a termination signal arrives first.
+pub async fn open_session(
+    client: &Client,
+    ttl: Duration,
+    labels: BTreeMap<String, String>,
+    name: &str,
+) -> Result<Session, Failure> {
+    let opened = signals::unless_signalled(client.labelled_session(ttl, labels)).await;
+    let opened = opened.map_err(Failure::before_command)?.map_err(|signal| interrupted(signal, name))?;
+    opened.map_err(|error| Failure::from(error).before_command())
+}
+
+/// Converts an acquisition error to a failure. With a time limit, a detected deadlock gets the exit
+/// code of a timeout, because the wait would have timed out.
+pub fn acquire_failure(error: tenure_client::Error, has_time_limit: bool) -> Failure {
+    match error.reason() {
+        DEADLOCK if has_time_limit => Failure::not_acquired(error),
+        _ => Failure::from(error).before_command(),
+    }
+}
+
+fn interrupted(signal: Signal, name: &str) -> Failure {
+    Failure::not_acquired(format!("received {} while waiting for {name}", signals::name(signal)))
+}
+
+/// Closes the session, which also cancels its queued lock requests. If renewal has failed, the
+/// session is left to expire instead, because closing it would skip the lock delay.
+pub async fn close_session(session: &Session) {
+    if session.state() != State::Lost(Loss::NotRenewed) {
+        release_or_warn(session.close(), "the session will expire after its TTL").await;
+    }
+}
+
+/// Waits for `release` or a signal. Prints `consequence` if the release does not complete.
+pub async fn release_or_warn(
+    release: impl Future<Output = Result<(), tenure_client::Error>>,
+    consequence: &str,
+) {
+    match signals::unless_signalled(release).await {
+        Ok(Ok(Ok(()))) => {}
+        Ok(Ok(Err(error))) => warn(&format!("release failed: {error}; {consequence}")),
+        Ok(Err(signal)) => {
+            warn(&format!("release interrupted by {}; {consequence}", signals::name(signal)));
+        }
+        // The signal handlers could not be installed, so no release was attempted.
+        Err(failure) => warn(&format!("{consequence}: {failure}")),
+    }
+}

@@ -1,0 +1,11 @@
+//! Subcommands for the service registry.
+
+pub mod deregister;
+pub mod drain;
+pub mod health_check;
+mod instance;
+pub mod maintenance;
+pub mod project;
+pub mod register;
+mod text_file;
+pub mod undrain;

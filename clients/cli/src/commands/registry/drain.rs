@@ -1,0 +1,51 @@
+//! The subcommand `drain`, which stops routing new traffic to an instance.
+
+use std::time::Duration;
+
+use clap::Args;
+use tenure_client::proto::tenure::v1::set_instance_request::Change;
+use tenure_client::whole_seconds;
+
+use super::instance::update_instance;
+use crate::connection::Endpoints;
+use crate::duration;
+use crate::failure::Failure;
+
+const EXAMPLES: &str = "\
+The instance stays drained after the deadline and after a restart, until `tenure undrain`.
+
+Examples:
+  tenure drain web web-7 --deadline 2m --reason 'new kernel'
+  tenure undrain web web-7";
+
+#[derive(Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Drain {
+    /// Name of the service
+    service: String,
+    /// ID of the instance
+    id: String,
+    /// Grace period for in-flight requests
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration::parse)]
+    deadline: Duration,
+    /// Reason to display with the instance
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    reason: String,
+    /// Drain even if fewer instances would remain than the service's policy requires
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+impl Drain {
+    pub async fn run(self) -> Result<(), Failure> {
+        let drain = tenure_client::proto::tenure::v1::Drain {
+            deadline_s: whole_seconds(self.deadline).max(1),
+            reason: self.reason,
+            persistent: true,
+            ..Default::default()
+        };
+        update_instance(&self.endpoints, self.service, self.id, Change::Drain(drain), self.force).await
+    }
+}

@@ -1,0 +1,165 @@
+//! Reads a list of instances from YAML or JSON. Each entry is turned into flags, so that a file and
+//! a command line accept the same values.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use clap::{Arg, ArgAction, Command, FromArgMatches};
+use tenure_units::yaml::{Content, Node, Pair, SyntaxError, is_null, parse_document};
+
+use super::description::{self, Description, Planned};
+use crate::commands::registry::text_file;
+
+/// Maximum nesting: `services`, the list, an entry, a list or mapping in it, and its values.
+const DEPTH_MAX: usize = 5;
+
+/// Reads and validates all instances. The error names the file and the line.
+pub fn read(path: &Path) -> Result<Vec<Planned>, String> {
+    parse(&text_file::read(path)?)
+        .map_err(|SyntaxError { line, text }| format!("{}:{line}: {text}", path.display()))
+}
+
+fn error_at(line: usize, text: impl Into<String>) -> SyntaxError {
+    SyntaxError { line, text: text.into() }
+}
+
+/// Parses a list of instances, or a single one. Rejects an instance that is listed twice.
+fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {
+    let entries = parse_entries(text)?;
+    let command = description::command();
+    let mut line_by_instance = BTreeMap::new();
+    let mut planned = Vec::new();
+    for entry in entries {
+        let line = entry.line;
+        let plan = parse_entry(&command, entry)?;
+
+        let (service, id) = (&plan.registration.service, &plan.registration.id);
+        if let Some(first) = line_by_instance.insert((service.clone(), id.clone()), line) {
+            return Err(error_at(
+                line,
+                format!("instance {id} of {service} is already listed on line {first}"),
+            ));
+        }
+        planned.push(plan);
+    }
+    Ok(planned)
+}
+
+/// Returns the YAML node of each instance in the document. Fails if there are none.
+fn parse_entries(text: &str) -> Result<Vec<Node>, SyntaxError> {
+    // The list may be nested under a single top-level key, `services`.
+    let root = parse_document(text, DEPTH_MAX)?.map(|root| match root.content {
+        Content::Mapping(mut pairs) if pairs.len() == 1 && pairs[0].key == "services" => {
+            pairs.remove(0).value
+        }
+        content => Node { line: root.line, content },
+    });
+
+    match root {
+        Some(Node { content: Content::List(entries), .. }) if !entries.is_empty() => Ok(entries),
+        // PowerShell's ConvertTo-Json writes a list of one entry as that entry.
+        Some(entry @ Node { content: Content::Mapping(_), .. }) => Ok(vec![entry]),
+        _ => Err(error_at(1, "expected a list of instances, such as `- {service: web, port: 8080}`")),
+    }
+}
+
+/// Converts an entry to the equivalent command line and parses that, so that the file and the flags
+/// are validated alike.
+fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
+    let Content::Mapping(pairs) = entry.content else {
+        return Err(error_at(entry.line, "expected an instance with keys such as `service` and `port`"));
+    };
+
+    let mut flags = Vec::new();
+    let mut service = Vec::new();
+    let mut line_by_key = BTreeMap::new();
+    for Pair { key, line, value } in pairs {
+        let argument = find_argument(command, &key).ok_or_else(|| {
+            let known: Vec<&str> = command.get_arguments().map(key_of).collect();
+            error_at(line, format!("unknown key {key:?}; valid keys are {}", known.join(", ")))
+        })?;
+        if let Some(first) = line_by_key.insert(key_of(argument), line) {
+            return Err(error_at(line, format!("{key} is already set on line {first}")));
+        }
+
+        let words =
+            to_words(argument, value.content).map_err(|reason| error_at(line, format!("{key} {reason}")))?;
+        // The service name is the only positional argument. It goes last, after `--`.
+        if argument.is_positional() { service = words } else { flags.extend(words) }
+    }
+
+    let words = flags.into_iter().chain(["--".to_owned()]).chain(service);
+    let matches = command.clone().try_get_matches_from(words);
+    let description = matches.and_then(|matches| Description::from_arg_matches(&matches));
+    let description = description.map_err(|error| locate_error(&error, &line_by_key, entry.line))?;
+
+    let plan = description.plan().map_err(|text| error_at(entry.line, text))?;
+    plan.check_limits().map_err(|text| error_at(entry.line, text))?;
+    Ok(plan)
+}
+
+/// Returns the first paragraph of clap's message, at the line of the key that it names, or else at
+/// `entry_line`.
+fn locate_error(error: &clap::Error, line_by_key: &BTreeMap<&str, usize>, entry_line: usize) -> SyntaxError {
+    let message = error.to_string();
+    let paragraph = message.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+
+    let named_key = line_by_key.iter().find(|(key, _)| paragraph.contains(&format!("'--{key} ")));
+    let line = named_key.map_or(entry_line, |(_, line)| *line);
+    error_at(line, paragraph.split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+fn key_of(argument: &Arg) -> &str {
+    argument.get_long().unwrap_or(argument.get_id().as_str())
+}
+
+fn is_repeatable(argument: &Arg) -> bool {
+    matches!(argument.get_action(), ArgAction::Append)
+}
+
+/// Finds the flag for a key. Accepts aliases, and the plural of a repeatable flag.
+fn find_argument<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|argument| {
+        let is_plural = is_repeatable(argument) && key.strip_suffix('s') == Some(key_of(argument));
+        key == key_of(argument)
+            || is_plural
+            || argument.get_all_aliases().is_some_and(|all| all.contains(&key))
+    })
+}
+
+/// Converts a value to command-line words. A null value gives none. The error is a message that
+/// follows the name of the key.
+fn to_words(argument: &Arg, content: Content) -> Result<Vec<String>, &'static str> {
+    let scalar = |node: Node| match node.content {
+        Content::Scalar { text, plain: true } if is_null(&text) => Ok(String::new()),
+        Content::Scalar { text, .. } => Ok(text),
+        Content::List(_) | Content::Mapping(_) => Err("must not contain lists or mappings"),
+    };
+    let key = key_of(argument);
+    // A mapping becomes `NAME:VALUE` words for HTTP headers, and `KEY=VALUE` words otherwise.
+    let separator = if key == "check-header" { ':' } else { '=' };
+
+    let values: Vec<String> = match content {
+        Content::Scalar { text, plain: true } if is_null(&text) => Vec::new(),
+        Content::Scalar { text, .. } if matches!(argument.get_action(), ArgAction::SetTrue) => {
+            return match text.to_ascii_lowercase().as_str() {
+                "true" | "yes" | "on" => Ok(vec![format!("--{key}")]),
+                "false" | "no" | "off" => Ok(Vec::new()),
+                _ => Err("must be true or false"),
+            };
+        }
+        Content::Scalar { text, .. } => vec![text],
+        _ if !is_repeatable(argument) => return Err("must be a single value"),
+        Content::List(items) => items.into_iter().map(scalar).collect::<Result<_, _>>()?,
+        Content::Mapping(_) if key == "tag" => return Err("must be a list"),
+        Content::Mapping(pairs) => {
+            let join = |pair: Pair| scalar(pair.value).map(|value| format!("{}{separator}{value}", pair.key));
+            pairs.into_iter().map(join).collect::<Result<_, _>>()?
+        }
+    };
+
+    if argument.is_positional() {
+        return Ok(values);
+    }
+    Ok(values.iter().map(|value| format!("--{key}={value}")).collect())
+}
