@@ -1,10 +1,13 @@
 //! Former names of public items, kept so that programs written for earlier releases still compile.
 
-use crate::{Admin, Client, LeaseTtl, ResponseStream, WatchBuilder};
+use crate::api::admin::{Admin, ResponseStream};
+use crate::api::lease::LeaseTtl;
+use crate::api::watch::WatchBuilder;
+use crate::connection::client::Client;
 
 // A type alias would break `use ElectionNews::*`. A re-export cannot cause a deprecation warning.
 /// Deprecated: renamed to [`ObserverEvent`](crate::ObserverEvent).
-pub use crate::ObserverEvent as ElectionNews;
+pub use tenure_proto::tenure::v1::election_event::Event as ElectionNews;
 
 #[deprecated(note = "renamed to `Admin`")]
 pub type Operate = Admin;
