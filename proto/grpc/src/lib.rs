@@ -14,7 +14,7 @@ macro_rules! services {
     ($(#[$about:meta])* $module:ident, $package:literal) => {
         $(#[$about])*
         // Lints do not apply to generated code.
-        #[allow(clippy::all, clippy::unwrap_used, rustdoc::all)]
+        #[allow(clippy::all, clippy::too_many_lines, clippy::unwrap_used, rustdoc::all)]
         pub mod $module {
             include!(concat!(env!("OUT_DIR"), "/", $package, ".rs"));
         }
