@@ -34,8 +34,8 @@ lint:
 scripts:
     .ci/lint-scripts.sh
 
-# Runs all tests that are not ignored, after fetching the etcd programs that some compare with.
-test: peers
+# Runs all tests that are not ignored.
+test:
     cargo test --workspace --locked
 
 # Fuzzes the parsers for five minutes each, or only these; see docs/internals/testing.md.

@@ -188,7 +188,7 @@ PAGES = {
         {
             RELEASE_BUILD: Serve(),
             "from tenure import": Program("written under token"),
-            "sudo apt install": Skip("the step `test` of .ci/run consists of these commands"),
+            "cargo test": Skip("the step `test` of .ci/run consists of this command"),
         },
         needs_member=False,
         environment={"PYTHONPATH": str(ROOT / "clients/python/src")},

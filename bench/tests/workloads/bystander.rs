@@ -21,6 +21,7 @@ fn tenured() -> String {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn every_job_completes_and_is_measured() {
     let (code, report, stderr) = run("--share", &[&tenured()]).await;
     assert_eq!(code, 0, "{stderr}");

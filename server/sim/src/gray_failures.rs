@@ -238,6 +238,7 @@ fn slow_disks_on_all_members_cause_no_election() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn slow_apply_on_all_members_causes_no_election() {
     simulate(|cluster, members @ [leader, ..]| {
         // Apply stops at the next snapshot, and more commits follow than openraft queues by default.
@@ -257,6 +258,7 @@ fn slow_apply_on_all_members_causes_no_election() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn unreachable_leader_hands_over_and_is_not_reelected() {
     for block in Block::ALL {
         simulate(move |cluster, [leader, followers @ ..]| {
@@ -316,6 +318,7 @@ fn leader_that_receives_no_messages_is_replaced() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn pauses_below_the_election_timeout_cause_no_election() {
     for with_writes in [false, true] {
         simulate(move |cluster, members| {

@@ -87,6 +87,7 @@ async fn assert_receives_deletion(mut responses: Streaming<WatchResponse>, prev_
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn large_revision_is_delivered_despite_stalled_clients() {
     const OPTIONS: [(bool, bool); 4] = [(false, false), (false, true), (true, false), (true, true)];
     let (mut server, mut kv) = start_filled_server().await;
@@ -126,6 +127,7 @@ async fn large_revision_delivers_each_event_to_its_own_watcher() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn large_service_can_be_listed_and_watched() {
     const INSTANCES: usize = 1_200;
     let server = Server::start();

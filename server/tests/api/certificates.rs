@@ -190,11 +190,13 @@ impl Verdict {
 }
 
 #[test]
+#[ignore = "needs cfssl from .ci/peers.sh, and openssl"]
 fn tenure_accepts_and_rejects_the_expected_certificates() {
     assert_table(&Files::create(), &Launch::program_under_test(), false);
 }
 
 #[test]
+#[ignore = "needs cfssl from .ci/peers.sh, and openssl"]
 fn library_reads_all_forms_and_explains_its_refusals() {
     let files = Files::create();
     assert_reasons(&files);

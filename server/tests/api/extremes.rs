@@ -101,6 +101,7 @@ fn check_members(cluster: &mut Cluster, last_case: &str) {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn members_survive_the_extremes_of_every_field() {
     let seed = tenure_harness::seed();
     println!("TENURE_SEED={seed}");

@@ -97,6 +97,7 @@ async fn churn(client: &Client, rounds: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn lock_history_never_fills_the_store() {
     let cluster = Cluster::start_with(3, &FLAGS);
     let client = Client::connect(cluster.members[0].endpoint()).await;

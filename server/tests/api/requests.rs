@@ -73,6 +73,7 @@ fn send_start(server: &Server, head: &str, body: &[u8]) -> TcpStream {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn refused_request_takes_at_most_ten_times_its_size() {
     const BYTES: usize = 2_000_000;
     let list = |element: &str, bytes: usize| vec![element; bytes / (element.len() + 1)].join(",");
@@ -110,6 +111,7 @@ async fn refused_request_takes_at_most_ten_times_its_size() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn stalled_uploads_share_the_budget_and_give_way() {
     const UPLOAD_BYTES: usize = 1 << 20;
     let text = [br#"{"key":""#.as_slice(), &[b'A'; UPLOAD_BYTES]].concat();

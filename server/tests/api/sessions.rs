@@ -6,7 +6,7 @@ use tenure_grpc::etcdserverpb::lease_client::LeaseClient;
 use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
-use tenure_harness::{Cluster, NEW, Program, Server};
+use tenure_harness::{Cluster, Server};
 use tenure_proto::etcdserverpb::request_op::Request as Operation;
 use tenure_proto::etcdserverpb::response_op::Response as Outcome;
 use tenure_proto::etcdserverpb::{
@@ -354,6 +354,7 @@ async fn reserved_keys_are_read_only_for_clients() {
 
     let error = client.kv.put(put("/_tenure/session/x")).await.unwrap_err();
     assert_eq!(code_and_reason(&error), reserved);
+    assert!(error.message().contains("server's own services"), "{error}");
     for (key, range_end) in
         [("/_tenure/opened/key", ""), ("/_tenure/", "/_tenure0"), ("/_tenure/a", "/_tenure/z")]
     {
@@ -365,13 +366,6 @@ async fn reserved_keys_are_read_only_for_clients() {
         TxnRequest { failure: vec![op(Operation::RequestPut(put("/_tenure/x")))], ..Default::default() };
     let txn = TxnRequest { success: vec![op(Operation::RequestTxn(nested))], ..Default::default() };
     assert_eq!(code_and_reason(&client.kv.txn(txn).await.unwrap_err()), reserved);
-
-    let finished = Program::start(
-        &NEW.etcdctl(),
-        &[&format!("--endpoints={}", server.endpoint()), "put", "/_tenure/x", "y"],
-    )
-    .finish(TIMEOUT);
-    assert!(finished.code() != 0 && finished.stderr.contains("server's own services"), "{}", finished.stderr);
 
     // Deleting a whole range skips the reserved keys, and the response counts only the client's
     // own.

@@ -47,6 +47,7 @@ fn succeeds(program: &Path, arguments: &[&str]) -> bool {
 }
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn mtls_requires_client_certificate_and_reloads_ca() {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
@@ -101,6 +102,7 @@ fn mtls_requires_client_certificate_and_reloads_ca() {
 /// Unlike etcd's, the JSON gateway knows the certificate of its own connection, so clients that
 /// cannot log in, such as etcd3gw, work too.
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn certificate_common_name_selects_the_user() {
     for etcd in [OLD, NEW] {
         assert_authenticates_by_common_name(&etcd.etcdctl());
@@ -281,6 +283,7 @@ pub fn accepts_certificate(port: u16, ca: &CertificateAuthority, pair: (PathBuf,
 
 /// In etcd, calls through the gateway once had the name in the server's own certificate.
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn server_certificate_does_not_authenticate_gateway_calls() {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
@@ -323,6 +326,7 @@ pub async fn write_through_each_member(cluster: &Cluster) {
 
 /// The steps of `docs/tls.md`.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes too long for the default run"]
 async fn cluster_migrates_to_peer_tls_without_downtime() {
     let files = tempfile::tempdir().unwrap();
     let ca = CertificateAuthority::new(files.path(), "ca");

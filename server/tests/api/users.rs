@@ -320,6 +320,7 @@ fn dir_contains(dir: &Path, text: &str) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn passwords_and_tokens_are_never_stored_or_logged() {
     const PASSWORD: &str = "correct-horse-battery-staple";
     let mut server = start_server(&["--log-level=debug"]);

@@ -44,6 +44,7 @@ fn corrupt_record(cluster: &Cluster, member: usize, revision: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes too long for the default run"]
 async fn corrupted_record_raises_alarm_for_its_member() {
     // Five members, so that a majority remains when one is stopped.
     let mut cluster = Cluster::start_with(5, &["--corrupt-check-time", "1s"]);
@@ -89,6 +90,7 @@ async fn corrupted_record_raises_alarm_for_its_member() {
 
 /// Members compact at different times, and some lag behind. Neither counts as a difference.
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn load_and_compaction_raise_no_alarm() {
     let cluster = Cluster::start_with(3, &["--corrupt-check-time", "100ms"]);
     let leader = cluster.leader().await;

@@ -407,6 +407,7 @@ async fn lock_and_session_streams_end_without_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn restarted_member_catches_up_before_serving() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;

@@ -156,6 +156,7 @@ async fn renew(channel: Channel, service: &str, lease: i64) -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn keepalive_returns_ttl_or_unavailable_during_leader_faults() {
     let mut cluster = Cluster::start(3);
     let mut client = LeaseClient::connect(cluster.members[0].endpoint()).await.unwrap();

@@ -189,6 +189,7 @@ async fn assert_no_write_lost(cluster: &Cluster, via: usize, acknowledged: &[(us
 }
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn etcdctl_queries_members_and_moves_leader() {
     let cluster = Cluster::start(3);
     for etcd in [OLD, NEW] {
@@ -254,6 +255,7 @@ fn assert_invalid_changes_fail(etcd: Etcd, cluster: &Cluster, via: usize, url: &
 }
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn etcdctl_adds_updates_promotes_and_removes_members() {
     let mut cluster = Cluster::start(3);
     let mut existing = vec![0, 1, 2];
@@ -307,6 +309,7 @@ fn etcdctl_adds_updates_promotes_and_removes_members() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn cluster_grows_to_five_and_shrinks_to_one_under_load() {
     let mut cluster = Cluster::start_with(1, &SHORT_LOG);
     let load = Load::start(cluster.endpoints(), 4);

@@ -107,6 +107,7 @@ fn required_feature_level_depends_on_operation_claims_and_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn no_rpc_proposes_a_command_above_the_feature_level() {
     for (level, highest_command) in [(0, 0), (4, level::AUTH), (LATEST, level::TRACKED_ACQUISITIONS)] {
         let (mut cluster, _) = cluster_at_level(3, level);
@@ -122,6 +123,7 @@ async fn no_rpc_proposes_a_command_above_the_feature_level() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn lagging_follower_accepts_commands_of_raised_level() {
     let (cluster, reported) = cluster_at_level(5, 0);
     let leader = cluster.leader().await;

@@ -54,6 +54,7 @@ async fn destroy_all_but_one(stop: fn(&mut tenure_harness::Server)) -> (Cluster,
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn forced_cluster_keeps_data_and_accepts_new_members() {
     let (mut cluster, survivor) = destroy_all_but_one(tenure_harness::Server::kill).await;
     let endpoint = cluster.members[survivor].endpoint();
@@ -83,6 +84,7 @@ async fn forced_cluster_keeps_data_and_accepts_new_members() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn force_new_cluster_works_after_graceful_stop() {
     let (mut cluster, survivor) = destroy_all_but_one(tenure_harness::Server::stop).await;
     let endpoint = cluster.members[survivor].endpoint();

@@ -87,6 +87,7 @@ async fn acknowledged_writes_survive_successive_leader_failures() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn lagging_member_receives_snapshot_during_writes() {
     let mut cluster = Cluster::start_with(3, &FREQUENT_SNAPSHOTS);
     let next = Arc::default();
@@ -223,6 +224,7 @@ async fn stopping_leader_transfers_leadership() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn frozen_follower_does_not_block_writes_and_catches_up() {
     let cluster = Cluster::start(3);
     let leader = cluster.leader().await;

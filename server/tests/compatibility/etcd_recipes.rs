@@ -110,6 +110,7 @@ fn etcdctl(server: &Server, arguments: &[&str]) -> Program {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd from .ci/peers.sh"]
 async fn etcdctl_and_lock_service_share_one_queue() {
     let server = Server::start();
     let client = Client::connect(&server).await;
@@ -137,6 +138,7 @@ async fn etcdctl_and_lock_service_share_one_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd from .ci/peers.sh"]
 async fn etcdctl_and_election_service_share_one_queue() {
     let server = Server::start();
     let client = Client::connect(&server).await;
@@ -274,6 +276,7 @@ async fn collect_errors(client: &Client) -> Vec<(&'static str, Code, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd from .ci/peers.sh"]
 async fn lock_and_election_errors_match_etcd() {
     let etcd = Server::start_program(NEW.server());
     let tenure = Server::start();
@@ -295,6 +298,7 @@ async fn reserved_lock_names_are_rejected() {
 
 /// etcd needs 100 ms for each step of such a queue. The speed here is printed, not asserted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn lock_queue_of_256_waiters_drains() {
     const WAITERS: usize = 256;
     let server = Server::start();

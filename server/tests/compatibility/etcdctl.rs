@@ -18,11 +18,13 @@ use script::Script;
 use tenure_harness::{Etcd, NEW, OLD, Program, Server};
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn etcdctl_3_5_output_matches_etcd() {
     compare(NEW, "session", include_str!("etcdctl/session.txt"));
 }
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn etcdctl_3_4_output_matches_etcd() {
     compare(OLD, "session", include_str!("etcdctl/session.txt"));
 }

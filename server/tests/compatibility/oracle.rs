@@ -34,21 +34,30 @@ const PARALLELISM: usize = 6;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn etcd_matches_golden_scripts() {
     let differences = Differences::read(&root().join("differences.md"));
-    check_scripts(&NEW.server(), differences);
+    check_scripts(&NEW.server(), differences, 1);
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn tenure_matches_golden_scripts() {
-    check_scripts(&Launch::program_under_test(), Differences::default());
+    check_scripts(&Launch::program_under_test(), Differences::default(), 1);
 }
 
-fn check_scripts(program: &Path, mut differences: Differences) {
+#[test]
+fn tenure_matches_a_sample_of_the_golden_scripts() {
+    check_scripts(&Launch::program_under_test(), Differences::default(), 12);
+}
+
+/// Runs every `step`th of the scripts that can run against `program`.
+fn check_scripts(program: &Path, mut differences: Differences, step: usize) {
     let is_runnable =
         |(name, text): &(String, String)| !is_in_memory_only(text) && differences.is_runnable(name);
     let runnable: Vec<_> = scripts(&root()).into_iter().filter(is_runnable).collect();
     assert!(runnable.len() > 200, "only {} scripts can run against {}", runnable.len(), program.display());
+    let runnable: Vec<_> = runnable.into_iter().step_by(step).collect();
 
     let mut failures = Vec::new();
     for ((name, golden), output) in

@@ -119,9 +119,18 @@ fn new_workers(rng: &mut StdRng) -> Vec<Worker> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acknowledged_writes_survive_a_few_power_cuts() {
+    check_power_cuts(6).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn acknowledged_writes_survive_power_cuts() {
+    check_power_cuts(rounds()).await;
+}
+
+async fn check_power_cuts(rounds: usize) {
     let seed = tenure_harness::seed();
-    let rounds = rounds();
     eprintln!("TENURE_SEED={seed} TENURE_ROUNDS={rounds}");
 
     let mut rng = StdRng::seed_from_u64(seed);
@@ -184,6 +193,7 @@ fn rounds() -> usize {
 /// not on disk, and still returns their contents. The server stops, restarts, and truncates its
 /// log. The next power cut loses those pages for good.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn pages_of_failed_sync_are_not_trusted_after_restart() {
     let mut rng = StdRng::seed_from_u64(tenure_harness::seed());
     let mut member = block_in_place(Member::new);

@@ -78,6 +78,7 @@ async fn assert_guard_protects(facilities: &[Facility]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn writes_are_lost_without_fencing_guard() {
     let _exclusive = ONE_AT_A_TIME.lock().await;
     // Repeats the run until an element is lost because a holder wrote too late.

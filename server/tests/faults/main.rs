@@ -36,6 +36,12 @@ use tenure_harness::Launch;
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn guarantees_hold_when_the_leader_is_killed() {
+    run_campaigns(|fault| fault == Fault::KillLeader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn guarantees_hold_when_members_are_killed_or_paused() {
     run_campaigns(|fault| fault.needs().is_empty()).await;
 }

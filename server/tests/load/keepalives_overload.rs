@@ -258,6 +258,7 @@ async fn watch_without_reading(channel: Channel) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn keepalive_under_overload_returns_ttl_or_unavailable() {
     let _machine = crate::MACHINE.write().await;
     let cluster = Cluster::start(3);

@@ -90,6 +90,7 @@ impl Client {
 /// them expire. If granting takes longer than the TTL, the first leases may end before the burst,
 /// but never before their own TTL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn mass_expiry_removes_no_lease_early() {
     let _machine = crate::MACHINE.write().await;
     const LEASES: i64 = 20_000;
@@ -201,6 +202,7 @@ async fn keepalive_restores_the_full_ttl() {
 /// The time during which the server was down does not count. Leases, their keys and their end all
 /// survive the restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn lease_survives_downtime_longer_than_its_ttl() {
     let _machine = crate::MACHINE.read().await;
     const TTL: u64 = 6;
@@ -285,6 +287,7 @@ async fn renewed_lease_survives_restarts() {
 /// remaining time of the lease, so it ends about one election after its TTL. If every leader
 /// started a new countdown, it would last one TTL longer for each.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn abandoned_lease_expires_despite_leader_changes() {
     let _machine = crate::MACHINE.read().await;
     const TTL: i64 = 12;
@@ -337,6 +340,7 @@ async fn wait_for_lease_times(cluster: &Cluster) {
 /// No leader lives long enough here to write a checkpoint. The renewals that the members were told
 /// of are enough.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn abandoned_lease_expires_on_time_without_a_checkpoint() {
     let _machine = crate::MACHINE.read().await;
     const TTL: i64 = 15;

@@ -109,6 +109,7 @@ fn never_sent(status: &Status) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn rolling_restart_fails_no_request() {
     let _machine = crate::MACHINE.write().await;
     let mut cluster = Cluster::start_with(3, &TIMING);

@@ -25,6 +25,7 @@ fn resident_kib(server: &Server) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn stalled_watcher_loses_no_event_and_uses_bounded_memory() {
     let _machine = crate::MACHINE.write().await;
     let server = Server::start();

@@ -155,19 +155,19 @@ fn readme_lists_every_page() {
 }
 
 #[test]
-fn ci_starts_with_the_test_commands_of_the_readme() {
+fn ci_starts_with_the_test_command_of_the_readme() {
     let readme = read("README.md");
-    let section = readme.split("\n## ").find(|section| section.starts_with("Test it")).unwrap();
-    let commands: Vec<&str> = section.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
-    let [install, test] = commands[..] else { panic!("expected two commands, got {commands:?}") };
-    let packages = install.strip_prefix("sudo apt install ").unwrap();
+    let (first_screen, _) = readme.split_once("\n![").expect("the README has a picture");
+    let (_, rest) = first_screen.split_once("`apt install ").expect("the README names the prerequisites");
+    let (packages, _) = rest.split_once('`').unwrap();
+    let test = first_screen.lines().find(|line| line.starts_with("cargo test")).unwrap();
 
     let script = read(".ci/run");
-    assert!(script.contains("\nsteps=(test "), "`test` must be the first step");
+    assert!(script.contains("\nrun_alone test "), "`test` must be the first step");
     let (_, step) = script.split_once("    test)\n").expect(".ci/run must have the step `test`");
     assert_eq!(
         step.lines().map(str::trim).take(2).collect::<Vec<_>>(),
-        [format!("timed .ci/fetch/install.sh {packages}"), format!("timed sh -c '{test}'")]
+        [format!("timed .ci/fetch/install.sh {packages}"), format!("timed {test}")]
     );
 }
 
@@ -179,7 +179,7 @@ fn ci_runs_every_ignored_test() {
     let command = format!("cargo test --locked --workspace {PATTERN} -- --ignored");
     assert!(
         read(".ci/steps/upgrades.sh").contains(&command),
-        ".ci/steps/upgrades.sh must run the skipped tests"
+        "the step `upgrades` must run the skipped tests"
     );
 
     for file in sources() {

@@ -127,6 +127,7 @@ fn migration_overwrites_permissions_and_policies_only_on_request() {
 }
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn snapshot_import_replaces_passwords_only_with_the_again_flag() {
     let home = tempfile::tempdir().unwrap();
     let etcd = Etcd::start(NEW, &home.path().join("etcd"));
@@ -280,6 +281,7 @@ async fn long_revisions_cause_a_warning_and_no_raise_avoids_them() {
 }
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn migration_warns_if_the_target_has_the_cluster_id_of_the_source() {
     // A single member never connects to its advertised peer URL, which determines the cluster ID.
     let peer_url = format!("http://127.0.0.1:{}", free_ports(1));
@@ -309,6 +311,7 @@ fn migration_warns_if_the_target_has_the_cluster_id_of_the_source() {
 }
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn migration_reports_v2_keys_instead_of_agreement() {
     let home = tempfile::tempdir().unwrap();
     let mut launch = Launch::single_member(NEW.server(), home.path());

@@ -241,6 +241,7 @@ fn doctor_reports_a_feature_level_limited_by_flag() {
 }
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn doctor_reports_checks_that_it_could_not_run() {
     let dir = tempfile::tempdir().unwrap();
     let etcd = Etcd::start(tenure_harness::NEW, dir.path());

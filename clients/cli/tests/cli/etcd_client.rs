@@ -30,6 +30,7 @@ async fn counting_proxy(server: String) -> (String, Arc<AtomicUsize>) {
 
 /// etcd closes a connection on the third ping without an active call.
 #[tokio::test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 async fn idle_connection_to_etcd_stays_open() {
     for version in [OLD, NEW] {
         let home = tempfile::tempdir().unwrap();

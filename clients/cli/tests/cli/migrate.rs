@@ -80,6 +80,7 @@ async fn assert_revisions_rose(source: &mut Client, target: &mut Client) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 async fn migration_copies_etcd_and_rerun_syncs_differences() {
     for version in [OLD, NEW] {
         let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = start_etcd_and_tenure(version);
@@ -146,6 +147,7 @@ async fn value(client: &mut Client, key: &str) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 async fn migration_replicates_changes_until_cutover() {
     let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = start_etcd_and_tenure(NEW);
     fill(&mut etcd_client).await;
@@ -198,6 +200,7 @@ async fn migration_replicates_changes_until_cutover() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 async fn migration_copies_back_to_etcd() {
     let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = start_etcd_and_tenure(NEW);
     let lease = fill(&mut tenure_client).await;
@@ -223,6 +226,7 @@ async fn migration_copies_back_to_etcd() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 async fn migration_imports_snapshots_and_rejects_corrupt_ones() {
     for version in [OLD, NEW] {
         let home = tempfile::tempdir().unwrap();
@@ -264,6 +268,7 @@ async fn migration_imports_snapshots_and_rejects_corrupt_ones() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 async fn migration_copies_users_and_password_hashes() {
     let home = tempfile::tempdir().unwrap();
     let etcd = Etcd::start(NEW, &home.path().join("etcd"));
@@ -348,6 +353,7 @@ fn assert_corruption_detected(file: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 async fn etcdctl_make_mirror_works_both_ways() {
     for version in [OLD, NEW] {
         let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = start_etcd_and_tenure(NEW);

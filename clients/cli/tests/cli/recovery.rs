@@ -82,6 +82,7 @@ async fn history(server: &Server) -> (i64, i64, u32) {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn tokens_rise_across_any_sequence_of_recoveries() {
     let original = Server::start();
     let older = save(&original);

@@ -137,6 +137,7 @@ fn secure_cluster_starts_with_mtls_and_authentication() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn passwords_work_with_mtls_and_are_not_logged() {
     let cluster = Secured::start();
     cluster.run_ok("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);

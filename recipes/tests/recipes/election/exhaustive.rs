@@ -201,6 +201,7 @@ fn explore_campaigns(clients: i64, waiting: bool, max_expirations: usize, atomic
 /// Two candidates whose sessions may both end, and three whose sessions do not end. The long form
 /// adds three of which any one session may end.
 #[test]
+#[ignore = "takes too long for the default run"]
 fn every_live_candidate_is_eventually_elected() {
     explore_campaigns(2, true, 0, false);
     explore_campaigns(2, true, 2, true);

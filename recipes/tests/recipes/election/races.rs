@@ -158,6 +158,7 @@ fn concurrent_campaigns_elect_exactly_one_leader() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn interrupted_switchover_elects_only_its_target() {
     let setup = || {
         let fixture = Fixture::with([1, 2, 3]);

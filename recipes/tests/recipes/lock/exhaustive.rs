@@ -92,16 +92,31 @@ fn explore_three_clients(specs: [LockSpec; 3]) {
 }
 
 #[test]
+fn two_clients_are_correct_in_every_interleaving() {
+    for specs in [
+        [exclusive(NAME), exclusive(NAME)],
+        [shared(NAME), exclusive(NAME)],
+        [permits(NAME, 1, 2), permits(NAME, 2, 2)],
+    ] {
+        explore_clients(&specs, 2, true);
+        explore_clients(&specs, 0, false);
+    }
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
 fn mutex_is_correct_in_every_interleaving() {
     explore_three_clients([exclusive(NAME), exclusive(NAME), exclusive(NAME)]);
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn read_write_lock_is_correct_in_every_interleaving() {
     explore_three_clients([shared(NAME), exclusive(NAME), shared(NAME)]);
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn semaphore_is_correct_in_every_interleaving() {
     explore_three_clients([permits(NAME, 1, 2), permits(NAME, 2, 2), permits(NAME, 1, 2)]);
 }

@@ -238,6 +238,7 @@ async fn take_turns(store: Gated, session: i64, turns: Vec<Vec<LockSpec>>) {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn six_concurrent_clients_finish_despite_expirations() {
     // Two runs that once failed are always included. In that of seed 6, the session of a waiter
     // at the head of two queues ends while the lock that the next waiter wants is being released.

@@ -381,6 +381,7 @@ async fn set_policy<P: Primitives>(registry: Registry<P>) {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn watcher_converges_in_any_interleaving() {
     for seed in 0..seeds(60) {
         run_interleaved(seed);

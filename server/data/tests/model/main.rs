@@ -69,6 +69,7 @@ fn explore(model: &mut Model, cases: impl Iterator<Item = State>) -> Result<usiz
 
 /// With `TENURE_LONG=1`, the sample has all cases.
 #[test]
+#[ignore = "takes too long for the default run"]
 fn invariants_hold_in_a_sample_of_all_cases() {
     let count = if std::env::var_os("TENURE_LONG").is_some() { CASES } else { 10_000 };
     let cases = sample(count, CASES).map(|number| case(number, 3));

@@ -17,6 +17,7 @@ fn simulate(seed: u64, round_trip_ms: u64, period_ms: u64) -> Observations {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn leader_is_stable_under_high_latency() {
     for (seed, round_trip_ms, period_ms) in [(1, 100, 40_000), (2, 200, 15_000)] {
         let report = simulate(seed, round_trip_ms, period_ms);

@@ -5,6 +5,7 @@ use std::thread;
 use tenure_sim::read_at_former_leaders;
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn former_leader_returns_no_stale_read() {
     for seed in [4, 5] {
         // On a separate thread, because libraries keep state per thread.

@@ -13,6 +13,7 @@ fn on_new_thread<T: Send + 'static>(run: impl FnOnce() -> Result<T, String> + Se
 
 /// Runs 6 seeds, or as many as `TENURE_SEEDS` says.
 #[test]
+#[ignore = "takes too long for the default run"]
 fn connection_resets_do_not_depose_leader() {
     let seeds = env::var("TENURE_SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
     let next = AtomicU64::new(1);

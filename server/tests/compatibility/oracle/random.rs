@@ -33,18 +33,25 @@ const TTL_S: i64 = 3_600;
 const REVISIONS: i64 = 36;
 
 #[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
 fn etcd_matches_state_machine_on_random_commands() {
-    compare_with(&NEW.server());
+    compare_with(&NEW.server(), SERVERS);
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn tenure_matches_state_machine_on_random_commands() {
-    compare_with(&Launch::program_under_test());
+    compare_with(&Launch::program_under_test(), SERVERS);
 }
 
-fn compare_with(program: &Path) {
+#[test]
+fn tenure_matches_state_machine_on_one_random_sequence() {
+    compare_with(&Launch::program_under_test(), 1);
+}
+
+fn compare_with(program: &Path, servers: u64) {
     let seed = seed();
-    let seeds: Vec<u64> = (0..SERVERS).map(|n| seed.wrapping_add(n)).collect();
+    let seeds: Vec<u64> = (0..servers).map(|n| seed.wrapping_add(n)).collect();
     let commands = if long() { 3_000 } else { 400 };
     let differences = map_parallel(&seeds, |runtime, seed| {
         let server = start(program);

@@ -66,6 +66,7 @@ async fn members_with_different_backups_wait_until_one_is_chosen() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn leftover_of_an_earlier_restore_stops_no_one() {
     let (mut members, [_, backup]) = lost_cluster().await;
     restore_in_place(&members[0], &backup, &[]);
