@@ -115,9 +115,9 @@ fn lease_id_in_json_is_accepted_as_an_argument() {
     let details = run_ok(&["lease", "show", lease, "-o", "json", "--endpoints", &endpoint]);
     assert_eq!(serde_json::from_str::<Value>(&details).unwrap()["keys"], json!(["k/1"]));
 
-    let decimal = i64::from_str_radix(lease, 16).unwrap().to_string();
-    let (code, stderr) = run_err(&["lease", "show", &decimal, "--endpoints", &endpoint]);
-    assert!(code == 2 && stderr.contains(&format!("use {lease}")), "{stderr}");
+    // Not the granted ID, which is sometimes so small that its decimal form is a hexadecimal ID too.
+    let (code, stderr) = run_err(&["lease", "show", "7587862072907194635", "--endpoints", &endpoint]);
+    assert!(code == 2 && stderr.contains("use 694d805a644ae10b"), "{stderr}");
     for args in [["lease", "grant", "0"], ["lease", "grant", "0ms"]] {
         let (code, stderr) = run_err(&args);
         assert!(code == 2 && stderr.contains("at least 1s"), "{stderr}");
