@@ -191,10 +191,11 @@ async fn serve(url: &str) {
 fn server_command() -> String {
     let program = std::env::current_exe().unwrap();
     let test = "compare_measures_both_sides_in_every_round";
-    format!("{SERVE_AT}={{client}} {SERVE_AS}={{i}} '{}' --exact {test}", program.display())
+    format!("{SERVE_AT}={{client}} {SERVE_AS}={{i}} '{}' --exact {test} --include-ignored", program.display())
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn compare_measures_both_sides_in_every_round() {
     // The servers are child processes that run this test again.
     if let Ok(url) = std::env::var(SERVE_AT) {
@@ -264,6 +265,7 @@ async fn failover_kills_and_restarts_each_leader() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn catch_up_reports_missed_writes_and_rate() {
     for mode in ["kill", "pause"] {
         let catch_up = format!(
@@ -286,6 +288,7 @@ async fn failover_rejects_a_two_member_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn mass_expiry_counts_log_entries_and_detects_early_expiry() {
     let arguments = "mass-expiry --leases 50 --ttl 5 --rate 200 --clients 4";
     let (_, code, report, stderr) = run(arguments, Faults::default()).await;

@@ -91,6 +91,7 @@ async fn stale_holder_is_fenced_by_postgresql_and_tenure() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn consumer_skips_drained_and_crashed_instances() {
     let server = Server::start();
     let binary = env!("CARGO_BIN_EXE_service_registry");

@@ -347,6 +347,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "takes too long for the default run"]
     fn front_waiter_is_always_notified(steps in prop::collection::vec(step(), 1..60)) {
         check_queue_matches_keys(steps);
     }

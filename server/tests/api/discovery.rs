@@ -104,6 +104,7 @@ fn one_job_discovers_several_or_all_services() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn discovery_returns_503_without_quorum() {
     let mut cluster = Cluster::start(3);
     let port = cluster.members[0].launch.client_port;

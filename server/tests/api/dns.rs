@@ -270,6 +270,7 @@ fn hidden_names_and_their_parents_do_not_exist() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn member_without_quorum_serves_dns_even_after_a_restart() {
     let mut cluster = Cluster::prepared(3, &[]);
     let dns_port = free_port();

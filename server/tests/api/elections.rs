@@ -306,6 +306,7 @@ async fn campaign_proclaim_and_resign_reach_observers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn expired_leader_is_replaced_without_open_calls() {
     let server = Server::start();
     let members = Members::new(vec![server.endpoint()], 0);

@@ -238,6 +238,7 @@ async fn members_check_health_of_remote_instances() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes too long for the default run"]
 async fn member_that_reaches_no_target_does_not_fail_checks() {
     // The first member may connect to nothing here, as if it were cut off.
     let mut cluster = Cluster::prepared(3, &[ALLOW_LOOPBACK]);

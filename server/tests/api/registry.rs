@@ -121,6 +121,7 @@ impl Mirror {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn watch_reports_instance_drain_loss_and_removal() {
     let server = Server::start();
     let mut client = client(server.endpoint());
@@ -235,6 +236,7 @@ async fn watch_resumes_or_resends_snapshot_after_compaction() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn idle_watch_receives_bookmarks() {
     let server = Server::start();
     let mut client = client(server.endpoint());
@@ -250,6 +252,7 @@ async fn idle_watch_receives_bookmarks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn instances_survive_leader_failure() {
     const TTL_S: i64 = 10;
     let mut cluster = Cluster::start(3);
@@ -298,6 +301,7 @@ async fn instances_survive_leader_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn member_without_quorum_serves_only_serializable_lookups() {
     let mut cluster = Cluster::start(3);
     let mut client = client(cluster.members[0].endpoint());

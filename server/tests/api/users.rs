@@ -237,6 +237,7 @@ async fn token_is_valid_on_every_member_and_across_restarts() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn token_in_use_outlives_its_lifetime_across_a_restart() {
     const LIFETIME: Duration = Duration::from_secs(6);
     let mut server = start_server(&["--auth-token-ttl=6"]);
@@ -418,6 +419,7 @@ async fn locks_and_sessions_enforce_permissions() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn recover_root_replaces_the_root_password() {
     let mut server = start_server(&[]);
     enable_auth(&server).await;

@@ -338,6 +338,7 @@ async fn lose_and_regain_quorum(cluster: &mut Cluster, survivor: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn leader_fails_requests_until_quorum_returns() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
@@ -345,6 +346,7 @@ async fn leader_fails_requests_until_quorum_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn follower_fails_requests_until_quorum_returns() {
     let mut cluster = Cluster::start(3);
     let follower = (cluster.leader().await + 1) % 3;

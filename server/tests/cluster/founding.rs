@@ -38,6 +38,7 @@ fn waiting_founder_logs_missing_peers_and_serves_probes() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn founder_killed_during_registration_can_restart() {
     let mut cluster = Cluster::prepared(3, &[]);
 

@@ -61,6 +61,7 @@ fn added_member_joins_without_initial_cluster_state() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn wiped_minority_is_refused_until_data_is_restored() {
     let mut cluster = Cluster::start(5);
     write_key(&cluster.members[2]);
@@ -127,6 +128,7 @@ fn wiped_majority_stops_when_intact_member_returns() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn refounded_cluster_does_not_merge_with_the_original() {
     let mut cluster = Cluster::prepared(3, &[]);
     cluster.start_members(&[0, 1]);

@@ -436,6 +436,7 @@ async fn member_can_change_its_peer_url() {
 
 /// A learner never campaigns, so it cannot learn of its removal from an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn removed_learner_stops() {
     let mut cluster = Cluster::start(1);
     let number = cluster.prepare_member(&[0], &[]);

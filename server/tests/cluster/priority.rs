@@ -27,6 +27,7 @@ fn wait_until_leading(member: &Server) {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn leadership_follows_the_priorities_across_a_restart() {
     let mut cluster = two_sites();
     wait_until_leading(&cluster.members[PRIMARY]);

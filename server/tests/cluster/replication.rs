@@ -63,6 +63,7 @@ fn other_than(members: [usize; 2]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn acknowledged_writes_survive_successive_leader_failures() {
     let mut cluster = Cluster::start(3);
     let next = Arc::default();

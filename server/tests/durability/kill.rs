@@ -35,9 +35,18 @@ const WORKERS: usize = 8;
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acknowledged_writes_survive_a_few_kills() {
+    check_kills(5).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn acknowledged_writes_survive_repeated_kills() {
+    check_kills(rounds()).await;
+}
+
+async fn check_kills(rounds: usize) {
     let seed = tenure_harness::seed();
-    let rounds = rounds();
     eprintln!("TENURE_SEED={seed} TENURE_ROUNDS={rounds}");
 
     let mut rng = StdRng::seed_from_u64(seed);

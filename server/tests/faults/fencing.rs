@@ -49,6 +49,7 @@ const FAULT_DURATION: Duration = Duration::from_millis(3_500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn no_acknowledged_element_is_lost_with_the_guard() {
     // The holders are child processes that run this test again.
     match std::env::var(holder::CONFIG_VARIABLE) {

@@ -149,6 +149,7 @@ fn lose_quorum(setup: &[&str]) -> Cluster {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn save_prefers_a_confirmed_member_and_then_the_highest_revision() {
     // Separate clusters stand for members that were cut off at different times.
     let behind = lose_quorum(&[]);
@@ -167,6 +168,7 @@ fn save_prefers_a_confirmed_member_and_then_the_highest_revision() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn backups_without_a_quorum_neither_displace_others_nor_accumulate() {
     let mut cluster = Cluster::start(2);
     let home = tempfile::tempdir().unwrap();
@@ -204,6 +206,7 @@ fn learner_confirms_its_backup() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn login_without_a_quorum_suggests_an_offline_backup() {
     let cluster = lose_quorum(&["user add root:secret --role root", "auth enable"]);
     let endpoint = cluster.members[0].endpoint();

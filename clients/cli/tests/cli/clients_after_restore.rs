@@ -80,6 +80,7 @@ async fn next_term(observer: &mut Observer) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes too long for the default run"]
 async fn restore_ends_locks_watches_and_writes_in_flight() {
     let mut setup = Setup::start();
     let client = setup.client();

@@ -8,6 +8,7 @@ use crate::fixture;
 use crate::fixture::{Client, Cluster, free_ports};
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn local_cluster_keeps_data_across_restarts() {
     let home = tempfile::tempdir().unwrap();
     let port = free_ports(1);

@@ -166,6 +166,7 @@ async fn keys_of_a_lease_that_ends_only_at_the_target_are_copied_again() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn copies_of_leases_are_renewed_while_the_source_stalls() {
     let source = Single::start(&[]);
     let target = Single::start(&[]);

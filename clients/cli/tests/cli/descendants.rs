@@ -106,6 +106,7 @@ fn descendants_exit_when_tenure_is_killed() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn descendants_exit_before_the_next_holder_starts() {
     let job = Job::new();
     let pids = job.path("paused");

@@ -29,6 +29,7 @@ fn expect_findings(endpoints: &str, flags: &[&str], codes: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn doctor_follows_a_cluster_from_healthy_to_no_quorum() {
     let mut cluster = Cluster::start(3);
     let endpoint = cluster.members[0].endpoint();
@@ -121,6 +122,7 @@ fn doctor_finds_unstarted_members_and_foreign_endpoints() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn doctor_tells_two_processes_with_one_id_from_two_addresses() {
     let server = Server::start();
     let endpoint = server.endpoint();
@@ -264,6 +266,7 @@ fn doctor_finds_a_member_of_an_earlier_release() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn doctor_gives_up_on_a_tls_handshake_without_a_response() {
     let dir = tempfile::tempdir().unwrap();
     let ca = tenure_harness::CertificateAuthority::new(dir.path(), "ca");

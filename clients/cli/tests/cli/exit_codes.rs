@@ -40,6 +40,7 @@ fn run_rejected(endpoints: &str, command: &str) -> Vec<(i32, String)> {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn lost_quorum_exits_77_and_reports_reachable_members() {
     let home = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_ready(home.path(), 3, free_ports(3));

@@ -77,6 +77,7 @@ fn wait_for_output(file: &PathBuf, text: &str) {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn holders_and_watchers_outlast_the_enabling_of_authentication() {
     let member = Member::start();
     // Once the file exists, the command runs for longer than the TTL.

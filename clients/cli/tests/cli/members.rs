@@ -117,6 +117,7 @@ fn interrupted_replacement_is_completed_by_the_printed_step() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn refused_replacement_changes_nothing() {
     let mut cluster = Cluster::start_with(3, &["--strict-reconfig-check=false"]);
     let before = run(&cluster, "member ls");

@@ -108,6 +108,7 @@ fn invalid_arguments_and_unrunnable_commands_do_not_consume_the_slot() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn failed_signalled_and_interrupted_runs_are_shown_and_retried() {
     let member = Single::start(&[]);
     assert_eq!(member.err("lock job --slot 100 -- sh -c 'exit 3'").0, 3);

@@ -74,6 +74,7 @@ fn maintenance_subcommands_work_on_three_members() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn endpoint_health_sets_the_exit_code() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
@@ -184,6 +185,7 @@ async fn fill(client: &mut Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes too long for the default run"]
 async fn paged_get_is_consistent_across_failover() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));

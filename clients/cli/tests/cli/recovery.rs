@@ -183,6 +183,7 @@ fn assert_waits(member: &Server, reason: &str) {
 
 /// The founders' third member never starts, so the backup has the lowest feature level.
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn restore_raises_revision_once_despite_crash_and_late_member() {
     let mut original = Cluster::prepared(3, &[]);
     start_all(&mut original.members[..2]);

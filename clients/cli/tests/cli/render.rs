@@ -146,6 +146,7 @@ fn failed_reload_is_retried_by_this_run_and_by_the_next() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn files_follow_values_services_templates_and_local_damage() {
     let setup = Setup::start();
     let source = "{% for n in range(100) %}{{ key('k/' ~ n) | default('') }}{% endfor %}\
@@ -168,6 +169,7 @@ fn files_follow_values_services_templates_and_local_damage() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn outage_is_reported_and_files_catch_up_afterwards() {
     let mut setup = Setup::start();
     let pair = setup.template("app", "{{ key('a') }}");

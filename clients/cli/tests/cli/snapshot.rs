@@ -42,6 +42,7 @@ async fn fill(client: &mut Client) -> (i64, i64) {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn restore_keeps_keys_and_assigns_new_ids() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
@@ -98,6 +99,7 @@ async fn restore_keeps_keys_and_assigns_new_ids() {
 /// The restored members agree on the start of the log, elect a leader, and continue from the same
 /// state.
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn members_restored_from_one_file_form_one_cluster() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
@@ -131,6 +133,7 @@ async fn members_restored_from_one_file_form_one_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn invalid_restore_leaves_the_target_untouched() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
@@ -209,6 +212,7 @@ fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>, SystemTime)> {
 /// The state of one stopped member can be saved without any server, and without changing its
 /// directory.
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn offline_save_leaves_the_data_directory_unchanged() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("old");

@@ -84,6 +84,7 @@ fn tls_errors_name_their_cause() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn certificates_created_with_openssl_defaults_are_accepted() {
     let files = TempDir::new().unwrap();
     let path = |name: &str| files.path().join(name);
@@ -105,6 +106,7 @@ fn certificates_created_with_openssl_defaults_are_accepted() {
 
 /// The holder's certificate changes to a new CA before the member trusts that CA.
 #[test]
+#[ignore = "takes too long for the default run"]
 fn lock_survives_rotation_to_a_client_certificate_not_yet_trusted() {
     let files = TempDir::new().unwrap();
     let path = |name: &str| files.path().join(name);

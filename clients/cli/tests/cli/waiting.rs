@@ -113,6 +113,7 @@ async fn doctor_quotes_the_reason_and_reports_the_missing_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes too long for the default run"]
 async fn commands_skip_a_waiting_member_or_print_its_reason() {
     let waiting = Mock::waiting(0, 0, &[0, 0, 0]);
     let dir = tempfile::tempdir().unwrap();

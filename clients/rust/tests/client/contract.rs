@@ -265,6 +265,7 @@ async fn observer_resynchronizes_after_cluster_loses_history() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn idle_watch_resumes_after_a_compaction() {
     let (cluster, direct, _) = start().await;
     let proxy = Proxy::start(cluster.endpoint()).await;

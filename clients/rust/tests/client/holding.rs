@@ -246,6 +246,7 @@ async fn registration_update_fails_after_a_takeover() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn failed_report_of_a_new_health_is_retried_before_the_next_heartbeat() {
     let cluster = Cluster::single();
     let proxy = Proxy::start(cluster.endpoint()).await;

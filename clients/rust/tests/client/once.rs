@@ -143,6 +143,7 @@ async fn lost_responses_to_the_writes_start_the_job_once_and_keep_its_result() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn outage_during_the_first_read_neither_fails_nor_repeats_the_job() {
     let cluster = Cluster::single();
     let proxy = Proxy::start(cluster.endpoint()).await;

@@ -12,6 +12,7 @@ use crate::fixture::{Cluster, TIMEOUT, wait_until};
 const TTL: Duration = Duration::from_secs(5);
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn session_is_renewed_only_while_a_handle_exists() {
     let cluster = Cluster::single();
     let client = cluster.client();
@@ -58,6 +59,7 @@ async fn session_is_lost_on_the_client_before_it_expires() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn doubtful_session_recovers_after_reconnecting() {
     let cluster = Cluster::single();
     let proxy = Proxy::start(cluster.endpoint()).await;

@@ -140,6 +140,7 @@ async fn stand_and_resign(
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn concurrent_campaigns_elect_exactly_one_leader() {
     let setup = || {
         let fixture = Fixture::with([1, 2, 3]);

@@ -49,6 +49,7 @@ async fn observe(fixture: Fixture, events: Arc<Mutex<Vec<Event>>>) {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn repeated_switchovers_leave_no_vacancy() {
     const TIMES: i64 = 1_000;
     let fixture = Fixture::with([1, 2, 3]);

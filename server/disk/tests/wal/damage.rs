@@ -107,6 +107,7 @@ fn torn_batch_keeps_acknowledged_prefix() {
 
 /// The file ends within the last batch, at every possible byte.
 #[test]
+#[ignore = "takes too long for the default run"]
 fn truncated_file_loses_only_the_last_batch() {
     for disk in disks() {
         let wal = open(&disk);

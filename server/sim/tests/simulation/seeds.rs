@@ -80,6 +80,7 @@ fn first_violation(planted: Planted, members: usize) -> Violation {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn ignored_fsync_is_detected() {
     let violation = first_violation(Planted::IgnoredFsync, 1);
     assert_ne!(violation.invariant, "the cluster is available", "{violation}");

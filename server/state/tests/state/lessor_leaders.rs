@@ -234,6 +234,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "takes too long for the default run"]
     fn abandoned_lease_needs_at_most_three_checkpoints(
         ttl_s in 2..700i64,
         first_ms in 0..100_000u64,

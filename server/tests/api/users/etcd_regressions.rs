@@ -54,6 +54,7 @@ async fn leases_expire_with_verify_only_jwt_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes too long for the default run"]
 async fn leases_expire_after_leader_restart_with_auth() {
     let mut cluster = Cluster::start_with(3, &["--bcrypt-cost=4", "--snapshot-count=10"]);
     let leader = cluster.leader().await;

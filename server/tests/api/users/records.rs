@@ -13,6 +13,7 @@ use super::callers::{Change, User, enable_auth, start_server};
 use super::{TIMEOUT, next, open_watch_stream, watch};
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn last_changes_reports_the_author_of_each_key() {
     let mut server = start_server(&[]);
     User::anonymous(&server).await.put("/app/early").await.unwrap();

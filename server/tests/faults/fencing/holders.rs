@@ -223,7 +223,7 @@ fn start(config: &HolderConfig, namespace: Option<&str>, log: &Path) -> Child {
         }
         None => Command::new(program),
     };
-    command.args(["--exact", holder::TEST_NAME, "--nocapture"]);
+    command.args(["--exact", holder::TEST_NAME, "--include-ignored", "--nocapture"]);
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
     command.env(holder::CONFIG_VARIABLE, config.encode());
 

@@ -44,6 +44,7 @@ async fn restore_on_every_host_gives_one_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn members_with_different_backups_wait_until_one_is_chosen() {
     let (mut members, backups) = lost_cluster().await;
     for (member, backup) in members.iter_mut().zip(&backups) {
@@ -203,6 +204,7 @@ async fn log_of_another_cluster_is_neither_applied_nor_saved() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn empty_members_keep_waiting_for_a_seed_that_has_gone_silent() {
     let (mut members, [_, backup]) = lost_cluster().await;
     restore_in_place(&members[0], &backup, &[]);

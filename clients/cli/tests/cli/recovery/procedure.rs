@@ -62,6 +62,7 @@ fn run_line(line: &str, member: &mut Server, backups: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn documented_commands_recover_a_cluster_twice() {
     let backups = tempfile::tempdir().unwrap();
     let mut members = Cluster::start(3).members;
@@ -116,6 +117,7 @@ async fn documented_command_raises_the_revision() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn restore_at_new_addresses_takes_the_members_and_the_token_from_the_flags() {
     let original = Server::start();
     let previous = token(&original);

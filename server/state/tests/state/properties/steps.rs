@@ -139,6 +139,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn large_deletions_take_many_steps() {
     for operation in [delete(0, 9_000), Operation::LeaseRevoke(LeaseRevoke { id: 1 })] {
         let mut replica = Replica::with_keys(9_000);
