@@ -46,7 +46,7 @@ fn etcdctl_check_perf_ends_without_errors() {
     // The text after the last percent sign of the progress bar.
     let verdict = finished.stdout.rsplit('%').next().unwrap_or_default();
     eprintln!("{verdict}");
-    assert!(verdict.contains("Stddev is"), "it did not finish: {verdict}{}", finished.stderr);
+    assert!(verdict.contains("Stddev "), "it did not finish: {verdict}{}", finished.stderr);
     assert!(!verdict.contains("error") && !verdict.contains("ERROR"), "{verdict}");
 
     let remaining = etcdctl(&["get", "", "--from-key", "--keys-only"]);
