@@ -1,8 +1,11 @@
 """The client without asyncio."""
 
+import json
 import os
 import threading
 import time
+import urllib.error
+import urllib.request
 
 import pytest
 
@@ -43,6 +46,19 @@ def test_lock(db, name):
         assert set(both.tokens) == {name, name + "2"}
     with db.lock(name, permits=2, of=4), db.lock(name, permits=2, of=4):
         pass
+
+
+def test_the_guard_of_several_locks_is_one_header_value(db, endpoints, name):
+    def write(guard):
+        url = f"http://{endpoints.split(',')[0]}/v3/kv/txn"
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        opener.open(urllib.request.Request(url, body, {"tenure-guard": guard})).close()
+
+    body = json.dumps({"success": [Put(name, "1").message()]}).encode()
+    with db.lock([name, f"{name}/2"]) as held:
+        write(held.guard)
+    with pytest.raises(urllib.error.HTTPError):
+        write(held.guard)
 
 
 def test_locked_function(db, name):

@@ -23,7 +23,7 @@ class Held:
         #: data for the holder should remember the greatest token it has seen and refuse smaller ones.
         self.token = acquisition.token
         #: Proves the grant in the header `tenure-guard` of a write.
-        self.guard = "\n".join(str(guard["text"]) for guard in guards)
+        self.guard = ",".join(str(guard["text"]) for guard in guards)
         #: Keys and values, whose writes fail with `Stale` once the grant has ended.
         self.kv = Kv(acquisition.scopes, [guard["compare"] for guard in guards], acquisition.session.timeline)
         self.session: Session = acquisition.session
