@@ -17,6 +17,8 @@ _ABORTED, _OUT_OF_RANGE, _INTERNAL, _UNAVAILABLE = 10, 11, 13, 14
 #: The server reports by these texts and reasons that a request was not executed.
 _NOT_DONE = ("etcdserver: no leader", "etcdserver: too many requests")
 _REASONS_NOT_DONE = ("NO_LEADER", "OVERLOADED", "NO_QUORUM", "NOT_SERVING")
+#: A learner executes nothing, and a voter must be asked. The code differs between etcd's versions.
+_LEARNER = "etcdserver: rpc not supported for learner"
 #: After these texts, logging in again helps.
 _LOGIN_NEEDED = ("invalid auth token", "user name is empty", "revision of auth store is old")
 
@@ -97,6 +99,8 @@ def _error_of(told: Message) -> Exception:
     code, text = int(told.get("code") or told.get("grpc_code") or 0), str(told.get("message", ""))
     details = told.get("details") or [{}]
     reason = str(details[0].get("reason", ""))
+    if text == _LEARNER:
+        return Fault(text, False)
     if code in (_UNAVAILABLE, _UNKNOWN) and (text in _NOT_DONE or reason in _REASONS_NOT_DONE):
         return Fault(text, False)
     if code in (_UNAVAILABLE, _UNKNOWN, _DEADLINE, _CANCELLED, _INTERNAL, _ABORTED):
