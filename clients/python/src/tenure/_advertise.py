@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import ipaddress
 import socket
 from collections.abc import Iterable
 
 from ._http import NotConnected, resolve
+from ._latch import Interrupted, unless
 from ._options import Address
 
 #: Time limit for each name lookup, in seconds.
@@ -38,8 +38,8 @@ async def default_host(members: Iterable[Address]) -> str:
 async def _resolve(host: str) -> list[str]:
     """Return the addresses of a host, IPv4 first, or nothing after a failure."""
     try:
-        found = await asyncio.wait_for(resolve(host), _LOOKUP_TIMEOUT)
-    except (NotConnected, asyncio.TimeoutError):
+        found = await unless(resolve(host), timeout=_LOOKUP_TIMEOUT)
+    except (NotConnected, Interrupted):
         return []
     return sorted(found, key=lambda address: ":" in address)
 

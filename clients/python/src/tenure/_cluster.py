@@ -17,6 +17,7 @@ from ._latch import Latch, ignore_error, wait_any
 from ._options import ATTEMPT_TIMEOUT, Options
 from ._pool import Pool
 from ._responses import Fault, Message, Mismatch, cluster_id_of, decode, needs_login, revision_of
+from ._slots import Slots
 from ._timeline import Pin, Timeline
 from .errors import Closed, ClusterChanged, Error, OutcomeUnknown, Refused, Stale, Unavailable
 
@@ -25,6 +26,17 @@ Probe = Callable[[], Awaitable[bool]]
 
 #: Maximum number of concurrent calls, each of which needs a connection. Renewals do not count.
 _CALLS_MAX = 32
+#: Calls that give something up. They have as many slots of their own, so that no other call delays them.
+_RELEASES = {
+    "/v1/elections/resign",
+    "/v1/elections/withdraw",
+    "/v1/locks/leave",
+    "/v1/locks/release",
+    "/v1/registry/deregister",
+    "/v1/sessions/close",
+    "/v1/sessions/end-acquisitions",
+    "/v3/lease/revoke",
+}
 #: Seconds of silence after which a stream with a heartbeat every 10 s is reopened.
 _SILENCE_MAX = 13.0
 #: Ask the member to end a stream when it has no Raft leader, and to send heartbeats on a watch.
@@ -57,7 +69,8 @@ class Cluster:
         self._on_contact = on_contact
         self._members = [Pool(address, options) for address in options.addresses]
         self._current = self._members[0]
-        self._slots = asyncio.Semaphore(_CALLS_MAX)
+        self._slots = Slots(_CALLS_MAX)
+        self._release_slots = Slots(_CALLS_MAX)
         self._logins: dict[tuple[Pool, Timeline], asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         #: Interrupts the calls in progress.
@@ -116,11 +129,13 @@ class Cluster:
         may_be_done = False
         failure = f"more than {_CALLS_MAX} calls are in progress"
         foreign: dict[Pool, Fault] = {}
+        # A call that waits at the server must not keep others from being sent.
+        slots = Slots(1) if wait else self._release_slots if path in _RELEASES else self._slots
 
         while True:
             try:
-                # A call that waits must not delay the release that it waits for.
-                async with contextlib.AsyncExitStack() if wait else self._slots:
+                with slots.queue() as admitted:
+                    await wait_any(admitted, timeout=give_up - _clock.now())
                     if not repeat:
                         # Lets the loop notice connections that members have closed. A request on one
                         # of them would have an unknown outcome for nothing.
@@ -129,7 +144,7 @@ class Cluster:
                     self._check(timeline, foreign)
                     member = self._current
                     left = give_up - _clock.now()
-                    if left <= 0 or aborted.reason:
+                    if left <= 0 or aborted.reason or not admitted.reason:
                         break
                     return await self.once(path, message, left, wait + patience if repeat else left, sent)
             except Fault as fault:
