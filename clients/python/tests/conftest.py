@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import secrets
+import socket
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,20 @@ def other(endpoints):
 @pytest.fixture
 def name():
     return f"python/{secrets.token_hex(4)}"
+
+
+@pytest.fixture
+def dns(monkeypatch):
+    """The addresses of `cluster.test`, which a test may change."""
+    ips = []
+
+    def getaddrinfo(host, *_arguments, **_options):
+        if host.rstrip(".") != "cluster.test" or not ips:
+            raise socket.gaierror("unknown name")
+        return [(0, 0, 0, "", (ip, 0)) for ip in ips]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    return ips
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from ._backoff import Backoff
 from ._callbacks import log
 from ._http import Broken, NotConnected, Silent
 from ._latch import Latch, ignore_error, wait_any
+from ._members import Members
 from ._options import ATTEMPT_TIMEOUT, Options
 from ._pool import Pool
 from ._responses import Fault, Message, Mismatch, cluster_id_of, decode, needs_login, revision_of
@@ -67,8 +68,7 @@ class Cluster:
         self.pin = pin
         self.loop = asyncio.get_running_loop()
         self._on_contact = on_contact
-        self._members = [Pool(address, options) for address in options.addresses]
-        self._current = self._members[0]
+        self._members = Members(options, self.spawn)
         self._slots = Slots(_CALLS_MAX)
         self._release_slots = Slots(_CALLS_MAX)
         self._logins: dict[tuple[Pool, Timeline], asyncio.Task[None]] = {}
@@ -89,8 +89,7 @@ class Cluster:
         self.is_closed = True
         self._aborted.set("closed")
         self._aborted = Latch()
-        for member in self._members:
-            member.close()
+        self._members.close()
         for task in self._tasks:
             task.cancel()
 
@@ -122,7 +121,7 @@ class Cluster:
 
         give_up = _clock.now() + wait + self.options.timeout
         # A frozen member must not use up a short time limit.
-        patience = min(ATTEMPT_TIMEOUT, self.options.timeout / min(len(self._members), 2))
+        patience = min(ATTEMPT_TIMEOUT, self.options.timeout / (2 if self._members.may_be_several else 1))
         aborted = self._aborted
         backoff = Backoff()
         attempts = 0
@@ -142,7 +141,7 @@ class Cluster:
                         await asyncio.sleep(0)
                         await asyncio.sleep(0)
                     self._check(timeline, foreign)
-                    member = self._current
+                    member = self._members.current
                     left = give_up - _clock.now()
                     if left <= 0 or aborted.reason or not admitted.reason:
                         break
@@ -158,7 +157,7 @@ class Cluster:
                     raise OutcomeUnknown(str(fault)) from None
 
             # Pauses only after all members have failed in turn, as the next one may work.
-            if attempts % len(self._members) == 0:
+            if attempts % len(self._members.all()) == 0:
                 await wait_any(aborted, timeout=min(backoff.pause(), give_up - _clock.now()))
                 patience = min(patience * 2, ATTEMPT_TIMEOUT * 2)
 
@@ -178,7 +177,7 @@ class Cluster:
 
         If the member does not respond, raise `Fault`, and let later calls go to the next one.
         """
-        member = self._current
+        member = self._members.current
         give_up = _clock.now() + timeout
         timeline = self.pin.timeline
         token = await self._authenticate(member, timeline, min(timeout, patience))
@@ -213,7 +212,7 @@ class Cluster:
         foreign: dict[Pool, Fault] = {}
         while not self.is_closed:
             self._check(timeline, foreign)
-            member = self._current
+            member = self._members.current
             opened = _clock.now()
             try:
                 with contextlib.ExitStack() as cleanup:
@@ -279,8 +278,11 @@ class Cluster:
         """Raise `ClusterChanged` if `timeline` has ended, or if all members were skipped as `foreign`."""
         if timeline is not None and timeline.ended.reason:
             raise ClusterChanged(timeline.ended.reason) from None
-        if len(foreign) == len(self._members):
-            raise ClusterChanged(str(foreign[self._current])) from None
+        if self._have_all_failed(foreign):
+            raise ClusterChanged(str(next(iter(foreign.values())))) from None
+
+    def _have_all_failed(self, faults: dict[Pool, Fault]) -> bool:
+        return bool(faults) and all(member in faults for member in self._members.all())
 
     def _decode(self, timeline: Timeline, status: int, body: bytes) -> Message:
         """Return a response, or one message of a stream, only if it belongs to `timeline`."""
@@ -323,12 +325,12 @@ class Cluster:
         """Send later calls, and the streams of `member`, to the next member."""
         log.debug("request to %s failed: %s", member.address.text, error)
         member.close_idle()
-        if member is not self._current:
+        if member is not self._members.current:
             return
 
         self._on_contact(False)
-        self._current = self._members[(self._members.index(member) + 1) % len(self._members)]
-        if self._current is not member:
+        self._members.advance()
+        if self._members.current is not member:
             member.close_streams("the client moved to another member")
 
     async def _authenticate(self, member: Pool, timeline: Timeline, timeout: float) -> str:

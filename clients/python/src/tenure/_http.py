@@ -34,11 +34,11 @@ class Silent(Broken):
     """Nothing arrived in time. Reading the body may be continued."""
 
 
-async def connect(address: Address, tls: ssl.SSLContext | None, timeout: float) -> Connection:
-    """Open a connection. The IP addresses of a host name share the time limit."""
+async def connect(address: Address, ips: list[str], tls: ssl.SSLContext | None, timeout: float) -> Connection:
+    """Connect to the first of `ips` that accepts. They share the time limit. TLS verifies the host name."""
     loop = asyncio.get_running_loop()
     give_up = _clock.now() + timeout
-    secure: dict[str, Any] = {"ssl": tls, "server_hostname": address.host} if tls else {}
+    secure: dict[str, Any] = {"ssl": tls, "server_hostname": address.host.rstrip(".")} if tls else {}
 
     async def attempt(host: str, limit: float) -> Connection:
         connection = Connection()
@@ -54,11 +54,10 @@ async def connect(address: Address, tls: ssl.SSLContext | None, timeout: float) 
         return connection
 
     try:
-        hosts = [""] if address.socket else await unless(resolve(address.host), timeout=timeout)
-        for host in hosts[:-1]:
+        for ip in ips[:-1]:
             with contextlib.suppress(OSError, Interrupted):
-                return await attempt(host, (give_up - _clock.now()) / len(hosts))
-        return await attempt(hosts[-1], give_up - _clock.now())
+                return await attempt(ip, (give_up - _clock.now()) / len(ips))
+        return await attempt(ips[-1], give_up - _clock.now())
     except Interrupted:
         raise NotConnected(f"no connection within {timeout:.1f} s") from None
     except OSError as error:

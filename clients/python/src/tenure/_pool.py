@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from . import _clock
+from ._host import Host
 from ._http import Connection, connect
-from ._options import ATTEMPT_TIMEOUT, Address, Options
+from ._options import ATTEMPT_TIMEOUT, Options
 
 #: Seconds for which an idle connection is kept. Proxies commonly cut them after 50 s.
 _IDLE_MAX = 20.0
@@ -17,8 +18,11 @@ _SPARE_IDLE_MAX = 1.0
 class Pool:
     """Opens connections to one member, and keeps idle ones for a while."""
 
-    def __init__(self, address: Address, options: Options) -> None:
-        self.address = address
+    def __init__(self, host: Host, index: int, options: Options) -> None:
+        """`index` selects one of the host's IP addresses."""
+        self.address = host.address
+        self._host = host
+        self._index = index
         self._options = options
         #: With the time of their last use, oldest first.
         self._idle: list[tuple[float, Connection]] = []
@@ -35,8 +39,7 @@ class Pool:
                 break
             connection.close()
         else:
-            tls = self._options.tls() if self.address.is_tls else None
-            connection = await connect(self.address, tls, min(timeout, ATTEMPT_TIMEOUT))
+            connection = await self._connect(min(timeout, ATTEMPT_TIMEOUT))
 
         self._busy.add(connection)
         return connection
@@ -68,6 +71,12 @@ class Pool:
         self.close_idle()
         for connection in self._busy:
             connection.close("the client was closed")
+
+    async def _connect(self, timeout: float) -> Connection:
+        give_up = _clock.now() + timeout
+        ips = await self._host.route(self._index, timeout)
+        tls = self._options.tls() if self.address.is_tls else None
+        return await connect(self.address, ips, tls, give_up - _clock.now())
 
     def _sweep(self) -> None:
         self._timer = None

@@ -1,0 +1,63 @@
+"""The IP addresses of an endpoint, each of which may lead to another member."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+from collections.abc import Coroutine
+from typing import Any, Callable
+
+from ._http import NotConnected, resolve
+from ._options import Address
+
+#: Seconds that a new connection waits for a lookup if there are addresses from an earlier one.
+_REFRESH_TIMEOUT = 0.1
+
+Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
+
+
+class Host:
+    """The host of an endpoint. A name is resolved again for new connections."""
+
+    def __init__(self, address: Address, spawn: Spawn) -> None:
+        self.address = address
+        #: Empty until a name is resolved. A failed lookup changes nothing.
+        self.ips: list[str] = []
+        self._spawn = spawn
+        self._lookup: asyncio.Task[None] | None = None
+        self._failure = ""
+
+        with contextlib.suppress(ValueError):
+            self.ips = [address.socket or str(ipaddress.ip_address(address.host))]
+        self._is_name = not self.ips
+
+    async def route(self, index: int, timeout: float) -> list[str]:
+        """Return the address number `index` and, as a fallback, one of the other IP version.
+
+        Names such as `localhost` have addresses of both versions, of which often only one is served.
+        """
+        if self._is_name:
+            await self._refresh(min(timeout / 4, _REFRESH_TIMEOUT) if self.ips else timeout)
+        if not self.ips:
+            raise NotConnected(self._failure or f"cannot resolve {self.address.host} within {timeout:.1f} s")
+
+        ip = self.ips[index % len(self.ips)]
+        others = [other for other in self.ips if (":" in other) != (":" in ip)]
+        return [ip, others[index % len(others)]] if others else [ip]
+
+    async def _refresh(self, timeout: float) -> None:
+        """Wait for a lookup. Concurrent callers share one, which outlives their time limits."""
+        if self._lookup is None or self._lookup.done():
+            self._lookup = self._spawn(self._look_up())
+        await asyncio.wait([self._lookup], timeout=timeout)
+
+    async def _look_up(self) -> None:
+        try:
+            found = await resolve(self.address.host)
+        except NotConnected as error:
+            self._failure = str(error)
+            return
+
+        # Known addresses keep their order, as DNS servers rotate theirs.
+        self.ips = [ip for ip in dict.fromkeys(self.ips + found) if ip in found]
