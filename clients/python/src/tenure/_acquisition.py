@@ -286,11 +286,13 @@ async def acquire(
     if wait is not None and math.isnan(wait):
         raise ValueError("wait must be a number of seconds or None, got nan")
     give_up = math.inf if wait is None else _clock.now() + wait
+    # Without a limit, a wrong address must lead to an error instead of an endless wait.
+    outage_limit = -math.inf if wait is None else give_up
     await scope.settle()
 
     backoff = Backoff()
     while True:
-        session = await scope.session(ttl, *stops)
+        session = await _session(scope, ttl, outage_limit, *stops)
         await session.admit(give_up, *stops)
         acquisition = create(session)
         try:
@@ -320,3 +322,19 @@ async def acquire(
         # It ended before any code ran under it, so a new acquisition takes its place.
         await acquisition.finish()
         await asyncio.sleep(backoff.pause())
+
+
+async def _session(scope: Scope, ttl: int, give_up: float, *stops: Latch) -> HolderSession:
+    """Return a session. Wait for the cluster until `give_up`, and at least for the client's timeout."""
+    failures: list[Error] = []
+    with contextlib.suppress(Interrupted):
+        # Each opening lasts for the client's timeout, and pauses between its own attempts.
+        while (left := give_up - _clock.now() if failures else math.inf) > 0:
+            try:
+                return await scope.session(ttl, *stops, timeout=left)
+            except ClusterChanged:
+                raise
+            except (Unavailable, OutcomeUnknown) as error:
+                log.warning("cannot open a session: %s", error)
+                failures = [error]
+    raise failures[0]

@@ -72,8 +72,8 @@ class Scope:
         with contextlib.suppress(StopIteration):
             self._shutdown_hook.asend(None).send(None)
 
-    async def session(self, ttl: int, *stops: Latch) -> HolderSession:
-        """Return the session for this TTL, which is opened if there is no valid one."""
+    async def session(self, ttl: int, *stops: Latch, timeout: float) -> HolderSession:
+        """Return the session for this TTL, opened if necessary. Raise `Interrupted` after `timeout`."""
         self._check(*stops)
         session = self._by_ttl.get(ttl)
         if session is not None and session.is_renewed:
@@ -83,8 +83,11 @@ class Scope:
         if opening is None or opening.done():
             opening = self._opening[ttl] = self.cluster.spawn(self._open(ttl))
             opening.add_done_callback(ignore_error)
-        with contextlib.suppress(Interrupted):
-            await unless(asyncio.wait([opening]), self.closed, *stops)
+        try:
+            await unless(asyncio.wait([opening]), self.closed, *stops, timeout=timeout)
+        except Interrupted:
+            self._check(*stops)
+            raise
 
         self._check(*stops)
         return opening.result()
