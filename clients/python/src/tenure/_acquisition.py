@@ -315,7 +315,9 @@ async def acquire(
         except GeneratorExit:
             raise
         except BaseException as error:
-            if not (isinstance(error, Refused) and error.reason == ENDED):
+            has_ended = isinstance(error, Refused) and error.reason == ENDED
+            is_outage = isinstance(error, Lost) and session.is_overdue and _clock.now() < outage_limit
+            if not (has_ended or is_outage):
                 acquisition.end()
                 raise
 
