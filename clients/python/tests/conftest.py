@@ -38,11 +38,11 @@ def name():
 
 @pytest.fixture
 def dns(monkeypatch):
-    """The addresses of `cluster.test`, which a test may change."""
+    """The addresses of `cluster.test` and the names below it, which a test may change."""
     ips = []
 
     def getaddrinfo(host, *_arguments, **_options):
-        if host.rstrip(".") != "cluster.test" or not ips:
+        if not host.rstrip(".").endswith("cluster.test") or not ips:
             raise socket.gaierror("unknown name")
         return [(0, 0, 0, "", (ip, 0)) for ip in ips]
 

@@ -30,6 +30,7 @@ from .errors import (
     Refused,
     Stale,
     Unavailable,
+    Untrusted,
 )
 
 __version__ = "0.2.0"
@@ -70,5 +71,6 @@ __all__ = [
     "Term",
     "TxnResult",
     "Unavailable",
+    "Untrusted",
     "current",
 ]

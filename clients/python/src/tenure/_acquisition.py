@@ -18,7 +18,7 @@ from ._latch import Interrupted, Latch, unless, wait_any
 from ._options import ATTEMPT_TIMEOUT
 from ._responses import Message
 from ._scope import Scope, Scopes
-from .errors import Busy, ClusterChanged, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
+from .errors import Busy, ClusterChanged, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
 
 #: Seconds after which a waiter repeats its request even if no report calls for it.
 _REPEAT_AFTER = 30.0
@@ -227,7 +227,7 @@ class Acquisition(abc.ABC):
 
         try:
             response = await self.cluster.call(path, request, wait=wait, sent=self._unanswered)
-        except ClusterChanged:
+        except (ClusterChanged, Untrusted):
             self.check()
             raise
         except (Unavailable, OutcomeUnknown) as error:
@@ -334,7 +334,7 @@ async def _session(scope: Scope, ttl: int, give_up: float, *stops: Latch) -> Hol
         while (left := give_up - _clock.now() if failures else math.inf) > 0:
             try:
                 return await scope.session(ttl, *stops, timeout=left)
-            except ClusterChanged:
+            except (ClusterChanged, Untrusted):
                 raise
             except (Unavailable, OutcomeUnknown) as error:
                 log.warning("cannot open a session: %s", error)

@@ -12,7 +12,7 @@ from typing import Any, Callable, TypeVar
 from . import _clock
 from ._backoff import Backoff
 from ._callbacks import log
-from ._http import Broken, NotConnected, Silent
+from ._http import BadCertificate, Broken, NotConnected, Silent
 from ._latch import Latch, ignore_error, wait_any
 from ._members import Members
 from ._options import ATTEMPT_TIMEOUT, Options
@@ -20,7 +20,7 @@ from ._pool import Pool
 from ._responses import Fault, Message, Mismatch, cluster_id_of, decode, needs_login, revision_of
 from ._slots import Slots
 from ._timeline import Pin, Timeline
-from .errors import Closed, ClusterChanged, Error, OutcomeUnknown, Refused, Stale, Unavailable
+from .errors import Closed, ClusterChanged, Error, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
 
 _Result = TypeVar("_Result")
 Probe = Callable[[], Awaitable[bool]]
@@ -128,6 +128,7 @@ class Cluster:
         may_be_done = False
         failure = f"more than {_CALLS_MAX} calls are in progress"
         foreign: dict[Pool, Fault] = {}
+        untrusted: dict[Pool, Fault] = {}
         # A call that waits at the server must not keep others from being sent.
         slots = Slots(1) if wait else self._release_slots if path in _RELEASES else self._slots
 
@@ -149,10 +150,15 @@ class Cluster:
             except Fault as fault:
                 if fault.is_foreign:
                     foreign[member] = fault
+                if fault.is_untrusted:
+                    untrusted[member] = fault
                 self._check(timeline, foreign)
                 attempts += 1
                 may_be_done |= fault.may_be_done
-                failure = f"{next(iter(foreign.values()), fault)} (after {attempts} attempts)"
+                cause = [*foreign.values(), *untrusted.values(), fault][0]
+                failure = f"{cause} (after {attempts} attempts)"
+                if self._have_all_failed(untrusted) and not may_be_done:
+                    raise Untrusted(str(cause)) from None
                 if may_be_done and not repeat:
                     raise OutcomeUnknown(str(fault)) from None
 
@@ -196,7 +202,8 @@ class Cluster:
 
         An empty message follows each break and each opening. `request` may be changed for the next
         opening. A stream that is quiet for `silence` seconds is reopened, unless `probe` returns true.
-        Raise `ClusterChanged` when the timeline ends, or if all members are foreign.
+        Raise `ClusterChanged` when the timeline ends, or if all members are foreign. Raise `Untrusted` only
+        if the client has never reached the cluster, as a stream must outlast a change of certificates.
         """
         messages = self._messages(path, request, silence, probe)
         try:
@@ -210,6 +217,7 @@ class Cluster:
         backoff = Backoff()
         timeline = self.pin.timeline
         foreign: dict[Pool, Fault] = {}
+        untrusted: dict[Pool, Fault] = {}
         while not self.is_closed:
             self._check(timeline, foreign)
             member = self._members.current
@@ -243,6 +251,9 @@ class Cluster:
                             yield message
             except Fault as fault:
                 foreign = {**foreign, member: fault} if fault.is_foreign else {}
+                untrusted = {**untrusted, member: fault} if fault.is_untrusted else {}
+                if self._have_all_failed(untrusted) and not self.pin.has_contact:
+                    raise Untrusted(str(fault)) from None
 
             if _clock.now() - opened > ATTEMPT_TIMEOUT:
                 backoff = Backoff()
@@ -319,7 +330,9 @@ class Cluster:
 
             is_foreign = isinstance(error, Fault) and error.is_foreign
             may_be_done = error.may_be_done if isinstance(error, Fault) else isinstance(error, Broken)
-            raise Fault(f"{member.address.text}: {error}", may_be_done, is_foreign=is_foreign) from None
+            is_untrusted = isinstance(error, BadCertificate)
+            text = f"{member.address.text}: {error}"
+            raise Fault(text, may_be_done, is_foreign=is_foreign, is_untrusted=is_untrusted) from None
 
     def _leave(self, member: Pool, error: Exception) -> None:
         """Send later calls, and the streams of `member`, to the next member."""

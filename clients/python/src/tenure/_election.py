@@ -22,7 +22,18 @@ from ._latch import Latch, wait_any
 from ._observer import Event, Leader, leader_of, observe
 from ._responses import Message
 from ._scope import Scope, Scopes
-from .errors import Busy, Closed, Deadlock, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
+from .errors import (
+    Busy,
+    Closed,
+    Deadlock,
+    Error,
+    Lost,
+    OutcomeUnknown,
+    Refused,
+    Stale,
+    Unavailable,
+    Untrusted,
+)
 
 
 @dataclass(frozen=True)
@@ -127,6 +138,7 @@ class Retry:
         # The loop must not reopen a client that is closed between two terms.
         candidacy._scope = election._scopes.open()
         self._ends = (election._stopped, candidacy._scope.closed)
+        self._pin = election._scopes.pin
         self._backoff = Backoff()
         self._wait = math.inf if candidacy._wait is None else candidacy._wait
         self._give_up = math.inf
@@ -148,6 +160,9 @@ class Retry:
     async def after(self, error: Error) -> None:
         """Pause before the next candidacy, or raise `error` if standing again does not help."""
         is_temporary = isinstance(error, (Lost, Stale, Unavailable, OutcomeUnknown))
+        if isinstance(error, Untrusted):
+            # Settings that have worked before may work again, for example after a certificate's renewal.
+            is_temporary = self._pin.has_contact
         if isinstance(error, Refused) and error.reason in ("QUOTA", "QUEUE_FULL"):
             is_temporary = self.is_standing and _clock.now() < self._give_up
         if not is_temporary and not (self.is_over and isinstance(error, Closed)):

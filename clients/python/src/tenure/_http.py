@@ -26,6 +26,10 @@ class NotConnected(Exception):
     """No request was sent."""
 
 
+class BadCertificate(NotConnected):
+    """The server's certificate failed verification."""
+
+
 class Broken(Exception):
     """The response is incomplete or malformed."""
 
@@ -53,15 +57,19 @@ async def connect(address: Address, ips: list[str], tls: ssl.SSLContext | None, 
             raise
         return connection
 
-    try:
-        for ip in ips[:-1]:
-            with contextlib.suppress(OSError, Interrupted):
-                return await attempt(ip, (give_up - _clock.now()) / len(ips))
-        return await attempt(ips[-1], give_up - _clock.now())
-    except Interrupted:
-        raise NotConnected(f"no connection within {timeout:.1f} s") from None
-    except OSError as error:
-        raise NotConnected(error.strerror or repr(error)) from error
+    failures: list[NotConnected] = []
+    for tried, ip in enumerate(ips):
+        try:
+            return await attempt(ip, (give_up - _clock.now()) / (len(ips) - tried))
+        except Interrupted:
+            failures.append(NotConnected(f"no connection within {timeout:.1f} s"))
+        except ssl.SSLCertVerificationError as error:
+            problem = str(getattr(error, "verify_message", error)).rstrip(".")
+            advice = "check the CA (`ca` or TENURE_CACERT) and the names in the certificate"
+            failures.append(BadCertificate(f"cannot verify the TLS certificate: {problem}; {advice}"))
+        except OSError as error:
+            failures.append(NotConnected(error.strerror or repr(error)))
+    raise next((failure for failure in failures if isinstance(failure, BadCertificate)), failures[-1])
 
 
 async def resolve(host: str) -> list[str]:

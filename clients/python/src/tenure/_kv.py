@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 from base64 import b64decode, b64encode
@@ -9,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Union
 
+from ._backoff import Backoff
 from ._clock import whole_seconds
 from ._cluster import Cluster
 from ._feed import Feed, Sink
@@ -294,6 +296,7 @@ async def _watch_timeline(keys: Message, after: int, cluster: Cluster, sink: Sin
             if message.get("created"):
                 has_heartbeats = False
                 # The member may only be lagging, which a linearizable read rules out.
+                backoff = Backoff()
                 while revision < reached:
                     try:
                         if (revision := revision_of(await cluster.call(*read))) < reached:
@@ -301,6 +304,7 @@ async def _watch_timeline(keys: Message, after: int, cluster: Cluster, sink: Sin
                     except (Unavailable, OutcomeUnknown) as error:
                         if isinstance(error, ClusterChanged):
                             raise
+                        await asyncio.sleep(backoff.pause())
             elif message.get("events"):
                 # A message has whole revisions.
                 for change in map(_change, message["events"]):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 
+from ._backoff import Backoff
 from ._callbacks import log
 from ._cluster import Cluster
 from ._feed import Sink
@@ -83,6 +85,7 @@ async def _observe_until_restore(name: str, cluster: Cluster, sink: Sink[Event])
 
 async def _is_on_record(name: str, cluster: Cluster, epoch: int, token: int, has_ended: bool) -> bool:
     """Return whether the election has reached `epoch`, with `token` if that is not 0."""
+    backoff = Backoff()
     while True:
         try:
             current = await cluster.call("/v1/elections/leader", {"name": name})
@@ -100,7 +103,7 @@ async def _is_on_record(name: str, cluster: Cluster, epoch: int, token: int, has
         except ClusterChanged:
             raise
         except (Unavailable, OutcomeUnknown):
-            continue
+            await asyncio.sleep(backoff.pause())
 
 
 def leader_of(term: Message) -> Leader:

@@ -26,12 +26,16 @@ _LOGIN_NEEDED = ("invalid auth token", "user name is empty", "revision of auth s
 class Fault(Exception):
     """One attempt failed, and another one may succeed."""
 
-    def __init__(self, text: str, may_be_done: bool, *, is_foreign: bool = False) -> None:
+    def __init__(
+        self, text: str, may_be_done: bool, *, is_foreign: bool = False, is_untrusted: bool = False
+    ) -> None:
         super().__init__(text)
         #: The call may have been executed.
         self.may_be_done = may_be_done
         #: The member belongs to a cluster that the client does not follow.
         self.is_foreign = is_foreign
+        #: The member's certificate failed verification.
+        self.is_untrusted = is_untrusted
 
 
 class Mismatch(Fault):

@@ -146,7 +146,8 @@ class Session:
                 return
             except (Fault, Error) as error:
                 # Any other error is retried, more often as the deadline approaches.
-                if isinstance(error, Refused) or (isinstance(error, Fault) and error.is_foreign):
+                is_unusable = isinstance(error, Fault) and (error.is_foreign or error.is_untrusted)
+                if isinstance(error, Refused) or is_unusable:
                     self._refusal = str(error)
                 self._on_renewal(error)
                 await asyncio.sleep(min(backoff.pause(), max(self.remaining / 8, 0.02)))

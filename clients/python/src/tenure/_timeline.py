@@ -31,6 +31,11 @@ class Pin:
         self.timeline = Timeline(0)
         self._known: dict[int, Timeline] = {}
 
+    @property
+    def has_contact(self) -> bool:
+        """Whether a member has ever responded."""
+        return bool(self.timeline.cluster_id)
+
     def observe(self, cluster_id: int, revision: int, may_be_done: bool) -> None:
         """Record a response. Follow another cluster unless it is behind or was left; then raise `Fault`."""
         if not cluster_id:

@@ -11,6 +11,10 @@ class Unavailable(Error):
     """The call was certainly not executed: no member could be reached, or there was no leader."""
 
 
+class Untrusted(Unavailable):
+    """No endpoint has a TLS certificate that the client accepts. The text gives the reason."""
+
+
 class OutcomeUnknown(Error):
     """The call may have been executed: its response was lost. Look at the result before repeating it."""
 
