@@ -10,7 +10,8 @@
 """
 
 from ._blocking import Client, Lease, Registered, Resolver
-from ._blocking_grants import Held, Locked, Term, current
+from ._blocking_grants import Candidacy, Election, Held, Lock, Locked, Term, current
+from ._blocking_kv import Feed, Kv
 from ._election import Candidate
 from ._kv import Change, Compare, Delete, Get, Key, Listing, Pair, Put, TxnResult
 from ._lock_info import Contender, LockInfo
@@ -37,6 +38,7 @@ __version__ = "0.2.0"
 
 __all__ = [
     "Busy",
+    "Candidacy",
     "Candidate",
     "Change",
     "Client",
@@ -47,15 +49,19 @@ __all__ = [
     "Contender",
     "Deadlock",
     "Delete",
+    "Election",
     "Error",
     "Event",
+    "Feed",
     "Get",
     "Held",
     "Instance",
     "Key",
+    "Kv",
     "Leader",
     "Lease",
     "Listing",
+    "Lock",
     "LockInfo",
     "Locked",
     "Lost",
