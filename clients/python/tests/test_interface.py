@@ -1,6 +1,9 @@
 """The types that applications pass and receive."""
 
+from datetime import timedelta
+
 import pytest
+from support import eventually
 
 import tenure
 from tenure import Client
@@ -24,3 +27,26 @@ def test_the_types_of_all_handles_are_exported(fake):
     for handle in (fake.kv, fake.lock("a"), election, election.lead(), election.observe()):
         name = type(handle).__name__
         assert name in tenure.__all__ and getattr(tenure, name) is type(handle)
+
+
+def test_every_duration_may_be_a_timedelta(server):
+    hour = timedelta(hours=1)
+    with Client(server.endpoint, timeout=hour, ttl=hour) as db:
+        with db.lock("a", wait=hour, delay=hour, hold_at_most=hour / 2, ttl=hour) as held:
+            assert 1700 < held.remaining <= 1800
+            assert not held.lost.wait(timedelta(0))
+        assert db.lock("a").once(lambda *_: None, per=hour).run.period_s == 3600
+        db.election("e").lead(wait=hour).stand().resign()
+
+        instance = db.register("web", host="web1", port=1, ttl=hour)
+        with instance.check(dict, every=hour, timeout=hour):
+            eventually(lambda: db.resolve("web").all)
+            instance.drain(hour)
+
+        db.kv.put("leased", "", lease=db.lease(hour).id)
+        db.kv.put("brief", "", ttl=timedelta(minutes=1))
+        server.advance(timedelta(minutes=2))
+        assert db.kv.get("leased") and not db.kv.get("brief")
+
+        with pytest.raises(ValueError, match="at least 0"):
+            db.lease(-hour)

@@ -16,6 +16,7 @@ from ._blocking_grants import Election, Lock, call_to_completion
 from ._blocking_kv import Kv
 from ._callbacks import threaded
 from ._check import Check
+from ._clock import Duration, to_seconds
 from ._lock import Names
 from ._loop import call, run
 from ._scope import best_effort
@@ -42,8 +43,8 @@ class Client:
         cert: str = "",
         key: str = "",
         user: str = "",
-        timeout: float = 10.0,
-        ttl: float = 15.0,
+        timeout: Duration = 10.0,
+        ttl: Duration = 15.0,
     ) -> None:
         """Connections are made when they are first needed.
 
@@ -86,7 +87,7 @@ class Client:
         """
         self._client.on_state(threaded(callback))
 
-    def lease(self, ttl: float) -> Lease:
+    def lease(self, ttl: Duration) -> Lease:
         """Grant a lease and renew it until it is closed. Works with every etcd v3 server."""
         return Lease(run(self._client.lease(ttl), aio.Session.stop_renewing))
 
@@ -94,14 +95,14 @@ class Client:
         self,
         names: Names,
         *,
-        wait: float | None = None,
+        wait: Duration | None = None,
         shared: bool = False,
         permits: int = 0,
         of: int = 0,
-        delay: float | None = None,
+        delay: Duration | None = None,
         labels: Mapping[str, str] | None = None,
-        hold_at_most: float | None = None,
-        ttl: float | None = None,
+        hold_at_most: Duration | None = None,
+        ttl: Duration | None = None,
     ) -> Lock:
         """Describe a lock, or several of which all or none are acquired. `with` acquires it.
 
@@ -226,7 +227,12 @@ class Registered:
         call(lambda: self._registered.health(health, note))
 
     def check(
-        self, function: Callable[[], Any], *, every: float = 5.0, timeout: float = 2.0, failures: int = 3
+        self,
+        function: Callable[[], Any],
+        *,
+        every: Duration = 5.0,
+        timeout: Duration = 2.0,
+        failures: int = 3,
     ) -> Registered:
         """Call `function` every so often in a thread, and report the instance's health accordingly.
 
@@ -239,14 +245,14 @@ class Registered:
             result = function()
             if inspect.isawaitable(result):
                 # A coroutine that blocks must not run on the loop that renews the sessions.
-                return run(asyncio.wait_for(result, timeout), thread="tenure-checks")
+                return run(asyncio.wait_for(result, to_seconds(timeout)), thread="tenure-checks")
             return result
 
         check = Check(probe, every, timeout, failures)
         call(lambda: self._registered._use(check))
         return self
 
-    def drain(self, deadline: float = 300.0, reason: str = "") -> None:
+    def drain(self, deadline: Duration = 300.0, reason: str = "") -> None:
         """Stop new traffic to the instance. Its remaining work may be cut off after `deadline` seconds.
 
         Raise `Refused` if fewer instances than the service's policy requires would remain.

@@ -12,6 +12,7 @@ from . import _threads, aio
 from ._acquisition import Acquisition
 from ._blocking_kv import Feed, Kv
 from ._callbacks import threaded
+from ._clock import Duration, to_seconds
 from ._election import Retry
 from ._held import Block, Holding, enclosing, find_block, innermost
 from ._latch import schedule
@@ -35,8 +36,9 @@ class _LostEvent(threading.Event):
     def is_set(self) -> bool:
         return super().is_set() or not self._acquisition.remaining
 
-    def wait(self, timeout: float | None = None) -> bool:
-        return self.is_set() or super().wait(timeout) or self.is_set()
+    def wait(self, timeout: Duration | None = None) -> bool:
+        seconds = None if timeout is None else to_seconds(timeout)
+        return self.is_set() or super().wait(seconds) or self.is_set()
 
 
 class Held:
@@ -44,7 +46,7 @@ class Held:
 
     def __init__(self, held: aio.Held) -> None:
         self._acquisition = held._acquisition
-        self._lost: list[threading.Event] = []
+        self._lost: list[_LostEvent] = []
         #: The fencing token. Later grants of the same name have greater tokens.
         self.token = held.token
         #: Proves the grant in the header `tenure-guard` of a write.
@@ -53,7 +55,7 @@ class Held:
         self.kv = Kv(held.kv)
 
     @property
-    def lost(self) -> threading.Event:
+    def lost(self) -> _LostEvent:
         """Set once the grant has ended."""
         # Created on demand, as setting it costs the loop a wakeup. Threads that race get the same one.
         if not self._lost:
@@ -201,7 +203,7 @@ class Lock(_Holding[Locked]):
         self,
         function: Callable[[Locked, Run], _Value],
         *,
-        per: float | None = None,
+        per: Duration | None = None,
         slot: float | datetime | None = None,
         retry: bool = False,
     ) -> OnceResult[_Value]:
@@ -287,7 +289,7 @@ class Election:
         """Return the waiting candidates, in the order in which they would be elected."""
         return run(self._election.candidates())
 
-    def lead(self, value: str = "", *, wait: float | None = None, **candidate: Any) -> Candidacy:
+    def lead(self, value: str = "", *, wait: Duration | None = None, **candidate: Any) -> Candidacy:
         """Stand for election. `with` waits until elected, and resigns at the end of its body.
 
         After `wait` seconds, the candidate withdraws and raises `Busy`. The other arguments are those

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Callable, TypeVar
 
 from . import aio
+from ._clock import Duration
 from ._kv import Change, Compare, Listing, Operation, Pair, Text, TxnResult
 from ._loop import run
 
@@ -26,7 +27,7 @@ class Kv:
         """Return all keys with a prefix, in order, as of one revision, which the result carries."""
         return run(self._kv.list(prefix, limit=limit))
 
-    def put(self, key: Text, value: Text, *, lease: int = 0, ttl: float = 0) -> int:
+    def put(self, key: Text, value: Text, *, lease: int = 0, ttl: Duration = 0) -> int:
         """Write a key and return the revision. With `ttl`, it is deleted after so many seconds."""
         return run(self._kv.put(key, value, lease=lease, ttl=ttl))
 

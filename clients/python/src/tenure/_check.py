@@ -8,6 +8,7 @@ import inspect
 from typing import Any, Callable
 
 from . import _clock, _threads
+from ._clock import Duration
 
 #: Maximum length of a note about a check's result.
 _NOTE_MAX = 200
@@ -19,8 +20,13 @@ class Check:
     It passes if it returns. If it raises an exception or returns `False`, it fails.
     """
 
-    def __init__(self, function: Callable[[], Any], every: float, timeout: float, failures: int) -> None:
-        self._function, self._every, self._timeout, self._failures = function, every, timeout, failures
+    def __init__(
+        self, function: Callable[[], Any], every: Duration, timeout: Duration, failures: int
+    ) -> None:
+        self._function = function
+        self._every = _clock.to_seconds(every)
+        self._timeout = _clock.to_seconds(timeout)
+        self._failures = failures
         self._running: asyncio.Future[Any] | None = None
         self._deliver = _threads.courier()
 

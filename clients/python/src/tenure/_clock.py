@@ -8,6 +8,11 @@ import math
 import sys
 import time
 from collections.abc import Callable
+from datetime import timedelta
+from typing import Union
+
+#: A duration as applications give it: seconds, or a `timedelta`.
+Duration = Union[float, timedelta]
 
 #: Longest sleep before the clock is read again. Timers stop during suspend, the clock does not.
 TICK = 0.5
@@ -80,8 +85,14 @@ async def sleep_until(moment: float) -> None:
         await asyncio.sleep(min(left, TICK))
 
 
-def whole_seconds(name: str, seconds: float) -> int:
+def to_seconds(duration: Duration) -> float:
+    """Convert a duration argument."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def whole_seconds(name: str, duration: Duration) -> int:
     """Validate the duration argument `name` and round it up, as the server counts whole seconds."""
+    seconds = to_seconds(duration)
     if not 0 <= seconds < math.inf:
         raise ValueError(f"{name} must be a finite number of seconds, at least 0, got {seconds!r}")
     return math.ceil(seconds)

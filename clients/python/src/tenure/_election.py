@@ -15,6 +15,7 @@ from . import _clock
 from ._acquisition import Acquisition, acquire
 from ._backoff import Backoff
 from ._callbacks import log
+from ._clock import Duration
 from ._feed import Feed
 from ._held import Held, Holding, enclosing
 from ._holder import HolderSession, describe_end, with_identity
@@ -88,7 +89,7 @@ class Election:
         priority: int = 0,
         rank: int = 0,
         labels: Mapping[str, str] | None = None,
-        wait: float | None = None,
+        wait: Duration | None = None,
     ) -> Candidacy:
         """Stand for election. `async with` waits until elected, and resigns at the end of its body.
 
@@ -205,11 +206,11 @@ class Term(Held):
 class Candidacy(Holding[Term]):
     """A candidate that stands while its `async with` waits or runs."""
 
-    def __init__(self, election: Election, candidate: Candidate, wait: float | None) -> None:
+    def __init__(self, election: Election, candidate: Candidate, wait: Duration | None) -> None:
         super().__init__()
         self._election = election
         self._candidate = candidate
-        self._wait = wait
+        self._wait = None if wait is None else _clock.to_seconds(wait)
         #: The only scope to stand in, if any.
         self._scope: Scope | None = None
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Union
 
 from ._backoff import Backoff
-from ._clock import whole_seconds
+from ._clock import Duration, whole_seconds
 from ._cluster import Cluster
 from ._feed import Feed, Sink
 from ._options import ATTEMPT_TIMEOUT
@@ -209,7 +209,7 @@ class Kv:
             page_bytes = sum(len(pair.key) + len(pair.value) for pair in page)
             size = max(min(_PAGE_KEYS, _PAGE_BYTES * len(page) // page_bytes), 1)
 
-    async def put(self, key: Text, value: Text, *, lease: int = 0, ttl: float = 0) -> int:
+    async def put(self, key: Text, value: Text, *, lease: int = 0, ttl: Duration = 0) -> int:
         """Write a key and return the revision. With `ttl`, it is deleted after so many seconds."""
         if ttl:
             # A retry can leave an empty lease behind, which expires.

@@ -15,6 +15,7 @@ from typing import Callable, TypeVar, Union, cast
 from . import _clock
 from ._acquisition import HELD_TOO_LONG, STOP_GRACE, Acquisition, acquire
 from ._callbacks import log
+from ._clock import Duration
 from ._held import Held, Holding, enclosing
 from ._holder import HolderSession, describe_end, with_identity
 from ._latch import Latch, wait_any
@@ -71,10 +72,10 @@ class Lock(Holding[Locked]):
         shared: bool,
         permits: int,
         of: int,
-        delay: float | None,
+        delay: Duration | None,
         labels: Mapping[str, str] | None,
         hold_at_most: float | None,
-        ttl: float | None,
+        ttl: Duration | None,
     ) -> None:
         super().__init__()
         if hold_at_most is not None and not hold_at_most > 0:
@@ -108,7 +109,7 @@ class Lock(Holding[Locked]):
         self,
         function: Callable[[Locked, Run], Awaitable[_Value]],
         *,
-        per: float | None = None,
+        per: Duration | None = None,
         slot: float | datetime | None = None,
         retry: bool = False,
     ) -> OnceResult[_Value]:
@@ -188,11 +189,11 @@ class Lock(Holding[Locked]):
             raise ValueError(f"this call needs exactly one lock name, got {self.names}")
         return self.names[0]
 
-    def _job(self, per: float | None, slot: float | datetime | None, retry: bool) -> Job:
+    def _job(self, per: Duration | None, slot: float | datetime | None, retry: bool) -> Job:
         name = self._only_name()
         if self._specs[0]["mode"] != "LOCK_MODE_EXCLUSIVE":
             raise ValueError(f"once needs an exclusive lock, but {name} is shared or has permits")
-        return Job(self._scopes, name, per, slot, retry)
+        return Job(self._scopes, name, None if per is None else _clock.to_seconds(per), slot, retry)
 
     def _for_job(self, job: Job) -> Lock:
         """Return a copy that waits only while the job's slot is due."""

@@ -16,6 +16,7 @@ from ._advertise import default_host
 from ._backoff import Backoff
 from ._callbacks import log, on_loop
 from ._check import Check
+from ._clock import Duration
 from ._latch import Latch, wait_any
 from ._responses import Fault, Message
 from ._scope import Scopes, best_effort
@@ -90,7 +91,12 @@ class Registered:
         return self
 
     def check(
-        self, function: Callable[[], Any], *, every: float = 5.0, timeout: float = 2.0, failures: int = 3
+        self,
+        function: Callable[[], Any],
+        *,
+        every: Duration = 5.0,
+        timeout: Duration = 2.0,
+        failures: int = 3,
     ) -> Registered:
         """Call `function` every so often, and report the instance's health accordingly.
 
@@ -130,7 +136,7 @@ class Registered:
         """Call `callback` when another process has taken the ID. This one then sends nothing more."""
         self._replaced.append(callback)
 
-    async def drain(self, deadline: float = 300.0, reason: str = "") -> None:
+    async def drain(self, deadline: Duration = 300.0, reason: str = "") -> None:
         """Stop new traffic to the instance. Its remaining work may be cut off after `deadline` seconds.
 
         Raise `Refused` if fewer instances than the service's policy requires would remain.
@@ -281,7 +287,7 @@ def registration(
     zone: str,
     version: str,
     weight: int | None,
-    ttl: float,
+    ttl: Duration,
 ) -> Message:
     """Return the description of an instance of this process."""
     listed = [{"host": host, "port": port}] if port else []

@@ -13,7 +13,7 @@ import inspect
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, Callable, TypeVar
 
-from ._clock import whole_seconds
+from ._clock import Duration, to_seconds, whole_seconds
 from ._election import Candidacy, Candidate, Election, Term
 from ._feed import Feed
 from ._held import Held, innermost
@@ -80,15 +80,15 @@ class Client:
         cert: str = "",
         key: str = "",
         user: str = "",
-        timeout: float = 10.0,
-        ttl: float = 15.0,
+        timeout: Duration = 10.0,
+        ttl: Duration = 15.0,
     ) -> None:
         """Connections are made when they are first needed.
 
         `user` is `NAME:PASSWORD`. `timeout` is the time limit for a call, with all its attempts.
         `ttl` says how long others wait for what this process holds if it dies.
         """
-        options = Options(endpoints, ca, cert, key, user, timeout)
+        options = Options(endpoints, ca, cert, key, user, to_seconds(timeout))
         self._scopes = Scopes(options, max(whole_seconds("ttl", ttl), 1))
         #: Keys and values.
         self.kv = Kv(self._scopes)
@@ -121,7 +121,7 @@ class Client:
         """
         self._scopes.state.callbacks.append(callback)
 
-    async def lease(self, ttl: float) -> Session:
+    async def lease(self, ttl: Duration) -> Session:
         """Grant a lease and renew it until it is closed. Works with every etcd v3 server."""
         return await self._scopes.lease(max(whole_seconds("ttl", ttl), 1))
 
@@ -129,14 +129,14 @@ class Client:
         self,
         names: Names,
         *,
-        wait: float | None = None,
+        wait: Duration | None = None,
         shared: bool = False,
         permits: int = 0,
         of: int = 0,
-        delay: float | None = None,
+        delay: Duration | None = None,
         labels: Mapping[str, str] | None = None,
-        hold_at_most: float | None = None,
-        ttl: float | None = None,
+        hold_at_most: Duration | None = None,
+        ttl: Duration | None = None,
     ) -> Lock:
         """Describe a lock, or several of which all or none are acquired.
 
@@ -154,13 +154,13 @@ class Client:
         return Lock(
             self._scopes,
             names,
-            wait=wait,
+            wait=None if wait is None else to_seconds(wait),
             shared=shared,
             permits=permits,
             of=of,
             delay=delay,
             labels=labels,
-            hold_at_most=hold_at_most,
+            hold_at_most=None if hold_at_most is None else to_seconds(hold_at_most),
             ttl=ttl,
         )
 
@@ -198,7 +198,7 @@ class Client:
         zone: str = "",
         version: str = "",
         weight: int | None = None,
-        ttl: float = 0,
+        ttl: Duration = 0,
         takeover: bool = False,
     ) -> Registered:
         """Describe an instance of a service. `async with` registers it and deregisters it.

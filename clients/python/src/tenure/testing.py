@@ -50,8 +50,9 @@ class FakeServer(Grants, Registry):
         run(self._stop())
         _clock.skip(-self._skipped)
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: _clock.Duration) -> None:
         """Let time pass, for the server and for the clients of this process, without any renewal."""
+        seconds = _clock.to_seconds(seconds)
         _clock.skip(seconds)
         self._skipped += seconds
         run(self._advance(seconds))
