@@ -22,7 +22,7 @@ from ._loop import call, run
 from ._scope import best_effort
 from .aio import Instance
 
-_Result = TypeVar("_Result")
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class Client:
@@ -131,14 +131,12 @@ class Client:
             )
         )
 
-    def locked(self, name: str, **options: Any) -> Callable[[Callable[..., _Result]], Callable[..., _Result]]:
+    def locked(self, name: str, **options: Any) -> Callable[[_Function], _Function]:
         """Run a function only while it holds a lock. `{...}` in the name stands for an argument."""
 
-        def decorate(function: Callable[..., _Result]) -> Callable[..., _Result]:
+        def decorate(function: _Function) -> _Function:
             if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
-                return cast(
-                    "Callable[..., _Result]", self._client.locked(name, **options)(cast(Any, function))
-                )
+                return cast("_Function", self._client.locked(name, **options)(cast(Any, function)))
 
             def locked(*args: Any, **kwargs: Any) -> Any:
                 with self.lock(aio.name_for(name, function, args, kwargs), **options):
@@ -148,7 +146,8 @@ class Client:
                 with self.lock(aio.name_for(name, function, args, kwargs), **options):
                     return (yield from cast(Any, function)(*args, **kwargs))
 
-            return functools.wraps(function)(generator if inspect.isgeneratorfunction(function) else locked)
+            wrapper = generator if inspect.isgeneratorfunction(function) else locked
+            return cast("_Function", functools.wraps(function)(wrapper))
 
         return decorate
 

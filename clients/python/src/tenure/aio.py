@@ -11,7 +11,7 @@ import asyncio
 import functools
 import inspect
 from collections.abc import Awaitable, Mapping, Sequence
-from typing import Any, Callable, TypeVar
+from typing import Any, Callable, TypeVar, cast
 
 from ._clock import Duration, to_seconds, whole_seconds
 from ._election import Candidacy, Candidate, Election, Term
@@ -62,7 +62,7 @@ __all__ = [
     "current",
 ]
 
-_Result = TypeVar("_Result")
+_Function = TypeVar("_Function", bound=Callable[..., Awaitable[Any]])
 
 
 class Client:
@@ -164,21 +164,19 @@ class Client:
             ttl=ttl,
         )
 
-    def locked(
-        self, name: str, **options: Any
-    ) -> Callable[[Callable[..., Awaitable[_Result]]], Callable[..., Awaitable[_Result]]]:
+    def locked(self, name: str, **options: Any) -> Callable[[_Function], _Function]:
         """Run a function only while it holds a lock. `{...}` in the name stands for an argument."""
 
-        def decorate(function: Callable[..., Awaitable[_Result]]) -> Callable[..., Awaitable[_Result]]:
+        def decorate(function: _Function) -> _Function:
             if inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function):
                 raise TypeError(f"cannot lock the generator {function!r}; acquire the lock around its loop")
 
             @functools.wraps(function)
-            async def run(*args: Any, **kwargs: Any) -> _Result:
+            async def run(*args: Any, **kwargs: Any) -> Any:
                 async with self.lock(name_for(name, function, args, kwargs), **options):
                     return await function(*args, **kwargs)
 
-            return run
+            return cast("_Function", run)
 
         return decorate
 
