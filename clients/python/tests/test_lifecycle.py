@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import gc
 import os
+import pickle
 import socket
 import threading
 
@@ -16,6 +17,7 @@ from tenure import (
     Client,
     Closed,
     Deadlock,
+    Leader,
     Lost,
     Refused,
     aio,
@@ -195,6 +197,18 @@ def test_holders_are_named_and_tokens_can_be_checked(either, name):
         with pytest.raises(Busy, match=process):
             lock.acquire()
     assert not lock.check_token(held.token) and lock.token_floor() > held.token
+
+
+def test_busy_has_the_obstacle_in_its_fields(either, name):
+    with either.lock(name) as held, pytest.raises(Busy) as lock:
+        either.lock([f"{name}/free", name], wait=0).acquire()
+    copy = pickle.loads(pickle.dumps(lock.value))
+    assert (copy.name, [holder.token for holder in copy.holders]) == (name, [held.token])
+
+    term = either.election(name).lead("address", id="first").stand()
+    with pytest.raises(Busy) as election:
+        either.election(name).lead(wait=0).stand()
+    assert (election.value.name, election.value.leader) == (name, Leader(1, term.token, "first", "address"))
 
 
 def test_elections_have_a_time_limit_and_a_stop(either, name):

@@ -224,7 +224,8 @@ class Candidacy(Holding[Term]):
         for outer in around:
             is_same_cluster = set(outer.scopes.options.addresses) & set(scopes.options.addresses)
             if isinstance(outer, _Campaign) and outer.name == election.name and is_same_cluster:
-                raise Deadlock(f"campaigning in {outer.subject} would deadlock: this thread or task leads it")
+                text = f"campaigning in {outer.subject} would deadlock: this thread or task leads it"
+                raise Deadlock(text, name=election.name)
 
         def create(session: HolderSession) -> _Campaign:
             return _Campaign(election, self._candidate, session)
@@ -264,8 +265,9 @@ class _Campaign(Acquisition):
 
             is_leading = response.get("outcome") == "LEADING"
             if not is_leading and _clock.now() >= give_up:
-                leader = leader_of(response.get("term", {})).id
-                raise Busy(f"{self.name}: not elected in time" + (f"; {leader} leads" if leader else ""))
+                leader = leader_of(response.get("term", {}))
+                text = f"{self.name}: not elected in time" + (f"; {leader.id} leads" if leader.id else "")
+                raise Busy(text, name=self.name, leader=leader if leader.id else None)
 
             if not self.id:
                 if await self._campaign(give_up, is_leading):
@@ -282,7 +284,8 @@ class _Campaign(Acquisition):
             # One that is only being ended must not fail a short wait.
             least = self.cluster.options.timeout if other.stopped.reason else 0
             if not await wait_any(other.ended, timeout=max(give_up - _clock.now(), least)):
-                raise Busy(f"{self.name}: this client already has a candidate with the ID {self._key[1]}")
+                text = f"{self.name}: this client already has a candidate with the ID {self._key[1]}"
+                raise Busy(text, name=self.name)
         self.ended.on_set(lambda _: candidacies.pop(self._key))
 
     async def _campaign(self, give_up: float, is_leading: bool) -> bool:

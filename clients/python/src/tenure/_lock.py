@@ -19,7 +19,7 @@ from ._clock import Duration
 from ._held import Held, Holding, enclosing
 from ._holder import HolderSession, describe_end, with_identity
 from ._latch import Latch, wait_any
-from ._lock_info import LockInfo, describe_obstacle, inspect_request, lock_info
+from ._lock_info import LockInfo, busy, inspect_request, lock_info
 from ._once import Job, OnceResult, check_function, check_result, last_run
 from ._once_record import Run
 from ._options import ATTEMPT_TIMEOUT
@@ -256,8 +256,7 @@ class _LockAcquisition(Acquisition):
             if not queues or _clock.now() >= give_up:
                 self._left_nothing = not queues and not self._unanswered
                 within = f" within {self._lock._wait} s" if self._lock._wait else ""
-                obstacle = describe_obstacle(response.get("obstacle", {}))
-                raise Busy(f"{', '.join(self._lock.names)}: not free{within}{obstacle}")
+                raise busy(f"{', '.join(self._lock.names)}: not free{within}", response.get("obstacle", {}))
 
             if self._outer_owners:
                 await self._refuse_deadlock()
@@ -287,7 +286,9 @@ class _LockAcquisition(Acquisition):
                 if info.waits_for(self._owner, self._outer_owners):
                     raise Deadlock(
                         f"acquiring lock {name} would deadlock: this thread or task already holds it,"
-                        " and locks are not reentrant"
+                        " and locks are not reentrant",
+                        name=name,
+                        holders=info.holders + info.revoked,
                     )
 
     def accept(self, grants: list[Message]) -> None:

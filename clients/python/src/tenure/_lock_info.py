@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from ._responses import Message
+from .errors import Busy
 
 
 @dataclass(frozen=True)
@@ -77,12 +78,15 @@ def lock_info(name: str, response: Message) -> LockInfo:
     )
 
 
-def describe_obstacle(summary: Message) -> str:
-    """Return why a lock is not available, as the end of a message."""
-    holders = summary.get("holders", []) + summary.get("revoked", [])
+def busy(text: str, obstacle: Message) -> Busy:
+    """Return the error for a lock that is not available, with the reason appended to `text`."""
+    holders = [_contender(holder) for holder in obstacle.get("holders", []) + obstacle.get("revoked", [])]
+    is_delayed = "delay" in obstacle
     if holders:
-        return f"; held by {', '.join(_contender(holder).name for holder in holders)}"
-    return "; a lock delay is in progress" if "delay" in summary else ""
+        text += f"; held by {', '.join(holder.name for holder in holders)}"
+    elif is_delayed:
+        text += "; a lock delay is in progress"
+    return Busy(text, name=obstacle.get("name", ""), holders=holders, is_delayed=is_delayed)
 
 
 def _contender(message: Message) -> Contender:

@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ._lock_info import Contender
+    from ._observer import Leader
+
 
 class Error(Exception):
     """The base of all errors of this package."""
@@ -31,6 +38,24 @@ class ClusterChanged(OutcomeUnknown):
 
 class Busy(Error):
     """The lock or term was not granted before the timeout."""
+
+    def __init__(
+        self,
+        *args: object,
+        name: str = "",
+        holders: Sequence[Contender] = (),
+        is_delayed: bool = False,
+        leader: Leader | None = None,
+    ) -> None:
+        super().__init__(*args)
+        #: The election, or the first of the requested locks that was not available.
+        self.name = name
+        #: Some or all holders of that lock, including revoked ones that may still be working.
+        self.holders = list(holders)
+        #: A lock delay of that lock is in progress.
+        self.is_delayed = is_delayed
+        #: The leader of the election, if it is known.
+        self.leader = leader
 
 
 class Lost(Error):

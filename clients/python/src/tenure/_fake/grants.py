@@ -182,14 +182,14 @@ class Grants(Keys):
     async def _v1_locks_acquire(self, request: Message) -> Message:
         wanted = [(self._locks.setdefault(spec["name"], _Queue()), spec) for spec in request["locks"]]
         places = self._join(request, request["owner_id"], wanted)
-        blocked = [queue for (queue, _), place in zip(wanted, places) if not place.token]
+        blocked = [spec["name"] for (_, spec), place in zip(wanted, places) if not place.token]
         if not blocked:
             grants = [{"name": place.request["name"], **_grant(place)} for place in places]
             return {"outcome": "GRANTED", "grants": grants}
 
         if not request["keep_place"]:
             self._end_acquisition(request["session_id"], request["acquisition_id"])
-        obstacle = {"holders": _listed(blocked[0].holders)}
+        obstacle = {"name": blocked[0], "holders": _listed(self._locks[blocked[0]].holders)}
         return {"outcome": "QUEUED" if request["keep_place"] else "BUSY", "obstacle": obstacle}
 
     async def _v1_locks_release(self, request: Message) -> Message:
