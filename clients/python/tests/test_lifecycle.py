@@ -20,6 +20,7 @@ from tenure import (
     Leader,
     Lost,
     Refused,
+    Stale,
     aio,
 )
 from tenure.testing import FakeServer
@@ -186,6 +187,20 @@ def test_decorated_coroutines_and_generators_run_under_the_lock(db, name):
     for lazy in (lambda: coroutine(), contextlib.contextmanager(generator)):
         with pytest.raises(TypeError):
             db.locked(name)(lazy)()
+
+
+def test_writes_under_the_text_of_a_guard_end_with_any_of_its_locks(either, name):
+    with either.lock(f"{name}/outer") as outer:
+        with either.lock([name, f"{name}/2"]) as held:
+            kv = either.kv.guarded(f"{outer.guard},{held.guard}")
+            kv.put(name, "held")
+        for stale in (kv, outer.kv.guarded(held.guard), held.kv.guarded(outer.guard)):
+            with pytest.raises(Stale):
+                stale.put(name, "late")
+
+    for text in ("", "a", "=1", "a=0", "a=-1", "a=1,", "a%2=1", "a b=1"):
+        with pytest.raises(ValueError, match="invalid guard"):
+            either.kv.guarded(text)
 
 
 def test_holders_are_named_and_tokens_can_be_checked(either, name):

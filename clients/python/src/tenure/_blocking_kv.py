@@ -19,6 +19,10 @@ class Kv:
     def __init__(self, kv: aio.Kv) -> None:
         self._kv = kv
 
+    def guarded(self, guard: str) -> Kv:
+        """Return keys whose writes also need `guard`: the text in `TENURE_GUARD`, or a `held.guard`."""
+        return Kv(self._kv.guarded(guard))
+
     def get(self, key: Text) -> Pair | None:
         """Return a key, or `None` if it does not exist."""
         return run(self._kv.get(key))

@@ -14,6 +14,7 @@ from ._backoff import Backoff
 from ._clock import Duration, whole_seconds
 from ._cluster import Cluster
 from ._feed import Feed, Sink
+from ._guard import parse_guard
 from ._options import ATTEMPT_TIMEOUT
 from ._responses import Message, revision_of
 from ._scope import Scopes
@@ -176,6 +177,10 @@ class Kv:
         self._compares = list(compares)
         #: The only timeline in which the guard can hold.
         self._timeline = timeline
+
+    def guarded(self, guard: str) -> Kv:
+        """Return keys whose writes also need `guard`: the text in `TENURE_GUARD`, or a `held.guard`."""
+        return Kv(self._scopes, self._compares + parse_guard(guard), self._timeline)
 
     async def get(self, key: Text) -> Pair | None:
         """Return a key, or `None` if it does not exist."""
