@@ -1,12 +1,14 @@
 """The types that applications pass and receive."""
 
+import asyncio
+import time
 from datetime import timedelta
 
 import pytest
 from support import eventually
 
 import tenure
-from tenure import Client
+from tenure import Client, aio
 from tenure.testing import FakeServer
 
 
@@ -50,3 +52,21 @@ def test_every_duration_may_be_a_timedelta(server):
 
         with pytest.raises(ValueError, match="at least 0"):
             db.lease(-hour)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_run_pauses_after_a_term_that_ended_at_once(server, fake, monkeypatch, is_async):
+    monkeypatch.setattr("tenure._election._BRIEF_TERM", 3600)
+    monkeypatch.setattr("tenure._backoff.Backoff.pause", lambda _: 0.3)
+    election = (aio.Client(server.endpoint) if is_async else fake).election("e")
+    starts = []
+
+    def lead(_term):
+        starts.append(time.monotonic())
+        if len(starts) == 2:
+            raise ZeroDivisionError
+        return asyncio.sleep(0) if is_async else None
+
+    with pytest.raises(ZeroDivisionError):
+        asyncio.run(election.run(lead)) if is_async else election.run(lead)
+    assert starts[1] - starts[0] > 0.25

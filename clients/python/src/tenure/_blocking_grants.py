@@ -309,10 +309,12 @@ class Election:
         while retry.begin():
             try:
                 with candidacy as term:
-                    retry.is_standing = False
+                    retry.on_elected()
                     call_to_completion(lead, term)
             except Error as error:
                 run(retry.after(error))
+            else:
+                run(retry.after_term())
 
     def stop(self) -> None:
         """End all candidacies of this object for good: `run` returns, and `lead` raises `Lost`.

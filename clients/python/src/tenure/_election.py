@@ -36,6 +36,9 @@ from .errors import (
     Untrusted,
 )
 
+#: Seconds below which a term counts as having ended at once.
+_BRIEF_TERM = 1.0
+
 
 @dataclass(frozen=True)
 class Candidate:
@@ -110,10 +113,12 @@ class Election:
         while retry.begin():
             try:
                 async with candidacy as term:
-                    retry.is_standing = False
+                    retry.on_elected()
                     await lead(term)
             except Error as error:
                 await retry.after(error)
+            else:
+                await retry.after_term()
 
     def stop(self) -> None:
         """End all candidacies of this object for good: `run` returns, and `lead` raises `Lost`.
@@ -144,12 +149,13 @@ class Retry:
         self._wait = math.inf if candidacy._wait is None else candidacy._wait
         self._give_up = math.inf
         #: Whether an error comes from the candidacy rather than from the application's function.
-        self.is_standing = False
+        self._is_standing = False
+        self._elected = -math.inf
 
     def begin(self) -> bool:
         """Start an attempt to be elected. Return false if the loop is over."""
-        if not self.is_standing:
-            self.is_standing = True
+        if not self._is_standing:
+            self._is_standing = True
             self._give_up = _clock.now() + self._wait
         return not self.is_over
 
@@ -158,6 +164,18 @@ class Retry:
         """Whether the election was stopped or the client closed."""
         return any(end.reason for end in self._ends)
 
+    def on_elected(self) -> None:
+        """Record that the application's function starts."""
+        self._is_standing = False
+        self._elected = _clock.now()
+
+    async def after_term(self) -> None:
+        """Pause if the term has ended at once, as each one costs the cluster several writes."""
+        if _clock.now() - self._elected < _BRIEF_TERM:
+            await wait_any(*self._ends, timeout=self._backoff.pause())
+        else:
+            self._backoff = Backoff()
+
     async def after(self, error: Error) -> None:
         """Pause before the next candidacy, or raise `error` if standing again does not help."""
         is_temporary = isinstance(error, (Lost, Stale, Unavailable, OutcomeUnknown))
@@ -165,7 +183,7 @@ class Retry:
             # Settings that have worked before may work again, for example after a certificate's renewal.
             is_temporary = self._pin.has_contact
         if isinstance(error, Refused) and error.reason in ("QUOTA", "QUEUE_FULL"):
-            is_temporary = self.is_standing and _clock.now() < self._give_up
+            is_temporary = self._is_standing and _clock.now() < self._give_up
         if not is_temporary and not (self.is_over and isinstance(error, Closed)):
             raise error
         if not await wait_any(*self._ends, timeout=self._backoff.pause()):
