@@ -120,6 +120,19 @@ def write_report(slot, token): print("wrote the report")
 BLOCK
 """
 
+PYTHON_HANDOVER = """
+import threading
+from tenure import Client
+db = Client()
+successor = threading.Thread(target=db.election("db/main").lead(id="n2").stand)
+def serve_until(stop):
+    successor.start()
+    stop.wait()
+BLOCK
+successor.join()
+print("the leader is", db.election("db/main").leader().id)
+"""
+
 GO_MODULE = """
 go mod init example
 echo 'package main; import _ "example.org/tenure.git/clients/go"' > main.go
@@ -211,6 +224,11 @@ PAGES = {
         {
             "pip install": Install(before="python3 -m venv venv"),
             "requests.post": Program("posts: 1", template=PYTHON_WITH_REQUESTS),
+            "on_handover": Program(
+                "the leader is n2",
+                template=PYTHON_HANDOVER,
+                trigger="target/release/tenure transfer db/main --to n2 || true",
+            ),
             "write_report": Program("wrote the report", template=PYTHON_ONCE),
             "db.kv.watch": Program(
                 "config/colour",
