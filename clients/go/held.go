@@ -34,8 +34,8 @@ func hold(a *acquisition, specs []*wire.LockSpec, guards ...*wire.Guard) *Held {
 // stores data for the holder should remember the greatest token it has seen and refuse smaller ones.
 func (h *Held) Token() int64 { return h.acquisition.token }
 
-// Guard proves the grant in the metadata tenure-guard of a write.
-func (h *Held) Guard() string { return strings.Join(h.guards, "\n") }
+// Guard proves the grant in the metadata tenure-guard of a write. It covers all locks of the grant.
+func (h *Held) Guard() string { return strings.Join(h.guards, ",") }
 
 // GuardKey returns the key that exists while the grant lasts, and the revision at which it was
 // created, for transactions of etcd's own client.
