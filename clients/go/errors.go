@@ -111,6 +111,9 @@ func errorOf(err error) error {
 		return &RefusedError{codes.InvalidArgument, "", "cannot encode the request: " + text}
 	case reason == "" && neverSent.MatchString(text):
 		return &fault{text, false}
+	case text == "etcdserver: rpc not supported for learner":
+		// The status code differs between versions of etcd.
+		return &fault{text, false}
 	case reason == "ACQUISITION_ENDED":
 		return &RefusedError{told.Code(), reason, text}
 	case reason == "CLUSTER_CHANGED":
