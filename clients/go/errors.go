@@ -165,6 +165,11 @@ func needsLogin(err error) bool {
 		strings.Contains(text, "revision of auth store is old")
 }
 
+// refusesCredentials tells whether a call failed to authenticate, with whatever credentials.
+func refusesCredentials(err error) bool {
+	return err != nil && (status.Code(err) == codes.Unauthenticated || needsLogin(err))
+}
+
 // isOutage tells whether a call failed only because no member completed it.
 func isOutage(err error) bool { return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrUnknown) }
 

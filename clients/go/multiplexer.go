@@ -63,7 +63,12 @@ func (m *multiplexer) intercept(
 
 		if stream := m.current(ctx, connection, mayOpen); stream != nil {
 			if pending := stream.start(ctx, kind, in); pending != nil {
-				return stream.await(ctx, pending, out.(proto.Message))
+				if err := stream.await(ctx, pending, out.(proto.Message)); !refusesCredentials(err) {
+					return err
+				}
+				// gRPC asks for per-RPC credentials once per stream, so they may have expired since. The
+				// unary call and the next stream get fresh ones.
+				stream.retire()
 			}
 		}
 	}
@@ -171,6 +176,17 @@ func (s *callStream) isRetired() bool {
 	s.lock.Lock()
 	defer s.lock.Unlock()
 	return s.retired
+}
+
+// retire makes the stream refuse calls, and closes it once it has no callers.
+func (s *callStream) retire() {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+
+	s.retired = true
+	if s.callers == 0 {
+		s.close()
+	}
 }
 
 // start queues a call, whose caller must then await it. It returns nil if the stream cannot take it.

@@ -4,6 +4,8 @@ package tenure_test
 
 import (
 	"context"
+	"encoding/json"
+	"net/http"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -155,4 +157,39 @@ func TestCancelledWaiterAndRefusalLeaveTheStreamOpen(t *testing.T) {
 	refused, isRefused := db.Lock(strings.Repeat("x", 300)).Do(t.Context(), nothing).(*tenure.RefusedError)
 	equal(t, isRefused && refused.Reason == "NAME_INVALID", true)
 	equal(t, spy.opened.Load(), streams)
+}
+
+// changingToken is per-RPC credentials that have no token at first.
+type changingToken struct{ token atomic.Pointer[string] }
+
+func (*changingToken) RequireTransportSecurity() bool { return false }
+
+func (c *changingToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	if token := c.token.Load(); token != nil {
+		return map[string]string{"authorization": *token}, nil
+	}
+	return nil, nil
+}
+
+func TestStreamWithOutdatedCredentialsIsReplaced(t *testing.T) {
+	server := start(t, "--bcrypt-cost=4")
+	credentials := &changingToken{}
+	db, spy := connectMultiplexed(t, server.endpoint, tenure.Dialing(grpc.WithPerRPCCredentials(credentials)))
+
+	server.cli("user", "add", "root:example", "--role", "root")
+	server.cli("auth", "enable")
+	login := strings.NewReader(`{"name":"root","password":"example"}`)
+	response, err := http.Post("http://"+server.endpoint+"/v3/auth/authenticate", "application/json", login)
+	must(t, err)
+	defer response.Body.Close()
+	var body struct{ Token string }
+	must(t, json.NewDecoder(response.Body).Decode(&body))
+	credentials.token.Store(&body.Token)
+
+	must(t, db.Lock("job").Do(t.Context(), nothing))
+	responses := spy.responses.Load()
+	eventually(t, "a new stream carries calls", func() bool {
+		must(t, db.Lock("job").Do(t.Context(), nothing))
+		return spy.responses.Load() > responses+2
+	})
 }
