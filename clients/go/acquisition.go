@@ -234,7 +234,7 @@ func (a *acquisition) finish() {
 // obtain calls try until it has a result other than an acquisition that ended unused. The context of
 // try also ends with the session.
 func obtain[T any](ctx context.Context, c *Client, giveUp moment, try func(context.Context, *Session) (*T, error)) (*T, error) {
-	session, err := c.shared(ctx)
+	session, err := c.sharedBy(ctx, giveUp)
 	if err != nil {
 		return nil, err
 	}

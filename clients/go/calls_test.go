@@ -3,6 +3,7 @@
 package tenure_test
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -47,6 +48,31 @@ func TestWaiterLeavesTheQueueAtItsLimit(t *testing.T) {
 		must(t, held.Release())
 		must(t, next(t, patient))
 	})
+}
+
+func TestWaitLimitCoversOpeningTheSession(t *testing.T) {
+	ctx, endpoint := t.Context(), tenuretest.New(t).Endpoint()
+	for _, request := range []func(*tenure.Client) error{
+		func(db *tenure.Client) error { return db.Lock("job", tenure.Wait(time.Hour)).Do(ctx, nothing) },
+		func(db *tenure.Client) error {
+			return db.Election("e").WithWait(time.Hour).Lead(ctx, tenure.Candidate{}, nothing)
+		},
+	} {
+		// Each call to open a session has its own key, so the outage outlasts the first one.
+		var firstKey string
+		db := connect(t, endpoint, tenure.Timeout(time.Second), intercept("/Open", func(call exchange) error {
+			key := call.in.(*wire.OpenSessionRequest).GetClientKey()
+			if firstKey = cmp.Or(firstKey, key); key == firstKey {
+				return errCut
+			}
+			return call.pass()
+		}))
+		must(t, request(db))
+	}
+
+	db := connect(t, endpoint, tenure.Timeout(50*time.Millisecond), intercept("/Open", func(exchange) error { return errCut }))
+	is(t, db.Lock("job", tenure.Wait(200*time.Millisecond)).Do(ctx, nothing), tenure.ErrUnknown)
+	is(t, db.Lock("job").Do(ctx, nothing), tenure.ErrUnknown)
 }
 
 func awaitCandidates(t *testing.T, election *tenure.Election, count int) {

@@ -77,7 +77,7 @@ func (e *Election) Candidates(ctx context.Context) ([]Candidate, error) {
 // of lead ends before the server lets others lead; context.Cause then returns a LostError with the
 // reason. Concurrent calls with one candidate ID lead in turn.
 func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
-	term, err := e.win(ctx, candidate, now().after(e.wait))
+	term, err := e.win(ctx, candidate, fromNow(e.wait))
 	if err != nil {
 		return err
 	}
@@ -89,7 +89,7 @@ func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(cont
 // loss of the term caused that error.
 func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
 	var pauses backoff
-	giveUp := now().after(e.wait)
+	giveUp := fromNow(e.wait)
 	for ctx.Err() == nil {
 		term, err := e.win(ctx, candidate, giveUp)
 		if err != nil {
@@ -107,7 +107,7 @@ func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(conte
 			return err
 		}
 		pauses.reset()
-		giveUp = now().after(e.wait)
+		giveUp = fromNow(e.wait)
 	}
 	return context.Cause(ctx)
 }

@@ -31,7 +31,9 @@ type Lock struct {
 // LockOption is a setting of a lock.
 type LockOption func(*Lock)
 
-// Wait limits the time to wait. 0 fails at once. Without it, Acquire waits as long as its context.
+// Wait limits the time to wait, which includes connecting and opening the session. 0 fails at once.
+// Without it, Acquire waits for the lock as long as its context, and for the session up to the client's
+// Timeout.
 func Wait(limit time.Duration) LockOption { return func(l *Lock) { l.wait = limit } }
 
 // Shared holds a lock together with other shared holders.
