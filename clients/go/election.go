@@ -12,6 +12,9 @@ import (
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
+// briefTerm is the length below which Run pauses after a term, because each one costs the cluster writes.
+const briefTerm = time.Second
+
 // Election is a named election.
 type Election struct {
 	client *Client
@@ -86,7 +89,7 @@ func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(cont
 
 // Run stands for election again and again, and calls lead for each term. It outlasts outages, overload
 // and a full quota or queue. To stop it, cancel the context. An error of lead also ends it, unless the
-// loss of the term caused that error.
+// loss of the term caused that error. After a term of less than a second, it pauses for up to a second.
 func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
 	var pauses backoff
 	giveUp := fromNow(e.wait)
@@ -101,12 +104,18 @@ func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(conte
 			continue
 		}
 
+		elected := now()
 		err = term.run(ctx, func(ctx context.Context) error { return lead(ctx, term) })
 		causedByLoss := term.Check() != errResigned && (isOutage(err) || errors.Is(err, ErrStale))
 		if err != nil && !isLost(err) && !causedByLoss {
 			return err
 		}
-		pauses.reset()
+
+		if elected.elapsed() < briefTerm {
+			sleep(ctx, pauses.pause())
+		} else {
+			pauses.reset()
+		}
 		giveUp = fromNow(e.wait)
 	}
 	return context.Cause(ctx)

@@ -47,6 +47,19 @@ func TestRunOutlastsAFullQuotaOrQueue(t *testing.T) {
 	}
 }
 
+func TestRunPausesBetweenBriefTerms(t *testing.T) {
+	election := connect(t, tenuretest.New(t).Endpoint()).Election("e")
+	ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
+	defer cancel()
+
+	terms := 0
+	_ = election.Run(ctx, tenure.Candidate{}, func(context.Context, *tenure.Term) error {
+		terms++
+		return nil
+	})
+	equal(t, terms < 20, true)
+}
+
 func TestDrainSurvivesRegisteringAgain(t *testing.T) {
 	var removed atomic.Bool
 	var registrations, restores atomic.Int32
