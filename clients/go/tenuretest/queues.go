@@ -5,7 +5,9 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"net/url"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -61,7 +63,8 @@ func (p *place) guard() *wire.Guard {
 		Key: []byte(p.key()), Target: etcd.Compare_CREATE,
 		TargetUnion: &etcd.Compare_CreateRevision{CreateRevision: p.token},
 	}
-	return &wire.Guard{Token: p.token, Compare: compare, Text: fmt.Sprintf("%s=%d", p.key(), p.token)}
+	encoded := strings.NewReplacer("+", "%20", "%2F", "/").Replace(url.QueryEscape(p.key()))
+	return &wire.Guard{Token: p.token, Compare: compare, Text: fmt.Sprintf("%s=%d", encoded, p.token)}
 }
 
 // stand returns the place of a caller, which joins the queue if it has none.
