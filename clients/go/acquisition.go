@@ -38,6 +38,8 @@ type acquisition struct {
 	token int64
 	// used: the application has got the grant.
 	used bool
+	// limit is when the grant ends even if the session is renewed. It is set before the grant is used.
+	limit moment
 	// stoppedWaiting signals a report that does not list the acquisition as waiting.
 	stoppedWaiting chan struct{}
 	// asked delivers requests to release or hand over; lastAsked filters their repetitions.
@@ -63,7 +65,7 @@ type acquisition struct {
 // The session's lock must be held.
 func (s *Session) begin(claims []claim, leave call) *acquisition {
 	a := &acquisition{
-		session: s, claims: claims,
+		session: s, claims: claims, limit: never,
 		stoppedWaiting: make(chan struct{}, 1), asked: make(chan string, 1),
 		tried: make(chan struct{}), finished: make(chan struct{}),
 	}

@@ -55,7 +55,7 @@ func (h *Held) Lost() <-chan struct{} { return h.acquisition.life.Done() }
 // has effects outside this process.
 func (h *Held) Remaining() time.Duration {
 	// In this order, so that a renewal that revokes the grant cannot lend it the new deadline.
-	left := h.acquisition.session.Remaining()
+	left := min(h.acquisition.session.Remaining(), h.acquisition.untilLimit())
 	if h.acquisition.life.Err() != nil {
 		return 0
 	}
@@ -66,6 +66,7 @@ func (h *Held) Remaining() time.Duration {
 // step.
 func (h *Held) Check() error {
 	sessionErr := h.acquisition.session.Check()
+	h.acquisition.untilLimit()
 	return cmp.Or(context.Cause(h.acquisition.life), sessionErr)
 }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -26,6 +27,8 @@ type Lock struct {
 	wait   time.Duration
 	delay  *int64
 	labels map[string]string
+	// holdLimit is forever without HoldAtMost.
+	holdLimit time.Duration
 }
 
 // LockOption is a setting of a lock.
@@ -70,7 +73,7 @@ func (c *Client) Lock(name string, options ...LockOption) *Lock {
 
 // LockAll describes several locks, of which all or none are acquired.
 func (c *Client) LockAll(names []string, options ...LockOption) *Lock {
-	lock := &Lock{client: c, wait: forever, labels: map[string]string{}}
+	lock := &Lock{client: c, wait: forever, holdLimit: forever, labels: map[string]string{}}
 	for _, name := range names {
 		lock.specs = append(lock.specs, &wire.LockSpec{Name: name})
 	}
@@ -105,6 +108,11 @@ func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
 	// If the application drops a lost grant, its other locks are freed as if the session had expired.
 	a := held.acquisition
 	context.AfterFunc(a.life, func() {
+		if a.limit.until() == 0 {
+			// enforceLimit frees them.
+			return
+		}
+
 		limit := a.session.deadline().ttl
 		if l.delay != nil {
 			limit += time.Duration(*l.delay) * time.Second
@@ -117,6 +125,10 @@ func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
 }
 
 func (l *Lock) acquire(ctx context.Context) (*Locked, error) {
+	if l.holdLimit <= 0 {
+		return nil, fmt.Errorf("the limit of HoldAtMost must be positive, got %v", l.holdLimit)
+	}
+
 	giveUp := fromNow(l.wait)
 	if !l.client.running.underAny(l.specs) {
 		return l.acquireBy(ctx, giveUp)
@@ -158,7 +170,12 @@ func (l *Lock) acquireBy(ctx context.Context, giveUp moment) (*Locked, error) {
 
 		switch {
 		case err == nil:
-			return newLocked(a, in, grants), nil
+			a.limit = fromNow(l.holdLimit)
+			held := newLocked(a, in, grants)
+			if a.limit != never {
+				go l.enforceLimit(a)
+			}
+			return held, nil
 		case errors.Is(err, ErrBusy):
 			// The caller may exit next, and must not stay in the queue.
 			a.end()
