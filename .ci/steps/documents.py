@@ -175,6 +175,27 @@ func main() {
 }
 """
 
+GO_HANDOVER = """
+package main
+import ("context"; "log"; "os/exec"; tenure "example.org/tenure.git/clients/go")
+func main() {
+    ctx, cancel := context.WithCancel(context.Background())
+    db, _ := tenure.Open("127.0.0.1:2379")
+    serve := func(int64) func() {
+        go db.Election("db/main").Lead(ctx, tenure.Candidate{ID: "n2"},
+            func(context.Context, *tenure.Term) error { cancel(); return nil })
+        go func() {
+            for ctx.Err() == nil {
+                exec.Command("target/release/tenure", "transfer", "db/main", "--to", "n2").Run()
+            }
+        }()
+        return func() {}
+    }
+    BLOCK
+    if err != context.Canceled { panic(err) }
+}
+"""
+
 GO_WITH_ETCD = """
 package main
 import (
@@ -251,6 +272,7 @@ PAGES = {
                 trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/todo/8",
             ),
             "DoOnce": Program("wrote the report", template=GO_ONCE),
+            "term.Handover()": Program("handing over to n2", template=GO_HANDOVER),
             "GuardKey": Program("succeeded true", template=GO_WITH_ETCD),
         }
     ),
