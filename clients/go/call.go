@@ -32,6 +32,8 @@ const (
 
 var errSilent = &fault{"no response in time", true}
 
+var renewalMethods = []string{"/tenure.v1.Sessions/Beat", "/etcdserverpb.Lease/LeaseKeepAlive", "/tenure.v1.Registry/Beat"}
+
 // authDisabled stands for the token of a client that logged in while authentication was disabled.
 var authDisabled = new(string)
 
@@ -66,6 +68,18 @@ func (c call) held() time.Duration {
 		return 0
 	}
 	return c.wait()
+}
+
+func (c call) traffic() traffic {
+	switch {
+	case c.wait != nil:
+		return lasting
+	case c.cleanup || slices.Contains(renewalMethods, c.method):
+		return urgent
+	case proto.Size(c.in) > bulkyBytes:
+		return bulky
+	}
+	return ordinary
 }
 
 // do sends a request until a member answers it.
@@ -140,7 +154,7 @@ func (c *Client) try(ctx context.Context, call call, bound time.Duration) error 
 	defer cancel(nil)
 	defer time.AfterFunc(bound, func() { cancel(errSilent) }).Stop()
 
-	return c.attempt(ctx, call.cluster, call.wait != nil, call.invoke)
+	return c.attempt(ctx, call.cluster, call.traffic(), call.invoke)
 }
 
 // invoke sends the request over a connection, and discards a response of another cluster.
@@ -160,18 +174,18 @@ type exchange func(context.Context, *grpc.ClientConn) error
 
 // attempt runs an exchange with the current member. If the member fails, it returns a fault, and later
 // attempts go to the next one. A lasting exchange is interrupted when the client leaves its member.
-func (c *Client) attempt(ctx context.Context, pinned *cluster, lasting bool, run exchange) error {
+func (c *Client) attempt(ctx context.Context, pinned *cluster, kind traffic, run exchange) error {
 	if change := pinned.left(); change != nil {
 		return &fault{change.Error(), false}
 	}
 
 	route := c.pool.route()
-	connection, giveBack, err := c.pool.borrow(route.member, lasting)
+	connection, giveBack, err := c.pool.borrow(route.member, kind)
 	if err != nil {
 		return err
 	}
 	defer giveBack()
-	if lasting {
+	if kind == lasting {
 		var cancel context.CancelFunc
 		ctx, cancel = either(ctx, route.active)
 		defer cancel()
@@ -182,7 +196,7 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, lasting bool, run
 	if other, isMismatch := err.(*mismatch); isMismatch {
 		return c.resolveMismatch(pinned, route, other)
 	}
-	if err == nil && !lasting {
+	if err == nil && kind != lasting {
 		c.pool.roundTrip.Store(int64(sent.elapsed()))
 	}
 	if err == errStop || isOutage(err) {
@@ -199,7 +213,7 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, lasting bool, run
 	silent := failed == errSilent || context.Cause(ctx) == errSilent
 	if !silent && expired(ctx) {
 		// The member is not to blame for an impatient caller, unless it never responds.
-		if lasting {
+		if kind == lasting {
 			return failed
 		}
 		route.unansweredSince.CompareAndSwap(0, int64(sent))
@@ -216,7 +230,7 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, lasting bool, run
 	c.log(slog.LevelDebug, "request failed", "error", failed)
 
 	// The end of a stream says little about its member, as proxies cut idle ones.
-	suspect := silent || !lasting || !failed.mayBeDone
+	suspect := silent || kind != lasting || !failed.mayBeDone
 	if suspect {
 		c.setState(nil, StateSuspended, failed)
 	}

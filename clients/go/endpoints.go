@@ -36,6 +36,10 @@ const (
 	connectionWindow = 16 << 20
 )
 
+// idleTimeout closes a connection without requests before a NAT gateway or load balancer drops it
+// silently, which some do after four minutes.
+const idleTimeout = 3 * time.Minute
+
 // members parses a list of endpoints.
 func (s *settings) members(endpoints string) ([]*member, error) {
 	configured := s.tls != nil || s.files != tlsFiles{}
@@ -64,7 +68,7 @@ func (s *settings) members(endpoints string) ([]*member, error) {
 			transport = secure
 		}
 		options := []grpc.DialOption{
-			grpc.WithTransportCredentials(transport), grpc.WithConnectParams(reconnect),
+			grpc.WithTransportCredentials(transport), grpc.WithConnectParams(reconnect), grpc.WithIdleTimeout(idleTimeout),
 			grpc.WithStaticStreamWindowSize(streamWindow), grpc.WithStaticConnWindowSize(connectionWindow),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 		}

@@ -13,9 +13,27 @@ import (
 	"google.golang.org/grpc"
 )
 
-// lastingMax limits the streams and waiting calls of one connection. By default HAProxy allows 100
-// concurrent requests per connection and nginx 128; renewals must never queue behind them.
-const lastingMax = 64
+const (
+	// requestsMax limits the streams and waiting calls of a connection, and on a member's first one all
+	// requests that are not urgent. By default HAProxy allows 100 concurrent requests per connection and
+	// nginx 128.
+	requestsMax = 64
+	// bulkyBytes is the size above which a request would delay those behind it on its connection.
+	bulkyBytes = 64 << 10
+)
+
+// traffic is the kind of a request, which selects its connection.
+type traffic int
+
+const (
+	ordinary traffic = iota
+	// urgent requests are renewals and releases. The first connection always has room for them.
+	urgent
+	// lasting requests are streams and calls that wait at the server.
+	lasting
+	bulky
+	trafficKinds
+)
 
 var errMoved = &fault{"the client switched to another connection", true}
 
@@ -40,10 +58,18 @@ type member struct {
 
 type connection struct {
 	*grpc.ClientConn
-	users   int
-	lasting int
+	// users counts the requests in flight by their kind.
+	users [trafficKinds]int
 	// retired makes the last user close the connection.
 	retired bool
+}
+
+// admits reports whether the connection has room for a request.
+func (c *connection) admits(kind traffic, isFirst bool) bool {
+	if isFirst {
+		return kind == urgent || kind != bulky && c.users[ordinary]+c.users[lasting] < requestsMax
+	}
+	return kind != lasting || c.users[lasting] < requestsMax
 }
 
 // route is the period during which one member gets the requests.
@@ -111,33 +137,30 @@ func (p *pool) patience(least, most time.Duration) time.Duration {
 }
 
 // borrow returns a connection to a member, and the function that gives it back.
-func (p *pool) borrow(member *member, lasting bool) (*grpc.ClientConn, func(), error) {
+func (p *pool) borrow(member *member, kind traffic) (*grpc.ClientConn, func(), error) {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	if p.open == nil {
 		return nil, nil, ErrClosed
 	}
 
-	weight := 0
-	if lasting {
-		weight = 1
-	}
-	index := slices.IndexFunc(member.connections, func(c *connection) bool { return c.lasting+weight <= lastingMax })
-	if index < 0 {
-		index = len(member.connections)
-		if err := p.add(member); err != nil {
-			return nil, nil, err
+	var borrowed *connection
+	for index := 0; borrowed == nil; index++ {
+		if index == len(member.connections) {
+			if err := p.add(member); err != nil {
+				return nil, nil, err
+			}
+		}
+		if member.connections[index].admits(kind, index == 0) {
+			borrowed = member.connections[index]
 		}
 	}
 
-	borrowed := member.connections[index]
-	borrowed.users++
-	borrowed.lasting += weight
+	borrowed.users[kind]++
 	return borrowed.ClientConn, func() {
 		p.lock.Lock()
 		defer p.lock.Unlock()
-		borrowed.users--
-		borrowed.lasting -= weight
+		borrowed.users[kind]--
 		p.closeIfUnused(borrowed)
 	}, nil
 }
@@ -165,7 +188,7 @@ func (p *pool) leave(from *route, redial bool) {
 }
 
 func (p *pool) closeIfUnused(c *connection) {
-	if c.retired && c.users == 0 {
+	if c.retired && c.users == [trafficKinds]int{} {
 		delete(p.open, c)
 		// Closing can block on a dead peer.
 		go c.Close()
