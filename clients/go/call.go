@@ -122,8 +122,8 @@ func (c *Client) do(ctx context.Context, call call) error {
 				return fmt.Errorf("%w: %w", outcome(record.uncertain, unsent), change)
 			}
 			call.cluster, skipped = c.pin.get(), skips{}
-		} else if change := skipped.exhaust(c.pool, err); change != nil {
-			return fmt.Errorf("%w: %w", outcome(record.uncertain, ErrUnavailable), change)
+		} else if cause := skipped.exhaust(c.pool, err); cause != nil {
+			return fmt.Errorf("%w: %w", outcome(record.uncertain, ErrUnavailable), cause)
 		}
 		if call.once && failed.mayBeDone {
 			return failed.final(true, attempt)
@@ -210,6 +210,12 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, kind traffic, run
 		return err
 	}
 
+	return c.blame(ctx, route, kind, sent, failed)
+}
+
+// blame leaves the member of a failed attempt, unless the caller only gave up early. It returns the
+// fault to report.
+func (c *Client) blame(ctx context.Context, route *route, kind traffic, sent moment, failed *fault) error {
 	silent := failed == errSilent || context.Cause(ctx) == errSilent
 	if !silent && expired(ctx) {
 		// The member is not to blame for an impatient caller, unless it never responds.
@@ -226,6 +232,10 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, kind traffic, run
 	if silent {
 		failed = &fault{errSilent.text, failed.mayBeDone}
 	}
+	rejection := failed.rejectedHandshake()
+	if rejection != "" {
+		failed = &fault{rejection + "; check the CA, the host name and the client certificate", false}
+	}
 	failed = &fault{route.address + ": " + failed.text, failed.mayBeDone}
 	c.log(slog.LevelDebug, "request failed", "error", failed)
 
@@ -236,6 +246,9 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, kind traffic, run
 	}
 	// Behind a load balancer, only a new connection leads away from a member that has no quorum.
 	c.pool.leave(route, silent || suspect && route.since.elapsed() >= redialInterval)
+	if rejection != "" {
+		return &unusable{failed, route.member, ErrTLS}
+	}
 	return failed
 }
 

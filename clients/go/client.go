@@ -19,6 +19,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -37,6 +38,8 @@ type Client struct {
 	running   running
 	logs      queue
 	callbacks queue
+	// wasConnected is set by the first response.
+	wasConnected atomic.Bool
 
 	lock  sync.Mutex
 	state State

@@ -61,14 +61,6 @@ type mismatch struct {
 
 func (m *mismatch) Error() string { return fmt.Sprintf("the member is in cluster %x", m.id) }
 
-// foreign is the fault of a member whose cluster the client does not adopt.
-type foreign struct {
-	*fault
-	member *member
-}
-
-func (f *foreign) Unwrap() error { return f.fault }
-
 // set starts the period of a cluster ID. The lock must be held.
 func (p *pin) set(id uint64, revision int64) {
 	p.current = &cluster{pin: p, id: id, revision: revision}
@@ -142,28 +134,5 @@ func (c *Client) resolveMismatch(pinned *cluster, route *route, other *mismatch)
 		c.log(slog.LevelWarn, "endpoint skipped", "error", text)
 	}
 	c.pool.leave(route, route.since.elapsed() >= redialInterval)
-	return &foreign{&fault{text, other.executed}, route.member}
-}
-
-// skips records the foreign members that one call or stream has met.
-type skips struct {
-	members []*member
-	last    *fault
-}
-
-// exhaust records the result of an attempt. It returns ErrClusterChanged if no member is left.
-func (s *skips) exhaust(p *pool, err error) error {
-	skipped, isForeign := err.(*foreign)
-	if !isForeign {
-		return nil
-	}
-
-	s.last = skipped.fault
-	if !slices.Contains(s.members, skipped.member) {
-		s.members = append(s.members, skipped.member)
-	}
-	if len(s.members) < len(p.members) {
-		return nil
-	}
-	return fmt.Errorf("%w: %s", ErrClusterChanged, skipped.text)
+	return &unusable{&fault{text, other.executed}, route.member, ErrClusterChanged}
 }

@@ -96,7 +96,8 @@ func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(conte
 	for ctx.Err() == nil {
 		term, err := e.win(ctx, candidate, giveUp)
 		if err != nil {
-			if !isLost(err) && !isOutage(err) && !isFull(err) || errors.Is(err, ErrClosed) || giveUp.until() == 0 {
+			mayPass := isLost(err) || isOutage(err) || isFull(err)
+			if !mayPass || errors.Is(err, ErrClosed) || e.client.isMisconfigured(err) || giveUp.until() == 0 {
 				return err
 			}
 			e.client.log(slog.LevelWarn, "standing again", "name", e.name, "error", err)

@@ -31,6 +31,9 @@ var (
 	ErrDeadlock = errors.New("deadlock")
 	// ErrClosed: the client was closed. A write that this interrupted may have been executed.
 	ErrClosed = errors.New("the client is closed")
+	// ErrTLS: the TLS handshake with every endpoint failed for a reason that a retry does not remove, such
+	// as an untrusted certificate or a wrong name. The error also matches ErrUnavailable or ErrUnknown.
+	ErrTLS = errors.New("TLS handshake failed")
 	// ErrClusterChanged: the members have another cluster ID than before, as after a restore. The error
 	// also matches ErrUnavailable, ErrUnknown, ErrStale or ErrCompacted, or is a LostError. Later calls
 	// go to the new cluster, unless its revision is lower or the client has left it before.
@@ -85,6 +88,19 @@ func outcome(mayBeDone bool, unsent error) error {
 // neverSent matches gRPC's messages for a call that got no connection. It has no code for that.
 var neverSent = regexp.MustCompile(`Error while dialing|authentication handshake failed|error reading server preface|` +
 	`while waiting for (connections to become ready|new LB policy update)`)
+
+// tlsRejection matches gRPC's messages for a handshake that one side has rejected, but not for one that
+// was interrupted. With TLS 1.3, the server rejects a client certificate after the client's handshake.
+var tlsRejection = regexp.MustCompile(`(?:authentication handshake failed|error reading server preface): ` +
+	`((?:tls: |x509: |remote error: tls: [a-z ]*certificate).*?)"?$`)
+
+// rejectedHandshake returns the reason for which a TLS handshake was rejected, or "" for other faults.
+func (f *fault) rejectedHandshake() string {
+	if match := tlsRejection.FindStringSubmatch(f.text); match != nil {
+		return match[1]
+	}
+	return ""
+}
 
 // errorOf interprets a status of gRPC. No other function does this. The errors of stream handlers pass
 // unchanged.

@@ -22,7 +22,7 @@ func (c *Client) Session(ctx context.Context) (*Session, error) { return c.share
 func (c *Client) sharedBy(ctx context.Context, giveUp moment) (*Session, error) {
 	for {
 		session, err := c.shared(ctx)
-		mayPass := isOutage(err) && !errors.Is(err, ErrClusterChanged)
+		mayPass := isOutage(err) && !errors.Is(err, ErrClusterChanged) && !c.isMisconfigured(err)
 		if !mayPass || giveUp == never || giveUp.until() == 0 {
 			return session, err
 		}

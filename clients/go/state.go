@@ -62,6 +62,9 @@ func (c *Client) setState(source *Session, state State, cause error) {
 	}
 
 	c.state = state
+	if state == StateConnected {
+		c.wasConnected.Store(true)
+	}
 	if c.onState != nil {
 		c.callbacks.push(func() { c.announce(state) })
 	}

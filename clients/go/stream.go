@@ -63,8 +63,8 @@ func (s stream[T]) follow(ctx context.Context, c *Client) error {
 			s.cluster, skipped = c.pin.get(), skips{}
 			continue
 		}
-		if change := skipped.exhaust(c.pool, err); change != nil {
-			return fmt.Errorf("%w: %w", ErrUnavailable, change)
+		if cause := skipped.exhaust(c.pool, err); errors.Is(cause, ErrClusterChanged) || c.isMisconfigured(cause) {
+			return fmt.Errorf("%w: %w", ErrUnavailable, cause)
 		}
 		if _, isFault := errors.AsType[*fault](err); !isFault && !isOutage(err) || errors.Is(err, ErrClusterChanged) {
 			return err
