@@ -19,7 +19,7 @@ func (c *Client) advertisedHost(ctx context.Context, hostname string) string {
 	ctx, cancel := context.WithTimeout(ctx, advertiseTimeout)
 	defer cancel()
 
-	for _, member := range c.pool.members {
+	for _, member := range c.pool.listed {
 		hostPort, isTCP := strings.CutPrefix(member.target, "passthrough:///")
 		if !isTCP {
 			continue

@@ -92,7 +92,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 	record := cmp.Or(call.trace, &trace{})
 	attemptStart := now()
 	giveUp := attemptStart.after(call.held() + c.timeout)
-	patience := c.pool.patience(attemptTimeout, c.timeout/time.Duration(min(len(c.pool.members), 2)))
+	patience := c.pool.patience(attemptTimeout, c.timeout/time.Duration(min(c.pool.size(), 2)))
 	var pauses backoff
 	var skipped skips
 
@@ -135,7 +135,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 
 		// Pauses only after all members have failed in turn, as the next one may work.
 		var pause time.Duration
-		if attempt%len(c.pool.members) == 0 {
+		if attempt%c.pool.size() == 0 {
 			pause = pauses.pause()
 		}
 		if pause >= giveUp.until() {

@@ -15,6 +15,8 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"net"
+	"net/http"
 	"os"
 	"slices"
 	"strings"
@@ -58,6 +60,7 @@ type settings struct {
 	timeout  time.Duration
 	ttl      time.Duration
 	dialing  []grpc.DialOption
+	network  network
 	logger   *slog.Logger
 	onState  func(State)
 	// unaryCalls turns the multiplexer off.
@@ -103,14 +106,15 @@ func Dialing(options ...grpc.DialOption) Option {
 func UnaryCalls() Option { return func(s *settings) { s.unaryCalls = true } }
 
 // Open returns a client for the members with these addresses, separated by commas. It does not wait
-// for a connection.
+// for a connection. Every address of a host name counts as a member.
 //
 // What is not given comes from the environment variables of the command line: TENURE_ENDPOINTS,
 // TENURE_CACERT, TENURE_CERT, TENURE_KEY, TENURE_USER and TENURE_PASSWORD.
 func Open(endpoints string, options ...Option) (*Client, error) {
 	s := settings{
 		timeout: 10 * time.Second, ttl: 15 * time.Second, idleInterval: 4 * time.Second,
-		files: tlsFiles{ca: os.Getenv("TENURE_CACERT"), cert: os.Getenv("TENURE_CERT")},
+		files:   tlsFiles{ca: os.Getenv("TENURE_CACERT"), cert: os.Getenv("TENURE_CERT")},
+		network: network{resolver: net.DefaultResolver, proxy: http.ProxyFromEnvironment},
 	}
 	if s.files.cert != "" {
 		s.files.key = os.Getenv("TENURE_KEY")
@@ -134,7 +138,7 @@ func Open(endpoints string, options ...Option) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	pool, err := newPool(members)
+	pool, err := newPool(members, s.network)
 	if err != nil {
 		return nil, err
 	}

@@ -5,6 +5,7 @@ package tenure
 import (
 	"context"
 	"fmt"
+	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -38,7 +39,9 @@ const (
 var errMoved = &fault{"the client switched to another connection", true}
 
 type pool struct {
-	members []*member
+	// listed has a member for each endpoint that the application gave. It never changes.
+	listed  []*member
+	network network
 	// roundTrip is the duration of the last successful call that did not wait at the server.
 	roundTrip atomic.Int64
 
@@ -53,7 +56,18 @@ type member struct {
 	target      string
 	options     []grpc.DialOption
 	multiplexes bool
+	// ip is set if the member stands for one address of a listed name.
+	ip netip.Addr
+
+	// The pool's lock guards the remaining fields.
 	connections []*connection
+	// dialed is when the connections were last replaced.
+	dialed moment
+	// others has the members for the other addresses of a listed name.
+	others []*member
+	// isSpare marks an address of another IP version than the listed member uses. It is probably the
+	// same machine, and often does not listen.
+	isSpare bool
 }
 
 type connection struct {
@@ -75,7 +89,7 @@ func (c *connection) admits(kind traffic, isFirst bool) bool {
 // route is the period during which one member gets the requests.
 type route struct {
 	*member
-	index int
+	// since is the member's dialed at the start of the period.
 	since moment
 	// active ends when the client leaves the member. Streams and waiting calls then move.
 	active context.Context
@@ -87,31 +101,59 @@ type route struct {
 	unansweredSince atomic.Int64
 }
 
-func newPool(members []*member) (*pool, error) {
-	p := &pool{members: members, open: map[*connection]bool{}}
-	p.routeTo(0)
-
-	for _, member := range members {
+func newPool(listed []*member, network network) (*pool, error) {
+	p := &pool{listed: listed, network: network, open: map[*connection]bool{}}
+	for _, member := range listed {
+		member.dialed = now()
 		if err := p.add(member); err != nil {
 			p.close()
 			return nil, err
 		}
 	}
+
+	p.routeTo(listed[0])
 	return p, nil
 }
 
-func (p *pool) routeTo(index int) {
+// members returns all members, in the order in which they are tried. The lock must be held.
+func (p *pool) members() (all []*member) {
+	for _, member := range p.listed {
+		all = append(append(all, member), member.others...)
+	}
+	return all
+}
+
+// size returns the number of members.
+func (p *pool) size() int {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+
+	size := len(p.listed)
+	for _, member := range p.listed {
+		size += len(member.others)
+	}
+	return size
+}
+
+// hasOnly reports whether all members but spare ones are among these.
+func (p *pool) hasOnly(these []*member) bool {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	return !slices.ContainsFunc(p.members(), func(m *member) bool { return !m.isSpare && !slices.Contains(these, m) })
+}
+
+func (p *pool) routeTo(member *member) {
 	active, end := context.WithCancelCause(context.Background())
 	p.current = &route{
-		member: p.members[index], index: index, since: now(), active: active, end: end, login: make(chan struct{}, 1),
+		member: member, since: member.dialed, active: active, end: end, login: make(chan struct{}, 1),
 	}
 }
 
 // add creates a connection, which connects when it is first used.
 func (p *pool) add(member *member) error {
-	options := member.options
+	options := p.dialOptions(member)
 	if member.multiplexes {
-		options = append(slices.Clip(options), grpc.WithChainUnaryInterceptor(new(multiplexer).intercept))
+		options = append(options, grpc.WithChainUnaryInterceptor(new(multiplexer).intercept))
 	}
 	channel, err := grpc.NewClient(member.target, options...)
 	if err != nil {
@@ -175,16 +217,21 @@ func (p *pool) leave(from *route, redial bool) {
 	}
 
 	if redial {
-		for _, old := range from.connections {
-			old.retired = true
-			p.closeIfUnused(old)
-		}
-		from.connections = nil
+		p.retire(from.member)
 	}
-	if redial || len(p.members) > 1 {
-		p.routeTo((from.index + 1) % len(p.members))
+	if members := p.members(); redial || len(members) > 1 {
+		p.routeTo(members[(slices.Index(members, from.member)+1)%len(members)])
 		from.end(errMoved)
 	}
+}
+
+// retire closes a member's connections once they are unused. The lock must be held.
+func (p *pool) retire(member *member) {
+	for _, old := range member.connections {
+		old.retired = true
+		p.closeIfUnused(old)
+	}
+	member.connections, member.dialed = nil, now()
 }
 
 func (p *pool) closeIfUnused(c *connection) {

@@ -36,7 +36,7 @@ func (s *skips) exhaust(p *pool, err error) error {
 	if !slices.Contains(s.members, skipped.member) {
 		s.members = append(s.members, skipped.member)
 	}
-	if len(s.members) < len(p.members) {
+	if !p.hasOnly(s.members) {
 		return nil
 	}
 	return fmt.Errorf("%w: %s", skipped.cause, skipped.text)
