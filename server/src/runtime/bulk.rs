@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::simulation::{self, Job, JobResult, TaskAborted, erase, restore};
+use super::simulation::{self, TaskAborted};
 
 /// Maximum number of jobs that wait for a turn on one thread. Further ones only yield.
 const WAITING_MAX: usize = 1 << 20;
@@ -64,10 +64,7 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     if simulation::is_active() {
         return Ok(work());
     }
-    run_job(erase(work)).await.map(restore)
-}
 
-async fn run_job(work: Job) -> Result<JobResult, TaskAborted> {
     // Acquire the permit in a separate task, because the caller may not be polled for a long time,
     // for example while a client is not reading. Dropping the set cancels the task.
     let mut task = JoinSet::new();
@@ -89,7 +86,7 @@ async fn run_job(work: Job) -> Result<JobResult, TaskAborted> {
 /// Drops a large value on a blocking thread.
 pub fn discard<T: Send + 'static>(value: T) {
     match Handle::try_current() {
-        Ok(runtime) if !simulation::is_active() => drop(runtime.spawn_blocking(erase(move || drop(value)))),
+        Ok(runtime) if !simulation::is_active() => drop(runtime.spawn_blocking(move || drop(value))),
         _ => drop(value),
     }
 }
