@@ -282,6 +282,7 @@ fn response(id: u64, result: Result<Bytes, Status>) -> MultiplexedResponse {
             code: status.code().into(),
             error: status.message().to_owned(),
             details: Bytes::copy_from_slice(status.details()),
+            metadata: Default::default(),
         },
     }
 }
