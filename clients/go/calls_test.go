@@ -230,10 +230,6 @@ func TestWatchStartsWhenItIsCreated(t *testing.T) {
 }
 
 func TestInvalidSettingsAreRefused(t *testing.T) {
-	for _, endpoints := range []string{",", "ftp://db:1", "db:99999", "db/path", "http://"} {
-		_, err := tenure.Open(endpoints)
-		mentions(t, err, "endpoint")
-	}
 	for text, option := range map[string]tenure.Option{
 		"clear text": tenure.TLSFiles("", "", ""), "cannot read the CA": tenure.TLSFiles("missing", "", ""),
 		"together": tenure.TLSFiles("", "cert", ""), "positive": tenure.Timeout(0),

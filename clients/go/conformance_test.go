@@ -17,13 +17,16 @@ import (
 
 // step is one step of clients/conformance/cases.json.
 type step struct {
-	Do, Client, Lock, Election, Value, Service, Check, Expect, Because string
+	Do, Client, Lock, Election, Value, Service, Check, Expect, Because, Guard string
 
 	Words  []string
 	Wait   *float64
 	Within float64
 	Count  int
 	Shared bool
+
+	Locks       []string
+	Permits, Of uint32
 }
 
 // player does the steps of one case.
@@ -49,18 +52,24 @@ type standing struct {
 	done    chan error
 }
 
+// readShared decodes a file of clients/conformance.
+func readShared(t *testing.T, name string, into any) {
+	t.Helper()
+	text, err := os.ReadFile("../conformance/" + name)
+	must(t, err)
+	must(t, json.Unmarshal(text, into))
+}
+
 func TestConformance(t *testing.T) {
 	if os.Getenv("TENURE_FAULTS") == "" {
 		skip(t, "there are no members; clients/conformance/README.md says how to start them")
 	}
-	text, err := os.ReadFile("../conformance/cases.json")
-	must(t, err)
 	var cases []struct {
 		Name  string
 		TTL   float64
 		Steps []step
 	}
-	must(t, json.Unmarshal(text, &cases))
+	readShared(t, "cases.json", &cases)
 	for _, one := range cases {
 		t.Run(one.Name, func(t *testing.T) {
 			p := &player{
@@ -116,7 +125,17 @@ func (p *player) acquire(step step) {
 	if step.Shared {
 		options = append(options, tenure.Shared())
 	}
-	held, err := p.clients[step.Client].Lock(p.name(step.Lock), options...).Acquire(p.t.Context())
+	if step.Permits > 0 {
+		options = append(options, tenure.Permits(step.Permits, step.Of))
+	}
+	var names []string
+	for _, name := range append(step.Locks, step.Lock) {
+		if name != "" {
+			names = append(names, p.name(name))
+		}
+	}
+
+	held, err := p.clients[step.Client].LockAll(names, options...).Acquire(p.t.Context())
 	if errors.Is(err, tenure.ErrBusy) && step.Expect == "busy" {
 		return
 	}
@@ -149,7 +168,16 @@ func (p *player) granted(step step) {
 }
 
 func (p *player) write(step step) {
-	_, err := p.locks[step.Client].KV().Put(p.t.Context(), p.name("written"), step.Client)
+	var kv *tenure.KV
+	var err error
+	if step.Guard == "" {
+		kv = p.locks[step.Client].KV()
+	} else {
+		kv, err = p.clients[step.Client].KV().WithGuard(p.locks[step.Guard].Guard())
+		must(p.t, err)
+	}
+
+	_, err = kv.Put(p.t.Context(), p.name("written"), step.Client)
 	if errors.Is(err, tenure.ErrStale) != (step.Expect == "stale") || err != nil && step.Expect == "written" {
 		p.t.Fatal(step.Expect, err)
 	}

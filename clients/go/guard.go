@@ -13,7 +13,13 @@ import (
 )
 
 // guardPart matches the percent-encoded key and the token of one guard.
-var guardPart = regexp.MustCompile(`^([A-Za-z0-9._~/%-]+)=([0-9]+)$`)
+var guardPart = regexp.MustCompile(`^([A-Za-z0-9._~/%-]+)=(\+?[0-9]+)$`)
+
+// The server's limits for the text of guards.
+const (
+	guardsMax     = 64
+	guardBytesMax = 8 << 10
+)
 
 // WithGuard returns keys and values whose writes fail with ErrStale once a grant has ended, which
 // another process may hold. The guard is the result of Held.Guard, or the variable TENURE_GUARD of a
@@ -23,6 +29,9 @@ var guardPart = regexp.MustCompile(`^([A-Za-z0-9._~/%-]+)=([0-9]+)$`)
 func (k *KV) WithGuard(guard string) (*KV, error) {
 	if guard == "" {
 		return nil, errors.New("the guard is empty; TENURE_GUARD is set only under tenure lock and tenure elect")
+	}
+	if len(guard) > guardBytesMax || strings.Count(guard, ",") >= guardsMax {
+		return nil, fmt.Errorf("invalid guard: the limits are %d grants and %d bytes", guardsMax, guardBytesMax)
 	}
 
 	guarded := *k

@@ -13,6 +13,7 @@ import time
 import urllib.request
 from concurrent.futures import Future
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -22,6 +23,11 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "conformance"))
 from launcher import Members
 
 PATIENCE = 30
+
+
+def shared(name: str) -> Any:
+    """Return the content of a file in clients/conformance."""
+    return json.loads((Path(__file__).parents[2] / "conformance" / name).read_bytes())
 
 
 def require(condition, what):

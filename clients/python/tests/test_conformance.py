@@ -1,21 +1,20 @@
 """Replays the cases of clients/conformance."""
 
 import asyncio
-import json
 import os
 import secrets
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
+from support import shared
 
 from tenure import Busy, Lost, Stale
 from tenure.aio import Client
 from tenure.testing import FakeServer
 
-CASES = json.loads((Path(__file__).parents[2] / "conformance" / "cases.json").read_text())
+CASES = shared("cases.json")
 
 
 class Player:
@@ -43,9 +42,10 @@ class Player:
             assert shared or token > self.tokens.get(name, 0), "tokens grow"
             self.tokens[name] = token
 
-    async def acquire(self, client, lock, expect, wait=None, shared=False):
+    async def acquire(self, client, expect, lock="", locks=(), shared=False, **options):
+        names = [self._name(name) for name in locks or [lock]]
         try:
-            held = await self.clients[client].lock(self._name(lock), wait=wait, shared=shared).acquire()
+            held = await self.clients[client].lock(names, shared=shared, **options).acquire()
         except Busy:
             assert expect == "busy"
             return
@@ -59,9 +59,10 @@ class Player:
     async def granted(self, client, within):
         self._take(client, await asyncio.wait_for(self.waiting[client], within))
 
-    async def write(self, client, expect):
+    async def write(self, client, expect, guard=""):
+        kv = self.clients[client].kv.guarded(self.held[guard].guard) if guard else self.held[client].kv
         try:
-            await self.held[client].kv.put(self._name("written"), client)
+            await kv.put(self._name("written"), client)
         except Stale:
             assert expect == "stale"
         else:

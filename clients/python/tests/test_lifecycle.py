@@ -198,10 +198,6 @@ def test_writes_under_the_text_of_a_guard_end_with_any_of_its_locks(either, name
             with pytest.raises(Stale):
                 stale.put(name, "late")
 
-    for text in ("", "a", "=1", "a=0", "a=-1", "a=1,", "a%2=1", "a b=1"):
-        with pytest.raises(ValueError, match="invalid guard"):
-            either.kv.guarded(text)
-
 
 def test_holders_are_named_and_tokens_can_be_checked(either, name):
     process = f"{socket.gethostname()}:{os.getpid()}"

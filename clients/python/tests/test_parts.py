@@ -38,15 +38,9 @@ def test_late_response_to_an_older_renewal_is_ignored():
     assert deadline.renewed(15, 0.1, 5.1) == deadline
 
 
-def test_addresses():
-    assert Address.parse("db1").port == 2379
+def test_notations_beyond_the_shared_ones():
     assert Address.parse("http://db1:2379", force_tls=True).is_tls
-    assert Address.parse("[::1]:2379").host == "::1"
-    assert Address.parse("https://db1:2379/").is_tls
     assert Address.parse("unix:///run/tenure.sock").socket == "/run/tenure.sock"
-    for text in ("ftp://db1", "db1:", ":2379", "db1:0", "db1:x"):
-        with pytest.raises(ValueError, match="HOST:PORT"):
-            Address.parse(text)
 
 
 def test_prefixes_end_before_the_next_key():

@@ -42,7 +42,7 @@ async def connect(address: Address, ips: list[str], tls: ssl.SSLContext | None, 
     """Connect to the first of `ips` that accepts. They share the time limit. TLS verifies the host name."""
     loop = asyncio.get_running_loop()
     give_up = _clock.now() + timeout
-    secure: dict[str, Any] = {"ssl": tls, "server_hostname": address.host.rstrip(".")} if tls else {}
+    secure: dict[str, Any] = {"ssl": tls, "server_hostname": address.tls_name} if tls else {}
 
     async def attempt(host: str, limit: float) -> Connection:
         connection = Connection()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import ipaddress
 import os
 import ssl
 from collections.abc import Sequence
@@ -13,6 +15,7 @@ from ._callbacks import log
 _PORT = 2379
 #: Any other scheme is refused, as a misspelled `https` must not mean clear text.
 _SCHEMES = ("https", "http", "tcp", "grpc", "etcd", "tenure")
+_SOCKET_SCHEMES = ("unix:", "unixs:")
 #: `ssl.VERIFY_X509_PARTIAL_CHAIN`, which has that name only since Python 3.10.
 _VERIFY_PARTIAL_CHAIN = 0x80000
 #: Seconds after which a request that may be retried goes to the next member.
@@ -34,7 +37,7 @@ class Address:
     @staticmethod
     def parse(text: str, force_tls: bool = False) -> Address:
         """Parse `HOST`, `HOST:PORT`, a URL, or `unix:PATH`. `force_tls` applies to all but the last."""
-        if text.startswith(("unix:", "unixs:")):
+        if text.startswith(_SOCKET_SCHEMES):
             scheme, path = text.split(":", 1)
             return Address(text, "localhost", _PORT, scheme == "unixs", path.removeprefix("//"))
 
@@ -45,17 +48,25 @@ class Address:
             )
 
         invalid = ValueError(f"{text!r} is not an address; write HOST:PORT or https://HOST:PORT")
+        scheme, rest = text.split("://", 1) if "://" in text else ("http", text)
+        with contextlib.suppress(ValueError):
+            rest = f"[{ipaddress.IPv6Address(rest.rstrip('/'))}]"
         try:
-            url = urlsplit(text if "://" in text else f"http://{text}")
+            url = urlsplit(f"{scheme}://{rest}")
             port = _PORT if url.port is None else url.port
             host = (url.hostname or "").encode("idna").decode()
         except ValueError:
             raise invalid from None
 
         has_extras = url.path.strip("/") or url.query or url.username or " " in host
-        if url.scheme not in _SCHEMES or not host or not port or has_extras or text.endswith(":"):
+        if url.scheme not in _SCHEMES or not host or not port or has_extras or rest.endswith(":"):
             raise invalid
         return Address(text, host, port, force_tls or url.scheme == "https")
+
+    @property
+    def tls_name(self) -> str:
+        """The name or IP address that the certificate must have."""
+        return self.host.rstrip(".")
 
     @property
     def host_header(self) -> str:
@@ -84,7 +95,7 @@ class Options:
         self._key = _path(key, "TENURE_KEY")
 
         listed = endpoints or os.environ.get("TENURE_ENDPOINTS") or "127.0.0.1"
-        texts = [text.strip() for text in (listed.split(",") if isinstance(listed, str) else listed)]
+        texts = _split(listed) if isinstance(listed, str) else [text.strip() for text in listed]
         self.addresses = [Address.parse(text, bool(self._ca or self._cert)) for text in texts if text]
         if not self.addresses:
             raise ValueError(f"{listed!r} contains no address; expected HOST:PORT")
@@ -114,6 +125,14 @@ class Options:
             # During a renewal, certificate and key may not match for a moment.
             log.warning("cannot reload the TLS files, using the previous ones: %s", error)
         return self._context
+
+
+def _split(endpoints: str) -> list[str]:
+    """Split at commas and whitespace, but the path of a socket may contain spaces."""
+    texts = []
+    for part in map(str.strip, endpoints.split(",")):
+        texts += [part] if part.startswith(_SOCKET_SCHEMES) else part.split()
+    return texts
 
 
 def _path(given: str, variable: str) -> str:
