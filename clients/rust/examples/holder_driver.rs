@@ -76,7 +76,21 @@ struct Owner {
 impl Owner {
     fn new(command: &Value) -> Result<Owner, Error> {
         let options = Options { request_timeout: seconds(&command["timeout"]), ..Options::default() };
-        let client = Client::with_options(&text(&command["endpoints"]), options)?;
+        let endpoints = text(&command["endpoints"]);
+        let mut client = match command["cacert"].as_str() {
+            None => Client::with_options(&endpoints, options)?,
+            #[cfg(feature = "tls")]
+            Some(ca) => {
+                let files = tenure_client::TlsFiles { ca: Some(ca.into()), identity: None };
+                Client::with_tls_files(&endpoints, options, files)?
+            }
+            #[cfg(not(feature = "tls"))]
+            Some(_) => return Err(Error::Setup("build the driver with the feature `tls`".into())),
+        };
+
+        if let Some(user) = command["user"].as_str() {
+            client = client.as_user(user, text(&command["password"]));
+        }
         Ok(Owner { client, ttl: seconds(&command["ttl"]), session: Mutex::default() })
     }
 

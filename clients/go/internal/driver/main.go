@@ -26,6 +26,7 @@ const tick = 100 * time.Millisecond
 
 type command struct {
 	Op, Client, Job, Endpoints, Mode, Candidate string
+	CACert, User, Password                      string
 	Names                                       []string
 	TTL, Timeout, Delay, Linger                 float64
 	Permits                                     uint32
@@ -62,7 +63,7 @@ func main() {
 
 		switch c.Op {
 		case "open":
-			clients[c.Client], err = tenure.Open(c.Endpoints, tenure.TTL(seconds(c.TTL)), tenure.Timeout(seconds(c.Timeout)))
+			clients[c.Client], err = open(c)
 			must(err)
 		case "close":
 			go clients[c.Client].Close()
@@ -88,6 +89,17 @@ func main() {
 			log.Fatalf("unknown command %q", c.Op)
 		}
 	}
+}
+
+func open(c command) (*tenure.Client, error) {
+	options := []tenure.Option{tenure.TTL(seconds(c.TTL)), tenure.Timeout(seconds(c.Timeout))}
+	if c.CACert != "" {
+		options = append(options, tenure.TLSFiles(c.CACert, "", ""))
+	}
+	if c.User != "" {
+		options = append(options, tenure.User(c.User, c.Password))
+	}
+	return tenure.Open(c.Endpoints, options...)
 }
 
 func (j *job) run(ctx context.Context, client *tenure.Client) error {
