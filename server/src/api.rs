@@ -44,6 +44,7 @@ use etcd::{auth, cluster, election, kv, lease, lock, maintenance, watch};
 use header::Headers;
 pub use middleware::audit::{AuditLayer, log_startup_change};
 pub use middleware::authentication::{AuthenticationLayer, Credentials, lacks_credentials};
+pub use middleware::hinted::Hinted;
 pub use middleware::limited::{LimitedLayer, RequestLimits};
 pub use middleware::measured::MeasuredLayer;
 use middleware::offloaded::Offloaded;

@@ -55,6 +55,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use http_body::Body as _;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::header::{
@@ -67,6 +68,7 @@ use tower_layer::Layer;
 
 use crate::budget::Budget;
 use crate::config::{Http, Origins};
+use crate::retry::{self, ErrorKind};
 use crate::runtime::on_demand::OnDemand;
 pub use console::Monitor;
 pub use monitoring::MonitoringLayer;
@@ -317,7 +319,7 @@ fn allow_origin(response: &mut Response<Body>, origin: HeaderValue) {
             "access-control-allow-headers",
             "accept, content-type, authorization, if-match, if-none-match, prefer, tenure-cluster-id, tenure-guard",
         ),
-        ("access-control-expose-headers", "etag, tenure-unknown-fields"),
+        ("access-control-expose-headers", "etag, tenure-executed, tenure-retry, tenure-unknown-fields"),
     ];
     for (name, value) in allowed {
         response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
@@ -339,5 +341,14 @@ fn typed_response(status: StatusCode, content_type: &'static str, text: String) 
     let mut response = Response::new(Body::new(http_body_util::Full::from(text)));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    if let Some(kind) = ErrorKind::of_page(status) {
+        kind.write(response.headers_mut());
+    }
+    response
+}
+
+/// Gives the response to a failed call the retry hints of that call.
+fn with_hints(mut response: Response<Body>, status: &Status) -> Response<Body> {
+    retry::copy_hints(status, response.headers_mut());
     response
 }

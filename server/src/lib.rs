@@ -14,6 +14,7 @@ pub mod peers;
 mod planted;
 pub mod process;
 pub mod raft;
+mod retry;
 pub mod runtime;
 pub mod scrape;
 pub mod serve;

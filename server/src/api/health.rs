@@ -8,10 +8,11 @@ use tenure_grpc::health::health_server::Health;
 use tenure_proto::health::health_check_response::ServingStatus;
 use tenure_proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse};
 use tokio::sync::watch::Receiver;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::node::Node;
 use crate::raft;
+use crate::retry::ErrorKind;
 
 #[derive(Clone)]
 pub struct HealthService {
@@ -37,7 +38,9 @@ impl HealthService {
 
     fn check_service(&self, service: &str) -> Result<HealthCheckResponse, Status> {
         match self.status(service) {
-            ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
+            ServingStatus::ServiceUnknown => {
+                Err(ErrorKind::Refused.status(Code::NotFound, "unknown service"))
+            }
             status => Ok(to_response(status)),
         }
     }

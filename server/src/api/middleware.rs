@@ -7,11 +7,13 @@
 //! | `limited`        | checks the size and memory of requests and responses                 |
 //! | `preconditions`  | rejects calls for another cluster, on a learner, or without a leader |
 //!
-//! `audit` and `measured` record calls, and `offloaded` runs those of recipes as jobs.
+//! `audit` and `measured` record calls, and `offloaded` runs those of recipes as jobs. `hinted`
+//! completes the retry hints of errors.
 
 pub mod audit;
 pub mod authentication;
 pub mod authorization;
+pub mod hinted;
 pub mod limited;
 pub mod measured;
 mod methods;

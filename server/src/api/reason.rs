@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::budget::Exhausted;
+use crate::retry::{self, ErrorKind};
 
 const DOMAIN: &str = "tenure";
 /// Retry delay suggested to clients when the cluster cannot answer: about the duration of an
@@ -29,9 +30,11 @@ pub fn from_error(error: Error) -> Status {
 pub fn from_failure(failure: Failure) -> Status {
     let text = failure.to_string();
     match failure {
-        Failure::Unavailable(outage) => unavailable(reason_name(outage.cause), text),
+        Failure::Unavailable(outage) => {
+            unavailable(outage_kind(outage.cause), reason_name(outage.cause), text)
+        }
         // The call may have taken effect. Repeating it returns the outcome.
-        Failure::Unknown(_) => unavailable("OUTCOME_UNKNOWN", text),
+        Failure::Unknown(_) => unavailable(ErrorKind::Interrupted, "OUTCOME_UNKNOWN", text),
         Failure::Compacted { at } => {
             let metadata = HashMap::from([("compact_revision".to_owned(), at.to_string())]);
             with_reason(Code::OutOfRange, "COMPACTED", text, metadata)
@@ -81,12 +84,12 @@ pub fn from_refusal(refusal: Refusal) -> Status {
 
 /// Returns the status of a call that was not executed, because this member does not serve yet.
 pub fn not_serving(text: String) -> Status {
-    unavailable("NOT_SERVING", text)
+    unavailable(ErrorKind::NotServed, "NOT_SERVING", text)
 }
 
 impl From<Exhausted> for Status {
     fn from(error: Exhausted) -> Status {
-        unavailable(reason_name(Cause::Overloaded), format!("tenure: {error}"))
+        unavailable(ErrorKind::Busy, reason_name(Cause::Overloaded), format!("tenure: {error}"))
     }
 }
 
@@ -112,7 +115,7 @@ pub fn cluster_changed(expected: u64, own: u64, revision: Revision) -> Status {
         ("cluster_id".to_owned(), format!("{own:x}")),
         ("revision".to_owned(), revision.0.to_string()),
     ]);
-    with_reason(Code::FailedPrecondition, "CLUSTER_CHANGED", text, metadata)
+    ErrorKind::NotServed.attach(with_reason(Code::FailedPrecondition, "CLUSTER_CHANGED", text, metadata))
 }
 
 /// Returns the status of a request that is invalid and will fail again if it is repeated unchanged.
@@ -125,12 +128,23 @@ pub fn reserved(text: impl Into<String>) -> Status {
     with_reason(Code::PermissionDenied, "RESERVED", text, HashMap::new())
 }
 
-/// Returns a status with another text. Keeps its code and reason, and the metadata values of at most
-/// `value_bytes_max` bytes.
+/// Returns a status with another text. Keeps its code, reason and hints, and the metadata values of
+/// at most `value_bytes_max` bytes.
 pub fn with_text(status: &Status, text: String, value_bytes_max: usize) -> Status {
-    let Some(mut info) = status.get_details_error_info() else { return Status::new(status.code(), text) };
-    info.metadata.retain(|_, value| value.len() <= value_bytes_max);
-    with_reason(status.code(), &info.reason, text, info.metadata)
+    let details = status.get_details_error_info().map(|mut info| {
+        info.metadata.retain(|_, value| value.len() <= value_bytes_max);
+        ErrorDetails::with_error_info(info.reason, DOMAIN, info.metadata)
+    });
+    retry::restate(status, status.code(), &text, details)
+}
+
+/// Returns the kind of an outage during a recipe. A recipe has several steps, so it may have written
+/// even if the failed step has not.
+pub fn outage_kind(cause: Cause) -> ErrorKind {
+    match cause {
+        Cause::Overloaded => ErrorKind::Shed,
+        Cause::NoLeader | Cause::LeaderChanged | Cause::NoQuorum | Cause::Stopping => ErrorKind::Interrupted,
+    }
 }
 
 fn reason_name(cause: Cause) -> &'static str {
@@ -144,12 +158,13 @@ fn reason_name(cause: Cause) -> &'static str {
 }
 
 /// Returns an `Unavailable` status with a reason and a suggested retry delay.
-fn unavailable(reason: &str, text: String) -> Status {
+fn unavailable(kind: ErrorKind, reason: &str, text: String) -> Status {
     let mut details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::<String, String>::new());
     details.set_retry_info(Some(RETRY_DELAY));
-    Status::with_error_details(Code::Unavailable, text, details)
+    kind.detailed_status(Code::Unavailable, text, details)
 }
 
+/// Returns a final refusal with a reason.
 fn with_reason(
     code: Code,
     reason: &str,
@@ -157,7 +172,7 @@ fn with_reason(
     metadata: HashMap<String, String>,
 ) -> Status {
     let details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
-    Status::with_error_details(code, text, details)
+    ErrorKind::Refused.detailed_status(code, text, details)
 }
 
 #[cfg(test)]

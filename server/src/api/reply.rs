@@ -19,9 +19,10 @@ use http_body_util::StreamBody;
 use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::codegen::http;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::budget::{Budget, Client, FRAME_BYTES, Refused, Reservation, TooLarge};
+use crate::retry::ErrorKind;
 use crate::runtime::bulk;
 pub use parts::Divisible;
 use parts::Parts;
@@ -36,7 +37,7 @@ type Messages<M> = BoxStream<'static, Result<M, Status>>;
 
 impl From<TooLarge> for Status {
     fn from(error: TooLarge) -> Status {
-        Status::resource_exhausted(format!("tenure: {error}"))
+        ErrorKind::Refused.status(Code::ResourceExhausted, format!("tenure: {error}"))
     }
 }
 
@@ -44,7 +45,7 @@ impl From<Refused> for Status {
     fn from(error: Refused) -> Status {
         match error {
             Refused::TooLarge(error) => error.into(),
-            Refused::Congested => Status::unavailable(format!("tenure: {error}")),
+            Refused::Congested => ErrorKind::Busy.status(Code::Unavailable, format!("tenure: {error}")),
         }
     }
 }
@@ -192,9 +193,12 @@ fn encode_frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
 
     // Spawn a task, so that cancelling the call does not free the large message on this thread, and
     // so that the budget can cancel the response even if the body is never polled.
-    let divided = bulk::run(divide).unwrap_or_else(|error| Err(Status::unavailable(error.to_string())));
+    let divided = bulk::run(divide)
+        .unwrap_or_else(|error| Err(ErrorKind::Interrupted.status(Code::Unavailable, error.to_string())));
     let task = tokio::spawn(Client::current().scope(divided.map(into_frames)));
-    task.map_err(|error| Status::unavailable(error.to_string())).try_flatten_stream().boxed()
+    task.map_err(|error| ErrorKind::Interrupted.status(Code::Unavailable, error.to_string()))
+        .try_flatten_stream()
+        .boxed()
 }
 
 /// Encodes `parts` into frames as the client reads them. If the client stalls, the budget drops the
@@ -223,7 +227,8 @@ fn send(reservation: Reservation, parts: Parts) -> Messages<Bytes> {
         }
 
         let frame = parts.lock().as_mut().map(Parts::next_frame).ok_or_else(|| {
-            Status::unavailable("tenure: the response was not read in time; retry, or use paging")
+            ErrorKind::Shed
+                .status(Code::Unavailable, "tenure: the response was not read in time; retry, or use paging")
         })?;
         Ok(Some((reservation.frame(frame), (parts, reservation, frames_sent + 1))))
     });

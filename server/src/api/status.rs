@@ -9,20 +9,27 @@ use tonic::{Code, Status};
 use super::reason;
 use crate::node::{Error, Refused};
 use crate::raft::Unavailable;
+use crate::retry::{self, ErrorKind};
+
+/// The refusals that a new login can cure.
+const LOGIN_NEEDED: [AuthRefusal; 2] = [AuthRefusal::UserEmpty, AuthRefusal::InvalidToken];
 
 /// Converts an error of the node to etcd's status. Also logs the error if it is fatal.
 pub fn from_error(error: Error) -> Status {
     match error {
         Error::Refused(refusal) => from_refusal(&refusal),
         Error::Unavailable(unavailable) => from_unavailable(unavailable),
-        Error::TooLarge => Status::new(Code::InvalidArgument, "etcdserver: request is too large"),
+        Error::TooLarge => {
+            ErrorKind::Refused.status(Code::InvalidArgument, "etcdserver: request is too large")
+        }
         Error::Budget(refused) => refused.into(),
         Error::Membership(refused) => from_membership_error(refused),
-        Error::NotLeader => Status::new(Code::FailedPrecondition, "etcdserver: not leader"),
-        Error::BadTransferee => Status::new(Code::FailedPrecondition, "etcdserver: bad leader transferee"),
-        Error::TransferFailed => {
-            Status::new(Code::Unknown, "etcdserver: request timed out, leader transfer took too long")
+        Error::NotLeader => ErrorKind::NotServed.status(Code::FailedPrecondition, "etcdserver: not leader"),
+        Error::BadTransferee => {
+            ErrorKind::Refused.status(Code::FailedPrecondition, "etcdserver: bad leader transferee")
         }
+        Error::TransferFailed => ErrorKind::Interrupted
+            .status(Code::Unknown, "etcdserver: request timed out, leader transfer took too long"),
         Error::Fatal(fatal) => {
             tracing::error!(%fatal, "request failed because of a fatal error on this member");
             stopped()
@@ -32,13 +39,14 @@ pub fn from_error(error: Error) -> Status {
 
 /// Returns the status that ends a stream when this member stops.
 pub fn stopped() -> Status {
-    Status::new(Code::Unavailable, "etcdserver: server stopped")
+    ErrorKind::Interrupted.status(Code::Unavailable, "etcdserver: server stopped")
 }
 
 /// Returns the status of a failed renewal, which is always `Unavailable`. Clients treat any other
 /// code as the end of the lease.
 pub fn from_renewal_error(error: Error) -> Status {
-    Status::new(Code::Unavailable, from_error(error).message())
+    let status = from_error(error);
+    retry::restate(&status, Code::Unavailable, status.message(), None)
 }
 
 /// Converts a failure in etcd's Lock or Election service to a status. As in etcd, most failures map
@@ -54,19 +62,23 @@ pub fn from_failure(failure: Failure) -> Status {
                 Cause::Overloaded => "etcdserver: too many requests",
                 Cause::Stopping => "etcdserver: server stopped",
             };
-            Status::unavailable(text)
+            reason::outage_kind(outage.cause).status(Code::Unavailable, text)
         }
-        Failure::LeaseUnknown => Status::unknown("etcdserver: requested lease not found"),
-        Failure::LeaseExists => Status::unknown("etcdserver: lease already exists"),
-        Failure::Exhausted(_) => Status::unknown("etcdserver: mvcc: database space exceeded"),
+        Failure::LeaseUnknown => {
+            ErrorKind::Refused.status(Code::Unknown, "etcdserver: requested lease not found")
+        }
+        Failure::LeaseExists => ErrorKind::Refused.status(Code::Unknown, "etcdserver: lease already exists"),
+        Failure::Exhausted(_) => {
+            ErrorKind::Refused.status(Code::Unknown, "etcdserver: mvcc: database space exceeded")
+        }
         Failure::Compacted { .. } => {
-            Status::unknown("etcdserver: mvcc: required revision has been compacted")
+            ErrorKind::Refused.status(Code::Unknown, "etcdserver: mvcc: required revision has been compacted")
         }
         Failure::Denied(text) => match needed_login(&text) {
             Some(refusal) => denied(refusal),
-            None => Status::permission_denied(text),
+            None => ErrorKind::Refused.status(Code::PermissionDenied, text),
         },
-        Failure::Forbidden(text) | Failure::Invalid(text) => Status::unknown(text),
+        Failure::Forbidden(text) | Failure::Invalid(text) => ErrorKind::Refused.status(Code::Unknown, text),
     }
 }
 
@@ -89,14 +101,15 @@ pub fn denied(refusal: AuthRefusal) -> Status {
         | AuthRefusal::RoleNotGranted
         | AuthRefusal::PermissionNotGranted => Code::FailedPrecondition,
     };
-    Status::new(code, format!("etcdserver: {}", refusal.text()))
+    let kind = if LOGIN_NEEDED.contains(&refusal) { ErrorKind::Unauthenticated } else { ErrorKind::Refused };
+    kind.status(code, format!("etcdserver: {}", refusal.text()))
 }
 
 /// Returns the refusal with this message if a new login can cure it. Clients recognize these by
 /// their status codes, so the codes must be the same in all services.
 pub fn needed_login(message: &str) -> Option<AuthRefusal> {
     let text = message.strip_prefix("etcdserver: ")?;
-    [AuthRefusal::UserEmpty, AuthRefusal::InvalidToken].into_iter().find(|refusal| refusal.text() == text)
+    LOGIN_NEEDED.into_iter().find(|refusal| refusal.text() == text)
 }
 
 /// Formats a status as Go prints it. etcd gives the reasons of cancelled watches in this form.
@@ -139,7 +152,7 @@ pub fn from_refusal(refusal: &Refusal) -> Status {
              --max-feature-level",
         ),
     };
-    Status::new(code, text)
+    ErrorKind::Refused.status(code, text)
 }
 
 fn from_membership_error(refused: Refused) -> Status {
@@ -162,20 +175,18 @@ fn from_membership_error(refused: Refused) -> Status {
         ),
         Refused::BadPeerUrls => (Code::InvalidArgument, "etcdserver: given member URLs are invalid"),
     };
-    Status::new(code, text)
+    ErrorKind::Refused.status(code, text)
 }
 
 fn from_unavailable(unavailable: Unavailable) -> Status {
-    let (code, text) = match unavailable {
-        Unavailable::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
+    let interrupted = |text| ErrorKind::Interrupted.status(Code::Unavailable, text);
+    match unavailable {
+        Unavailable::NoLeader => ErrorKind::NotServed.status(Code::Unavailable, "etcdserver: no leader"),
         // etcd intends `ResourceExhausted`, but its clients receive `Unknown`.
-        Unavailable::Busy => (Code::Unknown, "etcdserver: too many requests"),
-        Unavailable::LeaderChanged => (Code::Unavailable, "etcdserver: leader changed"),
-        Unavailable::TimedOut => (Code::Unavailable, "etcdserver: request timed out"),
-        Unavailable::CutOff => {
-            (Code::Unavailable, "etcdserver: request timed out, possibly due to connection lost")
-        }
-        Unavailable::Stopped => return stopped(),
-    };
-    Status::new(code, text)
+        Unavailable::Busy => ErrorKind::Busy.status(Code::Unknown, "etcdserver: too many requests"),
+        Unavailable::LeaderChanged => interrupted("etcdserver: leader changed"),
+        Unavailable::TimedOut => interrupted("etcdserver: request timed out"),
+        Unavailable::CutOff => interrupted("etcdserver: request timed out, possibly due to connection lost"),
+        Unavailable::Stopped => stopped(),
+    }
 }

@@ -17,8 +17,9 @@ use super::parse::{Parsed, parse};
 use super::routes::Route;
 use super::split::{Malformed, Splitter};
 use super::text::Text;
-use super::{GrpcRoutes, errors, typed_response, unknown};
+use super::{GrpcRoutes, errors, typed_response, unknown, with_hints};
 use crate::budget::{Charge, Exhausted};
+use crate::retry::ErrorKind;
 use crate::runtime::{bulk, simulation};
 use crate::transport::{Paced, RequestOrigin};
 
@@ -129,21 +130,21 @@ pub fn grpc_request(method: &str, head: &Parts, messages: Body) -> Request<Body>
 async fn read_unary(route: &Route, head: &Parts, body: Body, bytes_max: usize) -> Result<Parsed, Status> {
     let text = body::read(head, body, bytes_max).await.map_err(|error| match error {
         Unread::Failed(status) if status.code() == Code::Unavailable => status,
-        Unread::Failed(status) => {
-            Status::invalid_argument(format!("the request body is unreadable: {}", status.message()))
-        }
-        Unread::TooLarge => Status::invalid_argument(format!(
+        Unread::Failed(status) => invalid(format!("the request body is unreadable: {}", status.message())),
+        Unread::TooLarge => invalid(format!(
             "the request body exceeds the limit of {bytes_max} bytes; see --max-request-bytes"
         )),
     })?;
 
     let is_small = text.len() <= INLINE_BYTES_MAX;
     let descriptor = route.input.clone();
-    let read = move || parse(&text, &descriptor, bytes_max).map_err(Status::invalid_argument);
+    let read = move || parse(&text, &descriptor, bytes_max).map_err(invalid);
     if is_small {
         return read();
     }
-    bulk::run(read).await.map_err(|error| Status::unavailable(error.to_string()))?
+    bulk::run(read)
+        .await
+        .map_err(|error| ErrorKind::Interrupted.status(Code::Unavailable, error.to_string()))?
 }
 
 /// Parses one JSON message of a client stream. A large message is parsed on a blocking thread, but
@@ -179,8 +180,7 @@ fn request_frames(
         let descriptor = descriptor.clone();
         async move {
             let Some(object) = objects.next().await? else { return Ok(None) };
-            let message =
-                read_streamed(object, descriptor, bytes_max).await.map_err(Status::invalid_argument)?;
+            let message = read_streamed(object, descriptor, bytes_max).await.map_err(invalid)?;
             if strict && !message.unknown.is_empty() {
                 return Err(unknown::to_status(&message.unknown));
             }
@@ -200,7 +200,7 @@ struct Objects {
 impl Objects {
     /// Reads until an object is complete. Returns `None` at the end of the body.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let to_status = |error: Malformed| Status::invalid_argument(error.to_string());
+        let to_status = |error: Malformed| invalid(error.to_string());
         loop {
             if let Some(object) = self.splitter.next().map_err(to_status)? {
                 return Ok(Some(object));
@@ -217,6 +217,10 @@ impl Objects {
             }
         }
     }
+}
+
+fn invalid(text: String) -> Status {
+    ErrorKind::Refused.status(Code::InvalidArgument, text)
 }
 
 /// Returns the gRPC status in the headers or trailers of a response, unless it is absent or `Ok`.
@@ -267,12 +271,14 @@ async fn to_json_response(route: &Route, body: Body) -> Response<Body> {
     response
 }
 
-/// Returns the error response to a unary call.
+/// Returns the error response to a unary call. The status is among its extensions.
 pub fn unary_error(status: &Status) -> Response<Body> {
-    typed_response(errors::http_status(status.code()), JSON, errors::unary_body(status))
+    let mut response = typed_response(errors::http_status(status.code()), JSON, errors::unary_body(status));
+    response.extensions_mut().insert(status.clone());
+    with_hints(response, status)
 }
 
 /// Returns the error response for a stream that failed before its first message.
 fn stream_error(status: &Status) -> Response<Body> {
-    typed_response(errors::http_status(status.code()), JSON, errors::stream_line(status))
+    with_hints(typed_response(errors::http_status(status.code()), JSON, errors::stream_line(status)), status)
 }

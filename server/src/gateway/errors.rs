@@ -6,6 +6,8 @@ use tonic::codegen::http::StatusCode;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
+use crate::retry;
+
 /// Returns the HTTP status for a code, as in grpc-gateway v2, which etcd uses since 3.5.
 pub fn http_status(code: Code) -> StatusCode {
     match code {
@@ -32,6 +34,18 @@ pub fn unary_body(status: &Status) -> String {
     format!(r#"{{"error":{text},"code":{code},"message":{text}{}}}"#, format_details(status))
 }
 
+/// Returns the message for a failed unary call on a WebSocket, which has no headers for the hints.
+pub fn socket_message(status: &Status) -> String {
+    let mut body = unary_body(status);
+    body.insert_str(body.len() - "}".len(), &format_hints(status));
+    body
+}
+
+/// Returns the retry hints as fields, each with a leading comma.
+fn format_hints(status: &Status) -> String {
+    retry::hints(status).map(|(name, value)| format!(r#","{name}":"{value}""#)).concat()
+}
+
 /// Returns the `details` field with a leading comma, or an empty string if the status has no
 /// machine-readable reason.
 fn format_details(status: &Status) -> String {
@@ -51,11 +65,12 @@ pub fn stream_line(status: &Status) -> String {
     let http_code = http.as_u16();
     let http_reason = json!(http.canonical_reason().unwrap_or_default());
     let details = format_details(status);
+    let hints = format_hints(status);
 
     // Formatted as text to fix the order of the fields.
     let codes = format!(r#""grpc_code":{code},"http_code":{http_code}"#);
     let fields = format!(r#"{codes},"message":{text},"http_status":{http_reason},"code":{code}{details}"#);
-    format!(r#"{{"error":{{{fields}}}}}"#) + "\n"
+    format!(r#"{{"error":{{{fields}{hints}}}}}"#) + "\n"
 }
 
 #[cfg(test)]
@@ -76,7 +91,8 @@ mod tests {
 
         let line: serde_json::Value = serde_json::from_str(&stream_line(&status)).unwrap();
         let error = json!({
-            "grpc_code": 5, "http_code": 404, "message": status.message(), "http_status": "Not Found", "code": 5
+            "grpc_code": 5, "http_code": 404, "message": status.message(), "http_status": "Not Found", "code": 5,
+            "tenure-retry": "never", "tenure-executed": "no"
         });
         assert_eq!(line, json!({ "error": error }));
     }

@@ -42,6 +42,7 @@ use super::frames::{Unframer, frame};
 use super::{GrpcRoutes, call, errors, text_response};
 use crate::api;
 use crate::budget::Budget;
+use crate::retry::ErrorKind;
 
 pub const PATH: &str = "/v1/keys/";
 /// Maximum time that a request waits for a change. Proxies end longer ones.
@@ -203,7 +204,8 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
     async fn unary<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
         let message = Body::new(Full::from(frame(&request.encode_to_vec())));
         let response = call::send(self.service.clone(), call::grpc_request(method, self.head, message)).await;
-        R::decode(call::read_message(response).await?).map_err(|error| Status::internal(error.to_string()))
+        R::decode(call::read_message(response).await?)
+            .map_err(|error| ErrorKind::Interrupted.status(Code::Internal, error.to_string()))
     }
 
     /// Serves a GET. With `wait`, first waits for the key to differ from the caller's version.
@@ -274,20 +276,20 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         while let Some(chunk) = body.next().await {
             messages.push(&chunk?.into_data().unwrap_or_default());
             while let Some(message) = messages.next() {
-                let update =
-                    WatchResponse::decode(message).map_err(|error| Status::internal(error.to_string()))?;
+                let update = WatchResponse::decode(message)
+                    .map_err(|error| ErrorKind::Interrupted.status(Code::Internal, error.to_string()))?;
                 if update.canceled {
                     // A read fails with the proper status if the caller has lost its permission.
                     let count = RangeRequest { count_only: true, ..request.range() };
                     self.unary::<RangeResponse>(RANGE, &count).await?;
-                    return Err(Status::unavailable(update.cancel_reason));
+                    return Err(ErrorKind::Interrupted.status(Code::Unavailable, update.cancel_reason));
                 }
                 if !update.events.is_empty() {
                     return Ok(());
                 }
             }
         }
-        Err(Status::unavailable("the member is stopping; retry"))
+        Err(ErrorKind::Interrupted.status(Code::Unavailable, "the member is stopping; retry"))
     }
 
     /// Serves a PUT. With `ttl`, attaches the key to a new lease.
@@ -414,10 +416,10 @@ fn condition_failed(txn: &TxnResponse) -> Response<Body> {
 fn error_response(status: &Status) -> Response<Body> {
     let text = format!("{}\n", status.message());
     if !api::lacks_credentials(status) {
-        return text_response(errors::http_status(status.code()), text);
+        return super::with_hints(text_response(errors::http_status(status.code()), text), status);
     }
 
-    let mut response = text_response(StatusCode::UNAUTHORIZED, text);
+    let mut response = super::with_hints(text_response(StatusCode::UNAUTHORIZED, text), status);
     response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"tenure\""));
     response
 }

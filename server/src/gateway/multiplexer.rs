@@ -20,11 +20,12 @@ use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{self, HeaderMap, HeaderName, HeaderValue, Request, Response, Uri};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::{GrpcRoutes, call};
 use crate::api::{self, RequestLimits};
 use crate::budget::Charge;
+use crate::retry::{self, ErrorKind};
 use crate::transport::{self, RequestOrigin};
 
 const PATH: &str = "/tenure.v1.Multiplexer/Run";
@@ -181,7 +182,7 @@ impl Calls {
         // Drop the reason, which would tell the client that the running calls were not executed.
         let request = std::task::ready!(requests.poll_next_unpin(context))
             .transpose()
-            .map_err(|status| Status::new(status.code(), status.message()))?;
+            .map_err(|status| retry::restate(&status, status.code(), status.message(), None))?;
         if request.is_none() {
             self.input = Input::Closed(None);
         }
@@ -203,7 +204,10 @@ impl Calls {
         let unary = self.unary_request(request);
         let entry = match self.aborts.entry(id) {
             Entry::Vacant(entry) if id != 0 => entry,
-            _ => return Err(Status::invalid_argument(format!("call id {id} is 0 or already in use"))),
+            _ => {
+                return Err(ErrorKind::Refused
+                    .status(Code::InvalidArgument, format!("call id {id} is 0 or already in use")));
+            }
         };
         let unary = match unary {
             Ok(unary) => unary,
@@ -215,7 +219,10 @@ impl Calls {
         let reply = (self.dispatch)(unary).then(call::read_message);
         let call = Abortable::new(reply, registration).map(move |outcome| match outcome {
             Ok(result) => response(id, result),
-            Err(_aborted) => response(id, Err(Status::cancelled("the client cancelled the call"))),
+            Err(_aborted) => response(
+                id,
+                Err(ErrorKind::Interrupted.status(Code::Cancelled, "the client cancelled the call")),
+            ),
         });
         self.running.push(call.boxed());
         Ok(None)
@@ -229,14 +236,15 @@ impl Calls {
             Method::Beat => "/tenure.v1.Sessions/Beat",
             Method::EndAcquisitions => "/tenure.v1.Sessions/EndAcquisitions",
             Method::Cancel | Method::Unspecified => {
-                return Err(Status::unimplemented(format!("unknown multiplexed method {}", request.method)));
+                return Err(ErrorKind::Refused
+                    .status(Code::Unimplemented, format!("unknown multiplexed method {}", request.method)));
             }
         };
         if self.running.len() >= CALLS_MAX {
             let text = format!(
                 "the stream has reached its limit of {CALLS_MAX} calls in progress; use another stream"
             );
-            return Err(Status::resource_exhausted(text));
+            return Err(ErrorKind::Busy.status(Code::ResourceExhausted, text));
         }
 
         // The copy of the stream's metadata shares its names and values.
@@ -248,7 +256,10 @@ impl Calls {
 
         let mut headers = self.headers.clone();
         for (name, value) in request.metadata {
-            let invalid = || Status::invalid_argument("a call's metadata has an invalid name or value");
+            let invalid = || {
+                ErrorKind::Refused
+                    .status(Code::InvalidArgument, "a call's metadata has an invalid name or value")
+            };
             let name = HeaderName::try_from(name).map_err(|_| invalid())?;
             let value = HeaderValue::try_from(value).map_err(|_| invalid())?;
             headers.insert(name, value);
@@ -266,9 +277,10 @@ impl Calls {
 
 fn check_metadata_count(count: usize, limit: usize) -> Result<(), Status> {
     if count > limit {
-        return Err(Status::invalid_argument(format!(
-            "too many metadata entries ({count}); the limit is {limit}"
-        )));
+        return Err(ErrorKind::Refused.status(
+            Code::InvalidArgument,
+            format!("too many metadata entries ({count}); the limit is {limit}"),
+        ));
     }
     Ok(())
 }
@@ -282,7 +294,7 @@ fn response(id: u64, result: Result<Bytes, Status>) -> MultiplexedResponse {
             code: status.code().into(),
             error: status.message().to_owned(),
             details: Bytes::copy_from_slice(status.details()),
-            metadata: Default::default(),
+            metadata: retry::hints(&status).map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
         },
     }
 }

@@ -163,7 +163,7 @@ pub fn is_auth_failure(status: &Status) -> bool {
 /// Builds a 401 response with a Basic challenge. Prometheus keeps its current targets on an error.
 pub fn unauthorized(status: &Status) -> Response<Body> {
     let text = format!("{}; authenticate with basic_auth or a token\n", status.message());
-    let mut response = text_response(StatusCode::UNAUTHORIZED, text);
+    let mut response = super::with_hints(text_response(StatusCode::UNAUTHORIZED, text), status);
     response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"tenure\""));
     response
 }

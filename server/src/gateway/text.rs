@@ -10,6 +10,7 @@ use super::errors;
 use super::routes::Route;
 use super::transcode::Transcoder;
 use crate::budget::FRAME_BYTES;
+use crate::retry::ErrorKind;
 use crate::runtime::bulk;
 
 /// Size up to which a line of a stream is one chunk. Some clients parse each HTTP chunk by itself.
@@ -62,7 +63,8 @@ impl Text {
         let min_bytes = if self.is_stream { LINE_BYTES_MAX } else { 1 };
         loop {
             let is_message_complete = self.transcoder.write(&mut text).map_err(|error| {
-                Status::internal(format!("the response cannot be written as JSON: {error}"))
+                ErrorKind::Interrupted
+                    .status(Code::Internal, format!("the response cannot be written as JSON: {error}"))
             })?;
             if is_message_complete || text.len() >= min_bytes {
                 self.is_partial = !is_message_complete;

@@ -6,9 +6,11 @@
 use std::fmt;
 
 use prost_reflect::MessageDescriptor;
-use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::header::HeaderValue;
+use tonic::{Code, Status};
+
+use crate::retry::ErrorKind;
 
 /// Response header that names the unknown fields, separated by commas.
 pub const UNKNOWN_FIELDS: &str = "tenure-unknown-fields";
@@ -83,7 +85,7 @@ pub fn header_value(fields: &UnknownFields) -> Option<HeaderValue> {
 }
 
 pub fn to_status(fields: &UnknownFields) -> Status {
-    Status::invalid_argument(format!("unknown fields: {}", format_list(fields)))
+    ErrorKind::Refused.status(Code::InvalidArgument, format!("unknown fields: {}", format_list(fields)))
 }
 
 /// Formats up to [`REPORTED_FIELDS_MAX`] fields as a comma-separated list, with "N more" for the

@@ -26,7 +26,7 @@ use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue, SEC_WEBSOCKET_PRO
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, Request, Response, StatusCode};
 
-use super::{GrpcRoutes, Shared, call, text_response};
+use super::{GrpcRoutes, Shared, call, errors, text_response};
 use crate::budget::{Charge, Client};
 use crate::transport::{self, Paced};
 
@@ -133,8 +133,13 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
         });
         let request = Request::from_parts(head, Body::new(StreamBody::new(Box::pin(frames))));
         let response = call::call(route, service, request, shared.body_bytes_max).await;
+        let body = match response.extensions().get::<Status>() {
+            Some(status) => Body::new(errors::socket_message(status)),
+            None => response.into_body(),
+        };
+
         // After an error the socket is dropped without a closing handshake.
-        let sent = send_lines(response.into_body(), &mut sink).await;
+        let sent = send_lines(body, &mut sink).await;
         if sent.is_some() {
             let _ = sink.close().await;
         }

@@ -138,7 +138,7 @@ pub fn open_services(
     let service = authentication.layer(limited.layer(services));
     let service = DeadlineLayer.layer(frontend.audit.layer(service));
     let service = Multiplexed::new(measured.layer(service), limited.requests, stopping.clone());
-    ports.clients.advance(gateway.layer(service));
+    ports.clients.advance(gateway.layer(api::Hinted(service)));
 }
 
 /// A listener for clients, with TLS if its address has an `https` URL.

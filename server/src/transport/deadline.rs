@@ -8,11 +8,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::time::Sleep;
-use tonic::Status;
+use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
 use tower_layer::Layer;
+
+use crate::retry::ErrorKind;
 
 static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -73,7 +75,9 @@ where
 
         let Some(deadline) = &mut self.deadline else { return Poll::Pending };
         ready!(deadline.as_mut().poll(context));
-        Poll::Ready(Ok(Status::deadline_exceeded("context deadline exceeded").into_http()))
+        Poll::Ready(Ok(ErrorKind::Interrupted
+            .status(Code::DeadlineExceeded, "context deadline exceeded")
+            .into_http()))
     }
 }
 

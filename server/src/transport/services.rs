@@ -4,12 +4,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use tonic::Status;
+use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
+use crate::retry::ErrorKind;
 use crate::runtime::on_demand::OnDemand;
 
 /// A gRPC service under its name.
@@ -77,7 +78,8 @@ impl Service<Request<Body>> for Services {
         match self.0.iter().find(|service| service.name == name) {
             Some(service) => (service.call)(request),
             None => {
-                let status = Status::unimplemented(format!("unknown service {name}"));
+                let status =
+                    ErrorKind::Refused.status(Code::Unimplemented, format!("unknown service {name}"));
                 Box::pin(std::future::ready(Ok(status.into_http())))
             }
         }

@@ -8,6 +8,8 @@
 
 mod compare;
 mod console;
+mod hints;
+mod holder_protocol;
 mod http;
 mod keys;
 mod reference;
@@ -264,6 +266,11 @@ async fn websockets_carry_streams_and_unary_calls() {
     assert!(matches!(put.next().await, Some(Ok(Message::Close(_))) | None));
     assert!(next(&mut watch).await.contains(r#""events""#));
     watch.close(None).await.unwrap();
+
+    let mut put = open("/v3/kv/put", None).await.unwrap();
+    put.send(Message::text("{}")).await.unwrap();
+    let error: serde_json::Value = serde_json::from_str(&next(&mut put).await).unwrap();
+    assert_eq!([&error["tenure-retry"], &error["tenure-executed"]], ["never", "no"]);
 
     let error = open("/v3/watch", Some("http://evil.example")).await.unwrap_err().to_string();
     assert!(error.contains("403"), "{error}");

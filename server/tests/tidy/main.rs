@@ -68,6 +68,28 @@ fn restricted_calls_occur_only_in_allowed_files() {
 }
 
 #[test]
+fn errors_for_clients_come_from_the_table_of_retry_hints() {
+    let mut violations = Violations::new("create the status from an `ErrorKind` of server/src/retry.rs");
+    let client_port =
+        ["server/src/api/", "server/src/gateway/", "server/src/transport/", "server/src/budget/"];
+
+    for file in sources().iter().filter(|file| file.is_product() && file.is_in(&client_port)) {
+        for (line, text) in numbered(&file.code) {
+            let items = text.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c));
+            let functions =
+                items.filter_map(|item| item.trim_start_matches("tonic::").strip_prefix("Status::"));
+            for function in functions.filter(|name| name.starts_with(char::is_lowercase)) {
+                if !["ok", "from", "from_header_map"].contains(&function) {
+                    violations.add(&file.path, line, &format!("Status::{function} has no retry hints"));
+                }
+            }
+        }
+    }
+
+    violations.assert_none();
+}
+
+#[test]
 fn files_start_with_module_docs() {
     let mut violations =
         Violations::new("start the file with a `//!` comment on its purpose and its boundaries");

@@ -11,7 +11,7 @@ use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{AuthChange, AuthEnable, Author, Command, PasswordChange, UserAdd};
 use tenure_state::{AuthRefusal, level};
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::api::header::Headers;
 use crate::api::middleware::authentication;
@@ -20,6 +20,7 @@ use crate::api::status;
 use crate::credentials::SignError;
 use crate::node::{Authorizer, View, Writer};
 use crate::raft::Unavailable;
+use crate::retry::ErrorKind;
 use crate::runtime::ids::Rng;
 
 /// Metadata of the status response with the caller's name.
@@ -81,9 +82,10 @@ impl AuthService {
         }
 
         let hash = STANDARD.decode(hashed).map_err(|error| {
-            Status::invalid_argument(format!(
-                "tenure: hashedPassword is not valid base64: {error}; send the password instead"
-            ))
+            ErrorKind::Refused.status(
+                Code::InvalidArgument,
+                format!("tenure: hashedPassword is not valid base64: {error}; send the password instead"),
+            )
         })?;
         Ok(hash.into())
     }
@@ -174,11 +176,9 @@ impl Auth for AuthService {
         let content = self.credentials.verify(name, password).await?;
 
         let key = self.ensure_signing_key().await?;
-        let token = self
-            .credentials
-            .tokens
-            .issue(&content, &key)
-            .map_err(|SignError| Status::unknown("auth: token signing attempted with verify-only key"))?;
+        let token = self.credentials.tokens.issue(&content, &key).map_err(|SignError| {
+            ErrorKind::NotServed.status(Code::Unknown, "auth: token signing attempted with verify-only key")
+        })?;
         Ok(Response::new(AuthenticateResponse { header, token }))
     }
 

@@ -6,7 +6,7 @@ use tenure_proto::v3electionpb::*;
 use tenure_recipes::etcd::election::{self, Observer};
 use tenure_recipes::etcd::line::{self, Turn};
 use tenure_state::Revision;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::queue_entry::QueueGuard;
 use super::reserved;
@@ -16,6 +16,7 @@ use crate::api::middleware::{authentication, preconditions};
 use crate::api::status;
 use crate::api::streams::{self, ResponseStream};
 use crate::node::LocalStore;
+use crate::retry::ErrorKind;
 
 pub struct ElectionService {
     pub headers: Headers,
@@ -82,7 +83,7 @@ impl Election for ElectionService {
         let read = async { election::leader(&self.store, &name).await.map_err(status::from_failure) };
         let (kv, revision) =
             claims::authorized_read(&self.store, &author, &claims::to_read_queue(&name), read).await?;
-        let kv = kv.ok_or_else(|| Status::unknown("election: no leader"))?;
+        let kv = kv.ok_or_else(|| ErrorKind::Refused.status(Code::Unknown, "election: no leader"))?;
         Ok(Response::new(LeaderResponse { header: Some(self.headers.at(Revision(revision))), kv: Some(kv) }))
     }
 
@@ -133,14 +134,15 @@ impl Election for ElectionService {
 }
 
 fn not_leader() -> Status {
-    Status::unknown("election: not leader")
+    ErrorKind::Refused.status(Code::Unknown, "election: not leader")
 }
 
 /// Checks that a request names a key that clients may write.
 fn checked(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
-    let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
+    let leader = leader
+        .ok_or_else(|| ErrorKind::Refused.status(Code::Unknown, "\"leader\" field must be provided"))?;
     if leader.key.is_empty() {
-        return Err(Status::unknown("etcdserver: key is not provided"));
+        return Err(ErrorKind::Refused.status(Code::Unknown, "etcdserver: key is not provided"));
     }
     reserved::check(&leader.key)?;
     Ok(leader)

@@ -21,6 +21,7 @@ use crate::api::middleware::{authentication, preconditions};
 use crate::api::{reason, reply, status};
 use crate::budget::{Budget, Reservation};
 use crate::node::{Authorizer, Error, Quota, Read, Reader, Sweeper, Writer, Written};
+use crate::retry::{self, ErrorKind};
 use crate::runtime::bulk;
 
 /// Name of the metadata that carries guards. Static, because parsing it costs more than the lookup.
@@ -54,10 +55,11 @@ impl KvService {
         let revision = written.revision;
         self.reader.complete(Some(&self.budget), written).await.map_err(|error| match error {
             // Avoid `Unavailable`: clients would retry a write that has already been applied.
-            Error::Budget(refused) => Status::unknown(format!(
-                "tenure: the write was applied at revision {revision}, but {refused}"
-            )),
-            error => status::from_error(error),
+            Error::Budget(refused) => ErrorKind::Shed.status(
+                Code::Unknown,
+                format!("tenure: the write was applied at revision {revision}, but {refused}"),
+            ),
+            error => retry::after_start(status::from_error(error)),
         })
     }
 
@@ -108,7 +110,7 @@ fn parse_guards(metadata: &MetadataMap) -> Result<Vec<Compare>, Status> {
 /// Returns the error for a response that does not match the request type. Only a bug in this server
 /// causes it.
 fn unexpected_response(outcome: &Outcome) -> Status {
-    Status::internal(format!("tenure: unexpected response type: {outcome:?}"))
+    ErrorKind::Interrupted.status(Code::Internal, format!("tenure: unexpected response type: {outcome:?}"))
 }
 
 /// Runs `work` on a blocking thread if the response is large enough to count toward the budget.
@@ -257,7 +259,7 @@ impl Kv for KvService {
             || request.max_create_revision != 0;
         if has_custom_order || is_filtered {
             let text = "tenure: RangeStream sends keys in order and unfiltered; use Range to sort or filter";
-            return Err(Status::new(Code::Unimplemented, text));
+            return Err(ErrorKind::Refused.status(Code::Unimplemented, text));
         }
 
         let Read { response, reservation, .. } = self.read(&author, &request).await?;

@@ -5,7 +5,7 @@ use tenure_grpc::v3lockpb::lock_server::Lock;
 use tenure_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tenure_recipes::etcd::{line, line::Turn, lock};
 use tenure_state::Revision;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::queue_entry::QueueGuard;
 use super::reserved;
@@ -14,6 +14,7 @@ use crate::api::middleware::authentication;
 use crate::api::middleware::authorization::claims;
 use crate::api::status;
 use crate::node::LocalStore;
+use crate::retry::ErrorKind;
 
 pub struct LockService {
     pub headers: Headers,
@@ -42,7 +43,7 @@ impl Lock for LockService {
                 let header = Some(self.headers.at(Revision(revision)));
                 Ok(Response::new(LockResponse { header, key }))
             }
-            Turn::Gone => Err(Status::unknown("mutex: session is expired")),
+            Turn::Gone => Err(ErrorKind::Refused.status(Code::Unknown, "mutex: session is expired")),
         }
     }
 
@@ -50,7 +51,7 @@ impl Lock for LockService {
         let author = authentication::author(&request)?;
         let key = request.into_inner().key;
         if key.is_empty() {
-            return Err(Status::unknown("etcdserver: key is not provided"));
+            return Err(ErrorKind::Refused.status(Code::Unknown, "etcdserver: key is not provided"));
         }
         reserved::check(&key)?;
 

@@ -30,6 +30,7 @@ use crate::node::{
 };
 use crate::process::readiness::Readiness;
 use crate::raft::Consensus;
+use crate::retry::ErrorKind;
 use crate::runtime::clock::Clock;
 use crate::runtime::simulation;
 
@@ -84,7 +85,8 @@ impl Maintenance for MaintenanceService {
         let header = Some(self.headers.at(written.revision));
         match written.response {
             Outcome::Alarm(alarms) => Ok(Response::new(AlarmResponse { header, alarms })),
-            other => Err(Status::internal(format!("tenure: unexpected response type: {other:?}"))),
+            other => Err(ErrorKind::Interrupted
+                .status(Code::Internal, format!("tenure: unexpected response type: {other:?}"))),
         }
     }
 
@@ -140,7 +142,8 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<DefragmentResponse>, Status> {
         let started = self.view.store().compact_disk();
         started.map_err(|error| {
-            Status::internal(format!("tenure: the store could not be compacted: {error}"))
+            ErrorKind::Interrupted
+                .status(Code::Internal, format!("tenure: the store could not be compacted: {error}"))
         })?;
         Ok(Response::new(DefragmentResponse { header: None }))
     }
@@ -259,7 +262,7 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<DowngradeResponse>, Status> {
         let text = "tenure: downgrade is not supported; to return to an earlier version, upgrade with \
                     --max-feature-level or restore a backup";
-        Err(Status::new(Code::Unimplemented, text))
+        Err(ErrorKind::Refused.status(Code::Unimplemented, text))
     }
 }
 
@@ -304,9 +307,10 @@ fn encode_in_background(
     };
 
     tenure_disk::background::start("snapshot-save", write).map_err(|error| {
-        Status::unavailable(format!(
-            "tenure: cannot start the backup thread: {error}; raise the process's task limit"
-        ))
+        ErrorKind::NotServed.status(
+            Code::Unavailable,
+            format!("tenure: cannot start the backup thread: {error}; raise the process's task limit"),
+        )
     })?;
     Ok(receiver)
 }
@@ -324,7 +328,7 @@ fn until_stalled<T: Send + 'static>(
                 drop(chunks);
                 let text = format!("tenure: the snapshot was not read for {SNAPSHOT_STALL_MAX:?}; retry");
                 // An error means that the client is gone.
-                let _ = sender.send(Err(Status::aborted(text))).await;
+                let _ = sender.send(Err(ErrorKind::Shed.status(Code::Aborted, text))).await;
                 return;
             }
         }

@@ -30,10 +30,10 @@ use http_body::{Frame, SizeHint};
 use moka::sync::Cache;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
+use tonic::{Code, Status};
 use tower_layer::Layer;
 
 pub use self::call::{AuditedCall, log_startup_change};
@@ -43,6 +43,7 @@ pub use self::stream::StreamAudit;
 use crate::config::{AuditedCalls, Config};
 use crate::node::{Node, View};
 use crate::process::logging::AuditLog;
+use crate::retry::ErrorKind;
 use crate::transport::RequestOrigin;
 
 /// Maximum number of calls that run on without their callers, and the time that each gets.
@@ -208,7 +209,8 @@ impl Future for PendingCall {
 impl Drop for PendingCall {
     fn drop(&mut self) {
         if !self.is_logged {
-            self.call.log_result(&Status::cancelled(
+            self.call.log_result(&ErrorKind::Interrupted.status(
+                Code::Cancelled,
                 "the call ended before its result was known; a change may have taken effect",
             ));
         }

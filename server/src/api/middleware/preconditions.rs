@@ -12,15 +12,16 @@ use std::task::{Context, Poll};
 use http_body_util::BodyExt;
 use prost_reflect::MethodDescriptor;
 use tenure_state::Revision;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
 
 use super::methods;
 use crate::api::header::Headers;
 use crate::api::reason;
+use crate::retry::ErrorKind;
 use crate::runtime::on_demand::OnDemand;
 use crate::transport::Services;
 
@@ -143,7 +144,8 @@ pub fn check_range(metadata: &HeaderMap, headers: &Headers, serializable: bool) 
 
 fn check_voter(headers: &Headers) -> Result<(), Status> {
     if headers.is_learner() {
-        return Err(Status::failed_precondition("etcdserver: rpc not supported for learner"));
+        return Err(ErrorKind::NotServed
+            .status(Code::FailedPrecondition, "etcdserver: rpc not supported for learner"));
     }
     Ok(())
 }
@@ -153,7 +155,9 @@ fn check_metadata(metadata: &HeaderMap, headers: &Headers) -> Result<(), Status>
     if let Some(version) = metadata.get(&API_VERSION)
         && std::str::from_utf8(version.as_bytes()).is_err()
     {
-        return Err(Status::invalid_argument("etcdserver: invalid client api version"));
+        return Err(
+            ErrorKind::Refused.status(Code::InvalidArgument, "etcdserver: invalid client api version")
+        );
     }
 
     if has_leader_flag(metadata) && headers.leadership().lost {
@@ -172,7 +176,7 @@ fn has_leader_flag(metadata: &HeaderMap) -> bool {
 }
 
 pub fn no_leader() -> Status {
-    Status::unavailable("etcdserver: no leader")
+    ErrorKind::NotServed.status(Code::Unavailable, "etcdserver: no leader")
 }
 
 #[cfg(test)]

@@ -10,10 +10,11 @@ use prost::encoding::{self, DecodeContext, WireType};
 use tenure_proto::etcdserverpb::response_op::Response;
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::tenure::v1;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::INLINE_ELEMENTS_MAX;
 use crate::budget::FRAME_BYTES;
+use crate::retry::ErrorKind;
 use crate::runtime::bulk;
 
 /// Size of gRPC's prefix of a message: a flag for compression, and the length.
@@ -70,7 +71,7 @@ impl Parts {
             });
             if u32::try_from(length).is_err() {
                 let text = format!("tenure: a message of {length} bytes is too large for gRPC; use paging");
-                return Err(Status::resource_exhausted(text));
+                return Err(ErrorKind::Unanswerable.status(Code::ResourceExhausted, text));
             }
         }
         Ok(parts)

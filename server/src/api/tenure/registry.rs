@@ -17,7 +17,7 @@ use tenure_recipes::registry::{Delta, Follow, Registry as Recipe, Update};
 use tenure_state::{Revision, level};
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::api::header::Headers;
 use crate::api::middleware::authorization::claims::{self, SERVICE};
@@ -28,6 +28,7 @@ use crate::api::{reason, reply, status};
 use crate::budget::Budget;
 use crate::checks::{CheckResults, LATEST_MAX};
 use crate::node::{LocalStore, registry};
+use crate::retry::ErrorKind;
 use crate::runtime::offload;
 
 /// Maximum time between two messages of a `Watch` stream.
@@ -270,7 +271,7 @@ impl RegistryService {
 
         let text =
             format!("tenure: a member runs an earlier version without {feature}; upgrade all members first");
-        Err(Status::failed_precondition(text))
+        Err(ErrorKind::Refused.status(Code::FailedPrecondition, text))
     }
 
     /// Builds a full response header from a recipe's header, which carries only the revision.

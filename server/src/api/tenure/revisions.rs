@@ -6,12 +6,13 @@ use tenure_proto::internal::{Command, RevisionRaise};
 use tenure_proto::tenure::v1::{RaiseRevisionRequest, RaiseRevisionResponse};
 use tenure_state::Revision;
 use tenure_state::raise::{self, REQUESTED_MAX, Skip};
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::api::header::Headers;
 use crate::api::middleware::authentication;
 use crate::api::status;
 use crate::node::{Members, Node, Writer};
+use crate::retry::ErrorKind;
 
 pub struct RevisionsService {
     headers: Headers,
@@ -37,7 +38,7 @@ impl Revisions for RevisionsService {
         let RaiseRevisionRequest { above, compact } = request.into_inner();
         if !(1..=REQUESTED_MAX.0).contains(&above) {
             let text = format!("tenure: `above` must be between 1 and {REQUESTED_MAX}, got {above}");
-            return Err(Status::invalid_argument(text));
+            return Err(ErrorKind::Refused.status(Code::InvalidArgument, text));
         }
 
         // The target revision also depends on the time. The members' median tolerates a wrong

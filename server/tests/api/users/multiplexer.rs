@@ -160,7 +160,13 @@ async fn invalid_call_does_not_affect_other_calls_on_its_stream() {
             Code::InvalidArgument,
         ),
     ] {
-        assert_eq!(calls.call::<()>(invalid.clone()).await.unwrap_err().code(), code, "{invalid:?}");
+        calls.send(invalid.clone());
+        let response = calls.next().await.unwrap();
+        assert_eq!(Code::from(response.code), code, "{invalid:?}");
+        assert_eq!(
+            [&response.metadata["tenure-retry"], &response.metadata["tenure-executed"]],
+            ["never", "no"]
+        );
     }
 
     let refused = calls.call::<()>(acquire(1, "job", session + 1)).await.unwrap_err();

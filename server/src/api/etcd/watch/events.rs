@@ -14,11 +14,12 @@ use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::mvccpb::{self, KeyValue};
 use tenure_state::internal::Floors;
 use tenure_state::{Delivery, Event, Fatal, Limits, Previous, Records};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::api::reply::Item;
 use crate::api::status;
 use crate::node::View;
+use crate::retry::ErrorKind;
 use crate::runtime::bulk;
 
 /// Maximum number of events of a response that is built on the runtime thread.
@@ -143,11 +144,12 @@ impl Encoder {
     /// Appends gRPC's prefix and the fields before the events.
     fn encode_head(&self, frame: &mut Vec<u8>) -> Result<(), Status> {
         let bytes = self.head.encoded_len() + self.measured_bytes;
-        let length = u32::try_from(bytes).map_err(|_| {
-            Status::resource_exhausted(format!(
+        let length =
+            u32::try_from(bytes).map_err(|_| {
+                ErrorKind::Unanswerable.status(Code::ResourceExhausted, format!(
                 "tenure: a watch response of {bytes} bytes exceeds gRPC's limit of 4 GiB; set `fragment`"
             ))
-        })?;
+            })?;
 
         frame.put_u8(0); // Not compressed.
         frame.put_u32(length);
@@ -181,7 +183,7 @@ impl Encoder {
         };
         if !matches_measurement {
             let text = "tenure: previous values were compacted while being sent; recreate the watch";
-            return Err(Status::unavailable(text));
+            return Err(ErrorKind::Shed.status(Code::Unavailable, text));
         }
 
         self.measured_bytes -= encoded_bytes;

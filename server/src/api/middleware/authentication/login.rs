@@ -10,6 +10,7 @@ use crate::api::status;
 use crate::credentials::{PasswordError, Passwords, Token, Tokens};
 use crate::node::{Node, View};
 use crate::raft::Unavailable;
+use crate::retry::ErrorKind;
 
 /// Passwords and tokens of users.
 #[derive(Clone)]
@@ -38,7 +39,8 @@ impl Credentials {
     pub async fn verify(&self, name: String, password: String) -> Result<Token, Status> {
         let LoginState { password_hash, no_password, auth_revision, index } = self.read_login_state(&name)?;
         if no_password {
-            return Err(Status::unknown(
+            return Err(ErrorKind::Refused.status(
+                Code::Unknown,
                 "auth: authentication failed, password was given for no password user",
             ));
         }
@@ -46,7 +48,8 @@ impl Credentials {
         let is_correct =
             self.passwords.verify(&name, password, password_hash).await.map_err(password_status)?;
         if !is_correct {
-            return Err(Status::invalid_argument(
+            return Err(ErrorKind::Refused.status(
+                Code::InvalidArgument,
                 "etcdserver: authentication failed, invalid user ID or password",
             ));
         }
@@ -60,7 +63,7 @@ impl Credentials {
         let auth = machine.auth();
         if !auth.is_enabled() {
             let text = "etcdserver: authentication is not enabled";
-            return Err(Status::new(Code::FailedPrecondition, text));
+            return Err(ErrorKind::Refused.status(Code::FailedPrecondition, text));
         }
 
         let user = auth.user(name);
@@ -76,7 +79,9 @@ impl Credentials {
 /// Returns etcd's status for a password that cannot be hashed or compared.
 pub fn password_status(error: PasswordError) -> Status {
     match error {
-        PasswordError::TooLong => Status::unknown("bcrypt: password length exceeds 72 bytes"),
+        PasswordError::TooLong => {
+            ErrorKind::Refused.status(Code::Unknown, "bcrypt: password length exceeds 72 bytes")
+        }
         PasswordError::Busy => status::from_error(Unavailable::Busy.into()),
     }
 }

@@ -18,6 +18,7 @@ use tonic::Status;
 use crate::api::status;
 use crate::api::streams::ResponseStream;
 use crate::node::LocalStore;
+use crate::retry;
 
 /// Kinds of names. Each is the first segment of its keys.
 pub const LOCK: &str = "lock";
@@ -122,7 +123,7 @@ pub async fn while_permitted<T>(
 ) -> Result<T, Status> {
     tokio::select! {
         biased;
-        denied = wait_for_denial(store, author, claims) => Err(denied),
+        denied = wait_for_denial(store, author, claims) => Err(retry::after_start(denied)),
         response = call => response,
     }
 }

@@ -11,15 +11,16 @@ use http_body_util::{BodyExt, StreamBody};
 use parking_lot::Mutex;
 use prost_reflect::MethodDescriptor;
 use tenure_state::Refusal;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Uri};
+use tonic::{Code, Status};
 
 use super::elements::{self, Fault};
 use super::{PREFIX_BYTES, message_length};
 use crate::api::middleware::methods;
 use crate::api::{reason, status};
 use crate::budget::{Charge, FREE_BYTES};
+use crate::retry::ErrorKind;
 use crate::runtime::on_demand::OnDemand;
 
 /// Number of list elements that every message may have, besides the lists of one transaction. The
@@ -126,7 +127,7 @@ impl Messages {
             if length > bytes_max {
                 // Clients match etcd's code and text.
                 let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
-                return Err(Status::resource_exhausted(text));
+                return Err(ErrorKind::Refused.status(Code::ResourceExhausted, text));
             }
 
             let missing = PREFIX_BYTES + length - message.len();
@@ -160,9 +161,8 @@ impl Messages {
 
         let elements_max = elements_free.saturating_add(message.len() / BYTES_PER_ELEMENT);
         elements::check(message, &method.input(), elements_max).map_err(|fault| match fault {
-            Fault::Malformed => {
-                Status::internal("failed to decode Protobuf message: invalid encoding or nesting")
-            }
+            Fault::Malformed => ErrorKind::Refused
+                .status(Code::Internal, "failed to decode Protobuf message: invalid encoding or nesting"),
             Fault::TooMany(field) if field.parent_message().name() == "TxnRequest" => {
                 status::from_refusal(&Refusal::TooManyOperations)
             }

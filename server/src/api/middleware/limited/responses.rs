@@ -13,6 +13,7 @@ use tonic::codegen::http::{HeaderMap, Response};
 use super::{PREFIX_BYTES, message_length};
 use crate::api::reason;
 use crate::budget::Budget;
+use crate::retry;
 
 /// Maximum size of an error's metadata in bytes. gRPC libraries replace an error above 8 KiB with
 /// one of their own, or close the connection.
@@ -53,7 +54,7 @@ fn shorten_error(headers: &mut HeaderMap) {
 
     let shortened = reason::with_text(&status, shorten(status.message()), KEPT_BYTES);
     headers.remove(Status::GRPC_STATUS_DETAILS);
-    // This fails only for invalid metadata, and the status has none.
+    // This fails only for invalid metadata, and the hints are valid.
     let _ = shortened.add_header(headers);
 }
 
@@ -88,8 +89,8 @@ impl Checked {
                 // A copy, so that the large message is freed.
                 *data = Bytes::copy_from_slice(&data[..start]);
                 self.body = Body::empty();
-                // This fails only for invalid metadata, and the status has none.
-                let _ = Status::from(error).add_header(self.trailers.insert(HeaderMap::new()));
+                // This fails only for invalid metadata, and the hints are valid.
+                let _ = retry::after_start(error.into()).add_header(self.trailers.insert(HeaderMap::new()));
                 return;
             }
             start += PREFIX_BYTES + length;
