@@ -1,12 +1,13 @@
 //! The connection to a cluster, on which all other modules build.
 //!
 //! ```text
-//! client  pool  options  backoff   calls: choice of the member, timeouts, retries
-//! address  availability            members' addresses; how many members respond
+//! client  pool  options            calls: choice of the member, timeouts
+//! failures  backoff                when a call is retried, and the error if it is not
+//! address  dialer  availability    members' names and addresses; how many members respond
 //! login  pin                       the user's token and the cluster's ID for each call
 //! feed                             streams that reconnect
 //! lifecycle  tls                   connection states and closing; certificate files
-//! error  clock                     errors, and which calls may be repeated; this machine's clock
+//! error  hint  clock               errors, and which calls may be repeated; this machine's clock
 //! ```
 
 pub(crate) mod address;
@@ -14,8 +15,11 @@ pub(crate) mod availability;
 pub(crate) mod backoff;
 pub(crate) mod client;
 pub(crate) mod clock;
+pub(crate) mod dialer;
 pub(crate) mod error;
+pub(crate) mod failures;
 pub(crate) mod feed;
+pub(crate) mod hint;
 pub(crate) mod lifecycle;
 pub(crate) mod login;
 pub(crate) mod options;

@@ -5,6 +5,7 @@
 //! session  state  deadline   leases that renew themselves, and their deadlines
 //! renewal  ledger  grant     renewals, and the grants that they vouch for
 //! acquisition  untracked     ending acquisitions; older servers
+//! waiter                     wait limits, and the sessions of waiters
 //! held  nesting              code that runs under a grant
 //! all_sessions               connection events; closing the client
 //! ```
@@ -20,3 +21,4 @@ pub(crate) mod renewal;
 pub(crate) mod session;
 pub(crate) mod state;
 pub(crate) mod untracked;
+pub(crate) mod waiter;

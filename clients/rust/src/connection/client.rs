@@ -1,7 +1,6 @@
 //! A connection to a cluster. Sends a call to one member after another until one responds, for as
 //! long as the kind of call allows. The requests themselves are built in the other files.
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +9,9 @@ use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::backoff::Backoff;
 use super::clock::Moment;
 use super::error::{CLUSTER_CHANGED, Error, Fault, refusing_cluster};
+use super::failures::Failures;
 use super::lifecycle::Lifecycle;
 use super::login::{Channel, Login};
 use super::options::Options;
@@ -33,6 +32,8 @@ pub struct Client {
     shared: Arc<Shared>,
     /// If set, the calls of this handle fail once the client has moved on to another cluster.
     generation: Option<Generation>,
+    /// If set, the calls of this handle end at this time at the latest.
+    deadline: Option<Moment>,
 }
 
 struct Shared {
@@ -83,7 +84,7 @@ impl Client {
         let login = Arc::default();
         let pool = Pool::new(endpoints, &options, secure, &login)?;
         let shared = Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() });
-        Ok(Client { shared, generation: None })
+        Ok(Client { shared, generation: None, deadline: None })
     }
 
     /// Sets the credentials of this client and all its clones. The client logs in before the first
@@ -101,7 +102,17 @@ impl Client {
 
     /// Returns a handle whose calls go only to the cluster of `generation`.
     pub(crate) fn within(&self, generation: Generation) -> Client {
-        Client { shared: self.shared.clone(), generation: Some(generation) }
+        Client { generation: Some(generation), ..self.clone() }
+    }
+
+    /// Returns a handle whose calls end at `deadline` at the latest.
+    pub(crate) fn until(&self, deadline: Moment) -> Client {
+        Client { deadline: Some(deadline), ..self.clone() }
+    }
+
+    /// Returns a handle without the limit of [`Client::until`].
+    pub(crate) fn without_deadline(&self) -> Client {
+        Client { deadline: None, ..self.clone() }
     }
 
     /// Fails if this handle is restricted to a cluster that the client has left.
@@ -240,7 +251,7 @@ impl Client {
         };
         let fault = match response {
             Ok(Ok(response)) => {
-                pool.mark_reached();
+                pool.mark_served();
                 return Ok((route, response));
             }
             Ok(Err(fault)) => fault.with_address(&member.address),
@@ -249,22 +260,14 @@ impl Client {
 
         tracing::debug!(member = member.address, ?fault, "attempt failed");
         match fault {
-            Fault::Definite(_) => {}
+            Fault::Definite(_) | Fault::Busy { .. } => {}
             // A member that times out may be frozen, so its open streams fail over too.
-            Fault::Lost(_) if Moment::now() >= deadline => {
-                pool.reconnect(route);
-                pool.abandon(route);
-            }
-            // Behind a load balancer, a new connection may reach the right cluster.
-            Fault::WrongCluster { .. } => {
-                pool.reconnect(route);
-                pool.fail_over(route);
-            }
+            Fault::Lost(_) if Moment::now() >= deadline => pool.abandon(route),
             _ => pool.fail_over(route),
         }
 
-        // Even a failed call shows that the member is reachable, unless it never connected.
-        if !matches!(fault, Fault::NotConnected(_)) {
+        // Most failures still show that there is a member that may serve this client.
+        if !matches!(fault, Fault::NotConnected(_) | Fault::Untrusted(_) | Fault::Unsuitable(_)) {
             pool.mark_reached();
         }
         Err(fault)
@@ -281,6 +284,7 @@ impl Client {
         // If only the login's response is lost, the request itself was certainly not executed.
         let login_failed = |status| match self.fault(&status, generation) {
             Fault::Lost(text) => Fault::NotExecuted(text),
+            Fault::Busy { text, .. } => Fault::Busy { text, may_be_executed: false },
             Fault::WrongCluster { text, .. } => Fault::WrongCluster { text, was_executed: false },
             fault => fault,
         };
@@ -344,7 +348,9 @@ impl Client {
         }
 
         tracing::debug!(member = self.pool().member(*route).address, ?fault, "reopening a stream");
-        self.pool().fail_over(*route);
+        if !matches!(fault, Fault::Busy { .. }) {
+            self.pool().fail_over(*route);
+        }
 
         // A server that ignores the cluster ID opens every stream, so only a unary call can find
         // out that no endpoint is left.
@@ -372,10 +378,8 @@ impl Client {
     {
         let start = Moment::now();
         let deadline = start.after(max_wait + self.options().request_timeout);
-        let mut backoff = Backoff::default();
-        let mut attempt = 1;
-        let mut outcome_unknown = false;
-        let mut wrong_members = WrongMembers::default();
+        let deadline = self.deadline.map_or(deadline, |limit| limit.min(deadline));
+        let mut failures = Failures::default();
         let client = if retry == Retry::Stateless { self.clone() } else { self.within(self.generation()) };
 
         loop {
@@ -401,39 +405,26 @@ impl Client {
             let fault = match response {
                 Ok(response) => return Ok(response),
                 Err(Fault::Definite(error)) => return Err(error),
-                Err(Fault::Lost(text) | Fault::WrongCluster { text, was_executed: true })
-                    if retry == Retry::IfNotExecuted =>
-                {
+                Err(
+                    Fault::Lost(text)
+                    | Fault::Busy { text, may_be_executed: true }
+                    | Fault::WrongCluster { text, was_executed: true },
+                ) if retry == Retry::IfNotExecuted => {
                     return Err(Error::Unknown(text));
                 }
                 Err(fault) => fault,
             };
 
             client.check_cluster()?;
-            if let Fault::WrongCluster { text, .. } = &fault {
-                wrong_members.add(self.pool(), route, text)?;
-            }
+            let delay = failures.record(self.pool(), route, &fault)?;
 
-            // Try the next member immediately, and back off only after a full round of failures.
-            let delay =
-                if attempt % self.shared.pool.len() == 0 { backoff.next_delay() } else { Duration::ZERO };
-            outcome_unknown |= matches!(fault, Fault::Lost(_));
-
-            // All members were tried, and none has ever accepted a connection.
-            let never_connected = attempt >= self.shared.pool.len() && !self.shared.pool.was_reached();
             let retry_at = Moment::now().after(delay);
-            let is_unreachable =
-                never_connected && retry_at >= start.after(self.options().first_contact_timeout);
+            let is_unreachable = failures.never_connected(self.pool())
+                && retry_at >= start.after(self.options().first_contact_timeout);
             if retry_at >= deadline || is_unreachable {
-                // A wrong cluster explains more than a member that is down.
-                let fault = wrong_members.last.map_or(fault, Fault::NotExecuted);
-                let error = fault.into_error(&format!("after {attempt} attempts"));
-                // An earlier attempt may have been executed, whatever the last one reported.
-                return Err(if outcome_unknown { Error::Unknown(error.to_string()) } else { error });
+                return Err(failures.error(fault));
             }
-
             tokio::time::sleep(delay).await;
-            attempt += 1;
         }
     }
 }
@@ -443,52 +434,4 @@ async fn send_status(
     request: Request<StatusRequest>,
 ) -> Result<Response<StatusResponse>, Status> {
     MaintenanceClient::new(channel).status(request).await
-}
-
-/// The endpoints at which the attempts of one call have found a wrong cluster.
-#[derive(Default)]
-struct WrongMembers {
-    addresses: BTreeSet<String>,
-    /// The description of the latest one.
-    last: Option<String>,
-}
-
-impl WrongMembers {
-    /// Records the member of `route`. Fails if no other endpoint is left.
-    fn add(&mut self, pool: &Pool, route: Route, text: &str) -> Result<(), Error> {
-        self.addresses.insert(pool.member(route).address.clone());
-        if pool.members().iter().all(|member| self.addresses.contains(&member.address)) {
-            return Err(Error::cluster_changed(text.to_owned()));
-        }
-
-        self.last = Some(text.to_owned());
-        Ok(())
-    }
-}
-
-impl Fault {
-    /// Prefixes the message of a transient fault with the address of the member that failed.
-    fn with_address(self, address: &str) -> Fault {
-        match self {
-            Fault::NotConnected(text) => Fault::NotConnected(format!("{address}: {text}")),
-            Fault::NotExecuted(text) => Fault::NotExecuted(format!("{address}: {text}")),
-            Fault::Lost(text) => Fault::Lost(format!("{address}: {text}")),
-            Fault::WrongCluster { text, was_executed } => {
-                Fault::WrongCluster { text: format!("{address}: {text}"), was_executed }
-            }
-            other => other,
-        }
-    }
-
-    /// Converts the fault to the caller's error. `context` is appended to transient errors.
-    pub(crate) fn into_error(self, context: &str) -> Error {
-        match self {
-            Fault::NotConnected(text) | Fault::NotExecuted(text) => {
-                Error::Unavailable(format!("{text} ({context})"))
-            }
-            Fault::Lost(text) => Error::Unknown(format!("{text} ({context})")),
-            Fault::WrongCluster { text, .. } => Error::cluster_changed(text),
-            Fault::Definite(error) => error,
-        }
-    }
 }

@@ -1,18 +1,20 @@
-//! Errors of calls. This is the only file that interprets a gRPC status, which decides whether a
-//! call may be sent again.
+//! Errors of calls. Converts a gRPC status and its retry hint to the result of an attempt.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
 
 use prost::Message;
 use tenure_recipes::{Cause, Failure, Outage};
-use tonic::body::Body;
-use tonic::codegen::http::{Response, StatusCode};
 use tonic::{Code, ConnectError, Status};
+
+use super::hint::Hint;
 
 /// The [`Error::reason`] of a call that was meant for another cluster than the one that responds,
 /// usually after a recovery. The call is not sent again, because it may depend on lost state.
 pub const CLUSTER_CHANGED: &str = "CLUSTER_CHANGED";
+
+/// The start of [`Error::Unavailable`] if TLS has failed at every endpoint and has never worked.
+pub(crate) const TLS_FAILED: &str = "TLS handshake failed";
 
 /// The reason why a call failed. The variant tells whether the call may have been executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,7 +77,10 @@ impl Error {
 
     /// Returns whether the call failed for lack of a response, so that a later one may succeed.
     pub(crate) fn is_transient(&self) -> bool {
-        matches!(self, Error::Unavailable(_) | Error::Unknown(_))
+        match self {
+            Error::Unavailable(text) => !text.starts_with(TLS_FAILED),
+            error => matches!(error, Error::Unknown(_)),
+        }
     }
 
     /// Returns whether a quota or queue was full, which may be temporary.
@@ -99,6 +104,12 @@ pub(crate) enum Fault {
     NotConnected(String),
     /// Not executed. Any call may be sent again.
     NotExecuted(String),
+    /// Not executed, because one side has rejected the TLS handshake.
+    Untrusted(String),
+    /// Not executed, because the member lacks the role for the call, as a learner does.
+    Unsuitable(Error),
+    /// The member is overloaded, and another one would be no help.
+    Busy { text: String, may_be_executed: bool },
     /// May have been executed.
     Lost(String),
     /// The member belongs to a cluster that this client must not use. A server that ignores the
@@ -119,44 +130,39 @@ pub(crate) enum Mismatch {
     Rejected(String),
 }
 
-/// Messages with which etcd and Tenure report that a request was not proposed.
-const NOT_PROPOSED: [&str; 2] = ["etcdserver: no leader", "etcdserver: too many requests"];
-/// Reasons with which Tenure's own services report that a request was not proposed.
-const REASONS_NOT_PROPOSED: [&str; 4] = ["NO_LEADER", "OVERLOADED", "NO_QUORUM", "NOT_SERVING"];
+/// Parts of rustls' messages for a rejected handshake. With TLS 1.3, a server rejects a certificate
+/// after the client's handshake has ended, and HTTP/2 passes on only the text of that alert.
+const TLS_REJECTIONS: [&str; 3] =
+    ["invalid peer certificate", "received corrupt message", "peer is incompatible"];
+const TLS_ALERTS: [&str; 6] =
+    ["Certificate", "UnknownCA", "DecryptError", "HandshakeFailure", "AccessDenied", "ProtocolVersion"];
 /// Errors that a proxy causes if it speaks HTTP/1 to the client or to the member.
 const HTTP1_SYMPTOMS: [&str; 2] = ["frame with invalid size", "missing grpc-status trailer"];
 
 impl Fault {
-    /// Classifies a status. A transient failure counts as possibly executed, unless the request is
-    /// known not to have been sent or proposed.
+    /// Classifies a status by its retry hint, unless the request has not reached a member.
     pub(crate) fn from_status(status: &Status) -> Fault {
         if let Some(mismatch) = status.source().and_then(|source| source.downcast_ref::<Mismatch>()) {
             let was_executed = true;
             return Fault::from_mismatch(mismatch.clone(), was_executed);
         }
 
-        let text = status.message();
-        let reason = decode_info(status).reason;
-        let not_proposed = NOT_PROPOSED.contains(&text) || REASONS_NOT_PROPOSED.contains(&reason.as_str());
+        if is_tls_rejection(status) {
+            return Fault::Untrusted(root_cause(status));
+        }
+        if never_sent(status) {
+            return Fault::NotConnected(root_cause(status));
+        }
 
-        match status.code() {
-            _ if never_sent(status) => Fault::NotConnected(root_cause(status)),
-            Code::Unavailable | Code::Unknown if not_proposed => Fault::NotExecuted(text.to_owned()),
-            Code::Unavailable
-            | Code::Unknown
-            | Code::DeadlineExceeded
-            | Code::Cancelled
-            | Code::Internal
-            | Code::Aborted => Fault::Lost(describe_lost_response(status)),
-            Code::OutOfRange if text.contains("has been compacted") => {
-                // The status does not include the compaction revision.
-                Fault::Definite(Error::Compacted { at: 0 })
+        let text = status.message().to_owned();
+        match hint(status) {
+            Hint::Here { may_be_executed } => Fault::Busy { text, may_be_executed },
+            Hint::Elsewhere { may_be_executed: true } => Fault::Lost(describe_lost_response(status)),
+            Hint::Elsewhere { .. } if status.code() == Code::FailedPrecondition => {
+                Fault::Unsuitable(refusal(status))
             }
-            Code::FailedPrecondition if reason == "STALE_TOKEN" || text.starts_with("tenure: the guard") => {
-                Fault::Definite(Error::Stale(text.to_owned()))
-            }
-            Code::NotFound if reason == "SESSION_GONE" => Fault::Definite(Error::Lost(text.to_owned())),
-            code => Fault::Definite(Error::Refused { code, reason, text: text.to_owned() }),
+            Hint::Elsewhere { .. } => Fault::NotExecuted(text),
+            Hint::Login | Hint::Never => Fault::Definite(refusal(status)),
         }
     }
 
@@ -169,6 +175,40 @@ impl Fault {
             Mismatch::Moved => Fault::NotExecuted(mismatch.to_string()),
         }
     }
+
+    /// Prefixes the message of a transient fault with the address of the member that failed.
+    pub(crate) fn with_address(self, address: &str) -> Fault {
+        match self {
+            Fault::NotConnected(text) => Fault::NotConnected(format!("{address}: {text}")),
+            Fault::NotExecuted(text) => Fault::NotExecuted(format!("{address}: {text}")),
+            Fault::Untrusted(text) => Fault::Untrusted(format!("{address}: {text}")),
+            Fault::Busy { text, may_be_executed } => {
+                Fault::Busy { text: format!("{address}: {text}"), may_be_executed }
+            }
+            Fault::Lost(text) => Fault::Lost(format!("{address}: {text}")),
+            Fault::WrongCluster { text, was_executed } => {
+                Fault::WrongCluster { text: format!("{address}: {text}"), was_executed }
+            }
+            other => other,
+        }
+    }
+
+    /// Converts the fault to the caller's error. `context` is appended to transient errors.
+    pub(crate) fn into_error(self, context: &str) -> Error {
+        match self {
+            Fault::NotConnected(text)
+            | Fault::NotExecuted(text)
+            | Fault::Untrusted(text)
+            | Fault::Busy { text, may_be_executed: false } => {
+                Error::Unavailable(format!("{text} ({context})"))
+            }
+            Fault::Lost(text) | Fault::Busy { text, may_be_executed: true } => {
+                Error::Unknown(format!("{text} ({context})"))
+            }
+            Fault::WrongCluster { text, .. } => Error::cluster_changed(text),
+            Fault::Unsuitable(error) | Fault::Definite(error) => error,
+        }
+    }
 }
 
 /// Returns the cluster ID and revision of a member that refused a call for another cluster.
@@ -178,20 +218,38 @@ pub(crate) fn refusing_cluster(status: &Status) -> Option<(u64, i64)> {
     Some((id, info.metadata.get("revision")?.parse().ok()?))
 }
 
-/// Converts a proxy's HTTP error page to a gRPC status. tonic would otherwise try to decode the
-/// page as a gRPC message.
-pub(crate) fn translate_error_page(response: Response<Body>) -> Response<Body> {
-    let status = response.status();
-    if status == StatusCode::OK || response.headers().contains_key("grpc-status") {
-        return response;
+/// Returns the retry hint of an error.
+pub(crate) fn hint(status: &Status) -> Hint {
+    Hint::of(status, &decode_info(status).reason)
+}
+
+/// Converts a member's refusal to the caller's error.
+fn refusal(status: &Status) -> Error {
+    let text = status.message().to_owned();
+    let reason = decode_info(status).reason;
+    match status.code() {
+        // The status does not include the compaction revision.
+        Code::OutOfRange if text.contains("has been compacted") => Error::Compacted { at: 0 },
+        Code::FailedPrecondition if reason == "STALE_TOKEN" || text.starts_with("tenure: the guard") => {
+            Error::Stale(text)
+        }
+        Code::NotFound if reason == "SESSION_GONE" => Error::Lost(text),
+        code => Error::Refused { code, reason, text },
+    }
+}
+
+/// Returns whether this client or the server has rejected a TLS handshake.
+fn is_tls_rejection(status: &Status) -> bool {
+    // Only errors of the transport have a source. A member's text may quote anything.
+    if status.source().is_none() {
+        return false;
     }
 
-    let (code, hint) = match status {
-        StatusCode::PAYLOAD_TOO_LARGE => (Code::ResourceExhausted, "; raise its limit for request bodies"),
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (Code::PermissionDenied, ""),
-        _ => (Code::Unavailable, ""),
-    };
-    Status::new(code, format!("a proxy responded with HTTP {status}{hint}")).into_http()
+    let cause = root_cause(status);
+    match cause.split_once("received fatal alert: ") {
+        Some((_, alert)) => TLS_ALERTS.iter().any(|name| alert.contains(name)),
+        None => never_sent(status) && TLS_REJECTIONS.iter().any(|text| cause.contains(text)),
+    }
 }
 
 /// Returns whether the request was never sent: no connection was made, or the connection closed
@@ -304,17 +362,6 @@ mod tests {
         for code in [Code::DeadlineExceeded, Code::Cancelled, Code::Unknown, Code::Internal] {
             assert!(matches!(fault(code, "whatever"), Fault::Lost(_)), "{code:?}");
         }
-    }
-
-    #[test]
-    fn proxy_error_502_is_transient_and_413_is_final() {
-        let fault = |status: u16| {
-            let page = Response::builder().status(status).body(Body::empty()).unwrap();
-            Fault::from_status(&Status::from_header_map(translate_error_page(page).headers()).unwrap())
-        };
-
-        assert_eq!(fault(502), Fault::Lost("a proxy responded with HTTP 502 Bad Gateway".into()));
-        assert!(matches!(fault(413), Fault::Definite(Error::Refused { code: Code::ResourceExhausted, .. })));
     }
 
     #[test]

@@ -13,7 +13,8 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderValue, Request};
 use tonic::{Code, Status};
 
-use super::error::{refusing_cluster, translate_error_page};
+use super::error::{hint, refusing_cluster};
+use super::hint::{Hint, LOGIN_NEEDED, translate_error_page};
 use super::pin::{CheckedBody, ClusterPin, Generation};
 
 /// Metadata with the token, as etcd's clients name it. HTTP/2 sends a repeated value in one byte, but
@@ -23,10 +24,22 @@ const TOKEN: &str = "token";
 /// login. Once it is enabled, the server asks for a login instead of using the client's certificate.
 const HAS_PASSWORD: &str = "tenure-has-password";
 const CLUSTER_ID: &str = "tenure-cluster-id";
-/// Error messages that call for a login although their code is not `Unauthenticated`.
-const LOGIN_NEEDED: [&str; 2] =
-    ["etcdserver: user name is empty", "etcdserver: revision of auth store is old"];
-const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
+/// The calls that keep or end grants, and those that precede them.
+const URGENT_METHODS: [&str; 13] = [
+    "/tenure.v1.Sessions/Open",
+    "/tenure.v1.Sessions/Beat",
+    "/tenure.v1.Sessions/EndAcquisitions",
+    "/tenure.v1.Sessions/Close",
+    "/tenure.v1.Locks/Release",
+    "/tenure.v1.Locks/Leave",
+    "/tenure.v1.Elections/Resign",
+    "/tenure.v1.Elections/Withdraw",
+    "/tenure.v1.Registry/Beat",
+    "/tenure.v1.Registry/Deregister",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/etcdserverpb.Lease/LeaseRevoke",
+    "/etcdserverpb.Auth/Authenticate",
+];
 
 /// The user of a client, and the token of its last login. Shared by all connections.
 #[derive(Default)]
@@ -64,17 +77,12 @@ impl Login {
 
     /// Returns whether `status` is an auth error and the client has credentials to log in with.
     pub fn is_needed_after(&self, status: &Status) -> bool {
-        let is_auth_error = match status.code() {
-            Code::Unauthenticated => true,
-            Code::InvalidArgument => LOGIN_NEEDED.contains(&status.message()),
-            _ => false,
-        };
-        is_auth_error && self.has_user()
+        hint(status) == Hint::Login && self.has_user()
     }
 
     /// Returns whether a stream's cancel `reason` is an auth error and the client has credentials.
     pub fn is_needed_after_reason(&self, reason: &str) -> bool {
-        let is_auth_error = LOGIN_NEEDED.iter().chain([&INVALID_TOKEN]).any(|text| reason.contains(text));
+        let is_auth_error = LOGIN_NEEDED.iter().any(|text| reason.contains(text));
         is_auth_error && self.has_user()
     }
 }
@@ -82,7 +90,10 @@ impl Login {
 /// A connection to a member whose calls carry the token.
 #[derive(Clone)]
 pub struct Channel {
-    inner: tonic::transport::Channel,
+    ordinary: tonic::transport::Channel,
+    /// A second connection for [`URGENT_METHODS`], which must wait neither for a free HTTP/2 stream
+    /// nor behind large messages.
+    urgent: tonic::transport::Channel,
     login: Arc<Login>,
     /// Held during a login, so that calls that fail together log in once. Each connection has its
     /// own, so that a frozen member does not block logins at the others.
@@ -92,8 +103,8 @@ pub struct Channel {
 }
 
 impl Channel {
-    pub(crate) fn new(inner: tonic::transport::Channel, login: Arc<Login>) -> Channel {
-        Channel { inner, login, logging_in: Arc::default(), expected: None }
+    pub(crate) fn new(connect: impl Fn() -> tonic::transport::Channel, login: Arc<Login>) -> Channel {
+        Channel { ordinary: connect(), urgent: connect(), login, logging_in: Arc::default(), expected: None }
     }
 
     /// Restricts the channel's calls to the cluster of `generation`.
@@ -133,7 +144,9 @@ impl Channel {
             })?),
             // Authentication was disabled, so calls need no token.
             Err(status)
-                if status.code() == Code::FailedPrecondition && refusing_cluster(&status).is_none() =>
+                if status.code() == Code::FailedPrecondition
+                    && hint(&status) == Hint::Never
+                    && refusing_cluster(&status).is_none() =>
             {
                 None
             }
@@ -160,8 +173,9 @@ impl Service<Request<Body>> for Channel {
     type Error = <tonic::transport::Channel as Service<Request<Body>>>::Error;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Service::poll_ready(&mut self.inner, context)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        // The connection depends on the request, so the call itself waits until that is ready.
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
@@ -177,7 +191,12 @@ impl Service<Request<Body>> for Channel {
             request.headers_mut().insert(CLUSTER_ID, id);
         }
 
-        let response = self.inner.call(request).map_ok(translate_error_page);
+        let is_urgent = URGENT_METHODS.contains(&request.uri().path());
+        let mut connection = if is_urgent { self.urgent.clone() } else { self.ordinary.clone() };
+        let response = async move {
+            std::future::poll_fn(|context| connection.poll_ready(context)).await?;
+            connection.call(request).await.map(translate_error_page)
+        };
         Box::pin(response.map_ok(|response| match expected {
             Some((pin, generation)) => response.map(|body| CheckedBody::wrap(body, pin, generation)),
             None => response,

@@ -1,6 +1,6 @@
 //! The members and a connection to each, opened when it is first needed. All calls go to the same
 //! member until one fails there. Each client starts with a random member, so that the members share
-//! the load.
+//! the load. A member whose name has several addresses moves to the next one with each failure.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -14,13 +14,11 @@ use tonic::transport::Endpoint;
 
 use super::address;
 use super::clock::Moment;
+use super::dialer::Dialer;
 use super::error::Error;
 use super::login::{Channel, Login};
 use super::options::Options;
 use super::pin::{ClusterPin, Generation};
-
-/// Number of unanswered TCP keepalive probes after which an idle connection counts as broken.
-const TCP_PROBES: u32 = 2;
 
 /// Pause between two attempts to use certificates that a member has refused.
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,6 +34,7 @@ pub(crate) struct Pool {
     /// Increases with each change of member. Its remainder is the index of the current member.
     current: AtomicUsize,
     reached: AtomicBool,
+    served: AtomicBool,
     login: Arc<Login>,
     pub pin: Arc<ClusterPin>,
     /// The runtime in which the client was created, which drives its connections.
@@ -48,6 +47,7 @@ pub(crate) struct Pool {
 
 pub(crate) struct Member {
     pub address: String,
+    pub dialer: Dialer,
     link: Arc<Mutex<Link>>,
     /// Number of times that this member was abandoned, which moves its streams to another one.
     evictions: watch::Sender<u64>,
@@ -59,6 +59,8 @@ struct Link {
     renewals: u64,
     /// The connection for new calls.
     connection: Option<Connection>,
+    /// A [`CertificateChange`] is in progress, so a new connection might be refused.
+    is_changing: bool,
 }
 
 /// A connection and the time of its creation.
@@ -71,6 +73,7 @@ struct CertificateChange {
     /// The link's number of renewals, including this one.
     number: u64,
     endpoint: Endpoint,
+    dialer: Dialer,
     timeout: Duration,
 }
 
@@ -81,16 +84,21 @@ impl CertificateChange {
         while !self.is_accepted().await {
             let is_current = self.switch_to(&previous);
             if !is_current {
-                return;
+                break;
             }
             tokio::time::sleep(RENEWAL_RETRY_INTERVAL).await;
         }
         self.switch_to(&renewed);
+
+        if let Some(link) = self.link.upgrade() {
+            let mut link = link.lock();
+            link.is_changing &= link.renewals != self.number;
+        }
     }
 
     /// Returns whether the member responds to a call with the new certificates.
     async fn is_accepted(&self) -> bool {
-        let mut client = AuthClient::new(self.endpoint.connect_lazy());
+        let mut client = AuthClient::new(self.endpoint.connect_with_connector_lazy(self.dialer.clone()));
         match tokio::time::timeout(self.timeout, client.auth_status(AuthStatusRequest {})).await {
             // Only errors of the transport have a source. Any other status came from the member.
             Ok(Err(status)) => std::error::Error::source(&status).is_none(),
@@ -138,8 +146,15 @@ impl Pool {
         let mut members = Vec::new();
         for address in address::split(addresses) {
             let endpoint = build_endpoint(address, options, secure.as_ref())?;
-            let link = Arc::new(Mutex::new(Link { endpoint, renewals: 0, connection: None }));
-            members.push(Member { address: address.to_owned(), link, evictions: watch::Sender::new(0) });
+            let dialer = Dialer::new(endpoint.uri(), options);
+            let link =
+                Arc::new(Mutex::new(Link { endpoint, renewals: 0, connection: None, is_changing: false }));
+            members.push(Member {
+                address: address.to_owned(),
+                dialer,
+                link,
+                evictions: watch::Sender::new(0),
+            });
         }
         if members.is_empty() {
             return Err(Error::Setup(
@@ -152,6 +167,7 @@ impl Pool {
             members,
             current,
             reached: AtomicBool::new(false),
+            served: AtomicBool::new(false),
             login: login.clone(),
             pin: Arc::new(ClusterPin::new(login.clone())),
             runtime: tokio::runtime::Handle::current(),
@@ -166,13 +182,26 @@ impl Pool {
         self.reached.store(true, Ordering::Relaxed);
     }
 
+    /// Records that a call has succeeded.
+    pub fn mark_served(&self) {
+        self.mark_reached();
+        self.served.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether any call has ever succeeded.
+    pub fn was_served(&self) -> bool {
+        self.served.load(Ordering::Relaxed)
+    }
+
     /// Returns whether any member has ever accepted a connection.
     pub fn was_reached(&self) -> bool {
         self.reached.load(Ordering::Relaxed)
     }
 
-    pub fn len(&self) -> usize {
-        self.members.len()
+    /// Returns the number of attempts that try every address of every member.
+    pub fn round_len(&self) -> usize {
+        let addresses_max = self.members.iter().map(|member| member.dialer.address_count()).max();
+        self.members.len() * addresses_max.unwrap_or(1)
     }
 
     pub fn members(&self) -> &[Member] {
@@ -182,12 +211,12 @@ impl Pool {
     /// Returns the route to the current member.
     pub fn route(&self) -> Route {
         let number = self.current.load(Ordering::Relaxed);
-        let evictions = *self.members[number % self.len()].evictions.borrow();
+        let evictions = *self.members[number % self.members.len()].evictions.borrow();
         Route { number, evictions, generation: self.pin.generation() }
     }
 
     pub fn member(&self, route: Route) -> &Member {
-        &self.members[route.number % self.len()]
+        &self.members[route.number % self.members.len()]
     }
 
     /// Returns the connection for a call on `route`, which only the route's cluster may answer.
@@ -203,13 +232,14 @@ impl Pool {
         }
 
         let Link { endpoint, connection, .. } = &mut *member.link.lock();
-        connection.get_or_insert_with(|| self.connect(endpoint)).0.clone()
+        connection.get_or_insert_with(|| self.connect(member, endpoint)).0.clone()
     }
 
-    fn connect(&self, endpoint: &Endpoint) -> Connection {
+    fn connect(&self, member: &Member, endpoint: &Endpoint) -> Connection {
         // The connection's task must run in the client's runtime, not in the caller's.
         let _runtime = self.runtime.enter();
-        (Channel::new(endpoint.connect_lazy(), self.login.clone()), Moment::now())
+        let connect = || endpoint.connect_with_connector_lazy(member.dialer.clone());
+        (Channel::new(connect, self.login.clone()), Moment::now())
     }
 
     pub fn secure(&self) -> Option<Secure> {
@@ -227,14 +257,16 @@ impl Pool {
             let mut link = member.link.lock();
             link.renewals += 1;
             link.endpoint = endpoint.clone();
+            link.is_changing = link.connection.is_some();
             let Some(previous) = link.connection.take() else { continue };
 
-            let renewed = self.connect(&endpoint);
+            let renewed = self.connect(member, &endpoint);
             link.connection = Some(renewed.clone());
             let change = CertificateChange {
                 link: Arc::downgrade(&member.link),
                 number: link.renewals,
                 endpoint,
+                dialer: member.dialer.clone(),
                 timeout: self.options.attempt_timeout,
             };
             self.runtime.spawn(change.fall_back_until_accepted(previous, renewed));
@@ -245,17 +277,37 @@ impl Pool {
         Ok(())
     }
 
-    /// Switches new calls to the next member after a failure on `route`. Does nothing if a
-    /// concurrent call has already switched.
+    /// Switches new calls to the next member after a failure on `route`. The failed member gets a
+    /// new connection, because behind a name or a load balancer only that can reach another one.
     pub fn fail_over(&self, route: Route) {
-        let next = route.number.wrapping_add(1);
-        let _ = self.current.compare_exchange(route.number, next, Ordering::Relaxed, Ordering::Relaxed);
+        let Some(member) = self.advance(route) else { return };
+        let mut link = member.link.lock();
+        if !link.is_changing {
+            link.connection = None;
+        }
     }
 
-    /// Fails over to the next member, and signals the streams and long polls on `route` to
-    /// reconnect.
+    /// Moves on from the member of `route` and from its current address, and returns that member.
+    /// Returns `None` if a concurrent call has already done so.
+    fn advance(&self, route: Route) -> Option<&Member> {
+        let next = route.number.wrapping_add(1);
+        self.current.compare_exchange(route.number, next, Ordering::Relaxed, Ordering::Relaxed).ok()?;
+
+        let member = self.member(route);
+        member.dialer.advance();
+        Some(member)
+    }
+
+    /// Fails over from a member that may be frozen, and signals the streams and long polls on
+    /// `route` to reconnect.
     pub fn abandon(&self, route: Route) {
-        self.fail_over(route);
+        if let Some(member) = self.advance(route) {
+            // A young connection to the only address is kept, because it may still be connecting.
+            let has_alternative = member.dialer.address_count() > 1;
+            member.link.lock().connection.take_if(|(_, created)| {
+                has_alternative || Moment::now().since(*created) >= self.options.connect_timeout
+            });
+        }
 
         // Several failures on the same route move the streams only once.
         self.member(route).evictions.send_if_modified(|evictions| {
@@ -274,14 +326,6 @@ impl Pool {
             _ = evictions.wait_for(|evictions| *evictions != route.evictions) => {}
             () = self.pin.ended(route.generation) => {}
         }
-    }
-
-    /// Discards an unresponsive connection, so that the next call opens a new one. Behind a load
-    /// balancer, this is the only way to reach another member. A connection younger than the
-    /// connect timeout is kept, because it may still be connecting.
-    pub fn reconnect(&self, route: Route) {
-        let connection = &mut self.member(route).link.lock().connection;
-        connection.take_if(|(_, created)| Moment::now().since(*created) >= self.options.connect_timeout);
     }
 
     /// Drops all cached connections. Each one closes when its in-flight calls have finished.
@@ -304,13 +348,8 @@ fn build_endpoint(address: &str, options: &Options, secure: Option<&Secure>) -> 
         .map_err(|error| Error::Setup(format!("invalid endpoint {address}: {error}")))?;
 
     // HTTP/2 pings are sent only during calls, as etcd treats pings on an idle connection as an
-    // attack and closes it. The kernel's TCP keepalive checks idle connections.
+    // attack and closes it. The dialer's TCP keepalive checks idle connections.
     let endpoint = endpoint
-        .connect_timeout(options.connect_timeout)
-        .tcp_nodelay(true)
-        .tcp_keepalive(Some(options.ping_interval))
-        .tcp_keepalive_interval(Some(options.ping_timeout))
-        .tcp_keepalive_retries(Some(TCP_PROBES))
         .http2_keep_alive_interval(options.ping_interval)
         .keep_alive_timeout(options.ping_timeout)
         .keep_alive_while_idle(false);

@@ -87,7 +87,6 @@ async fn renew_once(session: &SessionCore) {
             Ok(_) => break,
             // No attempt has finished in time. They stay in flight next to the following one.
             Err(_) => {
-                pool.reconnect(route);
                 format!("no response within {timeout:.1?}")
             }
         };

@@ -29,9 +29,12 @@ use crate::holder::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind}
 use crate::holder::held::Held;
 use crate::holder::session::{Session, with_process_labels};
 use crate::holder::untracked::Campaign;
+use crate::holder::waiter::{ReplaceableSession, SessionSource, Wait};
 
 /// Maximum number of terms per request.
 const HISTORY_MAX: i64 = 1_000;
+/// Length below which terms make the pause before the next one grow, because each one costs writes.
+const BRIEF_TERM: Duration = Duration::from_secs(1);
 
 /// A named election.
 ///
@@ -76,7 +79,7 @@ impl Election {
             client: self.client.clone(),
             request,
             ttl: Duration::from_secs(15),
-            session: None,
+            session: SessionSource::Own,
             outer_sessions: Vec::new(),
         }
     }
@@ -116,7 +119,7 @@ pub struct Candidate {
     client: Client,
     request: CampaignRequest,
     ttl: Duration,
-    session: Option<Session>,
+    session: SessionSource,
     outer_sessions: Vec<i64>,
 }
 
@@ -159,7 +162,13 @@ impl Candidate {
 
     /// Campaigns with an existing session instead of opening a new one.
     pub fn session(mut self, session: &Session) -> Candidate {
-        self.session = Some(session.clone());
+        self.session = SessionSource::Fixed(session.clone());
+        self
+    }
+
+    /// Uses an existing session, which a wait with a time limit replaces after an outage.
+    pub fn replaceable_session(mut self, session: &ReplaceableSession) -> Candidate {
+        self.session = SessionSource::Replaceable(session.clone());
         self
     }
 
@@ -188,8 +197,8 @@ impl Candidate {
     }
 
     /// Waits up to `wait` to be elected, runs `lead` for that term, and resigns. On timeout,
-    /// withdraws and returns `None`. The timeout interrupts neither `lead` nor the initial campaign
-    /// request. See [`Candidate::run`] for errors and cancellation.
+    /// withdraws and returns `None`. The timeout covers connecting and outages, and does not
+    /// interrupt `lead`. See [`Candidate::run`] for errors and cancellation.
     pub async fn run_within<T, F, A>(&self, wait: Duration, lead: F) -> Result<Option<T>, Error>
     where
         F: FnOnce(Term) -> A,
@@ -213,17 +222,30 @@ impl Candidate {
         A: Future<Output = ()>,
     {
         let mut stop = pin!(stop);
+        let mut backoff = Backoff::default();
+        let mut pause = Duration::ZERO;
         loop {
+            let campaign = async move {
+                tokio::time::sleep(pause).await;
+                self.campaign_with_retries().await
+            };
             let leadership = tokio::select! {
                 biased;
                 () = &mut stop => return Ok(()),
-                leadership = self.campaign_with_retries() => leadership?,
+                leadership = campaign => leadership?,
             };
 
+            let elected_at = Moment::now();
             let held = leadership.term.held.clone();
             let mut leading = pin!(leadership.run(&mut lead));
             tokio::select! {
-                _ = &mut leading => continue,
+                _ = &mut leading => {
+                    if Moment::now().since(elected_at) >= BRIEF_TERM {
+                        backoff = Backoff::default();
+                    }
+                    pause = backoff.next_delay();
+                    continue;
+                }
                 () = &mut stop => held.end("the candidate was stopped"),
             }
 
@@ -241,9 +263,7 @@ impl Candidate {
                 Ok(Some(leadership)) => return Ok(leadership),
                 // The next attempt opens a new session, unless the caller supplied one.
                 Ok(None) | Err(Error::Lost(_)) => {
-                    if let Some(session) = &self.session {
-                        session.check()?;
-                    }
+                    self.session.check()?;
                 }
                 Err(error) if error.is_transient() || error.is_exhausted() => {
                     tracing::warn!(election = self.request.name, %error, "campaign failed; retrying");
@@ -254,38 +274,46 @@ impl Candidate {
         }
     }
 
-    /// Opens a session if necessary, and campaigns until elected. Returns `None` if `wait` elapses
-    /// first. Fails if the session is lost or waiting would deadlock. On `None`, closes the session
-    /// if this call opened it.
-    async fn wait_until_elected(&self, wait: Option<Duration>) -> Result<Option<Leadership>, Error> {
-        let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
-        let session = match &self.session {
-            Some(session) => session.clone(),
-            None => self.client.session(self.ttl).await?,
-        };
+    /// Opens a session if necessary, and campaigns until elected. Returns `None` if `limit` elapses
+    /// first.
+    async fn wait_until_elected(&self, limit: Option<Duration>) -> Result<Option<Leadership>, Error> {
+        let wait = Wait::new(limit);
+        let campaign = |session| self.campaign_in(session, wait, limit.is_some());
+        self.session.wait(&self.client, self.ttl, wait, campaign).await
+    }
+
+    /// Campaigns in one session. Fails if the session is lost or waiting would deadlock. On `None`,
+    /// closes a session that was opened for this campaign.
+    async fn campaign_in(
+        &self,
+        session: Session,
+        wait: Wait,
+        has_limit: bool,
+    ) -> Result<Option<Leadership>, Error> {
         let owner = self.request.candidate_id.clone();
         let identity = Identity { session, kind: Kind::Term, name: self.request.name.clone(), owner };
-        let enclosing = EnclosingHolders::of(&identity, &self.outer_sessions, wait.is_some());
+        let enclosing = EnclosingHolders::of(&identity, &self.outer_sessions, has_limit);
 
         let elected = tokio::select! {
             biased;
             loss = identity.session.lost() => return Err(identity.session.core().error(loss)),
             // The campaign itself may have revealed that the session is lost.
-            elected = self.campaign(&identity, deadline) => elected.or_else(|error| identity.session.check().and(Err(error)))?,
+            elected = self.campaign(&identity, wait) => elected.or_else(|error| identity.session.check().and(Err(error)))?,
             error = enclosing.detect_deadlock(&identity) => return Err(error),
         };
 
-        if elected.is_none() && self.session.is_none() {
+        if elected.is_none() && self.session.is_own() {
             // If this fails, the session expires.
             let _ = identity.session.close().await;
         }
         Ok(elected)
     }
 
-    /// Campaigns until elected, or returns `None` at `deadline`. If the server ends the candidacy
+    /// Campaigns until elected, or returns `None` after `wait`. If the server ends the candidacy
     /// or the term before the caller can start leading, campaigns again.
-    async fn campaign(&self, identity: &Identity, deadline: Moment) -> Result<Option<Leadership>, Error> {
-        let owns_session = self.session.is_none();
+    async fn campaign(&self, identity: &Identity, wait: Wait) -> Result<Option<Leadership>, Error> {
+        let deadline = wait.deadline;
+        let owns_session = self.session.is_own();
         let mut backoff = Backoff::default();
 
         loop {
@@ -307,7 +335,7 @@ impl Candidate {
                 (!acquisition.is_tracked()).then(|| Campaign::new(&identity.session, request.clone()));
             let elected = match &mut stream {
                 Some(stream) => stream.elected(deadline).await?,
-                None => self.stand(&acquisition, request, deadline).await?,
+                None => self.stand(&acquisition, request, wait).await?,
             };
 
             // `accept` fails if the term has ended before the response arrived.
@@ -333,21 +361,27 @@ impl Candidate {
     }
 
     /// Enters the election and waits to be elected, using session reports to detect changes.
-    /// Returns `None` if the server ends the candidacy or `deadline` passes.
+    /// Returns `None` if the server ends the candidacy or `wait` ends.
     async fn stand(
         &self,
         acquisition: &Acquisition,
         request: CampaignRequest,
-        deadline: Moment,
+        wait: Wait,
     ) -> Result<Option<Elected>, Error> {
+        let deadline = wait.deadline;
         // Reports before this revision cannot contain a change of this candidacy.
         let mut min_revision = 0;
-        let admin = acquisition.session().restrict(&self.client)?.admin();
+        let admin = acquisition.session().restrict(&wait.limit_calls(&self.client))?.admin();
+        let mut backoff = Backoff::default();
+
         loop {
             let response = match admin.stand(request.clone()).await {
                 Ok(response) => response,
                 Err(error) if error.reason() == ACQUISITION_ENDED => return Ok(None),
-                Err(error) if error.is_transient() && Moment::now() < deadline => continue,
+                Err(error) if error.is_transient() && Moment::now() < deadline => {
+                    tokio::time::sleep(backoff.next_delay()).await;
+                    continue;
+                }
                 Err(error) => return Err(error),
             };
             if response.outcome() == StandOutcome::Leading {

@@ -29,6 +29,7 @@ use crate::holder::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind}
 use crate::holder::held::Held;
 use crate::holder::session::{Session, with_process_labels};
 use crate::holder::untracked;
+use crate::holder::waiter::{ReplaceableSession, SessionSource, Wait};
 
 /// Maximum time that one request waits for the grant; then another one is sent. This bounds the
 /// delay after a connection has died silently.
@@ -62,7 +63,7 @@ pub struct Lock {
     delay_s: Option<i64>,
     labels: BTreeMap<String, String>,
     ttl: Duration,
-    session: Option<Session>,
+    session: SessionSource,
     outer_sessions: Vec<i64>,
 }
 
@@ -75,7 +76,7 @@ impl Lock {
             delay_s: None,
             labels: BTreeMap::new(),
             ttl: Duration::from_secs(15),
-            session: None,
+            session: SessionSource::Own,
             outer_sessions: Vec::new(),
         }
     }
@@ -127,7 +128,13 @@ impl Lock {
 
     /// Holds the lock with an existing session instead of opening a new one.
     pub fn session(mut self, session: &Session) -> Lock {
-        self.session = Some(session.clone());
+        self.session = SessionSource::Fixed(session.clone());
+        self
+    }
+
+    /// Uses an existing session, which a wait with a time limit replaces after an outage.
+    pub fn replaceable_session(mut self, session: &ReplaceableSession) -> Lock {
+        self.session = SessionSource::Replaceable(session.clone());
         self
     }
 
@@ -169,6 +176,8 @@ impl Lock {
     }
 
     /// Waits for the lock for at most `wait`. Returns `None` if it was not granted in that time.
+    /// The limit covers connecting, opening the session, and outages that end the session. If the
+    /// cluster is still unavailable then, that error is returned.
     pub async fn acquire_within(&self, wait: Duration) -> Result<Option<Locked>, Error> {
         self.acquire_with_timeout(Some(wait)).await
     }
@@ -186,28 +195,38 @@ impl Lock {
         Ok(self.client.admin().check_lock_token(request).await?.current)
     }
 
-    /// Waits for the lock, or returns `None` after `wait`. If the server ends the request or the
-    /// grant before the caller receives the lock, joins the queue again.
-    pub(crate) async fn acquire_with_timeout(&self, wait: Option<Duration>) -> Result<Option<Locked>, Error> {
-        let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
-        let session = match &self.session {
-            Some(session) => session.clone(),
-            None => self.client.session(self.ttl).await?,
-        };
-        let owns_session = self.session.is_none();
+    /// Waits for the lock, or returns `None` after `limit`.
+    pub(crate) async fn acquire_with_timeout(
+        &self,
+        limit: Option<Duration>,
+    ) -> Result<Option<Locked>, Error> {
+        let wait = Wait::new(limit);
+        let acquire = |session| self.acquire_in(session, wait, limit.is_some());
+        self.session.wait(&self.client, self.ttl, wait, acquire).await
+    }
+
+    /// Waits for the lock in one session. If the server ends the request or the grant before the
+    /// caller receives the lock, joins the queue again.
+    async fn acquire_in(
+        &self,
+        session: Session,
+        wait: Wait,
+        has_limit: bool,
+    ) -> Result<Option<Locked>, Error> {
+        let owns_session = self.session.is_own();
 
         let mut backoff = Backoff::default();
         loop {
             let owner = format!("{:016x}", lease::new_id());
             let identity =
                 Identity { session: session.clone(), kind: Kind::Lock, name: self.spec.name.clone(), owner };
-            let enclosing = EnclosingHolders::of(&identity, &self.outer_sessions, wait.is_some());
+            let enclosing = EnclosingHolders::of(&identity, &self.outer_sessions, has_limit);
             let mut acquisition = Acquisition::begin(identity.clone(), owns_session).await?;
 
             let granted = tokio::select! {
                 biased;
                 loss = session.lost() => Err(session.core().error(loss)),
-                granted = self.wait_for_grant(&mut acquisition, deadline) => granted,
+                granted = self.wait_for_grant(&mut acquisition, wait) => granted,
                 error = enclosing.detect_deadlock(&identity) => Err(error),
             };
             match granted {
@@ -234,17 +253,19 @@ impl Lock {
         }
     }
 
-    /// Long-polls until the lock is granted, or returns `None` at `deadline`. Retries transient
+    /// Long-polls until the lock is granted, or returns `None` after `wait`. Retries transient
     /// errors until then; the caller must cancel this future if the session is lost. Records in
     /// `acquisition` if a busy lock has left nothing on the server to clean up.
     async fn wait_for_grant(
         &self,
         acquisition: &mut Acquisition,
-        deadline: Moment,
+        wait: Wait,
     ) -> Result<Option<LockGrant>, Error> {
+        let deadline = wait.deadline;
         let request = self.acquire_request(acquisition, deadline);
         let attempts = AtomicU32::new(0);
-        let client = acquisition.session().restrict(&self.client)?;
+        let client = acquisition.session().restrict(&wait.limit_calls(&self.client))?;
+        let mut backoff = Backoff::default();
 
         loop {
             // If a report already shows the grant, the request only fetches it and need not wait.
@@ -282,7 +303,9 @@ impl Lock {
                         return Ok(None);
                     }
                 },
-                Err(error) if error.is_transient() && has_time => {}
+                Err(error) if error.is_transient() && has_time => {
+                    tokio::time::sleep(backoff.next_delay()).await
+                }
                 Err(error) => return Err(error),
             }
         }

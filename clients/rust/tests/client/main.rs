@@ -3,12 +3,14 @@
 #![allow(clippy::unwrap_used)]
 
 mod conformance;
+mod connection;
 mod contract;
 mod deprecated;
 mod fixture;
 mod holding;
 mod keys;
 mod lost_responses;
+mod notations;
 mod once;
 mod recipes;
 mod sessions;

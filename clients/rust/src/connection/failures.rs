@@ -1,0 +1,82 @@
+//! The failed attempts of one call. They decide the pause before the next attempt, and the caller's
+//! error.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::backoff::Backoff;
+use super::error::{Error, Fault, TLS_FAILED};
+use super::pool::{Pool, Route};
+
+#[derive(Default)]
+pub(crate) struct Failures {
+    count: usize,
+    backoff: Backoff,
+    /// An attempt may have been executed.
+    outcome_unknown: bool,
+    /// For each endpoint, the number of failures that no retry removes: another cluster, or a
+    /// rejected TLS handshake.
+    rejections: BTreeMap<String, usize>,
+    /// The description of the latest of these.
+    last_rejection: Option<String>,
+    /// A member that may serve the call has failed for a reason that passes.
+    saw_outage: bool,
+}
+
+impl Failures {
+    /// Records a failed attempt, and returns the pause before the next one. Fails if every address
+    /// has rejected the call.
+    pub fn record(&mut self, pool: &Pool, route: Route, fault: &Fault) -> Result<Duration, Error> {
+        self.count += 1;
+        self.outcome_unknown |= matches!(fault, Fault::Lost(_) | Fault::Busy { may_be_executed: true, .. });
+        // Behind a name or a load balancer, voters that are down cause no fault of their own.
+        self.saw_outage |= !matches!(fault, Fault::Unsuitable(_))
+            || pool.member(route).dialer.address_count() > 1
+            || pool.was_served();
+
+        if let Fault::WrongCluster { text, .. } | Fault::Untrusted(text) = fault {
+            *self.rejections.entry(pool.member(route).address.clone()).or_default() += 1;
+            self.last_rejection = Some(text.clone());
+            if self.is_rejected_everywhere(pool) {
+                return Err(match fault {
+                    Fault::WrongCluster { .. } => Error::cluster_changed(text.clone()),
+                    // Certificates that have worked may be in the middle of a renewal.
+                    _ if pool.was_served() => self.error(fault.clone()),
+                    _ => Error::Unavailable(format!("{TLS_FAILED}: {text}")),
+                });
+            }
+        }
+
+        // Try the next member immediately, and back off only after a full round of failures.
+        let must_pause = matches!(fault, Fault::Busy { .. }) || self.count.is_multiple_of(pool.round_len());
+        Ok(if must_pause { self.backoff.next_delay() } else { Duration::ZERO })
+    }
+
+    fn is_rejected_everywhere(&self, pool: &Pool) -> bool {
+        pool.members().iter().all(|member| {
+            self.rejections.get(&member.address).is_some_and(|count| *count >= member.dialer.address_count())
+        })
+    }
+
+    /// Returns whether all members were tried, and none has ever accepted a connection.
+    pub fn never_connected(&self, pool: &Pool) -> bool {
+        self.count >= pool.round_len() && !pool.was_reached()
+    }
+
+    /// Returns the error of a call that ends with the fault `last`.
+    pub fn error(&self, last: Fault) -> Error {
+        let fault = match (&self.last_rejection, last) {
+            // A rejection explains more than a member that is down.
+            (Some(text), _) => Fault::NotExecuted(text.clone()),
+            // A learner's refusal is final only if no voter was tried.
+            (None, Fault::Unsuitable(error)) if self.saw_outage => {
+                Fault::NotExecuted(format!("no voting member has served the call: {error}"))
+            }
+            (None, fault) => fault,
+        };
+
+        let error = fault.into_error(&format!("after {} attempts", self.count));
+        // An earlier attempt may have been executed, whatever the last one reported.
+        if self.outcome_unknown { Error::Unknown(error.to_string()) } else { error }
+    }
+}
