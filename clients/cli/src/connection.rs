@@ -3,25 +3,30 @@
 pub mod certificates;
 mod handshake;
 pub mod login;
+mod probe;
 
+use std::io::IsTerminal;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
 use tenure_client::{Client, MemberStatus, Options, TlsFiles, endpoint_url};
-use tenure_grpc::health::health_client::HealthClient;
-use tenure_proto::health::HealthCheckRequest;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use self::certificates::Certificates;
 use self::login::{Login, Token};
+use self::probe::Probe;
+pub use self::probe::waiting_reason;
 use crate::failure::Failure;
 use crate::output::warn;
 
 /// Time limit for finding a first member that accepts a connection.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Time after which [`explain_delay`] looks for the cause.
+const EXPLANATION_DELAY: Duration = Duration::from_secs(1);
 
 /// The first client of this run, for [`add_hint`].
 static CLIENT: OnceLock<Client> = OnceLock::new();
@@ -30,9 +35,6 @@ static CLIENT: OnceLock<Client> = OnceLock::new();
 static TARGET: OnceLock<(String, Option<TlsFiles>)> = OnceLock::new();
 
 const UNREACHABLE: &str = "no member is reachable";
-
-/// The text that precedes a waiting member's reason, in its status and in its refusals.
-const NOT_SERVING: &str = "this member is not serving clients yet: ";
 
 /// Connection flags.
 #[derive(Args)]
@@ -58,14 +60,6 @@ pub struct Endpoints {
 
 /// A connection to one member, whose calls carry the user's token.
 pub type MemberChannel = InterceptedService<Channel, Token>;
-
-/// The reaction of a member that has accepted a connection.
-enum Probe {
-    Responds,
-    /// It does not serve clients yet, for this reason.
-    Waits(String),
-    Silent,
-}
 
 impl Endpoints {
     /// Returns a client whose calls go to any member that is reachable.
@@ -137,7 +131,6 @@ impl Endpoints {
         self.record_target();
         let files = self.certificates.files_for(address)?;
         let endpoint = plain_endpoint(&endpoint_url(address, files.is_some())?)?;
-        let endpoint = endpoint.connect_timeout(self.timeout_options().connect_timeout);
 
         let Some(files) = files else { return Ok(endpoint) };
         Ok(files.apply_to(endpoint)?)
@@ -150,19 +143,8 @@ impl Endpoints {
 
     /// Connects to the member with this address, without logging in.
     pub async fn open_channel(&self, address: &str) -> Result<Channel, Failure> {
-        let channel = self.dial(self.endpoint(address)?).await;
+        let channel = probe::dial(self.endpoint(address)?, self.timeout_options().connect_timeout).await;
         channel.map_err(|cause| Failure::unreachable(format!("no response from {address} ({cause})")))
-    }
-
-    /// Connects, allowing the dial timeout for TCP and again for TLS. The endpoint's own timeout
-    /// does not cover the handshake.
-    async fn dial(&self, endpoint: Endpoint) -> Result<Channel, String> {
-        let connected =
-            tokio::time::timeout(2 * self.timeout_options().connect_timeout, endpoint.connect()).await;
-        let connected = connected.map_err(|_| {
-            "the TLS handshake timed out: the member is paused, or has not found a quorum since its start"
-        })?;
-        connected.map_err(|error| root_cause(&error).to_string())
     }
 
     /// Describes why TLS fails at this address, if it does.
@@ -189,40 +171,29 @@ impl Endpoints {
         Ok(endpoint_url(&address, self.certificates.is_configured())?)
     }
 
-    /// Checks that a member responds within the dial timeout, which a paused one does not although
-    /// its port accepts connections.
-    async fn probe(&self, channel: Channel) -> Probe {
-        let mut client = HealthClient::new(channel);
-        let request = client.check(HealthCheckRequest::default());
-        match tokio::time::timeout(self.timeout_options().connect_timeout, request).await {
-            Ok(Ok(_)) => Probe::Responds,
-            Ok(Err(status)) => waiting_reason(status.message())
-                .map_or(Probe::Responds, |reason| Probe::Waits(reason.to_owned())),
-            Err(_) => Probe::Silent,
-        }
-    }
-
-    /// Connects to the first member that responds and serves clients, without logging in. If there
-    /// is none, returns the first that accepted the connection without responding.
+    /// Connects to the first voter that responds and serves clients, without logging in. If there
+    /// is none, returns the first learner or silent member.
     async fn connect_first(&self) -> Result<(String, Channel), Failure> {
         let mut errors = Vec::new();
         let mut waiting = Vec::new();
-        let mut first_unresponsive = None;
+        let mut fallback = None;
         for address in self.addresses() {
-            match self.dial(self.endpoint(address)?).await {
-                Ok(channel) => match self.probe(channel.clone()).await {
-                    Probe::Responds => return Ok((address.to_owned(), channel)),
-                    Probe::Waits(reason) => waiting.push(describe_waiting(address, &reason)),
-                    Probe::Silent => {
-                        first_unresponsive = first_unresponsive.or(Some((address.to_owned(), channel)));
+            match probe::dial(self.endpoint(address)?, self.timeout_options().connect_timeout).await {
+                Ok(channel) => {
+                    match probe::probe(channel.clone(), self.timeout_options().connect_timeout).await {
+                        Probe::Responds => return Ok((address.to_owned(), channel)),
+                        Probe::Waits(reason) => waiting.push(describe_waiting(address, &reason)),
+                        Probe::Learner | Probe::Silent => {
+                            fallback = fallback.or(Some((address.to_owned(), channel)));
+                        }
                     }
-                },
+                }
                 Err(cause) => errors.push(format!("{address} ({cause})")),
             }
         }
 
         // Without a better choice, wait for a member that may only be slow.
-        if let Some(connection) = first_unresponsive {
+        if let Some(connection) = fallback {
             waiting.iter().for_each(|text| warn(text));
             return Ok(connection);
         }
@@ -239,12 +210,6 @@ impl Endpoints {
     }
 }
 
-/// Returns the reason from a waiting member's refusal, or from the error in its status. Unlike the
-/// `ErrorInfo` of a refusal, the text is also part of the errors that wrap it.
-pub fn waiting_reason(error: &str) -> Option<&str> {
-    error.split_once(NOT_SERVING).map(|(_, reason)| reason)
-}
-
 /// Returns the reason why a member waits, from its status or from the failed login.
 pub fn waiting_reason_of(member: &MemberStatus) -> Option<String> {
     match &member.status {
@@ -259,6 +224,27 @@ pub fn waiting_reason_of(member: &MemberStatus) -> Option<String> {
 
 pub fn describe_waiting(address: &str, reason: &str) -> String {
     format!("{address} is not serving clients yet: {reason}")
+}
+
+/// Accompanies a long wait for the cluster. Returns if the TLS settings fit no endpoint, which waiting
+/// would not change. Otherwise tells a user at a terminal what the command waits for.
+pub async fn explain_delay() -> Failure {
+    tokio::time::sleep(EXPLANATION_DELAY).await;
+
+    if let Some((addresses, files)) = TARGET.get() {
+        // The library reports failed handshakes, but cannot tell that a member expects one.
+        if files.is_none() {
+            let problems: Option<Vec<_>> =
+                handshake::diagnose_each(addresses, None).await.into_iter().collect();
+            if let Some([problem, ..]) = problems.as_deref() {
+                return Failure::failed(problem);
+            }
+        }
+        if std::io::stderr().is_terminal() {
+            warn(&format!("waiting for the cluster at {addresses}"));
+        }
+    }
+    std::future::pending().await
 }
 
 /// Adds a hint to a failure: why TLS failed, or how many members are reachable.
@@ -356,15 +342,6 @@ fn unreachable_message(errors: &str) -> String {
 pub fn plain_endpoint(url: &str) -> Result<Endpoint, Failure> {
     let endpoint = Endpoint::from_shared(url.to_owned());
     endpoint.map_err(|error| Failure::failed(format!("invalid address {url}: {error}")))
-}
-
-/// Returns the message of the innermost error, because tonic's outer errors omit the cause.
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
 }
 
 /// Converts a gRPC status to a failure. Unavailability and timeouts count as unreachable.

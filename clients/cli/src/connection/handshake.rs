@@ -24,11 +24,16 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\
 /// Connects to each address, and describes the first TLS problem with advice. `files` is `None` if
 /// the failed command used no TLS.
 pub async fn diagnose(addresses: &str, files: Option<&TlsFiles>) -> Option<String> {
+    diagnose_each(addresses, files).await.into_iter().flatten().next()
+}
+
+/// Returns the TLS problem of each address, if it has one.
+pub async fn diagnose_each(addresses: &str, files: Option<&TlsFiles>) -> Vec<Option<String>> {
     let checks = addresses.split(',').map(|address| async move {
         let problem = tokio::time::timeout(TIMEOUT, find_problem(address, files)).await.ok()??;
         Some(format!("{address}: {problem}"))
     });
-    futures::future::join_all(checks).await.into_iter().flatten().next()
+    futures::future::join_all(checks).await
 }
 
 /// Probes one address with and without TLS. Returns `None` if it finds no TLS problem, which

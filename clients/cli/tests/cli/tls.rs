@@ -73,6 +73,10 @@ fn tls_errors_name_their_cause() {
             let (_, stderr) = run_err(&arguments(command, flags));
             assert!(stderr.contains(cause) && !stderr.contains("start one"), "{command} {flags:?}: {stderr}");
         }
+
+        // Waiting would not help.
+        let (code, stderr) = run_err(&[arguments("lock a --wait 1h", flags), vec!["--", "true"]].concat());
+        assert!(code == 77 && stderr.contains(cause), "{flags:?}: {stderr}");
     };
 
     // Some calls are retried until their timeout, so the cases run in parallel.

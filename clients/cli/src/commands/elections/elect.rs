@@ -70,14 +70,17 @@ struct Progress {
 impl Elect {
     /// Campaigns in the election, runs the command once elected, and returns the command's exit
     /// code. Fails if a signal arrives or `--wait` ends before the election.
-    pub async fn run(self) -> Result<u8, Failure> {
+    pub async fn run(mut self) -> Result<u8, Failure> {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = labels::labels(&self.command);
-        let session = open_session(&client, self.ttl, labels.clone(), &self.name).await?;
+        let session = open_session(&client, self.ttl, labels.clone(), &self.name, &mut self.wait).await?;
 
         let id = self.id.clone().unwrap_or_else(labels::hostname);
-        let candidate =
-            client.election(&self.name).candidate(id).session(&session).nested_in(outer_sessions());
+        let candidate = client
+            .election(&self.name)
+            .candidate(id)
+            .replaceable_session(&session)
+            .nested_in(outer_sessions());
         let candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
 
         let mut signals = Signals::listen().map_err(Failure::before_command)?;

@@ -6,15 +6,15 @@ mod wait_progress;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use rustix::process::Signal;
-use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, Session, Start, State};
+use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, ReplaceableSession, Start, State};
 
 use self::once::OnceArgs;
 use crate::child::{Job, Running, environment, outer_sessions, runnable, wait_for_loss};
-use crate::connection::Endpoints;
+use crate::connection::{Endpoints, explain_delay};
 use crate::failure::Failure;
 use crate::output::{jobs, warn};
 use crate::{duration, labels, signals};
@@ -61,7 +61,7 @@ pub struct AcquireArgs {
     /// Fail immediately if the lock is not available
     #[arg(long, conflicts_with = "wait")]
     r#try: bool,
-    /// Maximum time to wait [default: unlimited, or until the period of a job ends]
+    /// Maximum time to wait, also for an unavailable cluster [default: unlimited, or until the period of a job ends]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
     /// Session TTL: the failover delay if this machine dies; shorter network outages are tolerated
@@ -104,7 +104,7 @@ impl LockCommand {
 impl AcquireArgs {
     /// Runs the command under the lock and returns its exit code. `configure` sets the lock mode.
     pub async fn run(
-        self,
+        mut self,
         name: &str,
         once: &OnceArgs,
         configure: impl Fn(Lock) -> Lock,
@@ -117,9 +117,9 @@ impl AcquireArgs {
 
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = labels::labels(&self.command);
-        let session = open_session(&client, self.ttl, labels.clone(), name).await?;
+        let session = open_session(&client, self.ttl, labels.clone(), name, &mut self.wait).await?;
 
-        let mut lock = configure(client.lock(name)).session(&session).nested_in(outer_sessions());
+        let mut lock = configure(client.lock(name)).replaceable_session(&session).nested_in(outer_sessions());
         for (key, value) in labels {
             lock = lock.label(key, value);
         }
@@ -141,7 +141,7 @@ impl AcquireArgs {
     }
 
     /// Acquires the lock, runs the command and releases the lock.
-    async fn run_locked(&self, name: &str, lock: &Lock, session: &Session) -> Result<u8, Failure> {
+    async fn run_locked(&self, name: &str, lock: &Lock, session: &ReplaceableSession) -> Result<u8, Failure> {
         let acquisition = async {
             match self.wait_limit() {
                 Some(wait) => lock.acquire_within(wait).await,
@@ -162,7 +162,7 @@ impl AcquireArgs {
         &self,
         name: &str,
         lock: &Lock,
-        session: &Session,
+        session: &ReplaceableSession,
         once: &OnceArgs,
         slot: i64,
     ) -> Result<u8, Failure> {
@@ -190,12 +190,12 @@ impl AcquireArgs {
         &self,
         acquisition: impl Future<Output = Result<T, tenure_client::Error>>,
         name: &str,
-        session: &Session,
+        session: &ReplaceableSession,
     ) -> Result<T, Failure> {
         let waiting = signals::unless_signalled(async {
             tokio::select! {
                 acquired = acquisition => acquired,
-                never = wait_progress::show_progress(session.client(), name, session.id()) => match never {},
+                never = wait_progress::show_progress(session, name) => match never {},
             }
         });
 
@@ -228,16 +228,26 @@ fn busy_message(name: &str) -> String {
     format!("{name} is held by another client; see `tenure why {name}`")
 }
 
-/// Opens a session for the lock or election `name`. Fails if a termination signal arrives first.
+/// Opens a session for the lock or election `name`, and subtracts the time that this took from the
+/// limit `wait`. Fails if a termination signal arrives first.
 pub async fn open_session(
     client: &Client,
     ttl: Duration,
     labels: BTreeMap<String, String>,
     name: &str,
-) -> Result<Session, Failure> {
-    let opened = signals::unless_signalled(client.labelled_session(ttl, labels)).await;
-    let opened = opened.map_err(Failure::before_command)?.map_err(|signal| interrupted(signal, name))?;
-    opened.map_err(|error| Failure::from(error).before_command())
+    wait: &mut Option<Duration>,
+) -> Result<ReplaceableSession, Failure> {
+    let start = Instant::now();
+    let opening = async {
+        tokio::select! {
+            opened = ReplaceableSession::open(client, ttl, labels, *wait) => opened.map_err(Failure::from),
+            failure = explain_delay(), if wait.is_some() => Err(failure),
+        }
+    };
+    let opened = signals::unless_signalled(opening).await.map_err(Failure::before_command)?;
+
+    *wait = wait.map(|wait| wait.saturating_sub(start.elapsed()));
+    opened.map_err(|signal| interrupted(signal, name))?.map_err(Failure::before_command)
 }
 
 /// Converts an acquisition error to a failure. With a time limit, a detected deadlock gets the exit
@@ -255,7 +265,8 @@ fn interrupted(signal: Signal, name: &str) -> Failure {
 
 /// Closes the session, which also cancels its queued lock requests. If renewal has failed, the
 /// session is left to expire instead, because closing it would skip the lock delay.
-pub async fn close_session(session: &Session) {
+pub async fn close_session(session: &ReplaceableSession) {
+    let session = session.current();
     if session.state() != State::Lost(Loss::NotRenewed) {
         release_or_warn(session.close(), "the session will expire after its TTL").await;
     }

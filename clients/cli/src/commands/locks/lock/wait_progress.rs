@@ -10,7 +10,7 @@ use std::time::Duration;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use rustix::process::getpgrp;
 use rustix::termios::tcgetpgrp;
-use tenure_client::Client;
+use tenure_client::ReplaceableSession;
 use tenure_client::proto::tenure::v1::{InspectLockResponse, LockMode, LockWaiter};
 
 use crate::commands::inspection::show::inspect_lock;
@@ -27,17 +27,18 @@ const CLEAR_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Shows the state of the lock for as long as the future is polled. `session` identifies this
 /// client's position in the queue.
-pub async fn show_progress(client: &Client, name: &str, session: i64) -> Infallible {
+pub async fn show_progress(session: &ReplaceableSession, name: &str) -> Infallible {
     if !std::io::stderr().is_terminal() {
         return std::future::pending().await;
     }
 
     let screen = Screen::start();
     loop {
+        let session = session.current();
         if in_foreground()
-            && let Ok(state) = inspect_lock(client, name).await
+            && let Ok(state) = inspect_lock(session.client(), name).await
         {
-            screen.show(progress_lines(name, &state, session));
+            screen.show(progress_lines(name, &state, session.id()));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

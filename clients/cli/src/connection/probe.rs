@@ -1,0 +1,90 @@
+//! Connections to single members, for the subcommands that do not use the library's failover.
+
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt};
+use tenure_client::connect_to_address;
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_grpc::health::health_client::HealthClient;
+use tenure_proto::etcdserverpb::StatusRequest;
+use tenure_proto::health::HealthCheckRequest;
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint};
+
+/// The text that precedes a waiting member's reason, in its status and in its refusals.
+const NOT_SERVING: &str = "this member is not serving clients yet: ";
+
+/// The reaction of a member that has accepted a connection, from the best to the worst.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub enum Probe {
+    Responds,
+    Learner,
+    /// It does not serve clients yet, for this reason.
+    Waits(String),
+    Silent,
+}
+
+/// Connects to an endpoint. If its name has several addresses, prefers a voter that serves clients.
+/// Allows the time `limit` for TCP and again for TLS.
+pub async fn dial(endpoint: Endpoint, limit: Duration) -> Result<Channel, String> {
+    let authority = endpoint.uri().authority().map(ToString::to_string).unwrap_or_default();
+    let found = timeout(2 * limit, tokio::net::lookup_host(authority)).await;
+    let found = found.map_err(|_| "the name lookup timed out")?.map_err(|error| error.to_string())?;
+    let addresses: Vec<_> = found.collect();
+
+    let attempt = async |address| {
+        let connected = timeout(2 * limit, connect_to_address(&endpoint, address, limit)).await.map_err(|_| {
+            "the TLS handshake timed out: the member is paused, or has not found a quorum since its start"
+        })?;
+        let channel = connected.map_err(|error| root_cause(&error))?;
+        let has_choice = addresses.len() > 1;
+        Ok((if has_choice { probe(channel.clone(), limit).await } else { Probe::Responds }, channel))
+    };
+    let mut attempts: FuturesUnordered<_> = addresses.iter().map(|address| attempt(*address)).collect();
+
+    let mut others = Vec::new();
+    let mut last_error = "the host name has no address".to_owned();
+    while let Some(result) = attempts.next().await {
+        match result {
+            Ok((Probe::Responds, channel)) => return Ok(channel),
+            Ok(other) => others.push(other),
+            Err(error) => last_error = error,
+        }
+    }
+    others
+        .into_iter()
+        .min_by(|left, right| left.0.cmp(&right.0))
+        .map(|(_, channel)| channel)
+        .ok_or(last_error)
+}
+
+/// Checks that a member responds within `limit`, which a paused one does not although its port
+/// accepts connections.
+pub async fn probe(channel: Channel, limit: Duration) -> Probe {
+    let probe = async {
+        if let Err(status) = HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await
+            && let Some(reason) = waiting_reason(status.message())
+        {
+            return Probe::Waits(reason.to_owned());
+        }
+
+        let status = MaintenanceClient::new(channel).status(StatusRequest {}).await;
+        if status.is_ok_and(|status| status.get_ref().is_learner) { Probe::Learner } else { Probe::Responds }
+    };
+    timeout(limit, probe).await.unwrap_or(Probe::Silent)
+}
+
+/// Returns the reason from a waiting member's refusal, or from the error in its status. Unlike the
+/// `ErrorInfo` of a refusal, the text is also part of the errors that wrap it.
+pub fn waiting_reason(error: &str) -> Option<&str> {
+    error.split_once(NOT_SERVING).map(|(_, reason)| reason)
+}
+
+/// Returns the message of the innermost error, because tonic's outer errors omit the cause.
+fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    cause.to_string()
+}
