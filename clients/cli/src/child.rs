@@ -6,11 +6,14 @@
 //! If standard input is not a terminal, the command gets its own process group, and signals go to
 //! the whole group. At a terminal it stays in this process's group, so that it can read from the
 //! terminal and receives Ctrl-C and Ctrl-Z as usual. Where descendants cannot be listed, it always
-//! gets its own group, because that is the only way to reach them.
+//! gets its own group, because that is the only way to reach them. With `--kill-mode mixed`,
+//! signals go only to the command's own process.
 
+mod cgroup;
 pub mod control;
 pub mod descendants;
 pub mod exec;
+pub mod options;
 pub mod runnable;
 pub mod supervisor;
 
@@ -26,10 +29,12 @@ use futures::FutureExt;
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use tenure_client::{Held, Loss, State};
 
+use self::cgroup::Cgroup;
 use self::control::{Control, Instruction, Report, now, send_fd};
 use self::descendants::{
-    Children, ExitedProcess, ProcessGroup, can_list_descendants, descendants, signal_all,
+    Children, ExitedProcess, Process, ProcessGroup, can_list_descendants, descendants, survivor_warning,
 };
+use self::options::StopOptions;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::warn;
@@ -52,8 +57,7 @@ pub struct Job {
     pub environment: Vec<(&'static str, String)>,
     /// The grant. `None` if the command may continue without one.
     pub held: Option<Held>,
-    /// Do not stop processes that still run after the command has ended.
-    pub keep_background: bool,
+    pub options: StopOptions,
 }
 
 /// Returns the environment variables that describe a held lock or leadership to the command.
@@ -87,8 +91,18 @@ pub struct Running {
     has_own_group: bool,
     /// That group, if descendants cannot be listed and the supervisor has reported it.
     group: Option<ProcessGroup>,
+    cgroup: Cgroup,
+    options: StopOptions,
+    /// Time at which the supervisor stops the command, unless the grant is extended.
+    stop_at: Duration,
     /// Time at which the supervisor kills the command, unless the grant is extended.
     kill_at: Duration,
+    /// Time at which the first signal to stop arrived.
+    signalled_at: Option<Duration>,
+    loss_reason: Option<String>,
+    /// The command's own process has exited.
+    has_exited: bool,
+    has_timed_out: bool,
     /// The supervisor has ended.
     finished: bool,
 }
@@ -97,6 +111,7 @@ pub struct Running {
 pub struct Lost {
     pub reason: String,
     /// Processes that still run after this time are killed, or earlier at the grant's deadline.
+    /// `--stop-timeout` replaces it.
     pub grace: Duration,
 }
 
@@ -106,6 +121,40 @@ pub async fn wait_for_loss(held: &Held) -> Lost {
     let has_expired = held.session().state() == State::Lost(Loss::NotRenewed);
     // After an expiry, the grant's own deadline already limits the time to stop.
     Lost { reason, grace: if has_expired { Duration::MAX } else { REVOKED_GRACE } }
+}
+
+/// Returns the times at which the command must be stopped and killed unless the grant is extended,
+/// or `None` if the grant is lost.
+fn deadlines(held: &Held, options: &StopOptions) -> Option<(Duration, Duration)> {
+    // Read the clock first: a pause after it makes the deadlines earlier, never later.
+    let now = now();
+    let limit = held.time_to_stop();
+    let remaining = held.remaining();
+    if remaining.is_zero() {
+        return None;
+    }
+
+    // `margin` is the time between losing the lock locally and the earliest grant to another
+    // client. Send SIGKILL after three quarters of the margin, and SIGTERM after one quarter or as
+    // much earlier as the stop timeout needs.
+    let margin = limit.saturating_sub(remaining);
+    let kill_at = now + limit - margin / 4;
+    let reserve = options.stop_timeout.unwrap_or_default().max(margin / 2);
+    Some((kill_at.saturating_sub(reserve), kill_at))
+}
+
+/// Waits until the grant lasts longer than the stop timeout. A grant that was made just after an
+/// outage may first need a renewal. Fails if the grant is lost or a termination signal arrives.
+async fn wait_for_reserve(held: &Held, options: &StopOptions) -> Result<(), Failure> {
+    let renewed = async {
+        while deadlines(held, options).is_some_and(|(stop_at, _)| stop_at <= now()) {
+            tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
+        }
+    };
+    signals::unless_signalled(renewed).await?.map_err(|signal| {
+        Failure::not_acquired(format!("received {} before the command was started", signals::name(signal)))
+    })?;
+    Ok(held.check()?)
 }
 
 /// Builds the command line of the supervisor that runs `job`.
@@ -118,9 +167,7 @@ fn supervisor_command(job: &Job, has_own_group: bool) -> Result<Command, Failure
         .arg0(supervisor::NAME.to_string_lossy().as_ref())
         .arg(supervisor::SUBCOMMAND)
         .arg(group.to_string());
-    if job.keep_background {
-        command.arg("--keep-background");
-    }
+    command.args(job.options.supervisor_flags());
     if job.held.is_some() {
         command.arg("--await-deadline");
     }
@@ -140,17 +187,19 @@ impl Drop for Running {
     fn drop(&mut self) {
         // The caller may release the lock next, so kill the command without waiting for the
         // supervisor.
-        if !self.finished {
-            self.kill_command();
+        if !self.finished
+            && let Some(text) = survivor_warning(&self.kill_command())
+        {
+            warn(&text);
         }
     }
 }
 
 impl Running {
     /// Spawns the supervisor, which starts the command. Fails if the grant is already lost.
-    pub fn start(job: Job) -> Result<Running, Failure> {
+    pub async fn start(job: Job) -> Result<Running, Failure> {
         if let Some(held) = &job.held {
-            held.check().map_err(|error| Failure::from(error).before_command())?;
+            wait_for_reserve(held, &job.options).await.map_err(Failure::before_command)?;
         }
 
         let children = Children::adopt().map_err(Failure::before_command)?;
@@ -180,15 +229,23 @@ impl Running {
             held,
             has_own_group,
             group: None,
+            cgroup: Cgroup::of_supervisor(supervisor),
+            options: job.options,
+            stop_at: kill_at,
             kill_at,
+            signalled_at: None,
+            loss_reason: None,
+            has_exited: false,
+            has_timed_out: false,
             finished: false,
         })
     }
 
     /// Waits for the command and its descendants to exit, and returns the command's exit code.
     ///
-    /// When `request` completes, the command receives SIGTERM. When `loss` completes, it is also
-    /// killed after a grace period, and an error is returned. Signals are forwarded to the command.
+    /// When `request` completes, the command receives SIGTERM. When `loss` completes or `--timeout`
+    /// has passed, it is also killed after a grace period, and an error is returned. Signals are
+    /// forwarded to the command.
     pub async fn wait(
         self,
         loss: impl Future<Output = Lost>,
@@ -197,98 +254,121 @@ impl Running {
         self.wait_delaying_stop(loss, request, async {}).await
     }
 
-    /// Waits like [`Running::wait`], but runs `before_stop` between receiving the first termination
-    /// signal and forwarding it.
+    /// Waits like [`Running::wait`], but runs `before_stop` before a termination signal or
+    /// `--timeout` stops the command.
     pub async fn wait_delaying_stop(
         mut self,
         loss: impl Future<Output = Lost>,
         request: impl Future<Output = String>,
         before_stop: impl Future<Output = ()>,
     ) -> Result<u8, Failure> {
-        let mut before_stop = std::pin::pin!(before_stop.fuse());
+        let mut before_stop = std::pin::pin!(before_stop);
         let mut loss = std::pin::pin!(loss.fuse());
         let mut request = std::pin::pin!(request.fuse());
+        let timeout = self.options.timeout.unwrap_or(Duration::MAX);
+        let mut time_limit = std::pin::pin!(tokio::time::sleep(timeout).fuse());
 
-        let mut loss_reason: Option<String> = None;
-        // The first termination signal, which is held back until `before_stop` completes.
-        let mut stop_signal = None;
+        // Instructions to stop, which are held back until `before_stop` has completed.
+        let mut stops = Vec::new();
+        let mut may_stop = false;
         let mut is_connected = true;
 
         loop {
-            if loss_reason.is_some() {
+            if self.loss_reason.is_some() {
                 self.enforce_deadline();
             } else {
                 self.extend_deadline();
+            }
+            if may_stop {
+                stops.drain(..).for_each(|stop| self.control.send(&stop));
             }
 
             let interval = self.update_interval();
             tokio::select! {
                 biased;
                 report = self.control.next(), if is_connected => match report {
-                    Some(Report::Started(command)) => self.record_start(command),
-                    Some(Report::Warning(text)) => warn(&text),
-                    Some(Report::Expired) => {
-                        loss_reason.get_or_insert_with(expiry_reason);
-                    }
+                    Some(report) => self.handle(report),
                     None => is_connected = false,
                 },
                 exited = self.children.next() => match exited {
-                    Some(exited) if exited.pid == self.supervisor => {
-                        return self.finish(&exited, loss_reason).await;
-                    }
+                    Some(exited) if exited.pid == self.supervisor => return self.finish(&exited).await,
                     // An orphan that this process adopted.
                     Some(_) => {}
                     None => return Err(Failure::lost("the command's supervisor exited unexpectedly")),
                 },
                 Lost { reason, grace } = &mut loss => {
-                    self.stop_within(grace);
-                    warn(&format!("{reason}: stopping the command"));
-                    loss_reason = Some(reason);
+                    self.stop_within(self.options.stop_timeout.unwrap_or(grace));
+                    self.record_loss(reason);
                 }
-                reason = &mut request, if loss_reason.is_none() => {
+                reason = &mut request, if self.loss_reason.is_none() && !self.has_timed_out => {
                     self.control.send(&Instruction::Signal(Signal::TERM));
                     warn(&format!("{reason}: stopping the command"));
                 }
-                signal = self.signals.next() => self.forward_signal(signal, &mut stop_signal),
-                () = &mut before_stop, if stop_signal.is_some() => {
-                    self.control.send(&Instruction::Signal(stop_signal.unwrap_or(Signal::TERM)));
+                signal = self.signals.next_unmerged() => stops.extend(self.forward_signal(signal)),
+                () = &mut time_limit, if !self.has_exited => {
+                    self.has_timed_out = true;
+                    stops.push(Instruction::TimeOut);
                 }
+                () = &mut before_stop, if !stops.is_empty() => may_stop = true,
                 () = tokio::time::sleep(interval) => {}
             }
         }
     }
 
-    /// Cleans up after the supervisor has exited, and returns the command's exit code. Fails if
-    /// there is a `loss_reason`, or if the supervisor's last reports reveal an expired deadline.
-    async fn finish(
-        &mut self,
-        supervisor: &ExitedProcess,
-        mut loss_reason: Option<String>,
-    ) -> Result<u8, Failure> {
-        let has_expired = self.drain_reports().await;
-        if has_expired {
-            loss_reason.get_or_insert_with(expiry_reason);
+    fn handle(&mut self, report: Report) {
+        match report {
+            // The group is needed only if there is no other way to find the command's processes.
+            Report::Started(command) => {
+                self.group = (!can_list_descendants()).then_some(ProcessGroup(command))
+            }
+            Report::Exited => self.has_exited = true,
+            Report::Warning(text) => warn(&text),
+            Report::Expired if self.loss_reason.is_none() => self.record_loss(self.expiry_reason().into()),
+            Report::Expired => {}
+        }
+    }
+
+    /// Returns the reason for a loss that the supervisor reported.
+    fn expiry_reason(&self) -> &'static str {
+        match self.options.stop_timeout {
+            Some(_) => "lost: the session was not renewed before the time that --stop-timeout reserves",
+            None => "lost: the session was not renewed in time, because tenure was paused or starved of CPU",
+        }
+    }
+
+    /// Announces the first loss, and keeps the latest reason, which is the more precise one.
+    fn record_loss(&mut self, reason: String) {
+        if self.loss_reason.is_none() {
+            warn(&format!("{reason}: stopping the command"));
+        }
+        self.loss_reason = Some(reason);
+    }
+
+    /// Cleans up after the supervisor has exited, and returns the command's exit code. Fails after
+    /// a loss or a timeout, whatever that code is.
+    async fn finish(&mut self, supervisor: &ExitedProcess) -> Result<u8, Failure> {
+        while let Some(report) = self.control.next().await {
+            self.handle(report);
         }
         self.kill_orphans(supervisor).await;
         self.finished = true;
 
-        match loss_reason {
-            Some(reason) => Err(Failure::lost(format!("{reason}; the command was stopped"))),
+        match (&self.loss_reason, self.options.timeout.filter(|_| self.has_timed_out)) {
+            (Some(reason), _) => Err(Failure::lost(format!("{reason}; the command was stopped"))),
+            (None, Some(timeout)) => {
+                Err(Failure::timed_out(format!("the command timed out after {timeout:?} (--timeout)")))
+            }
             // The supervisor exits with the command's exit code.
-            None => Ok(supervisor.code()),
+            (None, None) => Ok(supervisor.code()),
         }
     }
 
     /// Tells the supervisor to stop the command now, and to kill it after `grace` or at the current
     /// deadline, whichever comes first.
     fn stop_within(&mut self, grace: Duration) {
+        self.stop_at = Duration::ZERO;
         self.kill_at = self.kill_at.min(now().saturating_add(grace));
-        self.control.send(&Instruction::Deadline { stop: Duration::ZERO, kill: self.kill_at });
-    }
-
-    /// Remembers the command's process group if there is no other way to find its processes.
-    fn record_start(&mut self, command: Pid) {
-        self.group = (!can_list_descendants()).then_some(ProcessGroup(command));
+        self.control.send(&Instruction::Deadline { stop: self.stop_at, kill: self.kill_at });
     }
 
     /// Kills the command at its deadline, in case the supervisor is paused. Also kills the
@@ -302,31 +382,13 @@ impl Running {
     }
 
     /// Kills all descendants except the supervisor. The supervisor must survive to kill any
-    /// processes that are forked during this call.
-    fn kill_command(&self) {
+    /// processes that are forked during this call. Returns those that cannot be killed.
+    fn kill_command(&self) -> Vec<Process> {
         if let Some(group) = self.group {
             group.signal(Signal::KILL);
         }
 
-        for process in descendants().iter().filter(|process| process.pid != self.supervisor) {
-            // The supervisor reports processes that cannot be killed.
-            let _ = kill_process(process.pid, Signal::KILL);
-        }
-    }
-
-    /// Reads the remaining reports after the supervisor has exited, and prints any warnings.
-    /// Returns whether the supervisor reported an expired deadline. Also records the command's
-    /// start if that report was still unread.
-    async fn drain_reports(&mut self) -> bool {
-        let mut expired = false;
-        while let Some(report) = self.control.next().await {
-            match report {
-                Report::Started(command) => self.record_start(command),
-                Report::Warning(text) => warn(&text),
-                Report::Expired => expired = true,
-            }
-        }
-        expired
+        self.cgroup.kill(descendants().into_iter().filter(|process| process.pid != self.supervisor).collect())
     }
 
     /// If a signal killed the supervisor, kills its orphans, and reaps those that this process has
@@ -336,11 +398,13 @@ impl Running {
             return;
         }
 
-        self.kill_command();
+        if let Some(text) = survivor_warning(&self.kill_command()) {
+            warn(&text);
+        }
 
         // Repeat, because a process may fork before the signal reaches it.
         loop {
-            signal_all(Signal::KILL);
+            self.cgroup.kill(descendants());
             tokio::select! {
                 exited = self.children.next() => if exited.is_none() { return },
                 () = tokio::time::sleep(UPDATE_INTERVAL_MIN) => {}
@@ -350,56 +414,41 @@ impl Running {
 
     /// Returns the time until the deadline should be sent to the supervisor again.
     fn update_interval(&self) -> Duration {
-        let remaining = self.held.as_ref().map_or(Duration::MAX, Held::remaining);
-        (remaining / 4).clamp(UPDATE_INTERVAL_MIN, UPDATE_INTERVAL_MAX)
+        (self.stop_at.saturating_sub(now()) / 4).clamp(UPDATE_INTERVAL_MIN, UPDATE_INTERVAL_MAX)
     }
 
     /// Sends the supervisor updated deadlines for stopping and killing the command. The supervisor
     /// enforces them even if this process hangs.
     fn extend_deadline(&mut self) {
-        let Some(held) = &self.held else { return };
-
-        // Read the clock first: a pause after it makes the deadlines earlier, never later.
-        let now = now();
-        let limit = held.time_to_stop();
-        let remaining = held.remaining();
-        // The grant is lost, so the deadlines that were sent last stay in force.
-        if remaining.is_zero() {
-            return;
+        // If the grant is lost, the deadlines that were sent last stay in force.
+        if let Some((stop, kill)) = self.held.as_ref().and_then(|held| deadlines(held, &self.options)) {
+            self.stop_at = stop;
+            self.kill_at = kill;
+            self.control.send(&Instruction::Deadline { stop, kill });
         }
-
-        // `margin` is the time between losing the lock locally and the earliest grant to another
-        // client. Send SIGTERM after a quarter of the margin, and SIGKILL after three quarters.
-        let margin = limit.saturating_sub(remaining);
-        self.kill_at = now + limit - margin / 4;
-        let stop_at = self.kill_at - margin / 2;
-        self.control.send(&Instruction::Deadline { stop: stop_at, kill: self.kill_at });
     }
 
-    /// Passes a signal on to the command. The first termination signal is left in `stop_signal` for
-    /// the caller to send, and a second one kills the command. At a terminal, the command has
-    /// already received Ctrl-C and Ctrl-\ itself.
-    fn forward_signal(&self, signal: Signal, stop_signal: &mut Option<Signal>) {
+    /// Passes a signal on to the command. The first signal to stop is returned for the caller to
+    /// send, and one that follows after [`signals::BURST`] kills the command. At a terminal, the
+    /// command has already received Ctrl-C and Ctrl-\ itself.
+    fn forward_signal(&mut self, signal: Signal) -> Option<Instruction> {
         let from_keyboard = matches!(signal, Signal::INT | Signal::QUIT);
         if !self.has_own_group && from_keyboard {
-            return;
+            return None;
         }
-
-        let is_stop_signal = from_keyboard || signal == Signal::TERM;
-        if is_stop_signal && stop_signal.is_some() {
-            warn(&format!("received {} again: killing the command", signals::name(signal)));
-            return self.control.send(&Instruction::Kill);
-        }
-
-        if is_stop_signal {
-            *stop_signal = Some(signal);
-        } else {
+        if !signals::is_stop(signal) {
             self.control.send(&Instruction::Signal(signal));
+            return None;
         }
-    }
-}
 
-/// Returns the reason for a loss that the supervisor reported.
-fn expiry_reason() -> String {
-    "lost: the session was not renewed in time, because tenure was paused or starved of CPU".to_owned()
+        let Some(first) = self.signalled_at else {
+            self.signalled_at = Some(now());
+            return Some(Instruction::Signal(signal));
+        };
+        if now() >= first + signals::BURST {
+            self.control.send(&Instruction::Kill);
+            warn(&format!("received {} again: killing the command", signals::name(signal)));
+        }
+        None
+    }
 }

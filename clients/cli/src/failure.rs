@@ -26,6 +26,8 @@ enum Kind {
     NotAcquired = 75,
     Lost = 76,
     NotRun = 77,
+    /// The exit code of GNU timeout.
+    TimedOut = 124,
     /// Exit codes of shells for commands that cannot be run and for commands that do not exist.
     NotRunnable = 126,
     NotFound = 127,
@@ -129,12 +131,17 @@ impl Failure {
         Failure::new(Kind::Lost, text)
     }
 
+    /// Creates a failure with exit code 124: the command ran for longer than `--timeout`.
+    pub fn timed_out(text: impl fmt::Display) -> Failure {
+        Failure::new(Kind::TimedOut, text)
+    }
+
     /// Marks a failure that happened before `lock`, `sem`, `elect` or `register` started its
     /// command. The exit code tells scripts that the command was not run.
     pub fn before_command(self) -> Failure {
         match self.kind {
             Kind::Usage | Kind::NotAcquired | Kind::NotRun | Kind::NotRunnable | Kind::NotFound => self,
-            Kind::Failed | Kind::Unreachable | Kind::Damaged | Kind::Lost => {
+            Kind::Failed | Kind::Unreachable | Kind::Damaged | Kind::Lost | Kind::TimedOut => {
                 Failure { kind: Kind::NotRun, ..self }
             }
         }

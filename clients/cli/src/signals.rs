@@ -3,7 +3,9 @@
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::process::{Signal as Number, getpid};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -14,12 +16,24 @@ const TERMINATION: [Number; 4] = [Number::INT, Number::TERM, Number::HUP, Number
 /// Signals whose meaning the receiving program defines.
 const USER_DEFINED: [Number; 2] = [Number::USR1, Number::USR2];
 
+/// Time after a termination signal in which further ones are part of the same request. GNU timeout
+/// signals its child and then its process group, and a script may pass on what systemd has already
+/// sent to all processes.
+pub const BURST: Duration = Duration::from_millis(500);
+
+/// Start of the latest burst. All listeners share it, so that the rest of a burst does not interrupt
+/// the cleanup that its first signal has started.
+static LATEST_BURST: Mutex<Option<Instant>> = Mutex::new(None);
 /// The number of existing [`Signals`].
 static LISTENER_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// Signals that this process waits for. Once this value is created, they no longer end the program
 /// by themselves, even after it is dropped.
-pub struct Signals(Vec<(Number, Signal)>);
+pub struct Signals {
+    handlers: Vec<(Number, Signal)>,
+    /// The latest burst that this listener has returned, or that began before it was created.
+    known_burst: Option<Instant>,
+}
 
 impl Signals {
     /// Listens to the signals that ask this process to end.
@@ -48,18 +62,40 @@ impl Signals {
 
         // The count tells `wait_as_pid_one` whether other code handles the signals.
         LISTENER_COUNT.fetch_add(1, Ordering::Relaxed);
-        Ok(Signals(handlers))
+        Ok(Signals { handlers, known_burst: *LATEST_BURST.lock() })
     }
 
-    /// Returns the next signal. Cancel-safe: no signal is lost if the future is dropped.
+    /// Returns the next signal, but only the first of a [`BURST`]. Cancel-safe: no signal is lost if
+    /// the future is dropped.
     pub async fn next(&mut self) -> Number {
-        std::future::poll_fn(|context| {
+        loop {
+            let known_burst = self.known_burst;
+            let signal = self.next_unmerged().await;
+            if self.known_burst != known_burst || !TERMINATION.contains(&signal) {
+                return signal;
+            }
+        }
+    }
+
+    /// Returns the next signal, also within a burst, for a caller to which signals differ in
+    /// meaning. Cancel-safe.
+    pub async fn next_unmerged(&mut self) -> Number {
+        let signal = std::future::poll_fn(|context| {
             let mut received = |(number, signal): &mut (Number, Signal)| {
                 signal.poll_recv(context).is_ready().then_some(*number)
             };
-            self.0.iter_mut().find_map(&mut received).map_or(Poll::Pending, Poll::Ready)
+            self.handlers.iter_mut().find_map(&mut received).map_or(Poll::Pending, Poll::Ready)
         })
-        .await
+        .await;
+
+        if TERMINATION.contains(&signal) {
+            let mut latest = LATEST_BURST.lock();
+            if latest.is_none_or(|start| start.elapsed() >= BURST) {
+                *latest = Some(Instant::now());
+            }
+            self.known_burst = *latest;
+        }
+        signal
     }
 }
 
@@ -97,6 +133,11 @@ pub async fn wait_as_pid_one() -> u8 {
             return u8::try_from(128 + signal.as_raw()).unwrap_or(1);
         }
     }
+}
+
+/// Returns whether a signal asks a command to stop. SIGHUP does not, because servers reload on it.
+pub fn is_stop(signal: Number) -> bool {
+    matches!(signal, Number::INT | Number::TERM | Number::QUIT)
 }
 
 /// Returns the name of a signal in [`TERMINATION`] or [`USER_DEFINED`].

@@ -41,6 +41,8 @@ pub enum Instruction {
     /// Ask all processes to stop at `stop`, and kill them at `kill`. Both are times of the clock of
     /// [`now`], and replace the previous ones.
     Deadline { stop: Duration, kill: Duration },
+    /// Stop the command, which has exceeded `--timeout`.
+    TimeOut,
     /// Kill all processes.
     Kill,
 }
@@ -50,6 +52,8 @@ pub enum Instruction {
 pub enum Report {
     /// The command was started as this process.
     Started(Pid),
+    /// The command's own process has exited. Its descendants may still run.
+    Exited,
     /// The `stop` time of the last [`Instruction::Deadline`] passed without a newer one, so the command was
     /// asked to stop.
     Expired,
@@ -72,6 +76,7 @@ impl Message for Instruction {
             Instruction::Deadline { stop, kill } => {
                 format!("until {} {}", stop.as_millis(), kill.as_millis())
             }
+            Instruction::TimeOut => "timeout".into(),
             Instruction::Kill => "kill".into(),
         }
     }
@@ -84,6 +89,7 @@ impl Message for Instruction {
                 let mut parse_time = || Some(Duration::from_millis(words.next()?.parse().ok()?));
                 Instruction::Deadline { stop: parse_time()?, kill: parse_time()? }
             }
+            "timeout" => Instruction::TimeOut,
             "kill" => Instruction::Kill,
             _ => return None,
         };
@@ -96,6 +102,7 @@ impl Message for Report {
     fn encode(&self) -> String {
         match self {
             Report::Started(pid) => format!("started {}", pid.as_raw_nonzero()),
+            Report::Exited => "exited".into(),
             Report::Expired => "expired".into(),
             Report::Warning(text) => format!("warning {}", text.replace('\n', " ")),
         }
@@ -103,6 +110,7 @@ impl Message for Report {
 
     fn decode(line: &str) -> Option<Report> {
         match line.split_once(' ') {
+            None if line == "exited" => Some(Report::Exited),
             None if line == "expired" => Some(Report::Expired),
             // As a process group, 1 would stand for all processes.
             Some(("started", pid)) => {
@@ -188,13 +196,17 @@ mod tests {
     fn control_messages_round_trip() {
         let deadline =
             Instruction::Deadline { stop: Duration::from_millis(1), kill: Duration::from_millis(2) };
-        for instruction in
-            [Instruction::Signal(Signal::HUP), Instruction::Signal(Signal::TERM), deadline, Instruction::Kill]
-        {
+        for instruction in [
+            Instruction::Signal(Signal::HUP),
+            Instruction::Signal(Signal::TERM),
+            deadline,
+            Instruction::TimeOut,
+            Instruction::Kill,
+        ] {
             assert_eq!(Instruction::decode(&instruction.encode()), Some(instruction));
         }
         let started = Report::Started(Pid::from_raw(7).unwrap());
-        for report in [started, Report::Expired, Report::Warning("two words".into())] {
+        for report in [started, Report::Exited, Report::Expired, Report::Warning("two words".into())] {
             assert_eq!(Report::decode(&report.encode()), Some(report));
         }
         for line in ["", "kill all", "signal", "signal 9", "until 1", "until x 2"] {

@@ -9,8 +9,8 @@ use std::sync::LazyLock;
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group, test_kill_process_group,
-    wait,
+    Pid, Signal, WaitOptions, WaitStatus, getpgid, getpid, kill_process, kill_process_group,
+    test_kill_process, test_kill_process_group, wait,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -81,6 +81,10 @@ impl ProcessGroup {
         kill_process_group(self.0, signal).is_ok()
     }
 
+    pub fn contains(self, process: &Process) -> bool {
+        getpgid(Some(process.pid)) == Ok(self.0)
+    }
+
     /// Returns whether no member is left. Zombies count as members.
     pub fn is_empty(self) -> bool {
         test_kill_process_group(self.0) == Err(Errno::SRCH)
@@ -105,10 +109,44 @@ pub struct Process {
     parent: i32,
 }
 
-/// Sends a signal to every descendant. Returns those that this process has no permission to signal.
-pub fn signal_all(signal: Signal) -> Vec<Process> {
-    let is_denied = |process: &Process| kill_process(process.pid, signal) == Err(Errno::PERM);
-    descendants().into_iter().filter(is_denied).collect()
+impl Process {
+    /// Describes a child of this process without reading `/proc`.
+    pub fn child(pid: Pid, name: &str) -> Process {
+        Process { pid, name: name.to_owned(), parent: getpid().as_raw_nonzero().get() }
+    }
+
+    /// Sends a signal. Returns false only if the permission is missing, not if the process is gone.
+    pub fn signal(&self, signal: Signal) -> bool {
+        kill_process(self.pid, signal) != Err(Errno::PERM)
+    }
+
+    pub fn refuses_signals(&self) -> bool {
+        test_kill_process(self.pid) == Err(Errno::PERM)
+    }
+}
+
+/// Sends a signal to every descendant that accepts signals from this process.
+pub fn signal_all(signal: Signal) {
+    for process in descendants() {
+        process.signal(signal);
+    }
+}
+
+/// Formats the names and IDs of the first five processes.
+pub fn format_processes(processes: &[Process]) -> String {
+    let name = |process: &Process| format!("{} ({})", process.name, process.pid.as_raw_nonzero());
+    processes.iter().take(5).map(name).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the warning about processes that could not be killed, if there are any.
+pub fn survivor_warning(survivors: &[Process]) -> Option<String> {
+    (!survivors.is_empty()).then(|| {
+        format!(
+            "cannot kill processes of another user: {}; kill them as that user, or they may run beside a \
+             successor",
+            format_processes(survivors)
+        )
+    })
 }
 
 /// Returns all running descendants, parents before their children. The list is empty unless

@@ -23,13 +23,17 @@ use std::time::Duration;
 use clap::Args;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 
+use super::cgroup::Cgroup;
 use super::control::{Control, Instruction, Report, now, receive_fd};
 use super::descendants::{
-    Children, ExitedProcess, Process, ProcessGroup, can_list_descendants, descendants, signal_all,
+    Children, ExitedProcess, Process, ProcessGroup, can_list_descendants, descendants, format_processes,
+    signal_all, survivor_warning,
 };
 use super::exec;
+use super::options::{KillMode, StopOptions};
 use crate::failure::Failure;
-use crate::signals::Signals;
+use crate::output::warn;
+use crate::signals::{self, Signals};
 
 /// Hidden subcommand by which `tenure` starts itself as the supervisor.
 pub const SUBCOMMAND: &str = "__supervise";
@@ -41,8 +45,14 @@ pub const NAME: &std::ffi::CStr = c"job-supervisor";
 /// Time that other processes may continue after the command has ended. It lets those at the end of
 /// a pipe write their remaining output.
 const BACKGROUND_WAIT: Duration = Duration::from_secs(2);
-/// Time that they then have to stop before they are killed.
+/// Time that they then have to stop before they are killed, without `--stop-timeout`.
 const BACKGROUND_STOP: Duration = Duration::from_secs(5);
+/// Time that a command has to stop after `--timeout`, without `--stop-timeout`.
+const TIMED_OUT_STOP: Duration = Duration::from_secs(10);
+/// Bounds of the interval between searches for processes that could not be killed. It grows with
+/// the command's age, because each search reads all of `/proc`.
+const SEARCH_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Interval between two rounds of killing. Each round also reaches processes that were started or
 /// orphaned since the last one.
 const KILL_INTERVAL: Duration = Duration::from_millis(20);
@@ -57,9 +67,8 @@ const SLEEP_MAX: Duration = Duration::from_millis(500);
 pub struct Supervise {
     /// Process group for the command; 0 for a new one
     group: i32,
-    /// Do not stop background processes when the command exits
-    #[arg(long)]
-    keep_background: bool,
+    #[command(flatten)]
+    options: StopOptions,
     /// Start the command only after receiving an unexpired deadline
     #[arg(long)]
     await_deadline: bool,
@@ -111,7 +120,12 @@ impl Supervise {
             children,
             command: pid,
             group: (self.group == 0).then_some(ProcessGroup(pid)),
-            keep_background: self.keep_background,
+            cgroup: Cgroup::of_supervisor(getpid()),
+            options: self.options,
+            started_at: now(),
+            search_at: if self.await_deadline { now() + SEARCH_INTERVAL_MIN } else { Duration::MAX },
+            asked: Asked::Nobody,
+            stop_limit: Duration::MAX,
             code: None,
             grant,
             background: Deadlines::NONE,
@@ -167,6 +181,17 @@ impl Deadlines {
     }
 }
 
+/// The processes that were asked to stop and are not asked again, because many commands abort on a
+/// second SIGTERM.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Asked {
+    Nobody,
+    /// The command's process group.
+    Group,
+    /// All processes, or the main process on their behalf.
+    All,
+}
+
 struct Supervisor {
     control: Control,
     /// False once `tenure` is gone.
@@ -175,7 +200,14 @@ struct Supervisor {
     command: Pid,
     /// The command's own process group, while its ID cannot have been reused.
     group: Option<ProcessGroup>,
-    keep_background: bool,
+    cgroup: Cgroup,
+    options: StopOptions,
+    started_at: Duration,
+    /// Time of the next search for processes that could not be killed.
+    search_at: Duration,
+    asked: Asked,
+    /// Time at which the stop timeout ends, or `Duration::MAX` if none is running.
+    stop_limit: Duration,
     /// The command's exit code, or `None` while it runs.
     code: Option<u8>,
     /// Limit of the grant: the times until which the command may run.
@@ -228,36 +260,81 @@ impl Supervisor {
     /// Records that the command has exited with `code`.
     fn record_exit(&mut self, code: u8) {
         self.code = Some(code);
+        self.control.send(&Report::Exited);
         // From now on, the group is needed only if descendants cannot be listed.
         self.group = self.group.filter(|_| !can_list_descendants());
     }
 
-    /// Returns whether background processes may outlive the command. They never do after a kill or
-    /// a lost grant.
+    /// Returns whether background processes may outlive the command. They never do after all
+    /// processes were killed or asked to stop.
     fn may_keep_background(&self) -> bool {
-        self.keep_background && self.killing_since.is_none() && !self.grant.stopped
+        self.options.keep_background && self.killing_since.is_none() && self.asked != Asked::All
     }
 
     /// Sets the deadlines of the background processes, which first get time to exit by themselves.
     fn schedule_background_stop(&mut self) {
         let stop = now() + BACKGROUND_WAIT;
-        self.background = Deadlines { stop, kill: stop + BACKGROUND_STOP, stopped: false };
+        let kill = match self.stop_limit {
+            Duration::MAX => stop.saturating_add(self.options.stop_timeout.unwrap_or(BACKGROUND_STOP)),
+            limit => limit,
+        };
+        self.background = Deadlines { stop, kill, stopped: false };
     }
 
     fn handle(&mut self, instruction: Instruction) {
         match instruction {
+            Instruction::Signal(signal) if signals::is_stop(signal) => self.forward_stop(signal),
             Instruction::Signal(signal) => self.forward_signal(signal),
             Instruction::Deadline { stop, kill } => {
                 self.grant = Deadlines { stop, kill, stopped: self.grant.stopped };
                 self.enforce_deadlines();
             }
+            Instruction::TimeOut => {
+                self.limit_stop(TIMED_OUT_STOP);
+                self.stop_all();
+            }
             Instruction::Kill => self.kill(),
         }
     }
 
-    /// Signals the command, or its process group if it has its own. Once the command has ended,
-    /// signals the remaining descendants.
+    /// Starts the stop timeout, unless it already runs. Without `--stop-timeout`, it is `default`.
+    fn limit_stop(&mut self, default: Duration) {
+        let timeout = self.options.stop_timeout.unwrap_or(default);
+        self.stop_limit = self.stop_limit.min(now().saturating_add(timeout));
+    }
+
+    /// Returns whether signals go only to the command's own process.
+    fn signals_only_command(&self) -> bool {
+        self.options.kill_mode == KillMode::Mixed && self.code.is_none()
+    }
+
+    /// Passes on a signal that asks the command to stop.
+    fn forward_stop(&mut self, signal: Signal) {
+        self.limit_stop(Duration::MAX);
+        self.forward_signal(signal);
+
+        if self.signals_only_command() {
+            self.signal_command(Signal::CONT);
+            self.asked = Asked::All;
+        } else if self.group.is_some() && self.options.stop_timeout.is_some() {
+            self.asked = self.asked.max(Asked::Group);
+        }
+
+        if self.main_process().is_some_and(|process| process.refuses_signals()) {
+            self.warn(format!(
+                "cannot send {} to the command, which runs as another user",
+                signals::name(signal)
+            ));
+        }
+    }
+
+    /// Signals the command, or its process group if it has its own and the kill mode allows that.
+    /// Once the command has ended, signals the remaining descendants.
     fn forward_signal(&self, signal: Signal) {
+        if self.signals_only_command() {
+            return self.signal_command(signal);
+        }
+
         // A new session's group does not exist until the command has created it.
         let is_delivered = self.group.is_some_and(|group| group.signal(signal));
         if is_delivered {
@@ -279,14 +356,27 @@ impl Supervisor {
         }
     }
 
-    /// Sends SIGTERM to all descendants, then SIGCONT so that suspended processes can handle it.
-    fn stop_all(&self) {
-        for signal in [Signal::TERM, Signal::CONT] {
-            // Signal each process only once, because many commands abort on a second SIGTERM.
-            if can_list_descendants() {
-                signal_all(signal);
-            } else {
+    /// Asks all processes to stop that were not asked before: sends SIGTERM, then SIGCONT so that
+    /// suspended processes can handle it.
+    fn stop_all(&mut self) {
+        const SIGNALS: [Signal; 2] = [Signal::TERM, Signal::CONT];
+
+        let asked = std::mem::replace(&mut self.asked, Asked::All);
+        if asked == Asked::Nobody && (self.signals_only_command() || !can_list_descendants()) {
+            for signal in SIGNALS {
                 self.forward_signal(signal);
+            }
+            return;
+        }
+
+        let is_unasked = |process: &Process| match asked {
+            Asked::Nobody => true,
+            Asked::Group => !ProcessGroup(self.command).contains(process),
+            Asked::All => false,
+        };
+        for process in descendants().into_iter().filter(is_unasked) {
+            for signal in SIGNALS {
+                process.signal(signal);
             }
         }
     }
@@ -295,7 +385,7 @@ impl Supervisor {
     fn next_check(&self) -> Duration {
         match self.killing_since {
             Some(_) => now() + KILL_INTERVAL,
-            None => self.grant.next().min(self.background.next()),
+            None => self.grant.next().min(self.background.next()).min(self.stop_limit).min(self.search_at),
         }
     }
 
@@ -308,10 +398,16 @@ impl Supervisor {
             self.control.send(&Report::Expired);
         }
 
+        if self.killing_since.is_none() && now >= self.stop_limit {
+            self.kill();
+            return self.warn("the command did not stop in time: killing it; see --stop-timeout".into());
+        }
         if self.killing_since.is_some() || now >= self.grant.kill || now >= self.background.kill {
             return self.kill();
         }
+
         if grant_expired {
+            self.limit_stop(Duration::MAX);
             self.stop_all();
         }
         if self.background.take_stop_due(now) {
@@ -319,9 +415,54 @@ impl Supervisor {
                 Some(group) => format!("process group {}", group.0.as_raw_nonzero()),
                 None => format_processes(&descendants()),
             };
-            let text = format!("the command has exited; stopping its background processes: {remaining}");
-            self.control.send(&Report::Warning(text));
+            let action = if self.asked == Asked::Nobody { "stopping" } else { "waiting for" };
+            self.warn(format!("the command has exited; {action} its background processes: {remaining}"));
             self.stop_all();
+        }
+        if now >= self.search_at {
+            self.search_unkillable(now);
+        }
+    }
+
+    /// Warns once if the command has processes that could not be killed after a loss of the grant.
+    fn search_unkillable(&mut self, now: Duration) {
+        let foreign: Vec<_> = self.processes().into_iter().filter(Process::refuses_signals).collect();
+        if foreign.is_empty() {
+            let age = now.saturating_sub(self.started_at);
+            self.search_at = now + age.clamp(SEARCH_INTERVAL_MIN, SEARCH_INTERVAL_MAX);
+            return;
+        }
+
+        self.search_at = Duration::MAX;
+        if !self.cgroup.is_available() {
+            self.warn(format!(
+                "processes of another user cannot be killed if the lock or leadership is lost: {}; run tenure \
+                 as that user, as in `sudo tenure ...`",
+                format_processes(&foreign)
+            ));
+        }
+    }
+
+    /// Returns the command's own process, unless it was reaped.
+    fn main_process(&self) -> Option<Process> {
+        self.code.is_none().then(|| Process::child(self.command, "the command"))
+    }
+
+    /// Returns all descendants. Includes the command even if `/proc` is missing or hides it.
+    fn processes(&self) -> Vec<Process> {
+        let mut processes = descendants();
+        if processes.iter().all(|process| process.pid != self.command) {
+            processes.extend(self.main_process());
+        }
+        processes
+    }
+
+    /// Prints a warning. While `tenure` lives it does the writing, because that may block.
+    fn warn(&self, text: String) {
+        if self.connected {
+            self.control.send(&Report::Warning(text));
+        } else {
+            warn(&text);
         }
     }
 
@@ -335,10 +476,11 @@ impl Supervisor {
             group.signal(Signal::KILL);
         }
 
-        let denied = signal_all(Signal::KILL);
-        if self.killing_since.is_none() && !denied.is_empty() {
-            let text = format!("cannot kill processes of another user: {}", format_processes(&denied));
-            self.control.send(&Report::Warning(text));
+        let survivors = self.cgroup.kill(self.processes());
+        if self.killing_since.is_none()
+            && let Some(text) = survivor_warning(&survivors)
+        {
+            self.warn(text);
         }
         self.killing_since.get_or_insert_with(now);
     }
@@ -361,10 +503,4 @@ async fn next_exit(
         tokio::time::sleep(KILL_INTERVAL).await;
     }
     None
-}
-
-/// Formats the names and IDs of the first five processes.
-fn format_processes(processes: &[Process]) -> String {
-    let name = |process: &Process| format!("{} ({})", process.name, process.pid.as_raw_nonzero());
-    processes.iter().take(5).map(name).collect::<Vec<_>>().join(", ")
 }

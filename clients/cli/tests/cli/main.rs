@@ -25,6 +25,7 @@ mod recovery;
 mod render;
 mod secured;
 mod snapshot;
+mod stopping;
 mod subcommands;
 mod text;
 mod tls;

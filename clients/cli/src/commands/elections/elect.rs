@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use tenure_client::{Held, Term};
 
+use crate::child::options::StopOptions;
 use crate::child::{Job, Running, environment, outer_sessions, wait_for_loss};
 use crate::commands::locks::lock::{acquire_failure, close_session, open_session};
 use crate::connection::Endpoints;
@@ -22,11 +23,12 @@ lost or an operator runs `tenure transfer`. The leadership is handed over after 
 
 Exit codes: that of the command; 75 --wait expired or a signal arrived before the election; 76 the
 leadership was lost while the command ran; 77 the cluster is unreachable, has no leader or rejected
-the request; 126 the command is not executable; 127 it was not found. With 75, 77, 126 and 127 the
-command was not run.
+the request; 124 --timeout expired; 126 the command is not executable; 127 it was not found. With
+75, 77, 126 and 127 the command was not run.
 
 Examples:
-  tenure elect db/main --value 10.0.0.1:5432 -- ./serve.sh
+  tenure elect db/main --value 10.0.0.1:5432 --kill-mode mixed -- ./serve.sh
+  tenure elect worker --kill-mode mixed --stop-timeout 20s --ttl 60s -- celery -A tasks worker
   while sleep 1; do tenure elect db/main --id $(hostname) --priority 5 -- ./serve.sh; done";
 
 #[derive(Args)]
@@ -49,9 +51,8 @@ pub struct Elect {
     /// Session TTL: the failover delay if this machine dies
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse_ttl)]
     ttl: Duration,
-    /// Do not stop the background processes of CMD, such as daemons, when it exits
-    #[arg(long)]
-    keep_background: bool,
+    #[command(flatten)]
+    stop: StopOptions,
     #[command(flatten)]
     endpoints: Endpoints,
     /// Command to run while leading
@@ -71,6 +72,8 @@ impl Elect {
     /// Campaigns in the election, runs the command once elected, and returns the command's exit
     /// code. Fails if a signal arrives or `--wait` ends before the election.
     pub async fn run(mut self) -> Result<u8, Failure> {
+        self.stop.check_ttl(self.ttl)?;
+
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = labels::labels(&self.command);
         let session = open_session(&client, self.ttl, labels.clone(), &self.name, &mut self.wait).await?;
@@ -141,8 +144,9 @@ impl Elect {
             command: self.command.clone(),
             environment,
             held: Some(Held::clone(&term)),
-            keep_background: self.keep_background,
-        })?;
+            options: self.stop,
+        })
+        .await?;
         let stop_request =
             async { format!("handover to {} requested", term.handover().await.to_candidate_id) };
         running.wait(wait_for_loss(&term), stop_request).await

@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, ReplaceableSession, Start, State};
 
 use self::once::OnceArgs;
+use crate::child::options::StopOptions;
 use crate::child::{Job, Running, environment, outer_sessions, runnable, wait_for_loss};
 use crate::connection::{Endpoints, explain_delay};
 use crate::failure::Failure;
@@ -42,14 +43,15 @@ After the command exits, its background processes get a short grace period and a
 
 Exit codes: that of the command; 75 another client holds the lock, or a signal interrupted the wait;
 76 the lock was lost while the command ran; 77 the cluster is unreachable, has no leader or rejected
-the request; 126 the command is not executable; 127 it was not found. With 75, 77, 126 and 127 the
-command was not run.
+the request; 124 --timeout expired; 126 the command is not executable; 127 it was not found. With
+75, 77, 126 and 127 the command was not run.
 
 Examples:
   tenure lock jobs/nightly --once-per 1d --quiet -- ./nightly.sh
   tenure lock jobs/invoices --slot $(date -u +%Y-%m-01) --retry -- ./invoices.sh
   tenure lock cache/refresh --try -- ./refresh.sh || [ $? = 75 ]
   tenure lock db/schema --wait 10m --ttl 30s -- ./migrate.sh
+  tenure lock jobs/backup --timeout 1h --stop-timeout 5s -- ./backup.sh
   tenure lock catalogue --shared -- ./read-only-report.sh";
 
 /// The consequence of a failed release.
@@ -70,9 +72,8 @@ pub struct AcquireArgs {
     /// Keep the lock unavailable for this long if it is lost, so that in-flight requests can finish
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     delay: Option<Duration>,
-    /// Do not stop the background processes of CMD, such as daemons, when it exits
-    #[arg(long)]
-    keep_background: bool,
+    #[command(flatten)]
+    stop: StopOptions,
     #[command(flatten)]
     endpoints: Endpoints,
     /// Command to run while the lock is held
@@ -109,6 +110,8 @@ impl AcquireArgs {
         once: &OnceArgs,
         configure: impl Fn(Lock) -> Lock,
     ) -> Result<u8, Failure> {
+        self.stop.check_ttl(self.ttl)?;
+
         // Take the slot first, because connecting may last into the next period.
         let slot = once.current_slot();
         if slot.is_some() {
@@ -213,8 +216,9 @@ impl AcquireArgs {
             command: self.command.clone(),
             environment,
             held: Some(grant.held()),
-            keep_background: self.keep_background,
-        })?;
+            options: self.stop,
+        })
+        .await?;
 
         let request = async {
             let request = grant.release_requested().await;

@@ -16,6 +16,7 @@ use futures::future::join_all;
 use tenure_client::{Client, Error, Registered};
 
 use self::description::{Description, Planned};
+use crate::child::options::StopOptions;
 use crate::child::{Job, Lost, Running};
 use crate::commands::locks::lock::release_or_warn;
 use crate::connection::Endpoints;
@@ -31,7 +32,7 @@ const REPLACED_GRACE: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "\
 The instance is registered when the command starts. On SIGTERM it is deregistered first, and the
-command receives the signal after --shutdown-delay; a second signal kills the command. If the
+command receives the signal after --shutdown-delay; a later signal kills the command. If the
 registry is unreachable, the command keeps running and is registered again later. If another process
 takes over the ID, the command receives SIGTERM.
 
@@ -49,11 +50,12 @@ With --file, registers every instance in a YAML or JSON list. The keys are `serv
 the flags from --id to --remote.
 
 Exit codes: that of the command; 75 the ID is in use by a live process; 76 the ID was taken over or
-deregistered; 77 the cluster is unreachable, has no leader or rejected the request; 126 the command
-is not executable; 127 it was not found. With 75, 77, 126 and 127 the command was not run.
+deregistered; 77 the cluster is unreachable, has no leader or rejected the request; 124 --timeout
+expired; 126 the command is not executable; 127 it was not found. With 75, 77, 126 and 127 the
+command was not run.
 
 Examples:
-  tenure register web --port 8080 -- ./server --listen 8080
+  tenure register web --port 8080 --kill-mode mixed -- ./server --listen 8080
   tenure register web --port 8080 --check http:/healthz --every 5s -- ./server
   tenure register web --port http=8080 --port metrics=9100 --tag canary --version 2.1 -- ./server
   tenure register cache --port 6379 --check tcp
@@ -74,9 +76,8 @@ pub struct Register {
     /// Delay between deregistering and signalling CMD, so that clients can stop sending requests
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse, requires = "command")]
     shutdown_delay: Duration,
-    /// Do not stop the background processes of CMD, such as daemons, when it exits
-    #[arg(long, requires = "command")]
-    keep_background: bool,
+    #[command(flatten)]
+    stop: StopOptions,
     #[command(flatten)]
     endpoints: Endpoints,
     /// Command to run while registered
@@ -141,8 +142,7 @@ impl Register {
             environment.push(("TENURE_INSTANCE", first.id.clone()));
         }
         environment.extend(self.endpoints.environment());
-        let job =
-            Job { command: self.command, environment, held: None, keep_background: self.keep_background };
+        let job = Job { command: self.command, environment, held: None, options: self.stop };
 
         // Deregister instead of draining: unlike a drain, that cannot hit a successor with this ID.
         let leave = async {
@@ -157,7 +157,7 @@ impl Register {
             tokio::time::sleep(self.shutdown_delay).await;
         };
 
-        let running = Running::start(job)?;
+        let running = Running::start(job).await?;
         let no_stop_request = std::future::pending();
         running.wait_delaying_stop(instances.wait_for_loss(), no_stop_request, leave).await
     }
