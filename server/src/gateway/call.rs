@@ -58,7 +58,7 @@ pub async fn call<S: GrpcRoutes>(
         Err(status) => return unary_error(&status),
     };
     if strict && !unknown.is_empty() {
-        return unary_error(&unknown::to_status(&unknown));
+        return unary_error(&invalid(unknown::describe(&unknown)));
     }
     let body = match charged_frame(bytes, charge) {
         Ok(frame) => Body::new(Full::from(frame)),
@@ -182,7 +182,7 @@ fn request_frames(
             let Some(object) = objects.next().await? else { return Ok(None) };
             let message = read_streamed(object, descriptor, bytes_max).await.map_err(invalid)?;
             if strict && !message.unknown.is_empty() {
-                return Err(unknown::to_status(&message.unknown));
+                return Err(invalid(unknown::describe(&message.unknown)));
             }
             Ok(Some((Frame::data(frame(&message.bytes)), objects)))
         }

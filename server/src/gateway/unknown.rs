@@ -8,9 +8,6 @@ use std::fmt;
 use prost_reflect::MessageDescriptor;
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::header::HeaderValue;
-use tonic::{Code, Status};
-
-use crate::retry::ErrorKind;
 
 /// Response header that names the unknown fields, separated by commas.
 pub const UNKNOWN_FIELDS: &str = "tenure-unknown-fields";
@@ -84,8 +81,9 @@ pub fn header_value(fields: &UnknownFields) -> Option<HeaderValue> {
     if fields.is_empty() { None } else { HeaderValue::try_from(format_list(fields)).ok() }
 }
 
-pub fn to_status(fields: &UnknownFields) -> Status {
-    ErrorKind::Refused.status(Code::InvalidArgument, format!("unknown fields: {}", format_list(fields)))
+/// Returns the text of the error for a strict request.
+pub fn describe(fields: &UnknownFields) -> String {
+    format!("unknown fields: {}", format_list(fields))
 }
 
 /// Formats up to [`REPORTED_FIELDS_MAX`] fields as a comma-separated list, with "N more" for the
