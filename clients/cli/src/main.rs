@@ -54,6 +54,7 @@ Exit codes:
   75   held by another client, or interrupted by a signal; the command was not run
   76   the grant or registration was lost; the command was stopped
   77   cluster unreachable, no leader, or request rejected (e.g. quota); the command was not run
+  124  the command ran for longer than --timeout, and was stopped
   126  the command is not executable
   127  the command was not found
 
@@ -62,8 +63,8 @@ Examples:
   tenure put config/colour blue
   tenure lock jobs/nightly --once-per 1d -- ./nightly.sh
   tenure why jobs/nightly
-  tenure elect db/main --value 10.0.0.1:5432 -- ./serve.sh
-  tenure register web --port 8080 -- ./server
+  tenure elect db/main --value 10.0.0.1:5432 --kill-mode mixed -- ./serve.sh
+  tenure register web --port 8080 --kill-mode mixed -- ./server
   tenure snapshot save backup.db --endpoints 10.0.0.1:2379,10.0.0.2:2379
   tenure migrate --from 10.0.0.9:2379
   source <(tenure completion bash)";
