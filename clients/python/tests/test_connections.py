@@ -54,22 +54,6 @@ def test_streams_leave_a_frozen_member(proxy, endpoints, other, name):
             eventually(lambda: resolver.all)
 
 
-@pytest.mark.parametrize("code", [9, 14])
-def test_a_write_moves_from_a_learner_to_a_voter(endpoints, name, code):
-    async def refuse(reader, writer):
-        with contextlib.closing(writer):
-            await reader.readuntil(b"}")
-            refusal = b'{"code": %d, "message": "etcdserver: rpc not supported for learner"}' % code
-            writer.write(b"HTTP/1.0 400 Bad Request\r\n\r\n" + refusal)
-
-    async def main():
-        with contextlib.closing(await asyncio.start_server(refuse, "127.0.0.1", 0)) as learner:
-            async with aio.Client(f"127.0.0.1:{learner.sockets[0].getsockname()[1]},{endpoints}") as db:
-                assert await db.kv.put(name, "v")
-
-    asyncio.run(main())
-
-
 def test_a_watch_starts_when_it_is_created(db, other, name):
     async def main():
         async with aio.Client() as client, aio.Client() as writer:

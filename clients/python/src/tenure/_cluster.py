@@ -17,10 +17,10 @@ from ._latch import Latch, ignore_error, wait_any
 from ._members import Members
 from ._options import ATTEMPT_TIMEOUT, Options
 from ._pool import Pool
-from ._responses import Fault, Message, Mismatch, cluster_id_of, decode, needs_login, revision_of
+from ._responses import Fault, LoginNeeded, Message, Mismatch, cluster_id_of, decode, revision_of
 from ._slots import Slots
 from ._timeline import Pin, Timeline
-from .errors import Closed, ClusterChanged, Error, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
+from .errors import Closed, ClusterChanged, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
 
 _Result = TypeVar("_Result")
 Probe = Callable[[], Awaitable[bool]]
@@ -154,6 +154,7 @@ class Cluster:
                     untrusted[member] = fault
                 self._check(timeline, foreign)
                 attempts += 1
+                stays = fault.stays
                 may_be_done |= fault.may_be_done
                 cause = [*foreign.values(), *untrusted.values(), fault][0]
                 failure = f"{cause} (after {attempts} attempts)"
@@ -162,8 +163,8 @@ class Cluster:
                 if may_be_done and not repeat:
                     raise OutcomeUnknown(str(fault)) from None
 
-            # Pauses only after all members have failed in turn, as the next one may work.
-            if attempts % len(self._members.all()) == 0:
+            # Another member is tried without a pause, unless all have failed in turn.
+            if stays or attempts % len(self._members.all()) == 0:
                 await wait_any(aborted, timeout=min(backoff.pause(), give_up - _clock.now()))
                 patience = min(patience * 2, ATTEMPT_TIMEOUT * 2)
 
@@ -235,7 +236,7 @@ class Cluster:
                     opening = _request(member, timeline, path, request, token, _STREAM_HEADERS)
                     status = await connection.send(opening)
                     if status != 200:
-                        self._decode(timeline, status, await connection.read_all())
+                        self._decode(timeline, status, connection.headers, await connection.read_all())
                     self._on_contact(True)
                     yield {}
 
@@ -247,7 +248,7 @@ class Cluster:
                             if probe is not None and await probe():
                                 continue
                             raise
-                        if line.strip() and (message := self._decode(timeline, 200, line)):
+                        if line.strip() and (message := self._decode(timeline, 200, {}, line)):
                             yield message
             except Fault as fault:
                 foreign = {**foreign, member: fault} if fault.is_foreign else {}
@@ -281,7 +282,8 @@ class Cluster:
             connection.deadline = give_up
             if sent is not None:
                 sent.append(_clock.now())
-            return self._decode(timeline, await connection.send(request), await connection.read_all())
+            status = await connection.send(request)
+            return self._decode(timeline, status, connection.headers, await connection.read_all())
         finally:
             member.give_back(connection, not self.is_closed)
 
@@ -295,10 +297,10 @@ class Cluster:
     def _have_all_failed(self, faults: dict[Pool, Fault]) -> bool:
         return bool(faults) and all(member in faults for member in self._members.all())
 
-    def _decode(self, timeline: Timeline, status: int, body: bytes) -> Message:
+    def _decode(self, timeline: Timeline, status: int, headers: Message, body: bytes) -> Message:
         """Return a response, or one message of a stream, only if it belongs to `timeline`."""
         try:
-            message = decode(status, body)
+            message = decode(status, headers, body)
         except Mismatch as refusal:
             self.pin.observe(refusal.cluster_id, refusal.revision, False)
             raise
@@ -314,25 +316,27 @@ class Cluster:
         """Convert the failures that a retry can cure into `Fault`, and prepare that retry."""
         try:
             yield
-        except (NotConnected, Broken, Fault, Error) as error:
-            if self.options.user and needs_login(error):
-                if timeline.token == token:
-                    timeline.token = None
-                raise Fault(str(error), False) from None
-            if isinstance(error, Error):
-                raise
-
+        except LoginNeeded as error:
+            if not self.options.user:
+                raise error.refusal from None
+            if timeline.token == token:
+                timeline.token = None
+            raise
+        except (NotConnected, Broken, Fault) as error:
+            fault = error if isinstance(error, Fault) else Fault(str(error), isinstance(error, Broken))
             if timeline.ended.reason:
                 # Behind a proxy, streams may still lead to the previous cluster.
                 member.close_streams(timeline.ended.reason)
-            else:
+            elif not fault.stays:
                 self._leave(member, error)
 
-            is_foreign = isinstance(error, Fault) and error.is_foreign
-            may_be_done = error.may_be_done if isinstance(error, Fault) else isinstance(error, Broken)
-            is_untrusted = isinstance(error, BadCertificate)
-            text = f"{member.address.text}: {error}"
-            raise Fault(text, may_be_done, is_foreign=is_foreign, is_untrusted=is_untrusted) from None
+            raise Fault(
+                f"{member.address.text}: {error}",
+                fault.may_be_done,
+                stays=fault.stays,
+                is_foreign=fault.is_foreign,
+                is_untrusted=isinstance(error, BadCertificate),
+            ) from None
 
     def _leave(self, member: Pool, error: Exception) -> None:
         """Send later calls, and the streams of `member`, to the next member."""
@@ -371,9 +375,14 @@ class Cluster:
         )
         try:
             response = await self._exchange(member, timeline, request, math.inf, ATTEMPT_TIMEOUT * 2, None)
-        except (Broken, Fault) as error:
+        except LoginNeeded as error:
+            raise error.refusal from None
+        except Broken as error:
             # The calls that wait for this login were not sent.
-            raise Fault(str(error), False, is_foreign=isinstance(error, Fault) and error.is_foreign) from None
+            raise Fault(str(error), False) from None
+        except Fault as fault:
+            fault.may_be_done = False
+            raise
         except Refused as error:
             if "authentication is not enabled" not in str(error):
                 raise

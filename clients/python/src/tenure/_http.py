@@ -115,6 +115,8 @@ class Connection(asyncio.Protocol):
         self._left: float = 0
         self._is_chunked = False
         self._keeps_alive = True
+        #: The headers of the latest response, in lower case.
+        self.headers: dict[str, str] = {}
         #: Seconds without data after which reading raises `Silent`.
         self.patience = 0.0
         #: Time after which reading raises `Silent` even if data still arrives.
@@ -166,7 +168,7 @@ class Connection(asyncio.Protocol):
         while status < 200:
             head = self._take(await self._find(b"\r\n\r\n"))
             try:
-                status = self._parse_head(head.lower())
+                status = self._parse_head(head.decode("latin-1").lower())
             except ValueError:
                 raise Broken(f"the response is not HTTP: {head[:40]!r}") from None
         return status
@@ -191,17 +193,18 @@ class Connection(asyncio.Protocol):
         del self._body[: end + 1]
         return line
 
-    def _parse_head(self, head: bytes) -> int:
-        first, *lines = head.split(b"\r\n")
-        headers = {name: value for name, _, value in (line.partition(b":") for line in lines)}
-        self._is_chunked = b"chunked" in headers.get(b"transfer-encoding", b"")
-        length = b"0" if self._is_chunked else headers.get(b"content-length")
+    def _parse_head(self, head: str) -> int:
+        first, *lines = head.split("\r\n")
+        headers = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+        self.headers = headers
+        self._is_chunked = "chunked" in headers.get("transfer-encoding", "")
+        length = "0" if self._is_chunked else headers.get("content-length")
         self._left = math.inf if length is None else int(length)
-        if not first.startswith(b"http/1.") or self._left < 0:
+        if not first.startswith("http/1.") or self._left < 0:
             raise ValueError
 
         status = int(first[9:12])
-        closes = first.startswith(b"http/1.0") or b"close" in headers.get(b"connection", b"")
+        closes = first.startswith("http/1.0") or "close" in headers.get("connection", "")
         self._keeps_alive = status >= 200 and not closes
         return status
 

@@ -6,35 +6,36 @@ import json
 import re
 from typing import Any
 
-from .errors import Compacted, Lost, Refused, Stale
+from ._hints import HERE, LOGIN, NEVER, Hint, infer_from_error, infer_from_page, read_hint
+from .errors import Compacted, Error, Lost, Refused, Stale
 
 #: A decoded JSON object, as a request or a response.
 Message = dict[str, Any]
 
 #: Codes of gRPC.
-_CANCELLED, _UNKNOWN, _DEADLINE, _NOT_FOUND, _FAILED_PRECONDITION = 1, 2, 4, 5, 9
-_ABORTED, _OUT_OF_RANGE, _INTERNAL, _UNAVAILABLE = 10, 11, 13, 14
-#: The server reports by these texts and reasons that a request was not executed.
-_NOT_DONE = ("etcdserver: no leader", "etcdserver: too many requests")
-_REASONS_NOT_DONE = ("NO_LEADER", "OVERLOADED", "NO_QUORUM", "NOT_SERVING")
-#: A learner executes nothing, and a voter must be asked. The code differs between etcd's versions.
-_LEARNER = "etcdserver: rpc not supported for learner"
-#: After these texts, logging in again helps.
-_LOGIN_NEEDED = ("invalid auth token", "user name is empty", "revision of auth store is old")
+_NOT_FOUND, _FAILED_PRECONDITION, _OUT_OF_RANGE = 5, 9, 11
 
 
 class Fault(Exception):
     """One attempt failed, and another one may succeed."""
 
     def __init__(
-        self, text: str, may_be_done: bool, *, is_foreign: bool = False, is_untrusted: bool = False
+        self,
+        text: str,
+        may_be_done: bool,
+        *,
+        stays: bool = False,
+        is_foreign: bool = False,
+        is_untrusted: bool = False,
     ) -> None:
         super().__init__(text)
         #: The call may have been executed.
         self.may_be_done = may_be_done
+        #: The next attempt goes to the same member.
+        self.stays = stays
         #: The member belongs to a cluster that the client does not follow.
         self.is_foreign = is_foreign
-        #: The member's certificate failed verification.
+        #: One side has rejected the TLS handshake.
         self.is_untrusted = is_untrusted
 
 
@@ -47,9 +48,13 @@ class Mismatch(Fault):
         self.revision = int(metadata.get("revision", 0))
 
 
-def needs_login(error: Exception) -> bool:
-    """Return whether the request was refused for a missing or expired auth token."""
-    return any(text in str(error) for text in _LOGIN_NEEDED)
+class LoginNeeded(Fault):
+    """A request lacked a valid auth token."""
+
+    def __init__(self, refusal: Error, may_be_done: bool) -> None:
+        super().__init__(str(refusal), may_be_done, stays=True)
+        #: The error for a client that cannot log in.
+        self.refusal = refusal
 
 
 def cluster_id_of(response: Message) -> int:
@@ -62,26 +67,26 @@ def revision_of(response: Message) -> int:
     return int(response.get("header", {}).get("revision", 0))
 
 
-def decode(status: int, body: bytes) -> Message:
+def decode(status: int, headers: Message, body: bytes) -> Message:
     """Return a response or one message of a stream. Raise the error that it stands for, if any."""
     try:
-        return _interpret(status, body)
+        return _interpret(status, headers, body)
     except (ValueError, TypeError, AttributeError, LookupError, OverflowError, RecursionError):
         # No member sends such a body: it is not JSON, or its values have other types.
-        raise _proxy_error(status, body) from None
+        raise _proxy_error(status, headers, body) from None
 
 
-def _interpret(status: int, body: bytes) -> Message:
+def _interpret(status: int, headers: Message, body: bytes) -> Message:
     message = json.loads(body)
     failure = message["error"] if isinstance(message.get("error"), dict) else message
     if status != 200 or failure is not message:
         is_grpc = failure.get("code", failure.get("grpc_code")) in range(1, 17)
-        raise _error_of(failure) if is_grpc else _proxy_error(status, body)
+        raise _error_of(failure, headers) if is_grpc else _proxy_error(status, headers, body)
 
     result: Message = message.get("result", message)
     if result.get("canceled") and not result.get("compact_revision"):
         # A watch reports errors, including an expired auth token, in a regular message.
-        raise Refused(str(result.get("cancel_reason", "the server ended the watch")))
+        raise _error_of({"message": result.get("cancel_reason", "the server ended the watch")}, {})
 
     # Raise here if the header is malformed, so that callers can rely on it.
     cluster_id_of(result)
@@ -89,32 +94,39 @@ def _interpret(status: int, body: bytes) -> Message:
     return result
 
 
-def _proxy_error(status: int, body: bytes) -> Exception:
+def _follow(hint: Hint, refusal: Error) -> Exception:
+    """Return a `Fault` if the hint allows a retry, and otherwise `refusal`."""
+    if hint.retry == NEVER:
+        return refusal
+    if hint.retry == LOGIN:
+        return LoginNeeded(refusal, hint.may_be_done)
+    return Fault(str(refusal), hint.may_be_done, stays=hint.retry == HERE)
+
+
+def _proxy_error(status: int, headers: Message, body: bytes) -> Exception:
     words = re.sub(r"<[^>]*>", " ", body[:400].decode(errors="replace")).split()
     text = f"HTTP status {status}: {' '.join(words)[:200]}"
     if status == 413:
-        return Refused(f"{text}; send less data, or raise the proxy's limit for request bodies")
-    if status in (408, 429):
-        return Fault(text, False)
-    return Refused(text) if 300 <= status < 500 else Fault(text, True)
+        text += "; send less data, or raise the proxy's limit for request bodies"
+    return _follow(read_hint(headers) or infer_from_page(status), Refused(text))
 
 
-def _error_of(told: Message) -> Exception:
+def _error_of(told: Message, headers: Message) -> Exception:
     code, text = int(told.get("code") or told.get("grpc_code") or 0), str(told.get("message", ""))
     details = told.get("details") or [{}]
     reason = str(details[0].get("reason", ""))
-    if text == _LEARNER:
-        return Fault(text, False)
-    if code in (_UNAVAILABLE, _UNKNOWN) and (text in _NOT_DONE or reason in _REASONS_NOT_DONE):
-        return Fault(text, False)
-    if code in (_UNAVAILABLE, _UNKNOWN, _DEADLINE, _CANCELLED, _INTERNAL, _ABORTED):
-        return Fault(text, True)
+    if code == _FAILED_PRECONDITION and reason == "CLUSTER_CHANGED":
+        return Mismatch(text, details[0].get("metadata", {}))
+
+    hint = read_hint(told) or read_hint(headers) or infer_from_error(code, text, reason)
+    return _follow(hint, _refusal(code, text, reason))
+
+
+def _refusal(code: int, text: str, reason: str) -> Error:
     if code == _OUT_OF_RANGE and "has been compacted" in text:
         return Compacted(text, code, reason)
     if code == _FAILED_PRECONDITION and (reason == "STALE_TOKEN" or text.startswith("tenure: the guard")):
         return Stale(text)
-    if code == _FAILED_PRECONDITION and reason == "CLUSTER_CHANGED":
-        return Mismatch(text, details[0].get("metadata", {}))
     if code == _NOT_FOUND and reason == "SESSION_GONE":
         return Lost(text)
     return Refused(text, code, reason)
