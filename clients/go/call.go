@@ -133,9 +133,9 @@ func (c *Client) do(ctx context.Context, call call) error {
 			patience = min(2*patience, c.timeout)
 		}
 
-		// Pauses only after all members have failed in turn, as the next one may work.
+		// Another member is tried without a pause, unless all have failed in turn.
 		var pause time.Duration
-		if attempt%c.pool.size() == 0 {
+		if _, stays := err.(*postponed); stays || attempt%c.pool.size() == 0 {
 			pause = pauses.pause()
 		}
 		if pause >= giveUp.until() {
@@ -202,6 +202,10 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, kind traffic, run
 	if err == errStop || isOutage(err) {
 		// These come from a stream's own code, and are no response of the member.
 		return err
+	}
+	if later, stays := err.(*postponed); stays {
+		route.unansweredSince.Store(0)
+		return &postponed{&fault{route.address + ": " + later.text, later.mayBeDone}}
 	}
 	failed, isFault := errors.AsType[*fault](err)
 	if !isFault {
@@ -271,13 +275,7 @@ func (c *Client) authenticated(ctx context.Context, pinned *cluster, route *rout
 	var err error
 	for range 2 {
 		if token, err = c.logIn(ctx, pinned, route, connection, token); err != nil {
-			if other, isMismatch := err.(*mismatch); isMismatch {
-				other.executed = false
-			}
-			if failed, isFault := errors.AsType[*fault](err); isFault {
-				return &fault{"cannot log in: " + failed.text, false}
-			}
-			return err
+			return loginFailure(err)
 		}
 
 		authorized := ctx
@@ -291,13 +289,31 @@ func (c *Client) authenticated(ctx context.Context, pinned *cluster, route *rout
 		if err = run(authorized, connection); !needsLogin(err) {
 			return errorOf(err)
 		}
+		if hintOf(err).mayBeDone {
+			// Only the caller knows whether the exchange may be repeated.
+			pinned.token.CompareAndSwap(token, nil)
+			return &postponed{&fault{err.Error(), true}}
+		}
 	}
-	return &fault{err.Error(), false}
+	return &postponed{&fault{err.Error(), false}}
+}
+
+// loginFailure returns the error of a call that was not sent because its login has failed.
+func loginFailure(err error) error {
+	switch failed := err.(type) {
+	case *mismatch:
+		failed.executed = false
+	case *fault:
+		return &fault{"cannot log in: " + failed.text, false}
+	case *postponed:
+		return &postponed{&fault{"cannot log in: " + failed.text, false}}
+	}
+	return err
 }
 
 // logIn returns a token other than the refused one. Concurrent callers share one login.
 func (c *Client) logIn(ctx context.Context, pinned *cluster, route *route, connection *grpc.ClientConn, refused *string) (*string, error) {
-	if token := pinned.token.Load(); token != refused {
+	if token := pinned.token.Load(); token != nil && token != refused {
 		return token, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
@@ -308,7 +324,7 @@ func (c *Client) logIn(ctx context.Context, pinned *cluster, route *route, conne
 	case <-ctx.Done():
 		return nil, errSilent
 	}
-	if token := pinned.token.Load(); token != refused {
+	if token := pinned.token.Load(); token != nil && token != refused {
 		return token, nil
 	}
 

@@ -43,7 +43,7 @@ type cluster struct {
 	// id is 0 until the first response; revision is the highest one seen. The pin's lock guards both.
 	id       uint64
 	revision int64
-	// token is nil until the first login, and authDisabled if the cluster has no authentication.
+	// token is nil while a login is due, and authDisabled if the cluster has no authentication.
 	token atomic.Pointer[string]
 	// life is the parent of all sessions. It ends with a LostError after change has been set.
 	life    context.Context

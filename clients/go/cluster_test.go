@@ -311,21 +311,6 @@ func TestWriteIsRepeatedIfAMemberIsNotServing(t *testing.T) {
 	equal(t, errors.Is(err, tenure.ErrUnknown), false)
 }
 
-func TestClientLeavesALearner(t *testing.T) {
-	learner, voter := tenuretest.New(t).Endpoint(), tenuretest.New(t).Endpoint()
-	refuse := tenure.Dialing(grpc.WithChainUnaryInterceptor(func(
-		ctx context.Context, method string, in, out any, connection *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption,
-	) error {
-		if strings.HasSuffix(connection.Target(), learner) {
-			return status.Error(codes.FailedPrecondition, "etcdserver: rpc not supported for learner")
-		}
-		return invoke(ctx, method, in, out, connection, options...)
-	}))
-
-	put(t, connect(t, learner+","+voter, refuse), "k", "v")
-	equal(t, valueOf(t, connect(t, voter), "k"), "v")
-}
-
 func TestMultiplexedCallIsRefusedByAnotherCluster(t *testing.T) {
 	var misdirect atomic.Bool
 	server := start(t)

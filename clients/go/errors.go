@@ -72,6 +72,11 @@ type fault struct {
 
 func (f *fault) Error() string { return f.text }
 
+// postponed is a fault after which the client pauses and stays with the member.
+type postponed struct{ *fault }
+
+func (p *postponed) Unwrap() error { return p.fault }
+
 // final returns the error for callers once there are no more attempts.
 func (f *fault) final(mayBeDone bool, attempts int) error {
 	return fmt.Errorf("%w: %s (after %d attempts)", outcome(mayBeDone, ErrUnavailable), f.text, attempts)
@@ -84,10 +89,6 @@ func outcome(mayBeDone bool, unsent error) error {
 	}
 	return unsent
 }
-
-// neverSent matches gRPC's messages for a call that got no connection. It has no code for that.
-var neverSent = regexp.MustCompile(`Error while dialing|authentication handshake failed|error reading server preface|` +
-	`while waiting for (connections to become ready|new LB policy update)`)
 
 // tlsRejection matches gRPC's messages for a handshake that one side has rejected, but not for one that
 // was interrupted. With TLS 1.3, the server rejects a client certificate after the client's handshake.
@@ -102,11 +103,11 @@ func (f *fault) rejectedHandshake() string {
 	return ""
 }
 
-// errorOf interprets a status of gRPC. No other function does this. The errors of stream handlers pass
-// unchanged.
+// errorOf converts a status of gRPC to a fault or a final error, by its hint. A request to log in is final
+// here. The errors of stream handlers pass unchanged.
 func errorOf(err error) error {
 	switch err.(type) {
-	case nil, *fault, *mismatch, *RefusedError:
+	case nil, *fault, *postponed, *mismatch, *RefusedError:
 		return err
 	}
 	if err == errStop || errors.Is(err, ErrCompacted) || isOutage(err) {
@@ -119,36 +120,24 @@ func errorOf(err error) error {
 	}
 	info := infoOf(told)
 	text, reason := told.Message(), info.GetReason()
-	switch {
-	case strings.Contains(text, "HTTP status code received from server: 413"):
-		return &RefusedError{codes.ResourceExhausted, "", "a proxy refused the request as too large (HTTP 413); " +
-			"raise its limit, such as client_max_body_size in nginx"}
-	case told.Code() == codes.Internal && strings.Contains(text, "error while marshaling"):
-		return &RefusedError{codes.InvalidArgument, "", "cannot encode the request: " + text}
-	case reason == "" && neverSent.MatchString(text):
-		return &fault{text, false}
-	case text == "etcdserver: rpc not supported for learner":
-		// The status code differs between versions of etcd.
-		return &fault{text, false}
-	case reason == "ACQUISITION_ENDED":
-		return &RefusedError{told.Code(), reason, text}
-	case reason == "CLUSTER_CHANGED":
+	if reason == "CLUSTER_CHANGED" {
 		// An invalid number becomes 0, and the member is skipped.
 		id, _ := strconv.ParseUint(info.GetMetadata()["cluster_id"], 16, 64)
 		revision, _ := strconv.ParseInt(info.GetMetadata()["revision"], 10, 64)
 		return &mismatch{id: id, revision: revision}
 	}
 
+	switch hint := hintOf(err); hint.retry {
+	case retryHere:
+		return &postponed{&fault{text, hint.mayBeDone}}
+	case retryElsewhere:
+		return &fault{text, hint.mayBeDone}
+	}
+	if refusal := unsendable(told); refusal != nil {
+		return refusal
+	}
+
 	switch told.Code() {
-	case codes.Unavailable, codes.Unknown:
-		switch {
-		case text == "etcdserver: no leader", text == "etcdserver: too many requests",
-			reason == "NO_LEADER", reason == "OVERLOADED", reason == "NO_QUORUM", reason == "NOT_SERVING":
-			return &fault{text, false}
-		}
-		return &fault{text, true}
-	case codes.DeadlineExceeded, codes.Canceled, codes.Internal, codes.Aborted:
-		return &fault{text, true}
 	case codes.OutOfRange:
 		if strings.Contains(text, "has been compacted") {
 			return fmt.Errorf("%w: %s", ErrCompacted, text)
@@ -172,18 +161,6 @@ func infoOf(told *status.Status) *errdetails.ErrorInfo {
 		}
 	}
 	return nil
-}
-
-// needsLogin tells whether a new token helps.
-func needsLogin(err error) bool {
-	text := status.Convert(err).Message()
-	return strings.Contains(text, "invalid auth token") || strings.Contains(text, "user name is empty") ||
-		strings.Contains(text, "revision of auth store is old")
-}
-
-// refusesCredentials tells whether a call failed to authenticate, with whatever credentials.
-func refusesCredentials(err error) bool {
-	return err != nil && (status.Code(err) == codes.Unauthenticated || needsLogin(err))
 }
 
 // isOutage tells whether a call failed only because no member completed it.

@@ -5,6 +5,8 @@ import (
 	"net/http"
 	"net/url"
 	"time"
+
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
 // AbandonedMax is the number of abandoned acquisitions at which new ones wait.
@@ -25,4 +27,13 @@ func ResolvesItself(endpoint string, proxy *url.URL) bool {
 	_, target, _ := parseEndpoint(endpoint)
 	host, _ := network{proxy: http.ProxyURL(proxy)}.nameIn(target)
 	return host != ""
+}
+
+// Renew sends one renewal ahead of its time.
+var Renew = (*Session).beat
+
+// MultiplexedHint returns the hint of a failed call of the multiplexer.
+func MultiplexedHint(response *wire.MultiplexedResponse) (retry string, mayBeDone bool) {
+	hint := hintOf(decodeResult(response, nil))
+	return hint.retry, hint.mayBeDone
 }

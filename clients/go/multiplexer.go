@@ -41,7 +41,7 @@ var multiplexedMethods = map[string]wire.MultiplexedRequest_Method{
 	"/tenure.v1.Sessions/EndAcquisitions": wire.MultiplexedRequest_END_ACQUISITIONS,
 }
 
-// multiplexer is the innermost interceptor of a connection, so the application's interceptors still
+// multiplexer is an interceptor of a connection. It follows those of the application, so they still
 // see every call. No call waits for the stream: until that is known to work, calls are unary.
 type multiplexer struct {
 	lock sync.Mutex
@@ -63,12 +63,17 @@ func (m *multiplexer) intercept(
 
 		if stream := m.current(ctx, connection, mayOpen); stream != nil {
 			if pending := stream.start(ctx, kind, in); pending != nil {
-				if err := stream.await(ctx, pending, out.(proto.Message)); !refusesCredentials(err) {
+				err := stream.await(ctx, pending, out.(proto.Message))
+				if !needsLogin(err) {
 					return err
 				}
 				// gRPC asks for per-RPC credentials once per stream, so they may have expired since. The
 				// unary call and the next stream get fresh ones.
 				stream.retire()
+				if hintOf(err).mayBeDone {
+					// The caller must learn of the unknown outcome before it repeats the call.
+					return &hinted{err, hint{retryHere, true}}
+				}
 			}
 		}
 	}
@@ -292,7 +297,7 @@ func decodeResult(response *wire.MultiplexedResponse, out proto.Message) error {
 	failure := &statuspb.Status{}
 	_ = proto.Unmarshal(response.GetDetails(), failure)
 	failure.Code, failure.Message = response.GetCode(), response.GetError()
-	return status.ErrorProto(failure)
+	return withHint(status.ErrorProto(failure), metadata.New(response.GetMetadata()))
 }
 
 // send writes the queued requests until the stream ends.
@@ -317,7 +322,7 @@ func (s *callStream) receive() bool {
 	for {
 		response := &wire.MultiplexedResponse{}
 		if err := s.grpc.RecvMsg(response); err != nil {
-			return s.fail(err)
+			return s.fail(withHint(err, s.grpc.Trailer()))
 		}
 
 		s.lock.Lock()
@@ -339,8 +344,12 @@ func (s *callStream) fail(cause error) bool {
 
 	// The stream's own status code says nothing about its calls, and could pass for a refusal.
 	text := "the stream has ended: " + status.Convert(cause).Message()
+	hints := map[string]string{retryKey: retryElsewhere, executedKey: "unknown"}
+	if retry := hintOf(cause).retry; retry == retryHere || retry == retryLogin {
+		hints[retryKey] = retryHere
+	}
 	for _, pending := range s.unanswered {
-		pending.response <- &wire.MultiplexedResponse{Code: int32(codes.Unavailable), Error: text}
+		pending.response <- &wire.MultiplexedResponse{Code: int32(codes.Unavailable), Error: text, Metadata: hints}
 	}
 	clear(s.unanswered)
 

@@ -155,7 +155,7 @@ func (p *pool) add(member *member) error {
 	if member.multiplexes {
 		options = append(options, grpc.WithChainUnaryInterceptor(new(multiplexer).intercept))
 	}
-	channel, err := grpc.NewClient(member.target, options...)
+	channel, err := grpc.NewClient(member.target, append(options, grpc.WithChainUnaryInterceptor(readHints))...)
 	if err != nil {
 		return fmt.Errorf("%s: %w", member.address, err)
 	}

@@ -196,10 +196,15 @@ func (b builder) Build(target resolver.Target, connection resolver.ClientConn, _
 	ctx, stop := context.WithCancel(b.client.life)
 	go func() {
 		changed := make(chan struct{}, 1)
-		found, err := b.client.resolve(ctx, service, func() { offer(changed, struct{}{}) })
-		if err != nil {
+		notify := func() { offer(changed, struct{}{}) }
+		found, err := b.client.resolve(ctx, service, notify)
+		for err != nil {
+			// gRPC builds no other resolver after an error, and a permission may be granted later.
 			connection.ReportError(err)
-			return
+			if !sleep(ctx, b.client.idleInterval) {
+				return
+			}
+			found, err = b.client.resolve(ctx, service, notify)
 		}
 		defer found.Close()
 		for {

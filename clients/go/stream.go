@@ -102,10 +102,19 @@ func (s stream[T]) read(ctx context.Context, c *Client, connection *grpc.ClientC
 	failure := make(chan error, 1)
 	go func() { failure <- receive(ctx, open, messages) }()
 
+	// gRPC asks for per-RPC credentials once per stream. If they expire, the next opening gets fresh ones.
+	wasAccepted := false
+	reopenIfExpired := func(err error) error {
+		if wasAccepted && c.name == "" && needsLogin(err) {
+			return &postponed{&fault{err.Error(), true}}
+		}
+		return err
+	}
+
 	for intervals := 0; intervals < idleIntervalsMax; {
 		select {
 		case err := <-failure:
-			return err
+			return reopenIfExpired(err)
 		case message := <-messages:
 			if err := s.cluster.accept(message); err != nil {
 				return err
@@ -113,8 +122,9 @@ func (s stream[T]) read(ctx context.Context, c *Client, connection *grpc.ClientC
 			intervals = 0
 			c.setState(nil, StateConnected, nil)
 			if err := s.handle(message); err != nil {
-				return err
+				return reopenIfExpired(err)
 			}
+			wasAccepted = true
 		case <-time.After(c.idleInterval):
 			intervals++
 			if s.probe != nil && s.probe(ctx, open, intervals) {
@@ -129,7 +139,7 @@ func receive[T any](ctx context.Context, open grpc.ClientStream, messages chan<-
 	for {
 		message := new(T)
 		if err := open.RecvMsg(message); err != nil {
-			return err
+			return withHint(err, open.Trailer())
 		}
 
 		select {

@@ -169,7 +169,9 @@ type MultiplexedResponse struct {
 	// gRPC status message.
 	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	// An encoded google.rpc.Status, if the error has details.
-	Details       []byte `protobuf:"bytes,5,opt,name=details,proto3" json:"details,omitempty"`
+	Details []byte `protobuf:"bytes,5,opt,name=details,proto3" json:"details,omitempty"`
+	// Text metadata of the error: `tenure-retry` and `tenure-executed`.
+	Metadata      map[string]string `protobuf:"bytes,6,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -239,6 +241,13 @@ func (x *MultiplexedResponse) GetDetails() []byte {
 	return nil
 }
 
+func (x *MultiplexedResponse) GetMetadata() map[string]string {
+	if x != nil {
+		return x.Metadata
+	}
+	return nil
+}
+
 var File_tenure_v1_multiplexer_proto protoreflect.FileDescriptor
 
 const file_tenure_v1_multiplexer_proto_rawDesc = "" +
@@ -259,13 +268,17 @@ const file_tenure_v1_multiplexer_proto_rawDesc = "" +
 	"\aACQUIRE\x10\x02\x12\v\n" +
 	"\aRELEASE\x10\x03\x12\b\n" +
 	"\x04BEAT\x10\x04\x12\x14\n" +
-	"\x10END_ACQUISITIONS\x10\x05\"\x83\x01\n" +
+	"\x10END_ACQUISITIONS\x10\x05\"\x98\x02\n" +
 	"\x13MultiplexedResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x12\x12\n" +
 	"\x04code\x18\x03 \x01(\x05R\x04code\x12\x14\n" +
 	"\x05error\x18\x04 \x01(\tR\x05error\x12\x18\n" +
-	"\adetails\x18\x05 \x01(\fR\adetailsb\x06proto3"
+	"\adetails\x18\x05 \x01(\fR\adetails\x12V\n" +
+	"\bmetadata\x18\x06 \x03(\v2:.tenure.client.tenure.v1.MultiplexedResponse.MetadataEntryR\bmetadata\x1a;\n" +
+	"\rMetadataEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01b\x06proto3"
 
 var (
 	file_tenure_v1_multiplexer_proto_rawDescOnce sync.Once
@@ -280,21 +293,23 @@ func file_tenure_v1_multiplexer_proto_rawDescGZIP() []byte {
 }
 
 var file_tenure_v1_multiplexer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tenure_v1_multiplexer_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_tenure_v1_multiplexer_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_tenure_v1_multiplexer_proto_goTypes = []any{
 	(MultiplexedRequest_Method)(0), // 0: tenure.client.tenure.v1.MultiplexedRequest.Method
 	(*MultiplexedRequest)(nil),     // 1: tenure.client.tenure.v1.MultiplexedRequest
 	(*MultiplexedResponse)(nil),    // 2: tenure.client.tenure.v1.MultiplexedResponse
 	nil,                            // 3: tenure.client.tenure.v1.MultiplexedRequest.MetadataEntry
+	nil,                            // 4: tenure.client.tenure.v1.MultiplexedResponse.MetadataEntry
 }
 var file_tenure_v1_multiplexer_proto_depIdxs = []int32{
 	0, // 0: tenure.client.tenure.v1.MultiplexedRequest.method:type_name -> tenure.client.tenure.v1.MultiplexedRequest.Method
 	3, // 1: tenure.client.tenure.v1.MultiplexedRequest.metadata:type_name -> tenure.client.tenure.v1.MultiplexedRequest.MetadataEntry
-	2, // [2:2] is the sub-list for method output_type
-	2, // [2:2] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	4, // 2: tenure.client.tenure.v1.MultiplexedResponse.metadata:type_name -> tenure.client.tenure.v1.MultiplexedResponse.MetadataEntry
+	3, // [3:3] is the sub-list for method output_type
+	3, // [3:3] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_multiplexer_proto_init() }
@@ -308,7 +323,7 @@ func file_tenure_v1_multiplexer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tenure_v1_multiplexer_proto_rawDesc), len(file_tenure_v1_multiplexer_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   3,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
