@@ -232,30 +232,3 @@ func (a *acquisition) finish() {
 	}
 	close(a.finished)
 }
-
-// obtain calls try until it has a result other than an acquisition that ended unused. The context of
-// try also ends with the session.
-func obtain[T any](ctx context.Context, c *Client, giveUp moment, try func(context.Context, *Session) (*T, error)) (*T, error) {
-	session, err := c.sharedBy(ctx, giveUp)
-	if err != nil {
-		return nil, err
-	}
-	waiting, cancel := either(ctx, session.life)
-	defer cancel()
-
-	var pauses backoff
-	for waiting.Err() == nil {
-		if err := session.admit(waiting, giveUp); err != nil {
-			return nil, err
-		}
-		grant, err := try(waiting, session)
-		if err == ErrClosed {
-			return nil, &LostError{clientClosed}
-		}
-		if err != errRestart && !refusedFor(err, "ACQUISITION_ENDED") {
-			return grant, err
-		}
-		sleep(waiting, pauses.pause())
-	}
-	return nil, context.Cause(waiting)
-}

@@ -76,8 +76,6 @@ func (c call) traffic() traffic {
 		return lasting
 	case c.cleanup || slices.Contains(renewalMethods, c.method):
 		return urgent
-	case proto.Size(c.in) > bulkyBytes:
-		return bulky
 	}
 	return ordinary
 }
@@ -107,6 +105,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 		if !call.once {
 			bound = min(bound, call.held()+patience)
 		}
+		c.pool.avoid(skipped.rejected)
 		err := c.try(ctx, call, bound)
 		failed, isFault := errors.AsType[*fault](err)
 		if !isFault {
@@ -154,7 +153,7 @@ func (c *Client) try(ctx context.Context, call call, bound time.Duration) error 
 	defer cancel(nil)
 	defer time.AfterFunc(bound, func() { cancel(errSilent) }).Stop()
 
-	return c.attempt(ctx, call.cluster, call.traffic(), call.invoke)
+	return c.attempt(ctx, call.cluster, call.method, call.traffic(), call.invoke)
 }
 
 // invoke sends the request over a connection, and discards a response of another cluster.
@@ -174,13 +173,13 @@ type exchange func(context.Context, *grpc.ClientConn) error
 
 // attempt runs an exchange with the current member. If the member fails, it returns a fault, and later
 // attempts go to the next one. A lasting exchange is interrupted when the client leaves its member.
-func (c *Client) attempt(ctx context.Context, pinned *cluster, kind traffic, run exchange) error {
+func (c *Client) attempt(ctx context.Context, pinned *cluster, method string, kind traffic, run exchange) error {
 	if change := pinned.left(); change != nil {
 		return &fault{change.Error(), false}
 	}
 
 	route := c.pool.route()
-	connection, giveBack, err := c.pool.borrow(route.member, kind)
+	connection, giveBack, err := c.pool.borrow(route.member, method, kind)
 	if err != nil {
 		return err
 	}
@@ -192,7 +191,7 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, kind traffic, run
 	}
 
 	sent := now()
-	err = c.authenticated(pinned.demand(ctx), pinned, route, connection, run)
+	err = c.authenticated(pinned.demand(ctx), pinned, route.loginTurn(kind), connection, run)
 	if other, isMismatch := err.(*mismatch); isMismatch {
 		return c.resolveMismatch(pinned, route, other)
 	}
@@ -205,7 +204,7 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, kind traffic, run
 	}
 	if later, stays := err.(*postponed); stays {
 		route.unansweredSince.Store(0)
-		return &postponed{&fault{route.address + ": " + later.text, later.mayBeDone}}
+		return &postponed{c.note(route, later.fault)}
 	}
 	failed, isFault := errors.AsType[*fault](err)
 	if !isFault {
@@ -240,8 +239,7 @@ func (c *Client) blame(ctx context.Context, route *route, kind traffic, sent mom
 	if rejection != "" {
 		failed = &fault{rejection + "; check the CA, the host name and the client certificate", false}
 	}
-	failed = &fault{route.address + ": " + failed.text, failed.mayBeDone}
-	c.log(slog.LevelDebug, "request failed", "error", failed)
+	failed = c.note(route, failed)
 
 	// The end of a stream says little about its member, as proxies cut idle ones.
 	suspect := silent || kind != lasting || !failed.mayBeDone
@@ -249,10 +247,19 @@ func (c *Client) blame(ctx context.Context, route *route, kind traffic, sent mom
 		c.setState(nil, StateSuspended, failed)
 	}
 	// Behind a load balancer, only a new connection leads away from a member that has no quorum.
-	c.pool.leave(route, silent || suspect && route.since.elapsed() >= redialInterval)
+	// After a rejected handshake, gRPC would repeat its error even if the files have been renewed.
+	c.pool.leave(route, silent || rejection != "" || suspect && route.since.elapsed() >= redialInterval)
 	if rejection != "" {
 		return &unusable{failed, route.member, ErrTLS}
 	}
+	return failed
+}
+
+// note records a fault, and returns it with the address of its member.
+func (c *Client) note(route *route, failed *fault) *fault {
+	failed = &fault{route.address + ": " + failed.text, failed.mayBeDone}
+	c.log(slog.LevelDebug, "request failed", "error", failed)
+	c.pool.lastFault.Store(failed)
 	return failed
 }
 
@@ -266,7 +273,7 @@ func expired(ctx context.Context) bool {
 }
 
 // authenticated runs an exchange with the user's token, and once more if that had expired.
-func (c *Client) authenticated(ctx context.Context, pinned *cluster, route *route, connection *grpc.ClientConn, run exchange) error {
+func (c *Client) authenticated(ctx context.Context, pinned *cluster, turn chan struct{}, connection *grpc.ClientConn, run exchange) error {
 	if c.name == "" {
 		return errorOf(run(ctx, connection))
 	}
@@ -274,7 +281,7 @@ func (c *Client) authenticated(ctx context.Context, pinned *cluster, route *rout
 	var token *string
 	var err error
 	for range 2 {
-		if token, err = c.logIn(ctx, pinned, route, connection, token); err != nil {
+		if token, err = c.logIn(ctx, pinned, turn, connection, token); err != nil {
 			return loginFailure(err)
 		}
 
@@ -311,16 +318,16 @@ func loginFailure(err error) error {
 	return err
 }
 
-// logIn returns a token other than the refused one. Concurrent callers share one login.
-func (c *Client) logIn(ctx context.Context, pinned *cluster, route *route, connection *grpc.ClientConn, refused *string) (*string, error) {
+// logIn returns a token other than the refused one. Callers that wait for one turn share a login.
+func (c *Client) logIn(ctx context.Context, pinned *cluster, turn chan struct{}, connection *grpc.ClientConn, refused *string) (*string, error) {
 	if token := pinned.token.Load(); token != nil && token != refused {
 		return token, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	select {
-	case route.login <- struct{}{}:
-		defer func() { <-route.login }()
+	case turn <- struct{}{}:
+		defer func() { <-turn }()
 	case <-ctx.Done():
 		return nil, errSilent
 	}

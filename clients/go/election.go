@@ -96,8 +96,8 @@ func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(conte
 	for ctx.Err() == nil {
 		term, err := e.win(ctx, candidate, giveUp)
 		if err != nil {
-			mayPass := isLost(err) || isOutage(err) || isFull(err)
-			if !mayPass || errors.Is(err, ErrClosed) || e.client.isMisconfigured(err) || giveUp.until() == 0 {
+			isTemporary := isLost(err) || isOutage(err) || isFull(err)
+			if !isTemporary || errors.Is(err, ErrClosed) || e.client.isMisconfigured(err) || giveUp.until() == 0 {
 				return err
 			}
 			e.client.log(slog.LevelWarn, "standing again", "name", e.name, "error", err)
@@ -197,7 +197,7 @@ func (a *acquisition) stand(ctx context.Context, in *wire.CampaignRequest, giveU
 		out := &wire.StandResponse{}
 		err := a.session.request(ctx, call{method: "/tenure.v1.Elections/Stand", in: in, out: out})
 		switch {
-		case isOutage(err) && giveUp.until() > 0 && ctx.Err() == nil:
+		case isPassingOutage(err) && giveUp.until() > 0 && ctx.Err() == nil:
 			a.session.client.log(slog.LevelWarn, "standing again", "name", in.GetName(), "error", err)
 			sleep(ctx, outagePause)
 		case err != nil:

@@ -37,3 +37,6 @@ func MultiplexedHint(response *wire.MultiplexedResponse) (retry string, mayBeDon
 	hint := hintOf(decodeResult(response, nil))
 	return hint.retry, hint.mayBeDone
 }
+
+// Redial replaces the connections to the current member.
+func Redial(c *Client) { c.pool.leave(c.pool.route(), true) }

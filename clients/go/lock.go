@@ -35,6 +35,7 @@ type Lock struct {
 type LockOption func(*Lock)
 
 // Wait limits the time to wait, which includes connecting and opening the session. 0 fails at once.
+// Until then, the request outlasts outages, the expiry of its session and a full quota.
 // Without it, Acquire waits for the lock as long as its context, and for the session up to the client's
 // Timeout.
 func Wait(limit time.Duration) LockOption { return func(l *Lock) { l.wait = limit } }
@@ -238,7 +239,7 @@ func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockReques
 		case err == errOverdue:
 			grace *= 2
 			continue
-		case isOutage(err) && giveUp.until() > 0:
+		case isPassingOutage(err) && giveUp.until() > 0:
 			sleep(ctx, min(giveUp.until(), outagePause))
 			continue
 		case err != nil:

@@ -58,8 +58,8 @@ func (m *multiplexer) intercept(
 ) error {
 	if kind, found := multiplexedMethods[method]; found && ctx.Err() == nil && !needsOwnCall(options) {
 		// Only servers that track acquisitions have the service.
-		acquire, _ := in.(*wire.AcquireLockRequest)
-		mayOpen := acquire.GetAcquisitionId() != 0
+		request, hasID := in.(interface{ GetAcquisitionId() int64 })
+		mayOpen := hasID && request.GetAcquisitionId() != 0
 
 		if stream := m.current(ctx, connection, mayOpen); stream != nil {
 			if pending := stream.start(ctx, kind, in); pending != nil {
@@ -89,6 +89,13 @@ func needsOwnCall(options []grpc.CallOption) bool {
 		}
 	}
 	return false
+}
+
+// isOpen reports whether a stream accepts calls.
+func (m *multiplexer) isOpen() bool {
+	m.lock.Lock()
+	defer m.lock.Unlock()
+	return m.stream != nil && !m.stream.isRetired()
 }
 
 // current returns the stream that accepts calls. If there is none, it may open one in the background.

@@ -6,6 +6,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"net/http"
@@ -13,8 +14,18 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc"
+)
+
+const (
+	// lookupTimeout limits a lookup, which may outlast the connection attempt that started it.
+	lookupTimeout = 30 * time.Second
+	// refreshWait is how long a new connection waits for a lookup if there are earlier addresses.
+	refreshWait = 100 * time.Millisecond
+	// fallbackDelay is the head start of an address over the next one, as in net.Dialer.
+	fallbackDelay = 300 * time.Millisecond
 )
 
 // network is how a client reaches host names. Only tests replace its parts.
@@ -58,18 +69,14 @@ func (p *pool) dialOptions(m *member) []grpc.DialOption {
 
 // dialName connects a listed member, and updates the members for the other addresses of its name.
 func (p *pool) dialName(ctx context.Context, listed *member, host, port string) (net.Conn, error) {
-	ips, err := p.network.resolver.LookupNetIP(ctx, "ip", host)
+	ips, err := p.network.lookUp(ctx, listed, host)
 	if err != nil {
 		return nil, err
-	}
-	for index, ip := range ips {
-		ips[index] = ip.Unmap()
 	}
 
 	// The other addresses are needed most if the first one hangs.
 	p.setOthers(listed, ips, ips[0])
-	dialer := net.Dialer{Resolver: p.network.resolver}
-	connection, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(host, port))
+	connection, err := dialAny(ctx, ips, port)
 	if err != nil {
 		return nil, err
 	}
@@ -78,6 +85,78 @@ func (p *pool) dialName(ctx context.Context, listed *member, host, port string) 
 		p.setOthers(listed, ips, peer.AddrPort().Addr().Unmap())
 	}
 	return connection, nil
+}
+
+// lookUp resolves a member's name. If that fails or takes long, it returns the last known addresses.
+func (n network) lookUp(ctx context.Context, listed *member, host string) ([]netip.Addr, error) {
+	var impatient <-chan time.Time
+	if listed.resolved.Load() != nil {
+		impatient = time.After(refreshWait)
+	}
+
+	// The resolver merges concurrent lookups of one name.
+	result := make(chan error, 1)
+	go func() {
+		ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
+		defer cancel()
+		ips, err := n.resolver.LookupNetIP(ctx, "ip", host)
+		for index, ip := range ips {
+			ips[index] = ip.Unmap()
+		}
+		if err == nil {
+			listed.resolved.Store(&ips)
+		}
+		result <- err
+	}()
+
+	var err error
+	select {
+	case err = <-result:
+	case <-impatient:
+	case <-ctx.Done():
+		err = &net.DNSError{Name: host, Err: "no response in time", IsTimeout: true}
+	}
+	if ips := listed.resolved.Load(); ips != nil {
+		return *ips, nil
+	}
+	return nil, err
+}
+
+// dialAny returns a connection to the first address that accepts one, or else the first error.
+func dialAny(ctx context.Context, ips []netip.Addr, port string) (net.Conn, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	connections, failures := make(chan net.Conn), make(chan error, len(ips))
+	dial := func(ip netip.Addr) {
+		connection, err := new(net.Dialer).DialContext(ctx, "tcp", net.JoinHostPort(ip.String(), port))
+		if err != nil {
+			failures <- err
+			return
+		}
+		select {
+		case connections <- connection:
+		case <-ctx.Done():
+			_ = connection.Close()
+			failures <- ctx.Err()
+		}
+	}
+
+	var first error
+	for left := len(ips); left > 0; {
+		if len(ips) > 0 {
+			go dial(ips[0])
+			ips = ips[1:]
+		}
+		select {
+		case connection := <-connections:
+			return connection, nil
+		case err := <-failures:
+			first = cmp.Or(first, err)
+			left--
+		case <-time.After(fallbackDelay):
+		}
+	}
+	return nil, first
 }
 
 // setOthers gives each address of a name a member, except the one that the listed member uses itself.

@@ -25,6 +25,7 @@ import (
 type zone struct {
 	hosts   atomic.Pointer[[]byte]
 	queries atomic.Int32
+	hangs   atomic.Bool
 }
 
 // newZone returns a zone with the last byte of each address.
@@ -37,7 +38,9 @@ func newZone(hosts ...byte) *zone {
 func (z *zone) option() tenure.Option {
 	return tenure.Resolving(&net.Resolver{PreferGo: true, Dial: func(context.Context, string, string) (net.Conn, error) {
 		client, server := net.Pipe()
-		go z.respond(server)
+		if !z.hangs.Load() {
+			go z.respond(server)
+		}
 		return client, nil
 	}})
 }
@@ -142,4 +145,27 @@ func TestCustomDialerAndProxyGetTheName(t *testing.T) {
 	for _, endpoint := range []string{"127.0.0.1", "::1", ":2379", "unix:db:1"} {
 		equal(t, tenure.ResolvesItself(endpoint, nil), false)
 	}
+}
+
+func TestFailedOrHangingLookupKeepsTheLastAddresses(t *testing.T) {
+	for _, hangs := range []bool{false, true} {
+		_, port, _ := net.SplitHostPort(tenuretest.New(t).Endpoint())
+		records := newZone(1)
+		db := connect(t, "cluster.test:"+port, records.option())
+		put(t, db, "k", "1")
+
+		records.hosts.Store(&[]byte{})
+		records.hangs.Store(hangs)
+		tenure.Redial(db)
+		put(t, db, "k", "2")
+	}
+}
+
+func TestUnservedAddressOfANameIsNoOutage(t *testing.T) {
+	_, port, _ := net.SplitHostPort(tenuretest.New(t).Endpoint())
+	states := make(chan tenure.State, 10)
+	db := connect(t, "cluster.test:"+port, newZone(2, 1).option(), tenure.OnStateChange(func(state tenure.State) { states <- state }))
+
+	put(t, db, "k", "v")
+	equal(t, next(t, states), tenure.StateConnected)
 }

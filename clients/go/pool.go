@@ -15,13 +15,18 @@ import (
 )
 
 const (
-	// requestsMax limits the streams and waiting calls of a connection, and on a member's first one all
-	// requests that are not urgent. By default HAProxy allows 100 concurrent requests per connection and
-	// nginx 128.
+	// requestsMax limits the streams and waiting calls of a connection. By default HAProxy allows 100
+	// concurrent requests per connection and nginx 128.
 	requestsMax = 64
-	// bulkyBytes is the size above which a request would delay those behind it on its connection.
-	bulkyBytes = 64 << 10
+	// besideUrgentMax limits the other HTTP/2 streams on the connection of urgent requests.
+	besideUrgentMax = 4
 )
+
+const acquireMethod = "/tenure.v1.Locks/Acquire"
+
+// holderMethods have small messages. They may share the connection of urgent requests, so that a client
+// that only holds grants needs no other.
+var holderMethods = []string{acquireMethod, "/tenure.v1.Elections/Stand", "/tenure.v1.Sessions/Open", "/tenure.v1.Sessions/Follow"}
 
 // traffic is the kind of a request, which selects its connection.
 type traffic int
@@ -32,7 +37,6 @@ const (
 	urgent
 	// lasting requests are streams and calls that wait at the server.
 	lasting
-	bulky
 	trafficKinds
 )
 
@@ -44,6 +48,8 @@ type pool struct {
 	network network
 	// roundTrip is the duration of the last successful call that did not wait at the server.
 	roundTrip atomic.Int64
+	// lastFault is the latest fault of any call.
+	lastFault atomic.Pointer[fault]
 
 	lock    sync.Mutex
 	current *route
@@ -58,6 +64,8 @@ type member struct {
 	multiplexes bool
 	// ip is set if the member stands for one address of a listed name.
 	ip netip.Addr
+	// resolved has the addresses of a listed name from its last successful lookup.
+	resolved atomic.Pointer[[]netip.Addr]
 
 	// The pool's lock guards the remaining fields.
 	connections []*connection
@@ -72,6 +80,7 @@ type member struct {
 
 type connection struct {
 	*grpc.ClientConn
+	multiplexer *multiplexer
 	// users counts the requests in flight by their kind.
 	users [trafficKinds]int
 	// retired makes the last user close the connection.
@@ -79,11 +88,17 @@ type connection struct {
 }
 
 // admits reports whether the connection has room for a request.
-func (c *connection) admits(kind traffic, isFirst bool) bool {
-	if isFirst {
-		return kind == urgent || kind != bulky && c.users[ordinary]+c.users[lasting] < requestsMax
+func (c *connection) admits(method string, kind traffic, isFirst bool) bool {
+	others := c.users[ordinary] + c.users[lasting]
+	switch {
+	case !isFirst:
+		return kind != lasting || c.users[lasting] < requestsMax
+	case kind == urgent:
+		return true
+	case method == acquireMethod && c.multiplexer.isOpen():
+		return others < requestsMax
 	}
-	return kind != lasting || c.users[lasting] < requestsMax
+	return others < besideUrgentMax && slices.Contains(holderMethods, method)
 }
 
 // route is the period during which one member gets the requests.
@@ -94,11 +109,19 @@ type route struct {
 	// active ends when the client leaves the member. Streams and waiting calls then move.
 	active context.Context
 	end    context.CancelCauseFunc
-	// login admits one login at a time.
-	login chan struct{}
+	// Each of these admits one login at a time.
+	login, urgentLogin chan struct{}
 	// unansweredSince is when the first call since the last response was sent that its caller gave
 	// up on, or 0.
 	unansweredSince atomic.Int64
+}
+
+// loginTurn keeps an urgent request from waiting for a login on a congested connection.
+func (r *route) loginTurn(kind traffic) chan struct{} {
+	if kind == urgent {
+		return r.urgentLogin
+	}
+	return r.login
 }
 
 func newPool(listed []*member, network network) (*pool, error) {
@@ -145,22 +168,24 @@ func (p *pool) hasOnly(these []*member) bool {
 func (p *pool) routeTo(member *member) {
 	active, end := context.WithCancelCause(context.Background())
 	p.current = &route{
-		member: member, since: member.dialed, active: active, end: end, login: make(chan struct{}, 1),
+		member: member, since: member.dialed, active: active, end: end,
+		login: make(chan struct{}, 1), urgentLogin: make(chan struct{}, 1),
 	}
 }
 
 // add creates a connection, which connects when it is first used.
 func (p *pool) add(member *member) error {
 	options := p.dialOptions(member)
+	calls := new(multiplexer)
 	if member.multiplexes {
-		options = append(options, grpc.WithChainUnaryInterceptor(new(multiplexer).intercept))
+		options = append(options, grpc.WithChainUnaryInterceptor(calls.intercept))
 	}
 	channel, err := grpc.NewClient(member.target, append(options, grpc.WithChainUnaryInterceptor(readHints))...)
 	if err != nil {
 		return fmt.Errorf("%s: %w", member.address, err)
 	}
 
-	added := &connection{ClientConn: channel}
+	added := &connection{ClientConn: channel, multiplexer: calls}
 	member.connections = append(member.connections, added)
 	p.open[added] = true
 	return nil
@@ -179,7 +204,7 @@ func (p *pool) patience(least, most time.Duration) time.Duration {
 }
 
 // borrow returns a connection to a member, and the function that gives it back.
-func (p *pool) borrow(member *member, kind traffic) (*grpc.ClientConn, func(), error) {
+func (p *pool) borrow(member *member, method string, kind traffic) (*grpc.ClientConn, func(), error) {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	if p.open == nil {
@@ -193,7 +218,7 @@ func (p *pool) borrow(member *member, kind traffic) (*grpc.ClientConn, func(), e
 				return nil, nil, err
 			}
 		}
-		if member.connections[index].admits(kind, index == 0) {
+		if member.connections[index].admits(method, kind, index == 0) {
 			borrowed = member.connections[index]
 		}
 	}
@@ -222,6 +247,15 @@ func (p *pool) leave(from *route, redial bool) {
 	if members := p.members(); redial || len(members) > 1 {
 		p.routeTo(members[(slices.Index(members, from.member)+1)%len(members)])
 		from.end(errMoved)
+	}
+}
+
+// avoid switches to the next member that is not one of these.
+func (p *pool) avoid(these []*member) {
+	for range these {
+		if route := p.route(); slices.Contains(these, route.member) {
+			p.leave(route, false)
+		}
 	}
 }
 

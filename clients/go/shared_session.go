@@ -2,10 +2,7 @@
 
 package tenure
 
-import (
-	"context"
-	"errors"
-)
+import "context"
 
 // Session returns the session of this client's locks and candidacies, and opens one if there is no live
 // one. A key that is written with WithLease(session.ID()) disappears together with those grants.
@@ -16,19 +13,3 @@ import (
 // The client closes the session. Closing it earlier hands all its grants to others at once, without
 // waiting for their functions to return.
 func (c *Client) Session(ctx context.Context) (*Session, error) { return c.shared(ctx) }
-
-// sharedBy returns the session, and outlasts an outage until the end of a limited wait. Without a limit
-// it fails after the client's timeout, so that a wrong address does not block its caller forever.
-func (c *Client) sharedBy(ctx context.Context, giveUp moment) (*Session, error) {
-	for {
-		session, err := c.shared(ctx)
-		mayPass := isOutage(err) && !errors.Is(err, ErrClusterChanged) && !c.isMisconfigured(err)
-		if !mayPass || giveUp == never || giveUp.until() == 0 {
-			return session, err
-		}
-
-		if !sleep(ctx, min(giveUp.until(), outagePause)) {
-			return nil, context.Cause(ctx)
-		}
-	}
-}

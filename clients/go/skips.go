@@ -22,7 +22,9 @@ func (u *unusable) Unwrap() error { return u.fault }
 // skips records the unusable members that one call or stream has met.
 type skips struct {
 	members []*member
-	last    *fault
+	// rejected has those with ErrTLS. A call does not try them again.
+	rejected []*member
+	last     *fault
 }
 
 // exhaust records the result of an attempt. It returns ErrClusterChanged or ErrTLS if no member is left.
@@ -35,6 +37,9 @@ func (s *skips) exhaust(p *pool, err error) error {
 	s.last = skipped.fault
 	if !slices.Contains(s.members, skipped.member) {
 		s.members = append(s.members, skipped.member)
+		if skipped.cause == ErrTLS {
+			s.rejected = append(s.rejected, skipped.member)
+		}
 	}
 	if !p.hasOnly(s.members) {
 		return nil

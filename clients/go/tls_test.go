@@ -127,4 +127,52 @@ func TestLoopsOfAConnectedClientOutlastRejectedHandshakes(t *testing.T) {
 	eventually(t, "handshakes are rejected repeatedly", func() bool { return rejections.Load() > 5 })
 
 	equal(t, len(watching)+len(leading), 0)
+
+	for _, result := range waitForBoth(t.Context(), db, time.Hour) {
+		is(t, next(t, result), tenure.ErrTLS)
+	}
+}
+
+func TestRejectedClientCertificateOrClearTextPortFailsAtOnce(t *testing.T) {
+	server, clearText := newServer(t), start(t)
+	good, other := server.directory+"/good/", server.directory+"/other/"
+	for _, out := range []string{good, other} {
+		server.cli("secure", "--hosts=m=127.0.0.1", "--out="+out)
+	}
+	server.run("https", "--client-cert-auth", "--trusted-ca-file="+good+"ca.crt",
+		"--cert-file="+good+"m/server.crt", "--key-file="+good+"m/server.key")
+
+	for name, one := range map[string]struct{ endpoint, cert, key string }{
+		"missing": {endpoint: server.endpoint}, "clear text": {endpoint: clearText.endpoint},
+		"untrusted": {server.endpoint, other + "root.crt", other + "root.key"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			// The server's alert races with the client's first bytes.
+			for range 20 {
+				db := connect(t, one.endpoint, tenure.TLSFiles(good+"ca.crt", one.cert, one.key))
+				_, err := db.KV().Put(t.Context(), "k", "v")
+				is(t, err, tenure.ErrTLS)
+				is(t, err, tenure.ErrUnavailable)
+			}
+		})
+	}
+}
+
+func TestRejectedEndpointIsTriedOncePerCall(t *testing.T) {
+	untrusted, _ := selfSigned(t, "127.0.0.1")
+	trusted, trust := selfSigned(t, "127.0.0.1")
+	var served, attempts atomic.Int32
+	recovering := serveTLS(t, listen(t), trusted, func(_ any, stream grpc.ServerStream) error {
+		if served.Add(1) < 4 {
+			return errCut
+		}
+		return respondEmpty(nil, stream)
+	})
+	count := intercept("/Range", func(call exchange) error {
+		attempts.Add(1)
+		return call.pass()
+	})
+
+	valueOf(t, connect(t, serveTLS(t, listen(t), untrusted, respondEmpty)+","+recovering, trust, count), "k")
+	equal(t, attempts.Load(), served.Load()+1)
 }
