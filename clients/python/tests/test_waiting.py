@@ -1,9 +1,9 @@
 """Outages during the wait for a grant."""
 
 import pytest
-from support import PATIENCE, background, eventually
+from support import PATIENCE, Member, Proxy, background, eventually, post
 
-from tenure import Client, OutcomeUnknown, Unavailable
+from tenure import Client, OutcomeUnknown, Refused, Unavailable
 from tenure.testing import FakeServer
 
 
@@ -32,3 +32,47 @@ def test_a_waiter_with_a_limit_outlasts_its_session():
         eventually(lambda: other.lock("job").inspect().waiters)
         server.advance(60)
         waiting.result(PATIENCE).check()
+
+
+def test_a_wait_limit_ends_an_outage_before_the_timeout(
+    proxy: Proxy, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure._acquisition._OVERRUN", 0.2)
+    with Client(proxy.endpoint, timeout=10 * PATIENCE) as db:
+        calls = [
+            db.lock(name, wait=0.1).acquire,
+            db.election(name).lead(wait=0.1).stand,
+            lambda: db.election(name).run(print, wait=0.1),
+        ]
+        for held_back in ("/v1/sessions/open", ("/v1/locks/acquire", "/v1/elections/stand")):
+            proxy.hold_requests = held_back
+            for waiting in [background(call) for call in calls]:
+                assert isinstance(waiting.exception(PATIENCE), (Unavailable, OutcomeUnknown))
+
+            proxy.hold_requests = ()
+            db.lock(f"{name}/other").acquire().release()
+
+
+def test_holders_and_waiters_with_a_limit_outlast_a_full_quota(
+    member: Member, caplog: pytest.LogCaptureFixture
+) -> None:
+    member.start("--quota-backend-bytes=200000")
+    with Client(member.endpoint) as db, Client(member.endpoint) as late:
+        with db.lock("held"):
+            queued = background(db.lock("held").acquire)
+            eventually(lambda: db.lock("held").inspect().waiters)
+            with pytest.raises(Refused, match="space exceeded"):
+                for _ in range(10):
+                    revision = db.kv.put("ballast", "x" * 50000)
+        queued.result(PATIENCE).check()
+
+        for lock in (db.lock("job"), late.lock("job"), db.lock("job", wait=0.1)):
+            assert background(lock.acquire).exception(PATIENCE).reason == "QUOTA"
+
+        caplog.clear()
+        requests = [db.lock("a", wait=600).acquire, late.election("e").lead(wait=600).stand]
+        waiters = [background(request) for request in requests]
+        eventually(lambda: len(caplog.records) > 4 or waiters[0].done())
+        post("/v3/kv/compaction", member.endpoint, revision=revision)
+        for waiter in waiters:
+            waiter.result(PATIENCE).check()

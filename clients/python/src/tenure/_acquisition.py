@@ -24,6 +24,9 @@ from .errors import Busy, ClusterChanged, Error, Lost, OutcomeUnknown, Refused, 
 _REPEAT_AFTER = 30.0
 #: Seconds after which an untracked request with an unknown outcome is ended a second time.
 _LATE_REQUEST = 1.0
+#: Seconds that the cluster gets to respond after a wait limit. Shorter limits count as this long, so
+#: that they allow for passing a frozen member.
+_OVERRUN = 2.0
 #: Seconds that running code gets to stop when the application itself takes its grant away.
 STOP_GRACE = 2.0
 ENDED = "ACQUISITION_ENDED"
@@ -288,55 +291,76 @@ async def acquire(
     give_up = math.inf if wait is None else _clock.now() + wait
     # Without a limit, a wrong address must lead to an error instead of an endless wait.
     outage_limit = -math.inf if wait is None else give_up
-    await scope.settle()
+    # A request that does not wait is limited by the client's timeout, like any other call.
+    cutoff = _clock.now() + max(wait, _OVERRUN) + _OVERRUN if wait and wait > 0 else math.inf
+    await scope.settle(cutoff)
 
     backoff = Backoff()
     while True:
-        session = await _session(scope, ttl, outage_limit, *stops)
-        await session.admit(give_up, *stops)
-        acquisition = create(session)
+        session = None
         try:
-            with contextlib.suppress(Interrupted):
-                grants = await unless(acquisition.request(give_up), acquisition.loss)
-                if not acquisition.loss.reason:
-                    acquisition.accept(grants)
-
-            if acquisition.remaining:
-                log.debug("acquired %s with token %d", acquisition.subject, acquisition.token)
+            session = await scope.session(ttl, *stops, timeout=cutoff - _clock.now())
+            await session.admit(give_up, cutoff, *stops)
+            acquisition = create(session)
+            if await _obtain(acquisition, give_up, cutoff):
                 acquisition.runner = runner
                 return acquisition
-            acquisition.session.check()
-            if acquisition.loss.reason == HELD_TOO_LONG:
-                raise Lost(HELD_TOO_LONG)
-        except Busy:
-            # Before the caller continues, as it may request the lock again.
-            await acquisition.finish()
-            raise
-        except GeneratorExit:
-            raise
-        except BaseException as error:
-            has_ended = isinstance(error, Refused) and error.reason == ENDED
-            is_outage = isinstance(error, Lost) and session.is_overdue and _clock.now() < outage_limit
-            if not (has_ended or is_outage):
-                acquisition.end()
+        except Interrupted:
+            text = f"the cluster has not served the request within {wait} s"
+            cause = scope.cluster.last_failure or "no response"
+            raise (Unavailable if session is None else OutcomeUnknown)(f"{text}: {cause}") from None
+        except Error as error:
+            if _clock.now() >= outage_limit or not _may_pass(error, session):
                 raise
+            log.warning("retrying a request for a lock or term: %s", error)
 
-        # It ended before any code ran under it, so a new acquisition takes its place.
-        await acquisition.finish()
         await asyncio.sleep(backoff.pause())
 
 
-async def _session(scope: Scope, ttl: int, give_up: float, *stops: Latch) -> HolderSession:
-    """Return a session. Wait for the cluster until `give_up`, and at least for the client's timeout."""
-    failures: list[Error] = []
-    with contextlib.suppress(Interrupted):
-        # Each opening lasts for the client's timeout, and pauses between its own attempts.
-        while (left := give_up - _clock.now() if failures else math.inf) > 0:
-            try:
-                return await scope.session(ttl, *stops, timeout=left)
-            except (ClusterChanged, Untrusted):
+async def _obtain(acquisition: Acquisition, give_up: float, cutoff: float) -> bool:
+    """Wait for a valid grant, or end the acquisition. Return false if another should take its place.
+
+    Raise `Interrupted` at the time `cutoff`.
+    """
+    try:
+        try:
+            grants = await unless(
+                acquisition.request(give_up), acquisition.loss, timeout=cutoff - _clock.now()
+            )
+            if not acquisition.loss.reason:
+                acquisition.accept(grants)
+        except Interrupted:
+            if not acquisition.loss.reason:
                 raise
-            except (Unavailable, OutcomeUnknown) as error:
-                log.warning("cannot open a session: %s", error)
-                failures = [error]
-    raise failures[0]
+
+        if acquisition.remaining:
+            log.debug("acquired %s with token %d", acquisition.subject, acquisition.token)
+            return True
+        acquisition.session.check()
+        if acquisition.loss.reason == HELD_TOO_LONG:
+            raise Lost(HELD_TOO_LONG)
+    except Busy:
+        # Before the caller continues, as it may request the lock again.
+        await acquisition.finish()
+        raise
+    except GeneratorExit:
+        raise
+    except BaseException as error:
+        if not (isinstance(error, Refused) and error.reason == ENDED):
+            acquisition.end()
+            raise
+
+    # It ended before any code ran under it.
+    await acquisition.finish()
+    return False
+
+
+def _may_pass(error: Error, session: HolderSession | None) -> bool:
+    """Return whether a waiter with a limit outlasts an error: an outage, an expiry or a full quota."""
+    if isinstance(error, Lost):
+        return session is not None and session.is_overdue
+    if isinstance(error, Refused):
+        return error.reason == "QUOTA"
+    # With a session, the acquisition retries by itself and keeps its place.
+    is_outage = session is None and isinstance(error, (Unavailable, OutcomeUnknown))
+    return is_outage and not isinstance(error, (ClusterChanged, Untrusted))

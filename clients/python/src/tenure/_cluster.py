@@ -12,7 +12,7 @@ from typing import Any, Callable, TypeVar
 from . import _clock
 from ._backoff import Backoff
 from ._callbacks import log
-from ._http import BadCertificate, Broken, NotConnected, Silent
+from ._http import Broken, NotConnected, Rejected, Silent
 from ._latch import Latch, ignore_error, wait_any
 from ._members import Members
 from ._options import ATTEMPT_TIMEOUT, Options
@@ -76,6 +76,8 @@ class Cluster:
         #: Interrupts the calls in progress.
         self._aborted = Latch()
         self.is_closed = False
+        #: Why the latest attempt of any call has failed. Empty after a success.
+        self.last_failure = ""
 
     def spawn(self, work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
         """Start a task that `close` cancels."""
@@ -142,7 +144,7 @@ class Cluster:
                         await asyncio.sleep(0)
                         await asyncio.sleep(0)
                     self._check(timeline, foreign)
-                    member = self._members.current
+                    member = self._skip(untrusted)
                     left = give_up - _clock.now()
                     if left <= 0 or aborted.reason or not admitted.reason:
                         break
@@ -158,8 +160,8 @@ class Cluster:
                 may_be_done |= fault.may_be_done
                 cause = [*foreign.values(), *untrusted.values(), fault][0]
                 failure = f"{cause} (after {attempts} attempts)"
-                if self._have_all_failed(untrusted) and not may_be_done:
-                    raise Untrusted(str(cause)) from None
+                if self._have_all_failed(untrusted):
+                    raise (OutcomeUnknown if may_be_done else Untrusted)(str(cause)) from None
                 if may_be_done and not repeat:
                     raise OutcomeUnknown(str(fault)) from None
 
@@ -192,6 +194,7 @@ class Cluster:
             request = _request(member, timeline, path, message, token)
             response = await self._exchange(member, timeline, request, give_up, patience, sent)
 
+        self.last_failure = ""
         self._on_contact(True)
         return response
 
@@ -294,6 +297,12 @@ class Cluster:
         if self._have_all_failed(foreign):
             raise ClusterChanged(str(next(iter(foreign.values())))) from None
 
+    def _skip(self, faults: dict[Pool, Fault]) -> Pool:
+        """Move on to a member without a fault, if there is one, and return the current member."""
+        while self._members.current in faults and not self._have_all_failed(faults):
+            self._members.advance()
+        return self._members.current
+
     def _have_all_failed(self, faults: dict[Pool, Fault]) -> bool:
         return bool(faults) and all(member in faults for member in self._members.all())
 
@@ -330,12 +339,13 @@ class Cluster:
             elif not fault.stays:
                 self._leave(member, error)
 
+            self.last_failure = f"{member.address.text}: {error}"
             raise Fault(
-                f"{member.address.text}: {error}",
+                self.last_failure,
                 fault.may_be_done,
                 stays=fault.stays,
                 is_foreign=fault.is_foreign,
-                is_untrusted=isinstance(error, BadCertificate),
+                is_untrusted=isinstance(error, Rejected),
             ) from None
 
     def _leave(self, member: Pool, error: Exception) -> None:

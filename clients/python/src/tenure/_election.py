@@ -184,6 +184,8 @@ class Retry:
             is_temporary = self._pin.has_contact
         if isinstance(error, Refused) and error.reason in ("QUOTA", "QUEUE_FULL"):
             is_temporary = self._is_standing and _clock.now() < self._give_up
+        if self._is_standing and self._wait > 0 and _clock.now() >= self._give_up and not self.is_over:
+            is_temporary = False
         if not is_temporary and not (self.is_over and isinstance(error, Closed)):
             raise error
         if not await wait_any(*self._ends, timeout=self._backoff.pause()):

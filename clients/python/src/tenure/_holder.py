@@ -92,9 +92,9 @@ class HolderSession(Session):
         """Whether the application has finished with all acquisitions."""
         return all(acquisition.stopped.reason for acquisition in self.acquisitions)
 
-    async def admit(self, give_up: float, *stops: Latch) -> None:
+    async def admit(self, give_up: float, cutoff: float, *stops: Latch) -> None:
         """Wait while many abandoned acquisitions are being ended, as each may block a lock until then."""
-        give_up = max(give_up, _clock.now() + self.cluster.options.timeout)
+        give_up = min(max(give_up, _clock.now() + self.cluster.options.timeout), cutoff)
         while len(self.abandoned) >= ABANDONED_MAX and not any(end.reason for end in (self.loss, *stops)):
             if self._has_room.reason:
                 self._has_room = Latch()

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import ipaddress
 import math
+import re
 import socket
 import ssl
 from typing import Any, cast
@@ -20,14 +21,20 @@ _UNREAD_MAX = 1 << 20
 _MESSAGE_MAX = 1 << 31
 #: TCP keepalive detects a vanished peer on streams without heartbeats.
 _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
+#: OpenSSL's reasons for a handshake that the server has rejected, rather than interrupted.
+_ALERT = re.compile(
+    "ALERT_(.*CERTIFICATE|UNKNOWN_CA|ACCESS_DENIED|DECRYPT_ERROR|HANDSHAKE_FAILURE|PROTOCOL_VERSION)"
+)
+#: Its reasons for a response in clear text.
+_NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 
 class NotConnected(Exception):
     """No request was sent."""
 
 
-class BadCertificate(NotConnected):
-    """The server's certificate failed verification."""
+class Rejected(NotConnected):
+    """One side has rejected the TLS handshake."""
 
 
 class Broken(Exception):
@@ -63,13 +70,28 @@ async def connect(address: Address, ips: list[str], tls: ssl.SSLContext | None, 
             return await attempt(ip, (give_up - _clock.now()) / (len(ips) - tried))
         except Interrupted:
             failures.append(NotConnected(f"no connection within {timeout:.1f} s"))
-        except ssl.SSLCertVerificationError as error:
-            problem = str(getattr(error, "verify_message", error)).rstrip(".")
-            advice = "check the CA (`ca` or TENURE_CACERT) and the names in the certificate"
-            failures.append(BadCertificate(f"cannot verify the TLS certificate: {problem}; {advice}"))
         except OSError as error:
-            failures.append(NotConnected(error.strerror or repr(error)))
-    raise next((failure for failure in failures if isinstance(failure, BadCertificate)), failures[-1])
+            failures.append(_handshake_failure(error))
+    raise next((failure for failure in failures if isinstance(failure, Rejected)), failures[-1])
+
+
+def _handshake_failure(error: OSError) -> NotConnected:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        problem = str(getattr(error, "verify_message", error)).rstrip(".")
+        advice = "check the CA (`ca` or TENURE_CACERT) and the names in the certificate"
+        return Rejected(f"cannot verify the TLS certificate: {problem}; {advice}")
+    if getattr(error, "reason", None) in _NOT_TLS:
+        return Rejected("the server does not use TLS on this port; check the endpoint and the TLS settings")
+    return _rejection(error) or NotConnected(error.strerror or repr(error))
+
+
+def _rejection(error: Exception | None) -> Rejected | None:
+    """Return the error for an alert with which the server has rejected the handshake, or `None`."""
+    reason = str(getattr(error, "reason", ""))
+    if not _ALERT.search(reason):
+        return None
+    advice = "check the client certificate (`cert` or TENURE_CERT)"
+    return Rejected(f"the server rejected the TLS handshake: {reason.lower().replace('_', ' ')}; {advice}")
 
 
 async def resolve(host: str) -> list[str]:
@@ -111,6 +133,7 @@ class Connection(asyncio.Protocol):
         self._woken = asyncio.Event()
         self._is_paused = False
         self._failure = ""
+        self._rejection: Rejected | None = None
         #: Bytes left of the body or of its current chunk; infinite if it ends with the connection.
         self._left: float = 0
         self._is_chunked = False
@@ -138,6 +161,9 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
+        # With TLS 1.3, the server checks a client certificate after the client has finished its handshake.
+        if not self.headers and not self._received:
+            self._rejection = _rejection(error)
         self.close(f"the connection failed: {error}" if error else "the peer closed the connection")
 
     def data_received(self, data: bytes) -> None:
@@ -160,7 +186,7 @@ class Connection(asyncio.Protocol):
     async def send(self, request: bytes) -> int:
         """Send a request, and return the status of the response."""
         if self._transport is None or self._transport.is_closing():
-            raise NotConnected(self._failure or "the peer closed the connection")
+            raise self._rejection or NotConnected(self._failure or "the peer closed the connection")
         self._keeps_alive = False
         self._transport.write(request)
 
@@ -255,7 +281,7 @@ class Connection(asyncio.Protocol):
     async def _receive(self) -> None:
         """Wait for more bytes or for the end of the connection."""
         if self._transport is None:
-            raise Broken(self._failure)
+            raise self._rejection or Broken(self._failure)
 
         before = len(self._received)
         self._woken.clear()

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Coroutine
 from typing import Any, Callable
 
+from . import _clock
 from ._callbacks import log, on_loop
 from ._cluster import Cluster
 from ._holder import CLOSE_GRACE, HolderSession
@@ -92,12 +94,12 @@ class Scope:
         self._check(*stops)
         return opening.result()
 
-    async def settle(self) -> None:
+    async def settle(self, give_up: float = math.inf) -> None:
         """Wait until this loop's watches of the cluster have started, so that they see the next call."""
         options = self.cluster.options
         for started, cluster in starting.copy().items():
             if cluster.loop is self.cluster.loop and cluster.options.addresses == options.addresses:
-                await wait_any(started, self.closed, timeout=options.timeout)
+                await wait_any(started, self.closed, timeout=min(options.timeout, give_up - _clock.now()))
                 self._check()
 
     def close(self, caller: object = None, *, hurry: bool = False) -> Awaitable[None]:

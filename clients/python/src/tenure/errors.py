@@ -19,7 +19,7 @@ class Unavailable(Error):
 
 
 class Untrusted(Unavailable):
-    """No endpoint has a TLS certificate that the client accepts. The text gives the reason."""
+    """The TLS handshake with every endpoint was rejected, by either side. The text gives the reason."""
 
 
 class OutcomeUnknown(Error):
