@@ -14,6 +14,8 @@ if [ ! -x "$tools/bin/pytest" ]; then
 fi
 .ci/fetch/postgres.sh
 .ci/fetch/install.sh nginx haproxy
+oldest_python="$(.ci/fetch/python.sh 3.9 pytest==8.4.2)"
+newest_python="$(.ci/fetch/python.sh 3.15 pytest==9.2.0)"
 
 (
   cd clients/python
@@ -21,7 +23,22 @@ fi
   "$tools/bin/ruff" check . ../conformance
   "$tools/bin/mypy" --strict src examples ../conformance
   export PYTHONPATH="$PWD/src"
-  pg_virtualenv -t ../conformance/cluster.py run "$server" "$tools/bin/pytest" --quiet tests
+
+  # The tests mostly wait, so three runs share the time. Those that need other packages use the
+  # system's Python, and all others both the oldest and the newest supported version.
+  integrations="eventlet or gevent or uvloop or postgres or tooz"
+  pytest=(-m pytest --quiet -p no:cacheprovider tests -k)
+  runs=()
+  for python in "$oldest_python" "$newest_python"; do
+    (../conformance/cluster.py run "$server" "$python" "${pytest[@]}" "not ($integrations)" 2>&1 |
+      sed "s/^/$("$python" --version): /") &
+    runs+=($!)
+  done
+  status=0
+  pg_virtualenv -t ../conformance/cluster.py run "$server" "$tools/bin/python" "${pytest[@]}" "$integrations" || status=$?
+  for run in "${runs[@]}"; do wait "$run" || status=$?; done
+  test "$status" = 0
+
   for example in examples/*.py; do ../conformance/cluster.py run "$server" python3 "$example"; done
 )
 if [ -n "${TENURE_LONG:-}" ]; then
