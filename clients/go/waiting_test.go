@@ -74,8 +74,9 @@ func TestHoldersAndWaitersWithALimitOutlastAFullQuota(t *testing.T) {
 	held := acquire(t, db.Lock("held"))
 	queued := background(func() error { return db.Lock("held").Do(ctx, nothing) })
 	awaitWaiters(t, db.Lock("held"), 1)
+	// The alarm would clear itself after a refused value of more than a tenth of the quota.
 	eventually(t, "the quota is full", func() bool {
-		_, err := db.KV().Put(ctx, "ballast", strings.Repeat("x", 50000))
+		_, err := db.KV().Put(ctx, "ballast", strings.Repeat("x", 10000))
 		return err != nil
 	})
 

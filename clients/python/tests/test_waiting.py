@@ -61,9 +61,10 @@ def test_holders_and_waiters_with_a_limit_outlast_a_full_quota(
         with db.lock("held"):
             queued = background(db.lock("held").acquire)
             eventually(lambda: db.lock("held").inspect().waiters)
+            # The alarm would clear itself after a refused value of more than a tenth of the quota.
             with pytest.raises(Refused, match="space exceeded"):
-                for _ in range(10):
-                    revision = db.kv.put("ballast", "x" * 50000)
+                for _ in range(30):
+                    revision = db.kv.put("ballast", "x" * 10000)
         queued.result(PATIENCE).check()
 
         for lock in (db.lock("job"), late.lock("job"), db.lock("job", wait=0.1)):
