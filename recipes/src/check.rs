@@ -36,6 +36,11 @@ pub fn note(note: &str) -> Result<(), Refusal> {
     check_length(Reason::Invalid, "the reason", note, 0, NOTE_BYTES_MAX)
 }
 
+/// Checks the host name of a process, which may be empty.
+pub fn host(host: &str) -> Result<(), Refusal> {
+    check_length(Reason::Invalid, "the host", host, 0, LABEL_BYTES_MAX)
+}
+
 pub fn labels(labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
     if labels.len() > LABELS_MAX {
         let text = format!("at most {LABELS_MAX} labels are allowed, got {}", labels.len());

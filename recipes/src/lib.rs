@@ -13,6 +13,7 @@ pub mod check;
 pub mod election;
 pub mod etcd;
 pub mod guard;
+pub mod job;
 pub mod key;
 pub mod lock;
 pub mod outage;

@@ -45,6 +45,7 @@ pub use reconcile::{reconcile, reconcile_after};
 pub use request::LockRequest;
 pub use revoke::{BreakRequest, break_grant, revocation_wait_s};
 pub(crate) use revoke::{revoke_forfeited, revoke_killed};
+pub(crate) use token::require_exclusive;
 pub use token::{Checked, Floor, check, floor, holder, request_release};
 pub use wait::{Waited, wait, wait_unless_left};
 pub use watch_many::{LockUpdate, LocksWatch, watch};

@@ -55,6 +55,12 @@ pub enum Reason {
     Quota,
     /// The acquisition has ended and cannot be continued. Start a new one.
     AcquisitionEnded,
+    /// The key of a job holds something other than the record of a run.
+    InvalidRun,
+    /// A job's slot is too far ahead of the server's clock.
+    SlotInFuture,
+    /// A job's slot is too far behind the recorded one.
+    SlotInPast,
 }
 
 impl Reason {
@@ -77,6 +83,9 @@ impl Reason {
             Reason::QueueFull => "QUEUE_FULL",
             Reason::Quota => "QUOTA",
             Reason::AcquisitionEnded => "ACQUISITION_ENDED",
+            Reason::InvalidRun => "INVALID_RUN",
+            Reason::SlotInFuture => "SLOT_IN_FUTURE",
+            Reason::SlotInPast => "SLOT_IN_PAST",
         }
     }
 }

@@ -74,8 +74,11 @@ impl Step {
     }
 
     pub fn put(&mut self, key: Vec<u8>, value: &impl Message, lease: i64) {
-        let value = Bytes::from(value.encode_to_vec());
-        let put = PutRequest { key: key.into(), value, lease, ..PutRequest::default() };
+        self.put_bytes(key, value.encode_to_vec(), lease);
+    }
+
+    pub fn put_bytes(&mut self, key: Vec<u8>, value: Vec<u8>, lease: i64) {
+        let put = PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() };
         self.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
     }
 

@@ -27,6 +27,7 @@ use tenure_grpc::etcdserverpb::maintenance_server::MaintenanceServer;
 use tenure_grpc::etcdserverpb::watch_server::WatchServer;
 use tenure_grpc::health::health_server::HealthServer;
 use tenure_grpc::tenure_v1::elections_server::ElectionsServer;
+use tenure_grpc::tenure_v1::jobs_server::JobsServer;
 use tenure_grpc::tenure_v1::keys_server::KeysServer;
 use tenure_grpc::tenure_v1::locks_server::LocksServer;
 use tenure_grpc::tenure_v1::registry_server::RegistryServer;
@@ -51,7 +52,7 @@ use middleware::offloaded::Offloaded;
 pub use middleware::preconditions::Preconditions;
 pub use reason::{not_serving as not_serving_status, stopping as stopping_status};
 pub use reply::charged_body;
-use tenure::{elections, keys, locks, registry, revisions, sessions};
+use tenure::{elections, jobs, keys, locks, registry, revisions, sessions};
 
 /// Allowance on top of `--max-request-bytes` before a message is refused unread; etcd's value.
 const MESSAGE_OVERHEAD: usize = 512 << 10;
@@ -145,6 +146,7 @@ pub fn services(
         entry!(SessionsServer, sessions, Offloaded),
         entry!(ElectionsServer, elections, Offloaded),
         entry!(RegistryServer, registry, Offloaded),
+        entry!(JobsServer, jobs::JobsService::new(headers.clone(), node.local_store()), Offloaded),
         entry!(LockServer, v3lock, Offloaded),
         entry!(ElectionServer, v3election, Offloaded),
         entry!(ClusterServer, cluster),

@@ -28,6 +28,7 @@ mod flags;
 mod foreign;
 mod go_syntax;
 mod http;
+mod jobs;
 mod normalize;
 mod report;
 mod sources;
@@ -46,6 +47,7 @@ use tenure_state::raise::Skip;
 pub use checks::CheckNetworks;
 pub use dns::{Dns, Names};
 pub use http::{Console, Hosts, Http, Origins};
+pub use jobs::JobMetrics;
 pub use report::Report;
 pub use tls::{Identity, KeyPair, Protocol, Tls, Trust};
 pub use urls::{ListenAddress, ListenUrl};
@@ -183,6 +185,7 @@ pub struct Config {
     pub warning_apply_duration: Duration,
     /// Time above which serving a request is logged as a warning.
     pub warning_unary_request_duration: Duration,
+    pub job_metrics: JobMetrics,
     /// Size of the cache for the newest values of keys; 0 disables it.
     pub value_cache_bytes: u64,
     /// Keep all memory from being swapped out.

@@ -10,12 +10,15 @@
 //! | `network`  | traffic with other members and clients                            |
 //! | `certificates` | expiry of the certificates in use                             |
 //! | `recipes`  | sessions, locks, elections and instances, counted by their keys   |
+//! | `jobs`     | scheduled jobs, from their records                                |
 
 mod certificates;
 mod disks;
+mod jobs;
 mod member;
 mod network;
 mod recipes;
+mod scan;
 mod store;
 
 use std::sync::Arc;
@@ -30,6 +33,7 @@ use crate::runtime::simulation;
 use crate::transport::traffic::Traffic;
 pub use certificates::CertificateMetrics;
 use disks::DiskMetrics;
+use jobs::JobMetrics;
 use member::MemberMetrics;
 use network::NetworkMetrics;
 use recipes::RecipeMetrics;
@@ -48,6 +52,7 @@ struct Collectors {
     disks: DiskMetrics,
     network: NetworkMetrics,
     recipes: RecipeMetrics,
+    jobs: JobMetrics,
     certificates: CertificateMetrics,
     process: Process,
 }
@@ -69,6 +74,7 @@ impl Scrape {
             disks: DiskMetrics::new(config, registry.clone()),
             network: NetworkMetrics::new(node, member, registry.clone(), clients),
             recipes: RecipeMetrics::new(node, &registry),
+            jobs: JobMetrics::new(node, config),
             certificates,
             process: Process::new(&registry, started_unix_ms),
         };
@@ -102,7 +108,7 @@ impl Scrape {
             collectors.recipes.update();
             collectors.certificates.update();
             collectors.process.update();
-            registry.render()
+            registry.render() + &collectors.jobs.render()
         };
         simulation::blocking(collect).await.ok()
     }

@@ -109,7 +109,7 @@ pub use recipes::election::{Candidate, Election, Term};
 pub use recipes::lock::{Lock, Locked};
 pub use recipes::observer::Observer;
 pub use recipes::once::{
-    INVALID_RUN, Once, OnceOutcome, Run, RunState, SLOT_IN_FUTURE, Start, Started, slot_at,
+    INVALID_RUN, Once, OnceOutcome, Run, RunState, SLOT_IN_FUTURE, SLOT_IN_PAST, Start, Started, slot_at,
 };
 pub use recipes::registry::{ALREADY_REGISTERED, Instance, Registered, Registry};
 pub use recipes::resolver::Resolver;

@@ -3,8 +3,8 @@
 
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use tenure_proto::tenure::v1::LockHolding;
 use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
+use tenure_proto::tenure::v1::{LockHolding, LockMode};
 
 use super::keys::{Keys, ORIGINAL, Owner, UPGRADED};
 use super::leave::{find, find_by_token};
@@ -13,7 +13,7 @@ use super::{ATTEMPTS_MAX, contention_error};
 use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::{Freshness, Reads, decode};
-use crate::refusal::Error;
+use crate::refusal::{Error, Reason, Refusal};
 use crate::step::{Step, TxnOutcome};
 use crate::tracking;
 
@@ -64,6 +64,26 @@ pub async fn holder<P: Primitives>(
     crate::check::name("lock", name)?;
     let found = find_by_token(primitives, root, name, token, None, Freshness::Linearizable).await?;
     Ok(found.map(|held| held.owner))
+}
+
+/// Returns a transaction that succeeds only while the grant with this token lasts. Fails unless
+/// that grant is current and exclusive.
+pub(crate) async fn require_exclusive<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    token: i64,
+) -> Result<Step, Error> {
+    let found = find_by_token(primitives, root, name, token, None, Freshness::Linearizable).await?;
+    let held = found.ok_or_else(|| Refusal::stale_token(name, token))?;
+    if held.holding.mode() != LockMode::Exclusive {
+        let text = format!("token {token} of {name:?} is not exclusive; acquire the lock exclusively");
+        return Err(Refusal::new(Reason::WrongMode, text).into());
+    }
+
+    let mut step = Step::default();
+    step.require_created(Keys::new(root, name).holder(&held.owner, held.upgraded), token);
+    Ok(step)
 }
 
 /// Follows the smallest valid token of a lock. The watch starts with the first [`Floor::next`].

@@ -5,7 +5,7 @@ mod acquiring;
 mod costs;
 mod exhaustive;
 mod failures;
-mod fixture;
+pub mod fixture;
 mod inspection;
 mod late;
 mod model;

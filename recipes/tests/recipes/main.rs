@@ -5,6 +5,7 @@
 mod election;
 mod etcd;
 mod harness;
+mod job;
 mod lock;
 mod registry;
 mod session;

@@ -73,6 +73,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
         corrupt_check_time: history.corrupt_check_time,
         warning_apply_duration: observability.warning_apply_duration,
         warning_unary_request_duration: observability.warning_unary_request_duration,
+        job_metrics: observability.job_metrics,
         log,
         value_cache_bytes: member.value_cache_bytes,
         memory_locked: member.memory_mlock,

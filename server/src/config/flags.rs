@@ -419,6 +419,8 @@ pub(super) struct ObservabilityFlags {
     /// Additional URLs that serve only the metrics and health endpoints.
     #[arg(long, value_name = "URLS", value_parser = parse_listen_client_urls)]
     pub listen_metrics_urls: Option<UrlList<ListenUrl>>,
+    #[command(flatten)]
+    pub job_metrics: super::JobMetrics,
     /// Log level: debug, info, warn or error. panic and fatal are treated as error.
     #[arg(long, default_value = "info", value_name = "LEVEL", value_parser = parse_string)]
     pub log_level: String,

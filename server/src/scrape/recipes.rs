@@ -1,34 +1,19 @@
-//! Counts sessions, locks, elections and instances by reading their keys. The lock on the state is
-//! released every few hundred keys. A new count starts only after a multiple of the time that the
-//! last one took, so counting uses a small share of one core whatever the number of keys.
+//! Counts sessions, locks, elections and instances by reading their keys.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use prost::Message;
-use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::Root;
 use tenure_recipes::census::{Census, CensusBuilder, State};
-use tenure_state::{Interval, Key, RecordId, Records};
+use tenure_state::Interval;
 
-use crate::metrics::{Gauge, Registry, Stopwatch};
+use super::scan::{self, Pace};
+use crate::metrics::{Gauge, Registry};
 use crate::node::{Node, View};
-
-/// Number of keys to read while holding the lock.
-const KEYS_PER_STEP: usize = 512;
-/// A count stays valid for this multiple of the time it took.
-const CACHE_FACTOR: u32 = 30;
 
 pub struct RecipeMetrics {
     view: Arc<View>,
-    last: Option<LastCount>,
+    pace: Pace,
     gauges: Gauges,
-}
-
-#[derive(Clone, Copy)]
-struct LastCount {
-    age: Stopwatch,
-    duration: std::time::Duration,
 }
 
 struct Gauges {
@@ -49,23 +34,14 @@ struct Gauges {
 
 impl RecipeMetrics {
     pub fn new(node: &Node, registry: &Registry) -> RecipeMetrics {
-        RecipeMetrics { view: node.view.clone(), last: None, gauges: Gauges::new(registry) }
+        RecipeMetrics { view: node.view.clone(), pace: Pace::default(), gauges: Gauges::new(registry) }
     }
 
-    /// Counts the keys again, unless the last count is still valid (see [`CACHE_FACTOR`]).
+    /// Counts the keys again, unless the last count is still valid.
     pub fn update(&mut self) {
-        if self.last.is_some_and(|last| last.age.elapsed() < last.duration * CACHE_FACTOR) {
-            return;
-        }
-
-        let stopwatch = Stopwatch::start();
-        self.gauges.set(&count_keys(&self.view));
-        self.last = Some(LastCount { age: stopwatch, duration: stopwatch.elapsed() });
+        self.pace.run(|| self.gauges.set(&count_keys(&self.view)));
     }
 }
-
-/// A key, the id of its record, and the record itself if it is cached.
-type KeyRecord = (Key, RecordId, Option<Bytes>);
 
 /// Counts sessions, locks, elections and service instances by scanning their keys in batches.
 fn count_keys(view: &View) -> Census {
@@ -74,44 +50,10 @@ fn count_keys(view: &View) -> Census {
     let interval = Interval::new(&start, &end);
 
     let mut builder = CensusBuilder::new(root);
-    let mut after: Option<Key> = None;
-    loop {
-        let (records, last) = read_batch(view, &interval, after.as_ref());
-        for (key, record_id, record) in records {
-            builder.add_key(&key, || {
-                // The record may have been compacted since the batch was read.
-                let record = record.or_else(|| view.store().record(record_id).ok().flatten())?;
-                Some(KeyValue::decode(record).ok()?.value)
-            });
-        }
-
-        match last {
-            Some(last) => after = Some(last),
-            None => return builder.finish(),
-        }
+    for entry in scan::keys(view, interval) {
+        builder.add_key(&entry.key, || Some(entry.load(view)?.value));
     }
-}
-
-/// Scans up to [`KEYS_PER_STEP`] keys after `after`. Returns the live keys, and the key to resume
-/// after if the scan may be incomplete.
-fn read_batch(view: &View, interval: &Interval, after: Option<&Key>) -> (Vec<KeyRecord>, Option<Key>) {
-    let machine = view.machine();
-    let mut records = Vec::new();
-    let mut last = None;
-    let mut scanned = 0;
-
-    for (key, history) in machine.index().range_after(interval, after).take(KEYS_PER_STEP) {
-        scanned += 1;
-        last = Some(key);
-        let Some(record_id) = history.at(machine.revision()) else { continue };
-        // Only the newest record is cached, and it may belong to a partly applied entry.
-        let newest = Some(history.newest()).filter(|newest| newest.record_id() == record_id);
-        records.push((key.clone(), record_id, newest.and_then(|newest| newest.record.get().cloned())));
-    }
-
-    let may_have_more = scanned == KEYS_PER_STEP;
-    let resume_after = if may_have_more { last.cloned() } else { None };
-    (records, resume_after)
+    builder.finish()
 }
 
 impl Gauges {

@@ -13,6 +13,7 @@ mod extremes;
 mod health_checks;
 mod internal_history;
 mod introspection;
+mod jobs;
 mod limits;
 mod locks;
 mod metrics;

@@ -11,10 +11,12 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
 use futures::FutureExt;
+use tenure_proto::tenure::v1::JobTrigger;
+pub use tenure_recipes::job::RunState;
+use tenure_recipes::job::{Record, Slot};
 
-pub use self::record::{INVALID_RUN, Run, RunState};
-use self::slot::Slot;
-pub use self::slot::{SLOT_IN_FUTURE, slot_at};
+pub use self::record::{INVALID_RUN, Run};
+pub use self::slot::{SLOT_IN_FUTURE, SLOT_IN_PAST, slot_at};
 pub use self::started::Started;
 use super::lock::Lock;
 use crate::connection::backoff::Backoff;
@@ -48,8 +50,9 @@ const WAIT_MIN: Duration = Duration::from_secs(3);
 pub struct Once {
     lock: Lock,
     period: Option<Duration>,
-    slot: Option<i64>,
-    retry: bool,
+    triggered_unix_ms: Option<i64>,
+    /// All settings but the two above.
+    trigger: JobTrigger,
     wait: Option<Duration>,
 }
 
@@ -78,20 +81,21 @@ pub enum Start {
 
 impl Lock {
     /// Prepares a job that starts at most once per `period`, a whole number of seconds. Each call of
-    /// [`Once::run`] takes its slot from the wall clock; see [`slot_at`]. The lock must be exclusive.
+    /// [`Once::run`] takes its slot from the wall clock; see [`Once::triggered_at`]. The lock must be
+    /// exclusive.
     pub fn once_per(self, period: Duration) -> Once {
-        Once { lock: self, period: Some(period), slot: None, retry: false, wait: None }
+        Once::new(self, Some(period))
     }
 
     /// Prepares a job that starts at most once for `slot`, its scheduled time in Unix seconds. Use it
     /// for schedules without a fixed period, such as monthly ones.
     pub fn once_for(self, slot: i64) -> Once {
-        Once { lock: self, period: None, slot: Some(slot), retry: false, wait: None }
+        Once::new(self, None).slot(slot)
     }
 
     /// Returns the latest run of the job under this lock, or `None` if it has never run.
     pub async fn last_run(&self) -> Result<Option<Run>, Error> {
-        Ok(record::read(self.client(), self.name()).await?.run)
+        Ok(record::read(self.client(), self.name()).await?.run.map(Run::from))
     }
 
     /// Returns whether `run` lost the lock without recording a result. Its result is then unknown.
@@ -106,16 +110,40 @@ impl Lock {
 }
 
 impl Once {
+    fn new(lock: Lock, period: Option<Duration>) -> Once {
+        Once { lock, period, triggered_unix_ms: None, trigger: JobTrigger::default(), wait: None }
+    }
+
+    /// Takes the slot from this time instead of the current one. The slot is the start of the period
+    /// that contains the time, or of the next if that is only a moment away (at most 2.5 s).
+    pub fn triggered_at(mut self, unix_ms: i64) -> Once {
+        self.triggered_unix_ms = Some(unix_ms);
+        self
+    }
+
+    /// Aligns periods to the clock of an IANA time zone, such as `Europe/London`, instead of UTC.
+    pub fn time_zone(mut self, name: impl Into<String>) -> Once {
+        self.trigger.time_zone = name.into();
+        self
+    }
+
+    /// Sets the time after a start from which the job is reported as overdue, for a schedule with
+    /// gaps. Zero means never. By default, a whole period must pass without a run.
+    pub fn overdue_after(mut self, after: Duration) -> Once {
+        self.trigger.overdue_after_s = Some(whole_seconds(after));
+        self
+    }
+
     /// Uses this slot, in Unix seconds, instead of the current one. It is not rounded.
     pub fn slot(mut self, slot: i64) -> Once {
-        self.slot = Some(slot);
+        self.trigger.slot = Some(slot);
         self
     }
 
     /// Starts a slot again unless it has succeeded. Each call makes at most one attempt, and waits
     /// for an attempt that is still running. The job must tolerate repetition.
     pub fn retry(mut self) -> Once {
-        self.retry = true;
+        self.trigger.retry = true;
         self
     }
 
@@ -167,28 +195,28 @@ impl Once {
     /// another reason.
     pub async fn start(&self) -> Result<Start, Error> {
         let slot = self.current_slot()?;
-        match self.lock.last_run().await {
-            Ok(Some(run)) if slot.is_done_by(&run) => return Ok(Start::Skipped(run)),
+        match self.last_record().await {
+            Ok(Some(run)) if slot.is_done_by(&run) => return skip(self.lock.name(), &slot, run),
             Err(error) if !error.is_transient() => return Err(error),
             // Waiting for the lock may outlast an outage, and the key is read again then.
             Ok(_) | Err(_) => {}
         }
 
-        let wait = self.wait.or_else(|| slot.remaining()).map(|wait| wait.max(WAIT_MIN));
+        let wait = self.wait.or_else(|| slot::remaining(&slot)).map(|wait| wait.max(WAIT_MIN));
         let locked = tokio::select! {
             biased;
             locked = self.lock.acquire_with_timeout(wait) => locked?,
-            run = self.wait_until_done(slot) => return Ok(Start::Skipped(run)),
+            run = self.wait_until_done(slot) => return skip(self.lock.name(), &slot, run),
         };
         if let Some(locked) = locked {
             return Started::begin(locked, slot).await;
         }
 
         // The slot is not due while another caller runs it, even if this one would retry it.
-        match self.lock.last_run().await? {
-            Some(run) if slot.is_done_by(&run) => Ok(Start::Skipped(run)),
-            Some(run) if run.slot == slot.start && self.lock.check_token(run.token).await? => {
-                Ok(Start::Skipped(run))
+        match self.last_record().await? {
+            Some(run) if slot.is_done_by(&run) => skip(self.lock.name(), &slot, run),
+            Some(run) if slot.is_attempted_by(&run) && self.lock.check_token(run.token).await? => {
+                skip(self.lock.name(), &slot, run)
             }
             _ => Ok(Start::Busy),
         }
@@ -208,23 +236,37 @@ impl Once {
             return Err(Error::Setup(text));
         }
 
-        let period = self.period.unwrap_or_default();
-        let start = self.slot.unwrap_or_else(|| slot_at(unix_ms() / 1_000, period));
-        record::check_slot(start).map_err(Error::Setup)?;
-        Ok(Slot { start, period_s: whole_seconds(period), retry: self.retry })
+        let trigger = JobTrigger {
+            unix_ms: self.triggered_unix_ms.unwrap_or_else(unix_ms),
+            period_s: self.period.map_or(0, whole_seconds),
+            ..self.trigger.clone()
+        };
+        Slot::of(&trigger).map_err(|refusal| Error::Setup(refusal.text))
+    }
+
+    async fn last_record(&self) -> Result<Option<Record>, Error> {
+        Ok(record::read(self.lock.client(), self.lock.name()).await?.run)
     }
 
     /// Polls the record until another run rules out `slot`, so that this caller need not wait for the
     /// end of that run. Errors are left to the read under the lock.
-    async fn wait_until_done(&self, slot: Slot) -> Run {
+    async fn wait_until_done(&self, slot: Slot) -> Record {
         let mut backoff = Backoff::default();
         loop {
             tokio::time::sleep(backoff.next_delay()).await;
-            if let Ok(Some(run)) = self.lock.last_run().await
+            if let Ok(Some(run)) = self.last_record().await
                 && slot.is_done_by(&run)
             {
                 return run;
             }
         }
     }
+}
+
+/// Skips `slot` because of `run`, unless that would hide a mistake.
+fn skip(name: &str, slot: &Slot, run: Record) -> Result<Start, Error> {
+    if let Some(warning) = slot.check_skip(name, &run).map_err(record::refused)? {
+        tracing::warn!("{warning}");
+    }
+    Ok(Start::Skipped(run.into()))
 }

@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tenure_client::{
-    Client, Error, INVALID_RUN, Once, OnceOutcome, Options, Run, RunState, SLOT_IN_FUTURE, Start, Started,
-    slot_at,
+    Client, Error, INVALID_RUN, Once, OnceOutcome, Options, Run, RunState, SLOT_IN_FUTURE, SLOT_IN_PAST,
+    Start, Started, slot_at,
 };
 
 use crate::fixture::proxy::{Mode, Proxy};
@@ -271,6 +271,25 @@ async fn slot_far_in_the_future_is_refused_and_does_not_block_later_runs() {
 }
 
 #[tokio::test]
+async fn early_trigger_runs_the_coming_local_day_and_keeps_the_last_success() {
+    // 2024-03-31 has 23 hours in London.
+    const MIDNIGHT: i64 = 1_711_843_200;
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let daily = client.lock("job").ttl(TIMEOUT).once_per(24 * HOUR).time_zone("Europe/London").wait(TIMEOUT);
+    let before_hour = |hour: i64| daily.clone().triggered_at((MIDNIGHT + hour * 3_600) * 1_000 - 300);
+
+    assert_eq!(run(before_hour(0)).await, Ok(OnceOutcome::Ran(Ok(1))));
+    let first = last_run(&client, "job").await;
+    assert_eq!(run(before_hour(22)).await, Ok(OnceOutcome::Skipped(first.clone())));
+    assert_eq!(run(before_hour(-100)).await.unwrap_err().reason(), SLOT_IN_PAST);
+
+    start(before_hour(23)).await.record_exit_code(1).await.unwrap();
+    let second = last_run(&client, "job").await;
+    assert_eq!((second.slot, second.last_success_unix_ms), (MIDNIGHT + 23 * 3_600, first.finished_unix_ms));
+}
+
+#[tokio::test]
 async fn record_has_the_documented_format_and_deleting_it_resets_the_job() {
     let cluster = Cluster::single();
     let client = cluster.client();
@@ -295,6 +314,7 @@ async fn record_has_the_documented_format_and_deleting_it_resets_the_job() {
         "slot": SLOT, "period_s": 3_600, "host": value["host"].as_str().unwrap(), "pid": std::process::id(),
         "token": started.token(), "attempt": 1, "started_unix_ms": started.record().started_unix_ms,
         "state": "failed", "finished_unix_ms": value["finished_unix_ms"].as_i64().unwrap(), "exit_code": 3,
+        "trigger_unix_ms": value["trigger_unix_ms"].as_i64().unwrap(),
     });
     assert_eq!((value, found.first().unwrap().lease), (expected, 0));
 
@@ -312,6 +332,7 @@ async fn invalid_options_are_refused_before_any_request() {
         client.lock("job").shared().once_per(HOUR),
         client.lock("job").permits(1, 2).once_for(SLOT),
         client.lock("job").once_for(-1),
+        client.lock("job").once_per(HOUR).time_zone("London"),
         client.lock("job").once_for(i64::MAX),
         client.lock("job").once_per(Duration::ZERO),
         client.lock("job").once_per(Duration::from_millis(1_500)),

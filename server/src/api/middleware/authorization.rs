@@ -63,6 +63,7 @@ const WITH_PERMISSION: &[&str] = &[
 /// Services of which every method checks permissions itself.
 const SERVICES_WITH_PERMISSION: &[&str] = &[
     "/tenure.v1.Elections/",
+    "/tenure.v1.Jobs/",
     "/tenure.v1.Keys/",
     "/tenure.v1.Locks/",
     "/tenure.v1.Registry/",

@@ -13,8 +13,9 @@ use super::wire::Member;
 
 const PASSWORD: &str = "secret";
 /// The limited user may read and write these prefixes. All names start with `x`.
-const PREFIXES: [&str; 6] = [
+const PREFIXES: [&str; 7] = [
     "x",
+    "once/x",
     "/_tenure/lock/x",
     "/_tenure/election/x",
     "/_tenure/elections/x",
@@ -22,7 +23,7 @@ const PREFIXES: [&str; 6] = [
     "/_tenure/services/x",
 ];
 /// Methods that leave their fixture as it was, or at least as useful.
-const HARMLESS: &str = "Beat CheckToken DeleteRange Follow Get HashKV Heartbeat History Inspect KeepAlive Leader \
+const HARMLESS: &str = "Beat Check CheckToken DeleteRange Follow Get HashKV Heartbeat History Inspect KeepAlive Leader \
     LeaseGrant LeaseKeepAlive List Lookup Observe Open Proclaim Put Range RangeStream Run Txn Watch";
 
 /// The tokens of the users.
@@ -205,6 +206,10 @@ impl Fixture {
             let acquired = self.call(leader, "/v1/locks/acquire", "tenure.v1.AcquireLockRequest", token);
             self.set(&["token"], &acquired["grants"][0]["guard"]["token"]);
         }
+
+        if self.method.name() == "Finish" {
+            self.call(leader, "/v1/jobs/start", "tenure.v1.StartJobRequest", token);
+        }
     }
 }
 
@@ -216,13 +221,13 @@ fn defaults(name: &str) -> HashMap<&'static str, Value> {
             "name names key service ids id role user owner_id candidate_id to_candidate_id transfer_id reason host",
         ),
         (json!(PASSWORD), "password"),
-        (json!(3_600), "TTL ttl Registration.ttl_s"),
+        (json!(3_600), "TTL ttl Registration.ttl_s JobTrigger.period_s JobTrigger.unix_ms"),
         (json!(1), "incarnation seq acquisition_ids Endpoint.port MultiplexedRequest.id"),
         (json!(true), "isLearner SetInstanceRequest.maintenance"),
         (json!("LOCK_MODE_SHARED"), "ConvertLockRequest.mode"),
         (
             json!({}),
-            "locks registration endpoints heartbeats services policy leader perm create_request request_put",
+            "locks registration endpoints heartbeats services policy leader perm create_request request_put trigger",
         ),
         (Value::Null, "LeaseGrantRequest.ID HealthCheckRequest.service Registration.session"),
     ];

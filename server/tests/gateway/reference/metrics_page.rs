@@ -3,8 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
+use std::time::Duration;
 
-use tenure_harness::{CertificateAuthority, Cluster, Launch, Server, free_port, get};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+use tenure_harness::{CertificateAuthority, Cluster, Launch, Server, eventually, free_port, get, post};
 
 use super::sources::{code, literals, rust_files};
 
@@ -38,6 +42,7 @@ pub fn page() -> String {
     let sections = [
         ("Every member", scrape(Server::start().launch.client_port)),
         ("With other members", scrape_cluster()),
+        ("For each [scheduled job](monitoring.md#scheduled-jobs)", scrape_with_job()),
         ("With TLS", scrape_with_tls()),
         ("With `--listen-dns`", scrape_with(|launch| launch.extra_flags.push(dns_flag))),
     ];
@@ -79,6 +84,18 @@ fn names_in_source() -> BTreeSet<String> {
 fn scrape_cluster() -> Families {
     let cluster = Cluster::start(2);
     scrape(cluster.members[0].launch.client_port)
+}
+
+fn scrape_with_job() -> Families {
+    let server = Server::start();
+    let port = server.launch.client_port;
+    let record = r#"{"slot":60,"state":"succeeded","finished_unix_ms":1}"#;
+    let put = json!({"key": STANDARD.encode("once/job"), "value": STANDARD.encode(record)});
+    post(port, "/v3/kv/put", &put.to_string());
+
+    eventually("the job has metrics", Duration::from_secs(30), || {
+        Some(scrape(port)).filter(|families| families.contains_key("tenure_job_failed"))
+    })
 }
 
 fn scrape_with_tls() -> Families {

@@ -1,7 +1,8 @@
-//! The record of a job's latest run: its key, its JSON format, and its reads and writes. The Go and
-//! Python libraries and the web console use the same format; see docs/scheduled-jobs.md.
+//! The record of a job's latest run as applications see it, and its reads and writes.
 
 use serde::{Deserialize, Serialize};
+use tenure_recipes::Refusal;
+use tenure_recipes::job::{Record, RunState};
 use tonic::Code;
 
 use crate::api::txn::when;
@@ -14,84 +15,84 @@ pub const INVALID_RUN: &str = "INVALID_RUN";
 
 /// The latest run of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Record", into = "Record")]
 #[non_exhaustive]
 pub struct Run {
     /// Start of the slot, in Unix seconds.
     pub slot: i64,
     /// 0 if the run had an explicit slot and no period.
-    #[serde(default)]
     pub period_s: i64,
-    #[serde(default)]
     pub host: String,
-    #[serde(default)]
     pub pid: i64,
     /// The fencing token under which the job ran.
-    #[serde(default)]
     pub token: i64,
     /// Number of starts in this slot. Only retries raise it above 1.
-    #[serde(default = "first_attempt")]
     pub attempt: i64,
     /// By the wall clock of `host`, like `finished_unix_ms`.
-    #[serde(default)]
     pub started_unix_ms: i64,
     pub state: RunState,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub finished_unix_ms: Option<i64>,
     /// Set if the job was a command.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// When the scheduler fired. Version 0.2.0 does not record it.
+    pub trigger_unix_ms: Option<i64>,
+    /// `None` for UTC.
+    pub time_zone: Option<String>,
+    /// See [`Once::overdue_after`](crate::Once::overdue_after).
+    pub overdue_after_s: Option<i64>,
+    /// The end of the job's latest successful run, if one is known.
+    pub last_success_unix_ms: Option<i64>,
+    /// The previous run failed or was interrupted.
+    pub follows_failure: bool,
 }
 
-fn first_attempt() -> i64 {
-    1
-}
+/// Converts in both directions. `Run` is a type of its own because it has this crate's errors.
+macro_rules! convert_fields {
+    ($($field:ident)*) => {
+        impl From<Record> for Run {
+            fn from(record: Record) -> Run {
+                Run { $($field: record.$field),* }
+            }
+        }
 
-/// The recorded state of a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum RunState {
-    /// The job is running or was interrupted; see [`Lock::is_interrupted`](crate::Lock::is_interrupted).
-    Started,
-    Succeeded,
-    Failed,
+        impl From<Run> for Record {
+            fn from(run: Run) -> Record {
+                Record { $($field: run.$field),* }
+            }
+        }
+    };
 }
+convert_fields!(
+    slot period_s host pid token attempt started_unix_ms state finished_unix_ms exit_code error
+    trigger_unix_ms time_zone overdue_after_s last_success_unix_ms follows_failure
+);
 
 impl Run {
     /// Returns the key that records the latest run under the lock `name`.
     pub fn key(name: &str) -> String {
-        format!("once/{name}")
+        Record::key(name)
     }
 
     /// Decodes the value of the key of the lock `name`. Unknown fields are ignored.
     pub fn decode(name: &str, value: &[u8]) -> Result<Run, Error> {
-        let invalid = |cause: String| {
-            let key = Run::key(name);
-            let text = format!("cannot decode the value of {key}: {cause}; deleting the key resets the job");
-            Error::Refused { code: Code::FailedPrecondition, reason: INVALID_RUN.into(), text }
-        };
-
-        let run: Run = serde_json::from_slice(value).map_err(|error| invalid(error.to_string()))?;
-        check_slot(run.slot).map_err(invalid)?;
-        Ok(run)
+        Record::decode(name, value).map(Run::from).map_err(refused)
     }
 }
 
-/// Checks that a slot is one that the libraries of all languages can represent.
-pub(super) fn check_slot(slot: i64) -> Result<(), String> {
-    const END_OF_YEAR_9999: i64 = 253_402_300_799;
-
-    if (0..=END_OF_YEAR_9999).contains(&slot) {
-        return Ok(());
+/// Returns the error with which the server's Jobs service refuses a record or a slot.
+pub(super) fn refused(refusal: Refusal) -> Error {
+    Error::Refused {
+        code: Code::FailedPrecondition,
+        reason: refusal.reason.name().into(),
+        text: refusal.text,
     }
-    Err(format!("the slot must be in the years 1970 to 9999, got {slot} in Unix seconds"))
 }
 
 /// The content of a job's key.
 #[derive(Default)]
 pub(super) struct Stored {
-    pub run: Option<Run>,
+    pub run: Option<Record>,
     /// 0 if the key does not exist.
     pub mod_revision: i64,
 }
@@ -100,15 +101,16 @@ pub(super) struct Stored {
 pub(super) async fn read(client: &Client, name: &str) -> Result<Stored, Error> {
     let found = client.kv().get(Run::key(name)).await.map_err(|error| explain_denial(error, name))?;
     let Some(pair) = found.first() else { return Ok(Stored::default()) };
-    Ok(Stored { run: Some(Run::decode(name, &pair.value)?), mod_revision: pair.mod_revision })
+    let run = Record::decode(name, &pair.value).map_err(refused)?;
+    Ok(Stored { run: Some(run), mod_revision: pair.mod_revision })
 }
 
 /// Writes `run` under the guard of `held`. Returns false if the key has changed since
 /// `mod_revision`. That condition keeps a delayed copy of the request from overwriting a later
 /// record.
-pub(super) async fn write(held: &Held, run: &Run, mod_revision: i64) -> Result<bool, Error> {
+pub(super) async fn write(held: &Held, run: &Record, mod_revision: i64) -> Result<bool, Error> {
     let key = Run::key(held.name());
-    let value = serde_json::to_vec(run).expect("a run consists of numbers and strings");
+    let value = run.encode();
 
     let kv = held.kv();
     let txn = kv.txn().when(when::changed(&key, when::Is::Equal, mod_revision)).then(kv.put(&key, value));

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::time::Duration;
 
+use tenure_recipes::job::{Claim, Record, Runner, Slot};
+
 use super::Start;
-use super::record::{self, Run, RunState};
-use super::slot::Slot;
+use super::record::{self, Run};
 use crate::connection::backoff::Backoff;
 use crate::connection::clock::unix_ms;
 use crate::connection::error::Error;
@@ -14,8 +15,6 @@ use crate::holder::held::Held;
 use crate::holder::session::with_process_labels;
 use crate::recipes::lock::Locked;
 
-/// Maximum length of [`Run::error`].
-const ERROR_BYTES_MAX: usize = 256;
 /// Time for which recording a result is retried. It covers several elections of a leader.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -38,11 +37,11 @@ impl Started {
     /// Records the start of `slot`. Releases the lock instead if the slot is done or on an error.
     pub(super) async fn begin(locked: Locked, slot: Slot) -> Result<Start, Error> {
         let not_started = match retry_while_held(&locked, || claim(&locked, slot)).await {
-            Ok(Claim::Ours(run)) => match locked.check() {
-                Ok(()) => return Ok(Start::Started(Box::new(Started { locked, run }))),
+            Ok(Claim::Due(run) | Claim::Recorded(run)) => match locked.check() {
+                Ok(()) => return Ok(Start::Started(Box::new(Started { locked, run: run.into() }))),
                 Err(error) => Err(error),
             },
-            Ok(Claim::Done(run)) => Ok(Start::Skipped(run)),
+            Ok(Claim::Done(run)) => super::skip(locked.name(), &slot, run),
             Err(error) => Err(error),
         };
 
@@ -58,15 +57,12 @@ impl Started {
 
     /// Records that the job succeeded, or failed with an error. The text is cut to 256 bytes.
     pub async fn record_result(&self, result: Result<(), String>) -> Result<(), Error> {
-        let state = if result.is_ok() { RunState::Succeeded } else { RunState::Failed };
-        let error = result.err().map(|text| text[..text.floor_char_boundary(ERROR_BYTES_MAX)].to_owned());
-        self.finish(Run { state, error, ..self.run.clone() }).await
+        self.finish(None, result.err().as_deref()).await
     }
 
     /// Records the exit code of a command. Only 0 counts as success.
     pub async fn record_exit_code(&self, code: i64) -> Result<(), Error> {
-        let state = if code == 0 { RunState::Succeeded } else { RunState::Failed };
-        self.finish(Run { state, exit_code: Some(code), ..self.run.clone() }).await
+        self.finish(Some(code), None).await
     }
 
     /// Releases the lock, like [`Locked::release`].
@@ -74,10 +70,11 @@ impl Started {
         self.locked.release().await
     }
 
-    /// Replaces the record of the start by `finished`. Fails if the lock is lost, or if another
+    /// Adds the result to the record of the start. Fails if the lock is lost, or if another
     /// client has changed the key, such as an operator who reset the job.
-    async fn finish(&self, mut finished: Run) -> Result<(), Error> {
-        finished.finished_unix_ms = Some(unix_ms());
+    async fn finish(&self, exit_code: Option<i64>, error: Option<&str>) -> Result<(), Error> {
+        let started = Record::from(self.run.clone());
+        let finished = started.clone().finished(unix_ms(), exit_code, error);
         let key = Run::key(self.name());
 
         // `Ok(None)` means that the key changed between the read and the write, and causes a retry.
@@ -86,7 +83,7 @@ impl Started {
             match stored.run {
                 // An earlier attempt succeeded, and its response was lost.
                 Some(run) if run == finished => Ok(Some(())),
-                Some(run) if run == self.run => {
+                Some(run) if run == started => {
                     Ok(record::write(self, &finished, stored.mod_revision).await?.then_some(()))
                 }
                 _ => Err(Error::refused(format!("{key} was changed or deleted while the job ran"))),
@@ -99,46 +96,23 @@ impl Started {
     }
 }
 
-/// The result of claiming a slot.
-enum Claim {
-    /// The start is recorded for this grant.
-    Ours(Run),
-    /// Another run rules out a start.
-    Done(Run),
-}
-
 /// Reads the key and, if `slot` is due, records its start. Returns `None` if the key changed between
 /// the read and the write. Safe to repeat after an unknown outcome.
 async fn claim(held: &Held, slot: Slot) -> Result<Option<Claim>, Error> {
     let stored = record::read(&held.session().core().client, held.name()).await?;
-    let previous_attempt = match stored.run {
-        // Each grant has its own token, so this is an earlier write whose response was lost.
-        Some(run) if (run.token, run.slot, run.state) == (held.token(), slot.start, RunState::Started) => {
-            return Ok(Some(Claim::Ours(run)));
-        }
-        Some(run) if slot.is_done_by(&run) => return Ok(Some(Claim::Done(run))),
-        Some(run) if run.slot == slot.start => run.attempt.max(1),
-        _ => 0,
-    };
-
-    if let Some(server_unix_ms) = held.session().server_unix_ms() {
-        slot.check_clock(server_unix_ms)?;
-    }
-
-    let run = Run {
-        slot: slot.start,
-        period_s: slot.period_s,
+    let runner = Runner {
         host: with_process_labels(BTreeMap::new()).remove("host").unwrap_or_default(),
         pid: std::process::id().into(),
         token: held.token(),
-        attempt: previous_attempt.saturating_add(1),
-        started_unix_ms: unix_ms(),
-        state: RunState::Started,
-        finished_unix_ms: None,
-        exit_code: None,
-        error: None,
+        unix_ms: unix_ms(),
     };
-    Ok(record::write(held, &run, stored.mod_revision).await?.then_some(Claim::Ours(run)))
+    let claim = slot.claim(stored.run, &runner);
+    let Claim::Due(run) = &claim else { return Ok(Some(claim)) };
+
+    if let Some(server_unix_ms) = held.session().server_unix_ms() {
+        slot.check_clock(server_unix_ms).map_err(record::refused)?;
+    }
+    Ok(record::write(held, run, stored.mod_revision).await?.then_some(claim))
 }
 
 /// Repeats `attempt` after `None` and after transient errors. Fails as soon as the grant ends.

@@ -152,6 +152,7 @@ mod tests {
     const EXEMPT_WRITES: &[(&str, &str)] = &[
         // Keys record their authors themselves.
         ("etcdserverpb.KV", "DeleteRange Put Txn"),
+        ("tenure.v1.Jobs", "Finish Start"),
         // These create a session of the caller's own, or renew one.
         ("etcdserverpb.Lease", "LeaseGrant LeaseKeepAlive"),
         ("tenure.v1.Registry", "Beat Heartbeat"),
@@ -167,6 +168,7 @@ mod tests {
         ("etcdserverpb.Watch", "Watch"),
         ("grpc.health.v1.Health", "Check List Watch"),
         ("tenure.v1.Elections", "History Leader List Observe"),
+        ("tenure.v1.Jobs", "Check Inspect"),
         ("tenure.v1.Keys", "LastChanges"),
         ("tenure.v1.Locks", "CheckToken Follow Inspect List TokenFloor Watch"),
         ("tenure.v1.Registry", "InspectChecks ListServices Lookup Watch"),

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use tenure_proto::internal::{Author, Claims, KeyClaim};
 use tenure_recipes::etcd::line;
+use tenure_recipes::job::Record;
 use tenure_recipes::{Root, check};
 use tonic::Status;
 
@@ -43,6 +44,21 @@ pub fn to_write_all<'a>(kind: &str, names: impl IntoIterator<Item = &'a str>) ->
 /// Returns the permission to read the keys of all names that start with `prefix`.
 pub fn to_list(kind: &str, prefix: &str) -> Claims {
     for_keys(vec![read_claim(Root::server().starting(&[kind], bounded(prefix)))])
+}
+
+/// Returns the permissions to read a job's lock and its record.
+pub fn to_read_job(name: &str) -> Claims {
+    let mut claims = to_read(LOCK, name);
+    claims.keys.push(read_claim((Record::key(bounded(name)), String::new())));
+    claims
+}
+
+/// Returns the permissions to use a job's lock, and to read and write its record.
+pub fn to_run_job(name: &str) -> Claims {
+    let record = (Record::key(bounded(name)), String::new());
+    let mut claims = to_write(LOCK, name);
+    claims.keys.extend([read_claim(record.clone()), write_claim(record)]);
+    claims
 }
 
 /// Returns the permission for administrative operations, which require the role `root`.

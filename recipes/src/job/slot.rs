@@ -1,0 +1,213 @@
+//! Slots: the times that identify the runs of a job, and the rules that decide whether one is due.
+//! The recorded slot never decreases, whatever the callers' versions, periods and time zones.
+
+use tenure_proto::tenure::v1::JobTrigger;
+
+use super::period::{Zone, format_time};
+use super::record::{Record, RunState, check_slot};
+use crate::refusal::{Reason, Refusal};
+
+/// Bounds of the time by which a trigger may precede its slot, which is a quarter of the period.
+/// The upper one keeps a schedule at any multiple of 5 s more than 2 s away from a change of slot.
+const EARLY_MIN_MS: i64 = 500;
+const EARLY_MAX_MS: i64 = 2_500;
+/// Difference between two clocks that is no mistake, unless the period is longer.
+const SKEW_MIN_S: i64 = 300;
+/// Time by which a named slot may end before the recorded one, as that of a replayed task does.
+const NAMED_LAG_MAX_S: i64 = 3_650 * 86_400;
+/// A smaller slot, of up to eight digits, is more likely part of a date than a time before 1974.
+const PLAUSIBLE_SLOT_MIN: i64 = 100_000_000;
+
+/// The slot that one trigger selects.
+#[derive(Clone, Copy, Debug)]
+pub struct Slot {
+    /// Unix seconds.
+    pub start: i64,
+    /// Unix seconds; `None` without a period.
+    pub end: Option<i64>,
+    /// The caller chose the slot, so it does not follow from the trigger's time.
+    is_named: bool,
+    trigger_unix_ms: i64,
+    period_s: i64,
+    time_zone: Option<&'static str>,
+    retry: bool,
+    overdue_after_s: Option<i64>,
+}
+
+/// The holder of a job's lock, at the moment when it wants to start.
+pub struct Runner {
+    pub host: String,
+    pub pid: i64,
+    pub token: i64,
+    pub unix_ms: i64,
+}
+
+/// What a holder has to do about its slot.
+#[derive(Debug)]
+pub enum Claim {
+    /// Write this record, and then run the job.
+    Due(Record),
+    /// Run the job: this is the holder's own write, whose response was lost.
+    Recorded(Record),
+    /// Skip the slot because of this run.
+    Done(Record),
+}
+
+impl Slot {
+    /// Validates a trigger and returns its slot.
+    pub fn of(trigger: &JobTrigger) -> Result<Slot, Refusal> {
+        let invalid = |text: String| Refusal::new(Reason::Invalid, text);
+        let &JobTrigger { unix_ms, period_s, slot, retry, overdue_after_s, .. } = trigger;
+        for (field, value) in
+            [("unix_ms", unix_ms), ("period_s", period_s), ("overdue_after_s", overdue_after_s.unwrap_or(0))]
+        {
+            if value < 0 {
+                return Err(invalid(format!("the trigger's {field} must not be negative, got {value}")));
+            }
+        }
+
+        let zone = Zone::named(&trigger.time_zone)?;
+        let (start, end) = match slot {
+            Some(start) => (start, start.saturating_add(period_s)),
+            None if period_s > 0 && unix_ms > 0 => {
+                zone.period_at(unix_ms.saturating_add(early_ms(period_s)) / 1_000, period_s)
+            }
+            None => return Err(invalid("the trigger needs unix_ms and period_s, or a slot".into())),
+        };
+        check_slot(start).map_err(invalid)?;
+
+        Ok(Slot {
+            start,
+            end: (period_s > 0).then_some(end),
+            is_named: slot.is_some(),
+            trigger_unix_ms: unix_ms,
+            period_s,
+            time_zone: zone.name(),
+            retry,
+            overdue_after_s,
+        })
+    }
+
+    /// Returns whether `run` rules out a start. Call [`Slot::check_skip`] before skipping.
+    pub fn is_done_by(&self, run: &Record) -> bool {
+        let may_repeat = self.retry && run.state != RunState::Succeeded;
+        run.slot > self.start || (self.is_attempted_by(run) && !may_repeat)
+    }
+
+    /// Returns whether `run` belongs to this slot, even if its host rounded to an earlier one.
+    pub fn is_attempted_by(&self, run: &Record) -> bool {
+        let lag_s = self.start.saturating_sub(run.slot);
+        let is_previous =
+            run.period_s == self.period_s && (1..self.period_s.saturating_mul(2)).contains(&lag_s);
+        if self.is_named || !is_previous {
+            return lag_s == 0;
+        }
+
+        let early_ms = early_ms(self.period_s);
+        let offset_ms = run.trigger_unix_ms.unwrap_or(run.started_unix_ms).saturating_sub(self.start * 1_000);
+        // Hosts can have different versions of a zone's rules.
+        let has_other_rules = self.time_zone.is_some() && lag_s < self.period_s / 2;
+        if has_other_rules || run.time_zone.as_deref() != self.time_zone {
+            return offset_ms >= -early_ms;
+        }
+        // Version 0.2.0 records no trigger, and gives an early one the slot that is ending.
+        run.trigger_unix_ms.is_none() && (-early_ms..early_ms).contains(&offset_ms)
+    }
+
+    /// Examines a skip because of `run`. Fails if one of the two slots is evidently a mistake, and
+    /// returns a warning if `run` had another schedule.
+    pub fn check_skip(&self, name: &str, run: &Record) -> Result<Option<String>, Refusal> {
+        let key = Record::key(name);
+        let slot = format_time(self.start);
+
+        let limit_s = if self.is_named { NAMED_LAG_MAX_S } else { self.skew_max_s() };
+        let is_far_behind = run.slot.saturating_sub(self.end.unwrap_or(self.start)) > limit_s;
+        if is_far_behind || self.start < run.slot.min(PLAUSIBLE_SLOT_MIN) {
+            let suspect = if self.is_named { "the slot (a number means Unix seconds)" } else { "this clock" };
+            let text = format!(
+                "slot {slot} is implausible after the recorded slot {}; check {suspect}, or delete \
+                 the key {key} if the record is wrong",
+                format_time(run.slot)
+            );
+            return Err(Refusal::new(Reason::SlotInPast, text));
+        }
+
+        let is_shifted = run.time_zone.as_deref() != self.time_zone && run.slot != self.start;
+        let has_changed = !self.is_named && (run.period_s != self.period_s || is_shifted);
+        Ok(has_changed.then(|| {
+            format!(
+                "skipping slot {slot} of {name}: it already had a run with another period or time zone; to run \
+                 it anyway, delete the key {key}"
+            )
+        }))
+    }
+
+    /// Fails if the slot is so far ahead of the server's clock that its record would block later
+    /// runs.
+    pub fn check_clock(&self, server_unix_ms: i64) -> Result<(), Refusal> {
+        let server_s = server_unix_ms / 1_000;
+        let limit_s = self.skew_max_s();
+        if self.start.saturating_sub(server_s) <= limit_s {
+            return Ok(());
+        }
+
+        let advice = match self.period_s {
+            0 => "check the slot and the clocks, or set the job's period to raise the limit",
+            _ => "check the clocks of this machine and the server",
+        };
+        let text = format!(
+            "slot {} is more than {limit_s}s ahead of the server's clock ({}) and would block later runs; \
+             {advice}",
+            format_time(self.start),
+            format_time(server_s)
+        );
+        Err(Refusal::new(Reason::SlotInFuture, text))
+    }
+
+    /// Decides about the slot, given the record that `runner` has read under the lock.
+    pub fn claim(&self, last: Option<Record>, runner: &Runner) -> Claim {
+        match last {
+            // A grant makes one attempt, so a late copy of its request cannot undo its result.
+            Some(run) if (run.token, run.slot) == (runner.token, self.start) => match run.state {
+                RunState::Started => Claim::Recorded(run),
+                RunState::Succeeded | RunState::Failed => Claim::Done(run),
+            },
+            Some(run) if self.is_done_by(&run) => Claim::Done(run),
+            last => Claim::Due(self.record_after(last.as_ref(), runner)),
+        }
+    }
+
+    fn record_after(&self, last: Option<&Record>, runner: &Runner) -> Record {
+        let attempts = last.filter(|run| self.is_attempted_by(run)).map_or(0, |run| run.attempt.max(1));
+        Record {
+            slot: self.start,
+            period_s: self.period_s,
+            host: runner.host.clone(),
+            pid: runner.pid,
+            token: runner.token,
+            attempt: attempts.saturating_add(1),
+            started_unix_ms: runner.unix_ms,
+            state: RunState::Started,
+            finished_unix_ms: None,
+            exit_code: None,
+            error: None,
+            trigger_unix_ms: Some(if self.trigger_unix_ms > 0 {
+                self.trigger_unix_ms
+            } else {
+                runner.unix_ms
+            }),
+            time_zone: self.time_zone.map(str::to_owned),
+            overdue_after_s: self.overdue_after_s,
+            last_success_unix_ms: last.and_then(|run| run.last_success_unix_ms),
+            follows_failure: last.is_some_and(|run| run.state != RunState::Succeeded),
+        }
+    }
+
+    fn skew_max_s(&self) -> i64 {
+        self.period_s.max(SKEW_MIN_S)
+    }
+}
+
+fn early_ms(period_s: i64) -> i64 {
+    period_s.saturating_mul(1_000 / 4).clamp(EARLY_MIN_MS, EARLY_MAX_MS)
+}

@@ -1,0 +1,4 @@
+//! Tests of scheduled jobs: the rules for slots and records, and the calls on a server in memory.
+
+mod calls;
+mod rules;

@@ -1,0 +1,140 @@
+//! The `tenure.v1.Jobs` service.
+
+use std::borrow::Cow;
+
+use tenure_grpc::tenure_v1::jobs_server::Jobs;
+use tenure_proto::etcdserverpb::ResponseHeader;
+use tenure_proto::internal::Author;
+use tenure_proto::tenure::v1::job_run::State;
+use tenure_proto::tenure::v1::*;
+use tenure_recipes::job::{self, Latest, RunState, Runner, Slot, Start};
+use tenure_recipes::{Root, lock};
+use tonic::{Request, Response, Status};
+
+use crate::api::header::Headers;
+use crate::api::middleware::authentication;
+use crate::api::middleware::authorization::claims;
+use crate::api::reason;
+use crate::node::LocalStore;
+
+pub struct JobsService {
+    headers: Headers,
+    store: LocalStore,
+    root: Root,
+}
+
+#[tonic::async_trait]
+impl Jobs for JobsService {
+    async fn check(&self, request: Request<CheckJobRequest>) -> Result<Response<CheckJobResponse>, Status> {
+        let author = authentication::author(&request)?;
+        let CheckJobRequest { name, trigger } = request.into_inner();
+        let latest = self.read(&author, &name).await?;
+
+        let slot = Slot::of(&trigger.unwrap_or_default()).map_err(reason::from_refusal)?;
+        let (outcome, warning) = job::check(&name, &slot, latest.as_ref()).map_err(reason::from_refusal)?;
+        Ok(Response::new(CheckJobResponse {
+            header: self.header(),
+            outcome: outcome.into(),
+            slot: slot.start,
+            slot_end: slot.end.unwrap_or_default(),
+            run: latest.map(run_message),
+            warning: warning.unwrap_or_default(),
+        }))
+    }
+
+    async fn start(&self, request: Request<StartJobRequest>) -> Result<Response<StartJobResponse>, Status> {
+        let author = authentication::author(&request)?;
+        let StartJobRequest { name, trigger, token, host, pid } = request.into_inner();
+        let store = self.store_for_holder(&author, &name, token).await?;
+
+        let slot = Slot::of(&trigger.unwrap_or_default()).map_err(reason::from_refusal)?;
+        let runner = Runner { host, pid, token, unix_ms: self.store.unix_ms() };
+        let start = job::start(&*store, &self.root, &name, &slot, &runner).await;
+
+        let (started, latest, warning) = match start.map_err(reason::from_error)? {
+            Start::Started(run) => (true, Latest { run, is_interrupted: false }, String::new()),
+            Start::Skipped { by, warning } => (false, by, warning.unwrap_or_default()),
+        };
+        let run = Some(run_message(latest));
+        Ok(Response::new(StartJobResponse { header: self.header(), started, run, warning }))
+    }
+
+    async fn finish(
+        &self,
+        request: Request<FinishJobRequest>,
+    ) -> Result<Response<FinishJobResponse>, Status> {
+        let author = authentication::author(&request)?;
+        let request = request.into_inner();
+        let store = self.store_for_holder(&author, &request.name, request.token).await?;
+
+        let finished = job::finish(&*store, &self.root, &request, self.store.unix_ms()).await;
+        let latest = Latest { run: finished.map_err(reason::from_error)?, is_interrupted: false };
+        Ok(Response::new(FinishJobResponse { header: self.header(), run: Some(run_message(latest)) }))
+    }
+
+    async fn inspect(
+        &self,
+        request: Request<InspectJobRequest>,
+    ) -> Result<Response<InspectJobResponse>, Status> {
+        let author = authentication::author(&request)?;
+        let latest = self.read(&author, &request.get_ref().name).await?;
+        Ok(Response::new(InspectJobResponse { header: self.header(), run: latest.map(run_message) }))
+    }
+}
+
+impl JobsService {
+    pub fn new(headers: Headers, store: LocalStore) -> JobsService {
+        JobsService { headers, store, root: Root::server() }
+    }
+
+    async fn read(&self, author: &Author, name: &str) -> Result<Option<Latest>, Status> {
+        let inspect = async { job::inspect(&self.store, &self.root, name).await.map_err(reason::from_error) };
+        claims::authorized_read(&self.store, author, &claims::to_read_job(name), inspect).await
+    }
+
+    /// Checks that the caller may run the job and use the session that holds `token`. Returns a
+    /// store that writes as the caller.
+    async fn store_for_holder(
+        &self,
+        author: &Author,
+        name: &str,
+        token: i64,
+    ) -> Result<Cow<'_, LocalStore>, Status> {
+        let claims = claims::to_run_job(name);
+        let find =
+            async { lock::holder(&self.store, &self.root, name, token).await.map_err(reason::from_error) };
+        let holder = claims::authorized_read(&self.store, author, &claims, find).await?;
+
+        let claims = claims::with_session(claims, holder.map_or(0, |owner| owner.session));
+        claims::on_behalf(&self.store, author, claims).await
+    }
+
+    fn header(&self) -> Option<ResponseHeader> {
+        Some(self.headers.at(self.store.revision()))
+    }
+}
+
+fn run_message(Latest { run, is_interrupted }: Latest) -> JobRun {
+    let state = match run.state {
+        RunState::Started if is_interrupted => State::Interrupted,
+        RunState::Started => State::Running,
+        RunState::Succeeded => State::Succeeded,
+        RunState::Failed => State::Failed,
+    };
+    JobRun {
+        state: state.into(),
+        overdue_unix_ms: run.overdue_unix_ms(),
+        slot: run.slot,
+        period_s: run.period_s,
+        time_zone: run.time_zone.unwrap_or_default(),
+        host: run.host,
+        pid: run.pid,
+        token: run.token,
+        attempt: run.attempt,
+        started_unix_ms: run.started_unix_ms,
+        finished_unix_ms: run.finished_unix_ms,
+        exit_code: run.exit_code,
+        error: run.error.unwrap_or_default(),
+        last_success_unix_ms: run.last_success_unix_ms,
+    }
+}

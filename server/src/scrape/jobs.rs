@@ -1,0 +1,165 @@
+//! Reports scheduled jobs from their records: counts, and series for a bounded number of names.
+
+use std::sync::Arc;
+
+use tenure_recipes::job::{Record, RunState};
+use tenure_recipes::lock::keys::Keys;
+use tenure_recipes::{Root, check};
+use tenure_state::{Interval, prefix_end};
+
+use super::scan::{self, Pace};
+use crate::config::{Config, Trust};
+use crate::metrics::Registry;
+use crate::node::{Node, View};
+use crate::runtime::clock::Clock;
+
+/// Bounds of one scan, because applications may keep any amount of their own data below `once/`.
+const KEYS_MAX: usize = 100_000;
+const VALUE_BYTES_MAX: usize = 64 << 20;
+
+/// The metrics of each job, in the order of [`Job::values`].
+const PER_JOB: [(&str, &str); 5] = [
+    ("tenure_job_overdue", "1 if the job has not started in time."),
+    ("tenure_job_failed", "1 from a failed or interrupted run until the next success."),
+    ("tenure_job_last_start_timestamp_seconds", "Start of the latest run, in Unix time."),
+    ("tenure_job_last_success_timestamp_seconds", "End of the latest successful run; 0 if none is known."),
+    ("tenure_job_last_duration_seconds", "Duration of the latest run; absent until it has a result."),
+];
+
+pub struct JobMetrics {
+    view: Arc<View>,
+    clock: Arc<dyn Clock>,
+    names_max: usize,
+    shows_protected_names: bool,
+    /// Clients need a certificate, which the listeners for metrics may not require.
+    requires_certificates: bool,
+    pace: Pace,
+    survey: Survey,
+}
+
+#[derive(Default)]
+struct Survey {
+    total: u32,
+    overdue: u32,
+    failed: u32,
+    /// The jobs with series of their own. Overdue and failed ones take precedence.
+    named: Vec<Job>,
+}
+
+struct Job {
+    name: String,
+    values: [Option<f64>; PER_JOB.len()],
+}
+
+impl JobMetrics {
+    pub fn new(node: &Node, config: &Config) -> JobMetrics {
+        JobMetrics {
+            view: node.view.clone(),
+            clock: node.clock.clone(),
+            names_max: config.job_metrics.metrics_max_jobs,
+            shows_protected_names: config.job_metrics.metrics_protected_names,
+            requires_certificates: config
+                .listen
+                .client_tls
+                .as_ref()
+                .is_some_and(|tls| tls.trust != Trust::Anyone),
+            pace: Pace::default(),
+            survey: Survey::default(),
+        }
+    }
+
+    /// Renders these metrics with a registry of their own, so that a job's series end with it.
+    pub fn render(&mut self) -> String {
+        let now_unix_ms = i64::try_from(self.clock.unix_ms()).unwrap_or(i64::MAX);
+        self.pace.run(|| self.survey = Survey::take(&self.view, now_unix_ms, self.names_max));
+
+        let registry = Registry::default();
+        let count = |name, help, value: u32| registry.gauge((name, help), &[]).set(value);
+        count("tenure_jobs", "Scheduled jobs that have a recorded run.", self.survey.total);
+        count("tenure_jobs_overdue", "Jobs that have not started in time.", self.survey.overdue);
+        count(
+            "tenure_jobs_failed",
+            "Jobs without a success since a failed or interrupted run.",
+            self.survey.failed,
+        );
+
+        let are_names_protected = self.requires_certificates || self.view.auth_enabled();
+        if self.shows_protected_names || !are_names_protected {
+            self.survey.named.iter().for_each(|job| job.register(&registry));
+        }
+        registry.render()
+    }
+}
+
+impl Survey {
+    fn take(view: &View, now_unix_ms: i64, names_max: usize) -> Survey {
+        let prefix = Record::key("").into_bytes();
+        let mut survey = Survey::default();
+        let mut healthy = Vec::new();
+        let mut value_bytes = 0;
+
+        for entry in scan::keys(view, Interval::new(&prefix, &prefix_end(&prefix))).take(KEYS_MAX) {
+            let Some(kv) = entry.load(view) else { continue };
+            value_bytes += kv.value.len();
+            if value_bytes > VALUE_BYTES_MAX {
+                break;
+            }
+            let Ok(name) = std::str::from_utf8(&entry.key[prefix.len()..]) else { continue };
+            let Ok(run) = check::name("job", name).and_then(|()| Record::decode(name, &kv.value)) else {
+                continue;
+            };
+
+            // The record is checked last, because the job may have finished since it was read.
+            let is_interrupted =
+                run.state == RunState::Started && !is_held(view, name, run.token) && entry.is_current(view);
+            let is_failing = run.is_failing(is_interrupted);
+            let is_overdue = run.is_overdue(now_unix_ms);
+            survey.total += 1;
+            survey.failed += u32::from(is_failing);
+            survey.overdue += u32::from(is_overdue);
+
+            let list = if is_failing || is_overdue { &mut survey.named } else { &mut healthy };
+            if list.len() < names_max {
+                list.push(Job::new(name, &run, is_overdue, is_failing));
+            }
+        }
+
+        survey.named.extend(healthy);
+        survey.named.truncate(names_max);
+        survey
+    }
+}
+
+impl Job {
+    fn new(name: &str, run: &Record, is_overdue: bool, is_failing: bool) -> Job {
+        let seconds = |ms: i64| ms as f64 / 1e3;
+        let values = [
+            Some(f64::from(is_overdue)),
+            Some(f64::from(is_failing)),
+            Some(seconds(run.started_unix_ms)),
+            Some(seconds(run.last_success_unix_ms.unwrap_or(0))),
+            run.finished_unix_ms.map(|end| seconds(end.saturating_sub(run.started_unix_ms).max(0))),
+        ];
+        Job { name: name.to_owned(), values }
+    }
+
+    fn register(&self, registry: &Registry) {
+        // The exporter takes a backslash for an escape where it can, which would merge names.
+        let name = self.name.replace('\\', r"\\");
+        for (descriptor, value) in PER_JOB.into_iter().zip(self.values) {
+            if let Some(value) = value {
+                registry.gauge(descriptor, &[("name", &name)]).set(value);
+            }
+        }
+    }
+}
+
+/// Returns whether `token` belongs to the exclusive holder of a lock, in this member's state.
+fn is_held(view: &View, name: &str, token: i64) -> bool {
+    let root = Root::server();
+    [false, true].into_iter().any(|upgraded| {
+        let (start, end) = Keys::new(&root, name).holders(upgraded);
+        let holder = scan::keys(view, Interval::new(&start, &end)).next();
+        holder.and_then(|entry| entry.load(view)).is_some_and(|kv| kv.create_revision == token)
+    })
+}
