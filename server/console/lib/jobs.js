@@ -3,7 +3,7 @@
 import { Failure } from "./cluster.js";
 import { bytes, encode, starting, text } from "./keys.js";
 import { state } from "./parts.js";
-import { who } from "./text.js";
+import { now, who } from "./text.js";
 
 /** @typedef {import("./dom.js").Child} Child */
 /** @typedef {import("../main.js").Context} Context */
@@ -22,14 +22,19 @@ import { who } from "./text.js";
  * @property {number} token
  * @property {number} started
  * @property {number} finished
+ * @property {number} lastSuccess
+ * @property {number} overdue the time from which the job is overdue
+ * @property {string} timeZone empty for UTC
+ * @property {boolean} followsFailure
  */
 
 const PREFIX = "once/";
 /** Records that one list loads at most, for each readable range. */
 const JOBS_MAX = 2_000;
+const HOUR_S = 3_600;
 
 /** The kind of each state, which decides its colour and order. */
-export const KINDS = /** @type {const} */ ({ running: "good", succeeded: "good", interrupted: "doubtful", failed: "bad" });
+const KINDS = /** @type {const} */ ({ running: "good", succeeded: "good", interrupted: "doubtful", failed: "bad" });
 
 /**
  * Loads the jobs that the user may read, or the one with this name.
@@ -102,7 +107,7 @@ function decode({ key, value }) {
   // Any client may have written the record, so its fields may have any type.
   const number = (/** @type {string} */ field) => (Number.isInteger(run[field]) ? run[field] : 0);
   const string = (/** @type {string} */ field) => (typeof run[field] === "string" ? run[field] : "");
-  return {
+  const job = {
     name,
     state: run.state === "started" ? "running" : run.state,
     cause: string("error") || (number("exit_code") ? `exit code ${run.exit_code}` : ""),
@@ -113,16 +118,51 @@ function decode({ key, value }) {
     token: number("token"),
     started: number("started_unix_ms"),
     finished: number("finished_unix_ms"),
+    lastSuccess: number(run.state === "succeeded" ? "finished_unix_ms" : "last_success_unix_ms"),
+    timeZone: string("time_zone"),
+    followsFailure: run.follows_failure === true,
   };
+  return { ...job, overdue: overdueTime(job, run.overdue_after_s) };
 }
 
 /**
- * Returns the state of a job's latest run, with the cause of a failure.
+ * Returns the time from which a job is overdue, or 0 for never. recipes/src/job/record.rs explains the rule.
+ *
+ * @param {Omit<Job, "overdue">} job
+ * @param {unknown} afterSeconds the job's own limit
+ */
+function overdueTime({ slot, period, started, timeZone }, afterSeconds) {
+  if (typeof afterSeconds === "number") return afterSeconds > 0 ? started + afterSeconds * 1_000 : 0;
+  if (period <= 0) return 0;
+
+  const isTrailing = Math.floor((started - slot) / 1_000 / period) === 1;
+  const margin = timeZone && period > HOUR_S ? HOUR_S : 0;
+  return slot + (period * (isTrailing ? 3 : 2) + margin) * 1_000;
+}
+
+/** @param {Job} job */
+export function isOverdue(job) {
+  return job.overdue > 0 && now() >= job.overdue;
+}
+
+/**
+ * Returns the kind by which a job is sorted.
+ *
+ * @param {Job} job
+ */
+export function jobKind(job) {
+  return isOverdue(job) ? "bad" : KINDS[job.state];
+}
+
+/**
+ * Returns the state of a job's latest run, with the cause of a failure and a mark if the job is overdue.
  *
  * @param {Job} job
  * @returns {Child}
  */
 export function jobResult(job) {
   const detail = job.state === "interrupted" ? "result unknown" : job.cause;
-  return [state(KINDS[job.state], job.state), detail && `: ${detail}`];
+  const isRecovering = job.state === "running" && job.followsFailure;
+  const result = isRecovering ? state("doubtful", "running after a failure") : state(KINDS[job.state], job.state);
+  return [isOverdue(job) && [state("bad", "overdue"), " "], result, detail && `: ${detail}`];
 }

@@ -3,7 +3,7 @@
 import { REASON } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
-import { KINDS, jobResult, loadJobs } from "../lib/jobs.js";
+import { isOverdue, jobKind, jobResult, loadJobs } from "../lib/jobs.js";
 import { below } from "../lib/keys.js";
 import { loadLocks } from "../lib/lists.js";
 import { URGENCY, asCommand, empty, facts, link, section, state, time } from "../lib/parts.js";
@@ -76,12 +76,12 @@ function jobTable({ redraw }) {
     name: "Scheduled jobs",
     key: ({ name }) => name,
     sortBy: "Result",
-    filter: { label: "Filter by job, host or result", text: (job) => `${job.name} ${job.process} ${job.state}` },
+    filter: { label: "Filter by job, host or result", text: (job) => `${job.name} ${job.process} ${job.state} ${isOverdue(job) ? "overdue" : ""}` },
     columns: [
       { title: "Job", class: "name", cell: ({ name }) => link("locks", name), order: ({ name }) => name },
       { title: "Last started", class: "tight", cell: ({ started }) => time(started), order: ({ started }) => started, isDescending: true },
       { title: "Process", cell: ({ process }) => process, order: ({ process }) => process },
-      { title: "Result", class: "wide", cell: jobResult, order: (job) => URGENCY[KINDS[job.state]] },
+      { title: "Result", class: "wide", cell: jobResult, order: (job) => URGENCY[jobKind(job)] },
     ],
   });
 }
@@ -96,8 +96,11 @@ function lastRun(job) {
     ["Process", job.process],
     ["Started", time(job.started)],
     ["Finished", job.finished > 0 && [time(job.finished), ` after ${span(Math.max(0, job.finished - job.started) / 1_000)}`]],
+    ["Last success", time(job.lastSuccess, "none recorded")],
+    [isOverdue(job) ? "Overdue since" : "Next run before", job.overdue > 0 && time(job.overdue)],
     ["Slot", time(job.slot)],
     ["Period", job.period > 0 && span(job.period)],
+    ["Time zone", job.timeZone],
     ["Attempt", job.attempt > 1 && String(job.attempt)],
     ["Token", String(job.token)],
   ]);

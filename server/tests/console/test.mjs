@@ -160,6 +160,8 @@ test("a job's latest run is shown and found, also while its lock is free", async
   const markup = "<img src=x onerror=alert(1)>";
   await put("once/cron/library", JSON.stringify({ slot: 60, state: "failed", host: markup, pid: 7, error: markup + "x".repeat(200) }));
   await put("once/cron/odd", JSON.stringify({ slot: 9e15, state: "succeeded", host: {}, started_unix_ms: "now" }));
+  await put("once/cron/stopped", JSON.stringify({ slot: 60, period_s: 60, state: "succeeded" }));
+  await put("once/cron/seasonal", JSON.stringify({ slot: 60, period_s: 60, state: "succeeded", overdue_after_s: 0 }));
   await put("once/cron/other-data", "null");
   const running = job("cron/long", "sleep", "600");
 
@@ -170,6 +172,8 @@ test("a job's latest run is shown and found, also while its lock is free", async
   await row("cron/library").getByText(`${markup}:7`).waitFor();
   await row("cron/odd").getByText("succeeded").waitFor();
   assert.equal(await row("cron/other-data").count(), 0);
+  await row("cron/stopped").getByText("overdue").waitFor();
+  assert.equal(await page.locator("tr", { hasText: "overdue" }).count(), 1);
   await examine("jobs");
 
   await open("find/cron%2Flibrary");

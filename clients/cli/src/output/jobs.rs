@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use tenure_client::{Client, INVALID_RUN, Run, RunState, end_of_prefix};
+use tenure_recipes::job::Record;
 
 use super::{escape, warn};
 use crate::duration;
@@ -15,7 +16,7 @@ const PAGE_SIZE: i64 = 500;
 /// The latest run of the job under one lock.
 pub struct LastRun {
     name: String,
-    run: Run,
+    run: Record,
     is_interrupted: bool,
 }
 
@@ -68,17 +69,31 @@ impl LastRun {
             Err(tenure_client::Error::Refused { code: tonic::Code::InvalidArgument, .. }) => true,
             result => result?,
         };
-        Ok(LastRun { name: name.to_owned(), run, is_interrupted })
+        Ok(LastRun { name: name.to_owned(), run: run.into(), is_interrupted })
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns whether the job is overdue by this machine's clock.
+    pub fn is_overdue(&self) -> bool {
+        self.run.is_overdue(duration::now_unix_ms())
+    }
+
+    pub fn is_failing(&self) -> bool {
+        self.run.is_failing(self.is_interrupted)
     }
 
     /// Returns the cells for the columns of [`HEADER`].
     pub fn row(&self) -> Vec<String> {
+        let mark = if self.is_overdue() { " (overdue)" } else { "" };
         vec![
             self.name.clone(),
             format_slot(self.run.slot),
             format_started(&self.run),
             process(&self.run),
-            format_result(&self.run, self.is_interrupted),
+            format_result(&self.run, self.is_interrupted) + mark,
         ]
     }
 
@@ -88,6 +103,9 @@ impl LastRun {
         let mut slot = format_slot(run.slot);
         if run.period_s > 0 {
             slot.push_str(&format!(", period {}", duration::format_seconds(run.period_s)));
+        }
+        if let Some(zone) = &run.time_zone {
+            slot.push_str(&format!(", time zone {zone}"));
         }
         if run.attempt > 1 {
             slot.push_str(&format!(", attempt {}", run.attempt));
@@ -104,7 +122,22 @@ impl LastRun {
                 duration::format_seconds(finished.saturating_sub(run.started_unix_ms).max(0) / 1_000);
             lines.push(format!("finished  {} after {length}", duration::format_utc(finished)));
         }
+        lines.push(format!("success   {}", self.last_success()));
+        lines.extend(self.next_run().map(|next| format!("next run  {next}")));
         lines.iter().map(|line| escape(line)).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Returns the paragraph that `tenure why` prints.
+    pub fn explain(&self) -> String {
+        let next = self.next_run().map(|next| format!(" Its next run is {next}.")).unwrap_or_default();
+        format!(
+            "The job {} last started {} on {} ({}).{next} Last success: {}.",
+            self.name,
+            format_started(&self.run),
+            process(&self.run),
+            format_result(&self.run, self.is_interrupted),
+            self.last_success()
+        )
     }
 
     pub fn json(&self) -> Value {
@@ -122,11 +155,27 @@ impl LastRun {
             "finishedUnixMs": run.finished_unix_ms,
             "exitCode": run.exit_code,
             "error": run.error,
+            "timeZone": run.time_zone,
+            "lastSuccessUnixMs": run.last_success_unix_ms,
+            "failing": self.is_failing(),
+            "overdue": self.is_overdue(),
+            "overdueUnixMs": run.overdue_unix_ms(),
         })
+    }
+
+    fn last_success(&self) -> String {
+        let Some(unix_ms) = self.run.last_success_unix_ms else { return "none recorded".to_owned() };
+        format!("{} ({} ago)", duration::format_utc(unix_ms), duration::format_age(unix_ms.max(0)))
+    }
+
+    /// Describes the deadline of the next run, if it has one.
+    fn next_run(&self) -> Option<String> {
+        let relation = if self.is_overdue() { "overdue since" } else { "expected before" };
+        Some(format!("{relation} {}", duration::format_utc(self.run.overdue_unix_ms()?)))
     }
 }
 
-fn state(run: &Run, is_interrupted: bool) -> &'static str {
+fn state(run: &Record, is_interrupted: bool) -> &'static str {
     match run.state {
         RunState::Started if is_interrupted => "interrupted",
         RunState::Started => "running",
@@ -136,12 +185,13 @@ fn state(run: &Run, is_interrupted: bool) -> &'static str {
 }
 
 /// Formats the state with the cause of a failure, such as `failed with exit code 3`.
-pub fn format_result(run: &Run, is_interrupted: bool) -> String {
+pub fn format_result(run: &Record, is_interrupted: bool) -> String {
     let state = state(run, is_interrupted);
     match (run.state, &run.error, run.exit_code) {
         (RunState::Failed, Some(error), _) => format!("{state}: {error}"),
         (RunState::Failed, None, Some(code)) => format!("{state} with exit code {code}"),
         _ if is_interrupted => format!("{state}, result unknown"),
+        (RunState::Started, ..) if run.follows_failure => format!("{state} after a failure"),
         _ => state.to_owned(),
     }
 }
@@ -150,11 +200,11 @@ pub fn format_slot(slot: i64) -> String {
     duration::format_utc(slot.saturating_mul(1_000))
 }
 
-fn format_started(run: &Run) -> String {
+fn format_started(run: &Record) -> String {
     format!("{} ago", duration::format_age(run.started_unix_ms.max(0)))
 }
 
 /// Returns `host:pid` of the process that ran the job.
-pub fn process(run: &Run) -> String {
+pub fn process(run: &Record) -> String {
     format!("{}:{}", run.host, run.pid)
 }

@@ -278,3 +278,26 @@ fn doctor_gives_up_on_a_tls_handshake_without_a_response() {
         run_err(&["doctor", "--endpoints", &endpoint, "--cacert", ca_file, "--dial-timeout", "1"]);
     assert!(code == 3 && stderr.contains("handshake timed out"), "{stderr}");
 }
+
+#[test]
+fn doctor_reports_overdue_and_failed_jobs_until_they_succeed() {
+    let server = Server::start();
+    let endpoint = server.endpoint();
+    let run = |subcommand: &str, rest: &str| {
+        let line = format!("{subcommand} --endpoints {endpoint} {rest}");
+        tenure(&line.split_whitespace().collect::<Vec<_>>()).status.code()
+    };
+    let both = ["job-overdue", "job-failed"];
+
+    assert_eq!(run("lock", "payroll --once-per 1d --slot 2024-03-01 -- false"), Some(1));
+    assert!(expect_findings(&endpoint, &[], &both).contains("payroll"));
+
+    for line in ["user add root:password-of-root --role root", "user add app:password-of-app", "auth enable"]
+    {
+        assert_eq!(run(line, ""), Some(0));
+    }
+    assert!(!expect_findings(&endpoint, &["--user=app:password-of-app"], &both).contains("payroll"));
+
+    assert_eq!(run("lock", "payroll --user=root:password-of-root --once-per 1d -- true"), Some(0));
+    expect_findings(&endpoint, &["--user=root:password-of-root"], &[]);
+}

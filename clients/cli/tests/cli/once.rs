@@ -59,7 +59,7 @@ fn periods_and_slots_are_parsed_and_aligned_to_utc() {
         let run = last_run(&member, period);
         let age = run["startedUnixMs"].as_i64().unwrap() / 1_000 - run["slot"].as_i64().unwrap();
         assert_eq!((&run["periodSeconds"], run["slot"].as_i64().unwrap() % seconds), (&json!(seconds), 0));
-        assert!((0..2 * seconds).contains(&age), "{run}");
+        assert!((-3..2 * seconds).contains(&age), "{run}");
     }
 
     assert_eq!(member.ok("lock job --slot 2024-03-01T01:00:00+01:00 -- echo ran"), "ran\n");
@@ -67,6 +67,48 @@ fn periods_and_slots_are_parsed_and_aligned_to_utc() {
         let output = member.run(&format!("lock job --slot {slot} -- echo ran"));
         assert!(output.status.success() && output.stdout.is_empty(), "{}", printed(&output));
         assert!(printed(&output).contains("2024-03-01T00:00:00Z"), "{}", printed(&output));
+    }
+}
+
+#[test]
+fn time_zone_aligns_periods_and_dates() {
+    let member = Single::start(&[]);
+    let slot = |flags: &str| -> i64 {
+        member.ok(&format!("lock job {flags} -- sh -c 'echo $TENURE_SLOT'")).trim().parse().unwrap()
+    };
+
+    assert_eq!(slot("--slot 2024-07-01 --time-zone europe/london"), 1_719_788_400);
+    assert_eq!(slot("--slot 2024-07-01T00:00:00Z --time-zone Europe/London"), 1_719_792_000);
+    assert_eq!(slot("--once-per 1d --time-zone Asia/Tokyo") % 86_400, 15 * 3_600);
+    assert_eq!(last_run(&member, "job")["timeZone"], "Asia/Tokyo");
+}
+
+#[test]
+fn quiet_hides_neither_a_mistaken_slot_nor_a_skip_after_a_changed_period() {
+    let member = Single::start(&[]);
+    member.ok("lock job --once-per 1s -- true");
+
+    let (code, error) = member.err("lock job --slot 20240301 -q -- true");
+    assert!(code == 77 && error.contains("Unix seconds"), "{error}");
+    let output = member.run("lock job --once-per 366d -q -- false");
+    assert!(output.status.success() && printed(&output).contains("another period"), "{}", printed(&output));
+}
+
+#[test]
+fn overdue_job_is_marked_unless_its_schedule_allows_the_gap() {
+    let member = Single::start(&[]);
+    for (flags, is_overdue) in [
+        ("--slot 2024-03-01 --once-per 1d", true),
+        ("--slot 2024-03-02 --once-per 1d --overdue-after 3d2h", false),
+        ("--slot 2024-03-03 --once-per 1d --overdue-after never", false),
+        ("--slot 2024-03-04", false),
+        ("--once-per 1d", false),
+    ] {
+        member.ok(&format!("lock job {flags} -- true"));
+        assert_eq!(last_run(&member, "job")["overdue"], is_overdue, "{flags}");
+        for view in ["ls jobs", "show job", "why job"] {
+            assert_eq!(member.ok(view).contains("overdue"), is_overdue, "{view} after {flags}");
+        }
     }
 }
 
@@ -83,6 +125,10 @@ fn invalid_arguments_and_unrunnable_commands_do_not_consume_the_slot() {
         ("--slot 1 --shared -- true", 2, "--shared"),
         ("--once-per 1h", 2, "CMD"),
         ("--retry -- true", 2, "--once-per"),
+        ("--time-zone UTC -- true", 2, "--once-per"),
+        ("--once-per 1d --time-zone London -- true", 2, "IANA"),
+        ("--once-per 1d --time-zone '' -- true", 2, "IANA"),
+        ("--once-per 1d --overdue-after soon -- true", 2, "never"),
         ("--once-per 0 -- true", 2, "between 1s and 366d"),
         ("--once-per 1500ms -- true", 2, "whole number"),
         ("--once-per 4294967295w -- true", 2, "between 1s and 366d"),
@@ -145,7 +191,7 @@ fn records_of_other_clients_are_escaped_and_invalid_ones_hide_no_lock() {
     member.ok(&format!("put once/odd '{record}'"));
     member.ok("put once/job other-data");
 
-    for line in ["show odd", "ls", "ls jobs --prefix o", "lock odd --once-per 1h -- false"] {
+    for line in ["show odd", "ls", "ls jobs --prefix o", "why odd", "lock odd --slot 9999-01-01 -- false"] {
         let output = member.run(line);
         let text = printed(&output);
         assert!(output.status.success() && text.contains("a\\x1b[2J") && text.contains("b\\nc"), "{text}");

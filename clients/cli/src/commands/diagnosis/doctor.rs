@@ -1,6 +1,7 @@
 //! The subcommand `doctor`, which examines all members and prints each problem with its remedy.
 
 mod checks;
+mod jobs;
 mod metrics;
 mod report;
 mod splits;
@@ -20,6 +21,7 @@ use crate::output::{self, Format, escape};
 const HELP: &str = "\
 Reads the status and the metrics of every member, also without a quorum, and changes nothing. The
 JSON output includes the members' figures but no keys or values, so it can go into a bug report.
+Overdue and failed jobs are findings too, with their names if the user may read all jobs.
 
 Exits with 0 if there are no findings, with 1 if there are, and with 3 if no member is reachable.
 
@@ -43,7 +45,8 @@ impl Doctor {
     /// Examines the cluster and prints the findings. Fails if there is any, even a warning.
     pub async fn run(self) -> Result<(), Failure> {
         let survey = Survey::collect(&self.endpoints).await?;
-        let findings = checks::run(&survey, &self.thresholds);
+        let mut findings = checks::run(&survey, &self.thresholds);
+        findings.extend(jobs::examine(&self.endpoints, &survey).await);
 
         match self.output {
             Format::Table => output::print_line(&format_report(&survey, &findings))?,

@@ -12,6 +12,7 @@ use super::ls::{leader_id, leader_value};
 use super::show::{inspect_election, inspect_lock, leader_process};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
+use crate::output::jobs::LastRun;
 use crate::output::{escape, instances, print_line};
 use crate::{duration, labels};
 
@@ -32,8 +33,8 @@ pub struct Why {
 }
 
 impl Why {
-    /// Prints one paragraph each for the election, the service and the lock with this name. Omits
-    /// those that this user may not read.
+    /// Prints one paragraph each for the election, the service, the lock and the job with this name.
+    /// Omits those that this user may not read.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let mut denials = Denials::default();
@@ -53,10 +54,12 @@ impl Why {
             Ok(_) | Err(tenure_client::Error::Refused { code: tonic::Code::PermissionDenied, .. }) => {}
             Err(error) => return Err(error.into()),
         }
+        let job = if lock.is_some() { LastRun::read(&client, &self.name).await? } else { None };
         // If the name is that of an election or a service, a free lock is not mentioned.
         if let Some(lock) = lock.filter(|lock| paragraphs.is_empty() || is_in_use(lock)) {
             paragraphs.push(explain_lock(&self.name, &lock));
         }
+        paragraphs.extend(job.as_ref().map(LastRun::explain));
 
         let paragraphs: Vec<String> = paragraphs.iter().map(|text| escape(text)).collect();
         print_line(&paragraphs.join("\n"))

@@ -72,7 +72,7 @@ fn error(code: &'static str, problem: String, remedy: impl Into<String>) -> Find
     Finding { severity: Severity::Error, code, problem, remedy: remedy.into() }
 }
 
-fn warning(code: &'static str, problem: String, remedy: impl Into<String>) -> Finding {
+pub fn warning(code: &'static str, problem: String, remedy: impl Into<String>) -> Finding {
     Finding { severity: Severity::Warning, code, problem, remedy: remedy.into() }
 }
 

@@ -35,10 +35,11 @@ impl Metrics {
         }
     }
 
-    /// Parses the Prometheus text format. Skips histogram buckets and lines that it cannot parse.
+    /// Parses the Prometheus text format. Skips histogram buckets, the series that name jobs, and
+    /// lines that it cannot parse.
     pub fn parse(page: &str) -> Metrics {
         let samples = page.lines().filter(|line| !line.starts_with('#') && !line.contains("_bucket{"));
-        let series = samples.filter_map(|line| {
+        let series = samples.filter(|line| !line.starts_with("tenure_job_")).filter_map(|line| {
             let (series, value) = line.rsplit_once(' ')?;
             Some((series.to_owned(), value.parse().ok()?))
         });

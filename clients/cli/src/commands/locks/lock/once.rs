@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use tenure_client::{Lock, Once, Run, Started, slot_at};
+use tenure_client::{Lock, Once, Run, Started};
+use tenure_proto::tenure::v1::JobTrigger;
+use tenure_recipes::Refusal;
+use tenure_recipes::job::{Slot, Zone};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -18,45 +21,72 @@ const PERIOD_MAX: Duration = Duration::from_secs(366 * DAY_S);
 #[command(group = ArgGroup::new("schedule").multiple(true).conflicts_with("shared"))]
 pub struct OnceArgs {
     /// Start CMD at most once per period across all hosts; periods, such as 1h, 1d or 1w, are
-    /// aligned to UTC
+    /// aligned to UTC or --time-zone
     #[arg(long, value_name = "DURATION", value_parser = parse_period, group = "schedule")]
     once_per: Option<Duration>,
-    /// Start CMD at most once for this scheduled time: RFC 3339, a date (UTC) or Unix seconds
+    /// Start CMD at most once for this scheduled time: RFC 3339, a date or Unix seconds
     #[arg(long, value_name = "TIME", value_parser = parse_slot, group = "schedule")]
-    slot: Option<i64>,
+    slot: Option<NamedSlot>,
+    /// Time zone of the periods and of a date in --slot, such as Europe/London [default: UTC]
+    #[arg(long, value_name = "ZONE", value_parser = parse_zone, requires = "schedule")]
+    time_zone: Option<Zone>,
+    /// Report the job as overdue this long after its latest start, or `never`; for schedules with
+    /// gaps [default: when a whole period has passed without a run]
+    #[arg(long, value_name = "DURATION", value_parser = parse_overdue_after, requires = "schedule")]
+    overdue_after: Option<Duration>,
     /// Start CMD again if its run in this period failed or was interrupted
     #[arg(long, requires = "schedule")]
     retry: bool,
     /// Print nothing if CMD is skipped because it was already started
     #[arg(short, long, requires = "schedule")]
     quiet: bool,
+    /// The start of this process, because connecting may last into the next period.
+    #[arg(skip = duration::now_unix_ms())]
+    trigger_unix_ms: i64,
+}
+
+/// The value of `--slot`, in Unix seconds. A date stands for its midnight in UTC.
+#[derive(Clone, Copy)]
+enum NamedSlot {
+    Time(i64),
+    Date(i64),
 }
 
 impl OnceArgs {
     /// Returns the slot to run now, or `None` for a plain lock.
     pub fn current_slot(&self) -> Option<i64> {
-        self.slot.or_else(|| Some(slot_at(duration::now_unix_ms() / 1_000, self.once_per?)))
+        let is_job = self.slot.is_some() || self.once_per.is_some();
+        // An invalid slot is refused when the job is started.
+        is_job.then(|| self.select_slot().map_or(-1, |slot| slot.start))
     }
 
     /// Prepares the job for `slot`. Without `wait`, it waits for the lock until the slot ends.
     pub fn prepare(&self, lock: Lock, slot: i64, wait: Option<Duration>) -> Once {
         let once = match self.once_per {
+            Some(period) if self.slot.is_none() => lock.once_per(period),
             Some(period) => lock.once_per(period).slot(slot),
             None => lock.once_for(slot),
         };
+        let once = once.triggered_at(self.trigger_unix_ms).time_zone(self.zone_name());
+        let once = if let Some(after) = self.overdue_after { once.overdue_after(after) } else { once };
         let once = if self.retry { once.retry() } else { once };
         if let Some(wait) = wait { once.wait(wait) } else { once }
     }
 
-    /// Prints why `slot` is skipped, unless `--quiet` is set.
+    /// Prints why `slot` is skipped. `--quiet` hides that, unless the schedule has changed.
     pub async fn report_skip(&self, lock: &Lock, name: &str, slot: i64, run: &Run) {
+        let record = run.clone().into();
+        if let Ok(Some(warning)) = self.select_slot().and_then(|slot| slot.check_skip(name, &record)) {
+            warn(&warning);
+            return;
+        }
         if self.quiet {
             return;
         }
 
         // The skip stands even if the state of the other run cannot be determined.
         let is_interrupted = lock.is_interrupted(run).await.unwrap_or(false);
-        let started_slot = if run.slot == slot {
+        let started_slot = if run.slot <= slot {
             "it".to_owned()
         } else {
             format!("the later slot {}", jobs::format_slot(run.slot))
@@ -64,10 +94,28 @@ impl OnceArgs {
         warn(&format!(
             "skipping slot {} of {name}: {started_slot} was started on {} at {} ({})",
             jobs::format_slot(slot),
-            jobs::process(run),
+            jobs::process(&record),
             duration::format_utc(run.started_unix_ms),
-            jobs::format_result(run, is_interrupted)
+            jobs::format_result(&record, is_interrupted)
         ));
+    }
+
+    fn select_slot(&self) -> Result<Slot, Refusal> {
+        let slot = self.slot.map(|slot| match (slot, &self.time_zone) {
+            (NamedSlot::Date(midnight), Some(zone)) => zone.to_unix_s(midnight),
+            (NamedSlot::Date(unix_s) | NamedSlot::Time(unix_s), _) => unix_s,
+        });
+        Slot::of(&JobTrigger {
+            unix_ms: self.trigger_unix_ms,
+            period_s: self.once_per.map_or(0, |period| period.as_secs().cast_signed()),
+            time_zone: self.zone_name().to_owned(),
+            slot,
+            ..JobTrigger::default()
+        })
+    }
+
+    fn zone_name(&self) -> &str {
+        self.time_zone.as_ref().and_then(Zone::name).unwrap_or_default()
     }
 }
 
@@ -90,47 +138,62 @@ pub async fn record_result(started: &Started, result: &Result<u8, Failure>) {
     warn(&format!("cannot record the result of {}: {cause}", started.name()));
 }
 
-/// Parses a duration that may start with weeks and days, such as `1w`, `1d12h` or `90m`.
 fn parse_period(text: &str) -> Result<Duration, String> {
-    let syntax_error =
-        || "expected a number with the unit s, m, h, d or w, such as 1h or 1d; for months, use --slot";
-
-    let mut period = Duration::ZERO;
-    let mut rest = text;
-    for (unit, unit_s) in [('w', 7 * DAY_S), ('d', DAY_S)] {
-        if let Some((count, tail)) = rest.split_once(unit) {
-            let count: u32 = count.parse().map_err(|_| syntax_error())?;
-            period += Duration::from_secs(u64::from(count) * unit_s);
-            rest = tail;
-        }
-    }
-
-    // Without weeks or days, a number without a unit is allowed and means seconds.
-    let is_plain_duration = rest == text;
-    if is_plain_duration {
-        period = duration::parse(text).map_err(|_| syntax_error())?;
-    } else if !rest.is_empty() {
-        period += tenure_units::parse_duration(rest).map_err(|_| syntax_error())?;
-    }
-
+    let period = parse_days(text)
+        .ok_or("expected a number with the unit s, m, h, d or w, such as 1h or 1d; for months, use --slot")?;
     if period.is_zero() || period.subsec_nanos() != 0 || period > PERIOD_MAX {
         return Err("the period must be a whole number of seconds between 1s and 366d".into());
     }
     Ok(period)
 }
 
-/// Parses RFC 3339, a date or Unix seconds, and returns Unix seconds. A time without an offset is
-/// refused, because hosts in different time zones would disagree about it.
-fn parse_slot(text: &str) -> Result<i64, String> {
+/// Parses a duration, or `never` as zero.
+fn parse_overdue_after(text: &str) -> Result<Duration, &'static str> {
+    let after = if text == "never" { Some(Duration::ZERO) } else { parse_days(text) };
+    after.ok_or("expected `never`, or a number with the unit s, m, h, d or w, such as 3d2h")
+}
+
+/// Parses a duration that may start with weeks and days, such as `1w`, `1d12h` or `90m`.
+fn parse_days(text: &str) -> Option<Duration> {
+    let mut days = Duration::ZERO;
+    let mut rest = text;
+    for (unit, unit_s) in [('w', 7 * DAY_S), ('d', DAY_S)] {
+        if let Some((count, tail)) = rest.split_once(unit) {
+            let count: u32 = count.parse().ok()?;
+            days += Duration::from_secs(u64::from(count) * unit_s);
+            rest = tail;
+        }
+    }
+
+    // Without weeks or days, a number without a unit is allowed and means seconds.
+    if rest == text {
+        duration::parse(text).ok()
+    } else if rest.is_empty() {
+        Some(days)
+    } else {
+        days.checked_add(tenure_units::parse_duration(rest).ok()?)
+    }
+}
+
+/// Looks up a time zone. An empty name, as from an unset variable, must not pass for UTC.
+fn parse_zone(name: &str) -> Result<Zone, String> {
+    if name.is_empty() {
+        return Err("expected an IANA name such as Europe/London".into());
+    }
+    Zone::named(name).map_err(|refusal| refusal.text)
+}
+
+/// Parses RFC 3339, a date or Unix seconds. A time without an offset is refused, because hosts in
+/// different time zones would disagree about it.
+fn parse_slot(text: &str) -> Result<NamedSlot, &'static str> {
     let time = match text.parse() {
         Ok(unix_s) => OffsetDateTime::from_unix_timestamp(unix_s).ok(),
-        Err(_) => OffsetDateTime::parse(text, &Rfc3339)
-            .or_else(|_| OffsetDateTime::parse(&format!("{text}T00:00:00Z"), &Rfc3339))
-            .ok(),
+        Err(_) => OffsetDateTime::parse(text, &Rfc3339).ok(),
     };
+    let midnight = OffsetDateTime::parse(&format!("{text}T00:00:00Z"), &Rfc3339).ok();
 
-    time.map(OffsetDateTime::unix_timestamp).filter(|unix_s| *unix_s > 0).ok_or_else(|| {
-        "expected a time between 1970 and 9999, such as 2026-03-01T02:00:00+01:00, 2026-03-01 or 1772326800"
-            .into()
-    })
+    let unix_s = time.or(midnight).map(OffsetDateTime::unix_timestamp).filter(|unix_s| *unix_s > 0).ok_or(
+        "expected a time between 1970 and 9999, such as 2026-03-01T02:00:00+01:00, 2026-03-01 or 1772326800",
+    )?;
+    Ok(if time.is_some() { NamedSlot::Time(unix_s) } else { NamedSlot::Date(unix_s) })
 }
