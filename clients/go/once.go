@@ -20,10 +20,6 @@ import (
 )
 
 const (
-	// slotMax is the last second of the year 9999, in Unix time.
-	slotMax int64 = 253402300799
-	// slotLeadMin is how far a slot may be ahead of a server's clock, however short the period is.
-	slotLeadMin = 5 * time.Minute
 	// onceWaitMin is the shortest wait for the lock. Callers usually arrive in the same second, and the
 	// one that got the lock needs a moment to record its start.
 	onceWaitMin = 3 * time.Second
@@ -36,10 +32,17 @@ type Once struct {
 	// Per is the period, in whole seconds. Periods are counted from 1970, so days start at 00:00 UTC.
 	Per time.Duration
 	// Slot is the scheduled time of this run; fractions of a second are ignored. The default is this
-	// machine's wall clock, rounded down to the period.
+	// machine's wall clock, rounded down to the period. A call that is a moment early (at most 2.5 s)
+	// belongs to the coming period.
 	Slot time.Time
 	// Retry starts the slot again if it failed or was interrupted. The job must tolerate repetition.
 	Retry bool
+	// TimeZone is an IANA name, such as "Europe/London", to align periods to instead of UTC. On a system
+	// without a time zone database, import time/tzdata.
+	TimeZone string
+	// OverdueAfter is the time after a start from which the job is reported as overdue; negative for never.
+	// By default, a whole period must pass without a run, which does not suit a schedule with gaps.
+	OverdueAfter time.Duration
 
 	// shift is added to the wall clock. Only tests set it.
 	shift time.Duration
@@ -66,7 +69,7 @@ func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context,
 		return Run{}, false, err
 	}
 	if skipped != nil {
-		return *skipped, false, nil
+		return *skipped, false, job.checkSkip(*skipped)
 	}
 
 	// run also fails if the grant is lost while the result is recorded, which must not change the result.
@@ -103,31 +106,14 @@ func (o Once) now() time.Time {
 	return time.UnixMilli(time.Now().Add(skip.Total() + o.shift).UnixMilli())
 }
 
-// slot validates the settings, and returns the slot that they select now.
-func (o Once) slot() (time.Time, error) {
-	if o.Per < 0 || o.Per%time.Second != 0 || o.Per == 0 && o.Slot.IsZero() {
-		return time.Time{}, fmt.Errorf("the period must be a whole number of seconds, at least 1, got %v", o.Per)
-	}
-
-	seconds := o.Slot.Unix()
-	if o.Slot.IsZero() {
-		// Time.Truncate counts from the year 1, which gives other weeks than the other clients have.
-		seconds = o.now().Unix()
-		seconds -= seconds % int64(o.Per/time.Second)
-	}
-	if seconds < 0 || seconds > slotMax {
-		return time.Time{}, fmt.Errorf("the slot must be in the years 1970 to 9999, got %v", time.Unix(seconds, 0).UTC())
-	}
-	return time.Unix(seconds, 0), nil
-}
-
 // onceJob is one call of DoOnce.
 type onceJob struct {
 	lock *Lock
 	key  string
 	once Once
-	slot time.Time
 	work func(context.Context, *Locked, Run) error
+
+	triggered, slot, slotEnd time.Time
 
 	// run is the latest run, this call's or another's; ran tells that work was called.
 	run Run
@@ -149,16 +135,12 @@ func newOnceJob(lock *Lock, once Once, work func(context.Context, *Locked, Run) 
 		return nil, fmt.Errorf("the function for %s is nil", name)
 	}
 
-	slot, err := once.slot()
-	return &onceJob{lock: lock, key: onceKey(name), once: once, slot: slot, work: work}, err
-}
-
-// isDone reports whether a recorded run rules out a start of this slot.
-func (j *onceJob) isDone(last *Run) bool {
-	if last == nil || last.Slot.Before(j.slot) {
-		return false
+	if once.TimeZone == "UTC" {
+		once.TimeZone = ""
 	}
-	return last.Slot.After(j.slot) || !j.once.Retry || last.State == RunSucceeded
+	job := &onceJob{lock: lock, key: onceKey(name), once: once, work: work, triggered: once.now()}
+	job.slot, job.slotEnd, err = once.slotAt(job.triggered)
+	return job, err
 }
 
 // runUnder records the start, calls work and records its result, unless the slot is done.
@@ -208,20 +190,13 @@ func (j *onceJob) start(ctx context.Context, held *Locked) error {
 		}
 		if j.isDone(last) {
 			j.run = *last
-			return nil
+			return j.checkSkip(*last)
 		}
 		if err := j.checkClock(ctx, held); err != nil {
 			return err
 		}
 
-		j.claim = &Run{
-			Slot: j.slot, Period: j.once.Per, Host: processLabels()["host"], PID: int64(os.Getpid()),
-			Token: held.Token(), Attempt: 1, State: RunStarted, Started: j.once.now(),
-		}
-		if last != nil && last.Slot.Equal(j.slot) {
-			j.claim.Attempt = min(last.Attempt, math.MaxInt64-1) + 1
-		}
-
+		j.claim = j.runAfter(last, held.Token())
 		if stored, err = j.replace(ctx, held, stored, *j.claim); err != nil {
 			return err
 		}
@@ -231,6 +206,23 @@ func (j *onceJob) start(ctx context.Context, held *Locked) error {
 		}
 		j.claim = nil
 	}
+}
+
+// runAfter returns the record of this call's start.
+func (j *onceJob) runAfter(last *Run, token int64) *Run {
+	run := &Run{
+		Slot: j.slot, Period: j.once.Per, Host: processLabels()["host"], PID: int64(os.Getpid()),
+		Token: token, Attempt: 1, State: RunStarted, Started: j.once.now(), Triggered: j.triggered,
+		TimeZone: j.once.TimeZone, OverdueAfter: decodeOverdueAfter(encodeOverdueAfter(j.once.OverdueAfter)),
+	}
+	if last != nil {
+		run.LastSuccess = last.LastSuccess
+		run.FollowsFailure = last.State != RunSucceeded
+	}
+	if j.isAttemptedBy(last) {
+		run.Attempt = min(last.Attempt, math.MaxInt64-1) + 1
+	}
+	return run
 }
 
 // checkClock refuses a slot that is far in the future, because its record would block all runs until then.
@@ -245,7 +237,7 @@ func (j *onceJob) checkClock(ctx context.Context, held *Locked) error {
 
 	// The slot was chosen before the grant, so the time since then does not matter.
 	server := info.Holders[0].Since
-	if lead := max(j.once.Per, slotLeadMin); j.slot.After(server.Add(lead)) {
+	if lead := max(j.once.Per, slotSkewMin); j.slot.After(server.Add(lead)) {
 		text := fmt.Sprintf("the slot %s is more than %v ahead of the server's clock, %s; correct the clock or the slot",
 			j.slot.UTC().Format(time.RFC3339), lead, server.UTC().Format(time.RFC3339))
 		return &RefusedError{Code: codes.FailedPrecondition, Reason: "SLOT_IN_FUTURE", Text: text}

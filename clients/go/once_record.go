@@ -6,6 +6,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
+	"slices"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -47,6 +49,15 @@ type Run struct {
 	ExitCode *int64
 	// Error has the first 256 bytes of the error of a job that a library ran.
 	Error string
+	// Triggered is the time of the call. Version 0.2.0 does not record it.
+	Triggered time.Time
+	// TimeZone and OverdueAfter are the settings of Once.
+	TimeZone     string
+	OverdueAfter time.Duration
+	// LastSuccess is the end of the job's latest successful run, or zero if none is known.
+	LastSuccess time.Time
+	// FollowsFailure tells that the previous run failed or was interrupted.
+	FollowsFailure bool
 }
 
 // runRecord is the stored form of a Run.
@@ -62,6 +73,16 @@ type runRecord struct {
 	Finished int64    `json:"finished_unix_ms,omitempty"`
 	ExitCode *int64   `json:"exit_code,omitempty"`
 	Error    string   `json:"error,omitempty"`
+
+	Triggered      int64  `json:"trigger_unix_ms,omitempty"`
+	TimeZone       string `json:"time_zone,omitempty"`
+	OverdueAfter   *int64 `json:"overdue_after_s,omitempty"`
+	LastSuccess    int64  `json:"last_success_unix_ms,omitempty"`
+	FollowsFailure bool   `json:"follows_failure,omitempty"`
+}
+
+var nullableRunFields = []string{
+	"finished_unix_ms", "exit_code", "error", "trigger_unix_ms", "time_zone", "overdue_after_s", "last_success_unix_ms",
 }
 
 // decode matches names exactly and refuses invalid UTF-8 and a misplaced null, as the other clients do.
@@ -79,13 +100,15 @@ func (r *runRecord) decode(value []byte) error {
 		"slot": &r.Slot, "period_s": &r.Period, "host": &r.Host, "pid": &r.PID, "token": &r.Token,
 		"attempt": &r.Attempt, "started_unix_ms": &r.Started, "state": &r.State,
 		"finished_unix_ms": &r.Finished, "exit_code": &r.ExitCode, "error": &r.Error,
+		"trigger_unix_ms": &r.Triggered, "time_zone": &r.TimeZone, "overdue_after_s": &r.OverdueAfter,
+		"last_success_unix_ms": &r.LastSuccess, "follows_failure": &r.FollowsFailure,
 	}
 	for name, field := range fields {
 		raw, found := stored[name]
 		if !found {
 			continue
 		}
-		if string(raw) == "null" && name != "finished_unix_ms" && name != "exit_code" && name != "error" {
+		if string(raw) == "null" && !slices.Contains(nullableRunFields, name) {
 			return fmt.Errorf("%s cannot be null", name)
 		}
 		if err := json.Unmarshal(raw, field); err != nil {
@@ -99,9 +122,8 @@ func (r Run) encode() string {
 	record := runRecord{
 		Slot: new(r.Slot.Unix()), Period: int64(r.Period / time.Second), Host: r.Host, PID: r.PID, Token: r.Token,
 		Attempt: r.Attempt, Started: r.Started.UnixMilli(), State: r.State, ExitCode: r.ExitCode, Error: r.Error,
-	}
-	if !r.Finished.IsZero() {
-		record.Finished = r.Finished.UnixMilli()
+		Finished: encodeRunTime(r.Finished), Triggered: encodeRunTime(r.Triggered), LastSuccess: encodeRunTime(r.LastSuccess),
+		TimeZone: r.TimeZone, OverdueAfter: encodeOverdueAfter(r.OverdueAfter), FollowsFailure: r.FollowsFailure,
 	}
 
 	// Numbers and strings can always be encoded.
@@ -133,9 +155,12 @@ func decodeRun(pair *Pair) (*Run, error) {
 		Slot: time.Unix(*record.Slot, 0), Period: time.Duration(record.Period) * time.Second,
 		Host: record.Host, PID: record.PID, Token: record.Token, Attempt: max(record.Attempt, 1),
 		State: record.State, Started: time.UnixMilli(record.Started), ExitCode: record.ExitCode, Error: record.Error,
+		Finished: decodeRunTime(record.Finished), Triggered: decodeRunTime(record.Triggered),
+		LastSuccess: decodeRunTime(record.LastSuccess), TimeZone: record.TimeZone,
+		OverdueAfter: decodeOverdueAfter(record.OverdueAfter), FollowsFailure: record.FollowsFailure,
 	}
-	if record.Finished != 0 {
-		run.Finished = time.UnixMilli(record.Finished)
+	if run.State == RunSucceeded {
+		run.LastSuccess = run.Finished
 	}
 	return run, nil
 }
@@ -143,10 +168,45 @@ func decodeRun(pair *Pair) (*Run, error) {
 // finished returns the run with the result of its job.
 func (r Run) finished(at time.Time, failure error) Run {
 	r.State, r.Finished = RunSucceeded, at
-	if failure != nil {
+	if failure == nil {
+		r.LastSuccess = at
+	} else {
 		text := strings.ToValidUTF8(fmt.Sprint(failure), "?")
 		// The cut may split a character.
 		r.State, r.Error = RunFailed, strings.ToValidUTF8(text[:min(len(text), runErrorMax)], "")
 	}
 	return r
+}
+
+// encodeRunTime returns Unix milliseconds, or 0 for a time that is absent.
+func encodeRunTime(at time.Time) int64 {
+	if at.IsZero() {
+		return 0
+	}
+	return at.UnixMilli()
+}
+
+func decodeRunTime(unixMs int64) time.Time {
+	if unixMs == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(unixMs)
+}
+
+// encodeOverdueAfter rounds up to seconds. In the record, the default is absent, and 0 means never.
+func encodeOverdueAfter(after time.Duration) *int64 {
+	if after == 0 {
+		return nil
+	}
+	return new(int64(max(math.Ceil(after.Seconds()), 0)))
+}
+
+func decodeOverdueAfter(seconds *int64) time.Duration {
+	switch {
+	case seconds == nil:
+		return 0
+	case *seconds <= 0:
+		return -1
+	}
+	return min(time.Duration(*seconds), math.MaxInt64/time.Second) * time.Second
 }

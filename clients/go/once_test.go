@@ -114,6 +114,8 @@ func TestOnceRefusesInvalidSettingsBeforeAnyRequest(t *testing.T) {
 		refuses(db.Lock("job"), tenure.Once{Per: period}, "whole number of seconds")
 	}
 	refuses(db.Lock("job"), tenure.Once{Slot: time.Unix(-1, 0)}, "1970")
+	refuses(db.Lock("job"), tenure.Once{Per: time.Hour, TimeZone: "London"}, "Europe/London")
+	refuses(db.Lock("job"), tenure.Once{Per: time.Hour, TimeZone: "Local"}, "all hosts")
 	refuses(db.Lock("job"), tenure.Once{Slot: time.Unix(time.Now().UnixMilli(), 0)}, "9999")
 	refuses(db.Lock("job", tenure.Shared()), hourly, "exclusive")
 	refuses(db.Lock("job", tenure.Permits(1, 2)), hourly, "exclusive")
@@ -510,13 +512,7 @@ func TestOnceNamesTheKeyThatAUserMayNotAccess(t *testing.T) {
 }
 
 func TestOnceRecordHasTheSharedFormat(t *testing.T) {
-	var samples struct {
-		Written              json.RawMessage
-		Readable, Unreadable []string
-	}
-	file, err := os.ReadFile("../conformance/once.json")
-	must(t, err)
-	must(t, json.Unmarshal(file, &samples))
+	samples := readOnceSamples(t)
 	db := connect(t, tenuretest.New(t).Endpoint())
 	lock := db.Lock("job")
 

@@ -33,7 +33,7 @@ func (j *onceJob) acquire(ctx context.Context) (*Locked, *Run, error) {
 	}
 
 	// The slot is not due while another caller runs it, even if this one would retry it.
-	if last != nil && last.Slot.Equal(j.slot) && last.Token > 0 {
+	if j.isAttemptedBy(last) && last.Token > 0 {
 		if running, err := j.lock.CheckToken(ctx, last.Token); err != nil || running {
 			return nil, last, err
 		}
@@ -46,7 +46,7 @@ func (j *onceJob) acquire(ctx context.Context) (*Locked, *Run, error) {
 func (j *onceJob) acquireUnlessDone(ctx context.Context) (*Locked, *Run, error) {
 	limited := *j.lock
 	if limited.wait == forever && j.once.Per > 0 {
-		limited.wait = j.slot.Add(j.once.Per).Sub(j.once.now())
+		limited.wait = j.slotEnd.Sub(j.once.now())
 	}
 	limited.wait = max(limited.wait, onceWaitMin)
 

@@ -38,6 +38,7 @@ from tenure import (
 )
 from tenure._cluster import Cluster
 from tenure._once_record import encode_run
+from tenure._once_slot import Slot
 from tenure._responses import Message
 from tenure.testing import FakeServer
 
@@ -154,7 +155,7 @@ def test_each_period_runs_once(once: Once, endpoints: str, db: Client, name: str
     first = once(endpoints, name, lambda held, run: (held.token, run.state))
     assert (first.ran, first.value) == (True, (first.run.token, "started"))
     assert (first.run.slot, first.run.state, first.run.pid) == (SLOT, "succeeded", os.getpid())
-    assert once(endpoints, name, at=SLOT + HOUR - 1) == OnceResult(False, first.run)
+    assert once(endpoints, name, at=SLOT + HOUR - 3) == OnceResult(False, first.run)
 
     second = once(endpoints, name, at=SLOT + HOUR)
     assert (second.ran, second.run.attempt) == (True, 1)
@@ -332,7 +333,7 @@ def test_a_job_longer_than_its_period_is_not_overlapped(
         # The same slot is skipped without waiting. A later one waits until it ends, or for `wait`.
         assert elsewhere(once, endpoints, name) == OnceResult(False, own)
         with pytest.raises(Busy):
-            elsewhere(once, endpoints, name, at=SLOT + 2 * HOUR - 0.2)
+            elsewhere(once, endpoints, name, at=SLOT + 2 * HOUR - 3)
 
         eventually(lambda: not db.lock(name).inspect().waiters)
         successor = background(lambda: once(endpoints, name, slot=SLOT + HOUR, at=None, wait=PATIENCE))
@@ -585,3 +586,50 @@ def test_the_record_has_the_shared_format(fake: Client) -> None:
             with pytest.raises(Refused, match=r"once/job.*deleting the key resets the job") as refusal:
                 fake.lock("job").once(nothing, slot=SLOT, retry=retry)
             assert refusal.value.reason == "INVALID_RUN"
+
+
+@pytest.mark.parametrize("vector", SAMPLES["slots"], ids=lambda vector: vector["case"])
+def test_slots_match_the_shared_vectors(vector: Message) -> None:
+    trigger = vector["trigger"]
+    slot = Slot(trigger["unix_ms"], trigger["period_s"], None, trigger.get("time_zone"))
+    assert (slot.start, slot.end) == (vector["slot"], vector["end"])
+
+
+def test_decisions_match_the_shared_vectors(
+    once: Once, server: FakeServer, fake: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    def decide(unix_ms: int, period_s: int, **settings: Any) -> str:
+        caplog.clear()
+        try:
+            if once(server.endpoint, "job", at=unix_ms / 1000, per=period_s, **settings).ran:
+                return "due"
+        except Refused as error:
+            return "refused" if error.reason == "SLOT_IN_PAST" else error.reason
+        return "warned" if "another period" in caplog.text else "skipped"
+
+    for vector in SAMPLES["decisions"]:
+        fake.kv.put("once/job", json.dumps(vector["record"]))
+        assert decide(**vector["trigger"]) == vector["outcome"], vector["case"]
+
+
+def test_the_record_keeps_the_settings_and_the_last_success(
+    once: Once, server: FakeServer, fake: Client
+) -> None:
+    first = once(server.endpoint, "job").run
+    settings = {"time_zone": "Asia/Tokyo", "overdue_after": 1.5, "retry": True}
+    for follows_failure in (False, True):
+        with pytest.raises(KeyError):
+            once(server.endpoint, "job", raising(KeyError()), at=SLOT + HOUR, **settings)
+        run = last_run(fake, "job")
+        assert (run.last_success_unix_ms, run.follows_failure) == (first.finished_unix_ms, follows_failure)
+        assert (run.time_zone, run.overdue_after_s) == ("Asia/Tokyo", 2)
+
+    extended = json.dumps(SAMPLES["extended"], separators=(",", ":"))
+    fake.kv.put("once/job", extended)
+    assert encode_run(last_run(fake, "job")) == extended.encode()
+
+
+def test_an_unknown_time_zone_is_refused(fake: Client) -> None:
+    for name in ("", "London", "Europe", "localtime"):
+        with pytest.raises(ValueError, match="Europe/London"):
+            fake.lock("job").once(nothing, per=HOUR, time_zone=name)

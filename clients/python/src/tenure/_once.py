@@ -10,7 +10,7 @@ import socket
 import traceback
 from collections.abc import Coroutine, Iterator
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import datetime
 from typing import Any, Callable, Generic, TypeVar
 
 from . import _clock
@@ -20,14 +20,13 @@ from ._callbacks import log
 from ._kv import Get, Key, Kv, Pair, Put, txn_result
 from ._latch import Interrupted, Latch, unless
 from ._lock_info import inspect_request
-from ._once_record import FAILED_PRECONDITION, INTEGER_MAX, SLOT_MAX, Run, decode_run, encode_run, finished
+from ._once_record import INTEGER_MAX, Run, decode_run, encode_run, finished
+from ._once_slot import Slot
 from ._options import ATTEMPT_TIMEOUT
 from ._responses import Message
 from ._scope import Scopes
 from .errors import Busy, Closed, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
 
-#: Seconds that a slot may be ahead of a server's clock, however short the period is.
-_LEAD_MIN = 300
 #: The shortest wait for the lock, in seconds. Callers usually arrive in the same second, and the one that
 #: got the lock needs a moment to record its start.
 _WAIT_MIN = 3
@@ -55,31 +54,36 @@ class Job:
     """One call of `Lock.once`."""
 
     def __init__(
-        self, scopes: Scopes, name: str, per: float | None, slot: float | datetime | None, retry: bool
+        self,
+        scopes: Scopes,
+        name: str,
+        per: float | None,
+        slot: float | datetime | None,
+        retry: bool,
+        *,
+        time_zone: str | None = None,
+        overdue_after: _clock.Duration | None = None,
     ) -> None:
-        if per is None and slot is None:
-            raise ValueError("once needs a period (per), a slot, or both")
-        if per is not None and not (1 <= per <= SLOT_MAX and per == int(per)):
-            raise ValueError(f"per must be a whole number of seconds, at least 1, got {per!r}")
-
         self._scopes = scopes
         self._name = name
         self._key = _key_of(name)
         self._retry = retry
-        self._period = int(per or 0)
-        self._slot = _seconds(_clock.wall() // self._period * self._period if slot is None else slot)
+        self._slot = Slot(_unix_ms(), per, slot, time_zone)
+        self._overdue_after = None
+        if overdue_after is not None:
+            self._overdue_after = min(_clock.whole_seconds("overdue_after", overdue_after), INTEGER_MAX)
         #: The run whose start may have been written, and the key once that is confirmed.
         self._claim: Run | None = None
         self._claimed: Pair | None = None
         #: The latest run, this call's or another's. Valid after a skip or `start`.
-        self.run = Run(self._slot)
+        self.run = Run(self._slot.start)
         #: The wait for the lock has raised `Busy`, but the slot is not due any more.
         self.is_skipped = False
 
     def wait_limit(self, wait: float | None) -> float | None:
         """Return the seconds to wait for the lock: `wait`, or by default until the slot ends."""
-        if wait is None and self._period:
-            wait = round(self._slot + self._period - _clock.wall(), 1)
+        if wait is None and self._slot.period:
+            wait = round(self._slot.end - _clock.wall(), 1)
         return None if wait is None else max(wait, _WAIT_MIN)
 
     async def is_skipped_early(self) -> bool:
@@ -137,11 +141,14 @@ class Job:
 
     def _is_done(self, last: Run | None) -> bool:
         """Return whether a recorded run rules out a start of this slot, and remember it if so."""
-        if last is None or last.slot < self._slot:
+        if last is None:
             return False
-        if last.slot == self._slot and self._retry and last.state != "succeeded":
+        may_repeat = self._retry and last.state != "succeeded"
+        if last.slot <= self._slot.start and (may_repeat or not self._slot.is_attempted_by(last)):
             return False
 
+        if warning := self._slot.check_skip(self._key, last):
+            log.warning("%s", warning)
         self.run = last
         return True
 
@@ -158,7 +165,7 @@ class Job:
         last = decode_run(await self._read(waiter))
         if self._is_done(last):
             return True
-        if last is None or last.slot != self._slot or last.token <= 0:
+        if last is None or not self._slot.is_attempted_by(last) or last.token <= 0:
             return False
 
         # The slot is not due while another caller runs it, even if this one would retry it.
@@ -172,15 +179,7 @@ class Job:
         # This repeats only if a client without the lock has changed the key, for example to reset the job.
         while not self._is_done(last := decode_run(stored)):
             await self._check_clock(grant)
-            self._claim = claim = Run(
-                slot=self._slot,
-                period_s=self._period,
-                host=socket.gethostname(),
-                pid=os.getpid(),
-                token=grant.token,
-                attempt=min(last.attempt + 1, INTEGER_MAX) if last and last.slot == self._slot else 1,
-                started_unix_ms=_unix_ms(),
-            )
+            self._claim = claim = self._run_after(last, grant.token)
 
             stored = await self._replace(grant, stored, claim)
             if _stores(stored, claim):
@@ -190,6 +189,22 @@ class Job:
             self._claim = None
         return False
 
+    def _run_after(self, last: Run | None, token: int) -> Run:
+        return Run(
+            slot=self._slot.start,
+            period_s=self._slot.period,
+            host=socket.gethostname(),
+            pid=os.getpid(),
+            token=token,
+            attempt=min(last.attempt + 1, INTEGER_MAX) if last and self._slot.is_attempted_by(last) else 1,
+            started_unix_ms=_unix_ms(),
+            trigger_unix_ms=self._slot.trigger_unix_ms,
+            time_zone=self._slot.time_zone,
+            overdue_after_s=self._overdue_after,
+            last_success_unix_ms=last.last_success_unix_ms if last else None,
+            follows_failure=last is not None and last.state != "succeeded",
+        )
+
     async def _check_clock(self, grant: Acquisition) -> None:
         """Refuse a slot that is far in the future, because its record would block all runs until then."""
         lock = await _despite_outage(lambda: grant.cluster.call(*inspect_request(self._name)))
@@ -198,15 +213,7 @@ class Job:
             raise Stale(_STALE)
 
         # The slot was chosen before the grant, so the time since then does not matter.
-        server = int(holders[0]["since_unix_ms"]) / 1000
-        lead = max(self._period, _LEAD_MIN)
-        if self._slot > server + lead:
-            raise Refused(
-                f"the slot {_format(self._slot)} is more than {lead} s ahead of the server's clock,"
-                f" {_format(server)}; correct the clock or the slot",
-                FAILED_PRECONDITION,
-                "SLOT_IN_FUTURE",
-            )
+        self._slot.check_clock(int(holders[0]["since_unix_ms"]) / 1000)
 
     async def _finish(self, grant: Acquisition, claim: Run, result: Run) -> None:
         async def record() -> None:
@@ -327,20 +334,5 @@ def _stores(stored: Pair | None, run: Run) -> bool:
     return stored is not None and stored.value == encode_run(run)
 
 
-def _seconds(slot: float | datetime) -> int:
-    if isinstance(slot, datetime):
-        if slot.utcoffset() is None:
-            raise ValueError(f"the slot {slot} needs a time zone, so that it means the same on all hosts")
-        slot = slot.timestamp()
-
-    if not 0 <= slot <= SLOT_MAX:
-        raise ValueError(f"the slot must be between 0 and {SLOT_MAX} Unix seconds, got {slot!r}")
-    return int(slot)
-
-
 def _unix_ms() -> int:
     return int(_clock.wall() * 1000)
-
-
-def _format(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")

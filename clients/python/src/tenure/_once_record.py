@@ -16,8 +16,8 @@ SLOT_MAX = 253_402_300_799
 INTEGER_MAX = 2**63 - 1
 FAILED_PRECONDITION = 9
 _ERROR_BYTES_MAX = 256
-_NULLABLE_FIELDS = ("finished_unix_ms", "exit_code", "error")
-_TEXT_FIELDS = ("host", "state", "error")
+#: All other fields are integers.
+_FIELD_TYPES = {"host": str, "state": str, "error": str, "time_zone": str, "follows_failure": bool}
 
 
 @dataclass(frozen=True)
@@ -42,11 +42,23 @@ class Run:
     exit_code: int | None = None
     #: The first 256 bytes of the error of a job that a library ran.
     error: str | None = None
+    #: When `once` was called. Version 0.2.0 does not record it.
+    trigger_unix_ms: int | None = None
+    #: `None` for UTC.
+    time_zone: str | None = None
+    #: The `overdue_after` of the call.
+    overdue_after_s: int | None = None
+    #: The end of the job's latest successful run, if one is known.
+    last_success_unix_ms: int | None = None
+    #: The previous run failed or was interrupted.
+    follows_failure: bool = False
 
 
 def encode_run(run: Run) -> bytes:
     """Return the stored form of a run."""
     fields = {name: value for name, value in dataclasses.asdict(run).items() if value is not None}
+    if not run.follows_failure:
+        del fields["follows_failure"]
     return json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")
 
 
@@ -70,12 +82,12 @@ def _known_fields(record: object) -> dict[str, Any]:
     if not isinstance(record, dict):
         raise ValueError("expected a JSON object")
 
-    names = [field.name for field in dataclasses.fields(Run)]
-    fields = {name: record[name] for name in names if name in record}
+    defaults = {field.name: field.default for field in dataclasses.fields(Run)}
+    fields = {name: record[name] for name in defaults if name in record}
     for name, value in fields.items():
-        if value is None and name in _NULLABLE_FIELDS:
+        if value is None and defaults[name] is None:
             continue
-        if type(value) is not (str if name in _TEXT_FIELDS else int):
+        if type(value) is not _FIELD_TYPES.get(name, int):
             raise ValueError(f"{name} cannot be of type {type(value).__name__}")
         if isinstance(value, int) and not -INTEGER_MAX - 1 <= value <= INTEGER_MAX:
             raise ValueError(f"{name} does not fit into 64 bits")
@@ -84,13 +96,17 @@ def _known_fields(record: object) -> dict[str, Any]:
         raise ValueError(f"slot must be between 0 and {SLOT_MAX}")
     if fields.get("state") not in ("started", "succeeded", "failed"):
         raise ValueError(f"unknown state {fields.get('state', '')[:40]!r}")
+    if fields["state"] == "succeeded":
+        fields["last_success_unix_ms"] = fields.get("finished_unix_ms")
     return {**fields, "attempt": max(fields.get("attempt", 1), 1)}
 
 
 def finished(run: Run, unix_ms: int, failure: str | None) -> Run:
     """Return the run with the result of its job."""
     if failure is None:
-        return dataclasses.replace(run, state="succeeded", finished_unix_ms=unix_ms)
+        return dataclasses.replace(
+            run, state="succeeded", finished_unix_ms=unix_ms, last_success_unix_ms=unix_ms
+        )
 
     # The cut may split a character.
     error = failure.encode(errors="replace")[:_ERROR_BYTES_MAX].decode(errors="ignore")
