@@ -225,6 +225,23 @@ groups:
         annotations:
           summary: '{{ $value }} clients are waiting for one lock: see `tenure ls locks`.'
           runbook_url: 'docs/troubleshooting.md#a-lock-is-not-granted'
+      # Only the leader's records are certainly current. If it names no job, its count raises the alert.
+      - alert: TenureJobOverdue
+        expr: 'max by (job, name) (tenure_job_overdue{job=~".*(tenure|etcd).*"} and on (job, instance) etcd_server_is_leader == 1) > 0 or on (job) max by (job) (tenure_jobs_overdue{job=~".*(tenure|etcd).*"} and on (job, instance) etcd_server_is_leader == 1) > 0'
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ with $labels.name }}The job {{ . }}{{ else }}A scheduled job{{ end }} has not started in time: see `tenure ls jobs`.'
+          runbook_url: 'docs/scheduled-jobs.md#overdue-and-failed-jobs'
+      - alert: TenureJobFailed
+        expr: 'max by (job, name) (tenure_job_failed{job=~".*(tenure|etcd).*"} and on (job, instance) etcd_server_is_leader == 1) > 0 or on (job) max by (job) (tenure_jobs_failed{job=~".*(tenure|etcd).*"} and on (job, instance) etcd_server_is_leader == 1) > 0'
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ with $labels.name }}The job {{ . }}{{ else }}A scheduled job{{ end }} has failed or was interrupted: see `tenure ls jobs`.'
+          runbook_url: 'docs/scheduled-jobs.md#overdue-and-failed-jobs'
       - alert: TenureElectionsWithoutLeader
         expr: 'max by (job) (tenure_elections{job=~".*(tenure|etcd).*"} - tenure_elections_led{job=~".*(tenure|etcd).*"}) > 0'
         for: 15m

@@ -155,3 +155,23 @@ tests:
         exp_samples:
           - {labels: '{instance="new"}', value: 1}
           - {labels: '{instance="old"}', value: 1}
+
+  # Jobs with and without names recover after ten minutes. A member that lags raises no alert.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_is_leader{job="tenure", instance="a"}', values: '1x20'}
+      - {series: 'etcd_server_is_leader{job="tenure", instance="stale"}', values: '0x20'}
+      - {series: 'etcd_server_is_leader{job="tenure-secured", instance="b"}', values: '1x20'}
+      - {series: 'tenure_job_overdue{job="tenure", instance="stale", name="report"}', values: '1x20'}
+      - {series: 'tenure_job_failed{job="tenure", instance="a", name="report"}', values: '1x9 0x10'}
+      - {series: 'tenure_jobs_failed{job="tenure", instance="a"}', values: '1x9 0x10'}
+      - {series: 'tenure_jobs_overdue{job="tenure-secured", instance="b"}', values: '2x9 0x10'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job, name) (ALERTS{alertname=~"TenureJob.*", alertstate="firing"})'
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="TenureJobFailed", job="tenure", name="report"}', value: 1}
+          - {labels: '{alertname="TenureJobOverdue", job="tenure-secured"}', value: 1}
+      - expr: 'count by (alertname, job, name) (ALERTS{alertname=~"TenureJob.*", alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: []
