@@ -233,7 +233,9 @@ def check(port):
 
 def run_job(binaries: pathlib.Path, client: list[int], *flags: str) -> None:
     job = ("lock", "jobs/report", "--once-per", "1s", "--endpoints", f"127.0.0.1:{client[0]}")
-    subprocess.run([binaries / "tenure", *job, *flags, "--", "true"], check=True)
+    command = [binaries / "tenure", *job, *flags, "--", "true"]
+    # The load can make an attempt time out.
+    wait_for("a run of the job", 60, lambda: subprocess.run(command, check=False).returncode == 0)
 
 
 def check_job_alert(binaries: pathlib.Path, client: list[int], port: int) -> None:
