@@ -206,6 +206,8 @@ class Lock(_Holding[Locked]):
         per: Duration | None = None,
         slot: float | datetime | None = None,
         retry: bool = False,
+        time_zone: str | None = None,
+        overdue_after: Duration | None = None,
     ) -> OnceResult[_Value]:
         """Run `function(held, run)` under the lock, unless any process has started this slot or a later one.
 
@@ -213,7 +215,7 @@ class Lock(_Holding[Locked]):
         cannot be interrupted if the lock is lost, so it must check the grant.
         """
         check_function(function, may_be_async=False)
-        job = self._lock._job(per, slot, retry)
+        job = self._lock._job(per, slot, retry, time_zone, overdue_after)
         if run(job.is_skipped_early()):
             return OnceResult(False, job.run)
 

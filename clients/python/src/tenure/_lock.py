@@ -112,6 +112,8 @@ class Lock(Holding[Locked]):
         per: Duration | None = None,
         slot: float | datetime | None = None,
         retry: bool = False,
+        time_zone: str | None = None,
+        overdue_after: Duration | None = None,
     ) -> OnceResult[_Value]:
         """Run `function(held, run)` under the lock, unless any process has started this slot or a later one.
 
@@ -126,11 +128,15 @@ class Lock(Holding[Locked]):
             function: The job. It is cancelled if the lock is lost.
             per: The period in whole seconds. Periods are counted from 1970, so days start at 00:00 UTC.
             slot: The scheduled time of this run, in Unix seconds or with a time zone. The default is
-                this machine's wall clock, rounded down to the period.
+                this machine's wall clock, rounded down to the period. A call that is a moment early
+                (at most 2.5 s) belongs to the coming period.
             retry: Start the slot again if it failed or was interrupted. The job must tolerate that.
+            time_zone: An IANA name, such as `Europe/London`, to align periods to instead of UTC.
+            overdue_after: The time after a start from which the job is reported as overdue, or 0 for
+                never. By default, a whole period must pass without a run.
         """
         check_function(function, may_be_async=True)
-        job = self._job(per, slot, retry)
+        job = self._job(per, slot, retry, time_zone, overdue_after)
         if await job.is_skipped_early():
             return OnceResult(False, job.run)
 
@@ -189,11 +195,19 @@ class Lock(Holding[Locked]):
             raise ValueError(f"this call needs exactly one lock name, got {self.names}")
         return self.names[0]
 
-    def _job(self, per: Duration | None, slot: float | datetime | None, retry: bool) -> Job:
+    def _job(
+        self,
+        per: Duration | None,
+        slot: float | datetime | None,
+        retry: bool,
+        time_zone: str | None,
+        overdue_after: Duration | None,
+    ) -> Job:
         name = self._only_name()
         if self._specs[0]["mode"] != "LOCK_MODE_EXCLUSIVE":
             raise ValueError(f"once needs an exclusive lock, but {name} is shared or has permits")
-        return Job(self._scopes, name, None if per is None else _clock.to_seconds(per), slot, retry)
+        period = None if per is None else _clock.to_seconds(per)
+        return Job(self._scopes, name, period, slot, retry, time_zone=time_zone, overdue_after=overdue_after)
 
     def _for_job(self, job: Job) -> Lock:
         """Return a copy that waits only while the job's slot is due."""
