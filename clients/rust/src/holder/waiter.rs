@@ -14,6 +14,9 @@ use crate::connection::client::Client;
 use crate::connection::clock::Moment;
 use crate::connection::error::Error;
 
+/// The [`Error::reason`] of a full store, which a wait limit outlasts like an outage.
+const QUOTA: &str = "QUOTA";
+
 /// A session that a waiter with a time limit replaces if it expires, or if the cluster is recovered.
 /// The waiter then joins the queue again. Grants do not move to the new session.
 #[derive(Clone)]
@@ -91,6 +94,7 @@ impl SessionSource {
         wait: Wait,
         wait_for_grant: impl Fn(Session) -> A,
     ) -> Result<T, Error> {
+        let mut backoff = Backoff::default();
         loop {
             let session = match self {
                 SessionSource::Own => wait.open_session(client, ttl, &BTreeMap::new()).await?,
@@ -102,6 +106,9 @@ impl SessionSource {
             match wait_for_grant(session.clone()).await {
                 Err(error) if is_replaceable && has_lapsed(&session) && wait.outlasts_outage() => {
                     tracing::warn!(%error, "the session of a waiter has ended; opening a new one");
+                }
+                Err(error) if error.reason() == QUOTA && wait.outlasts_outage() => {
+                    wait.pause(&mut backoff).await
                 }
                 result => return result,
             }
@@ -136,6 +143,10 @@ impl Wait {
         self.is_limited && Moment::now() < self.deadline
     }
 
+    async fn pause(self, backoff: &mut Backoff) {
+        tokio::time::sleep(backoff.next_delay().min(self.deadline.since(Moment::now()))).await;
+    }
+
     /// Returns a handle whose calls end soon after the limit. The margin lets even a short wait get
     /// past one frozen member.
     pub fn limit_calls(self, client: &Client) -> Client {
@@ -155,12 +166,12 @@ impl Wait {
         let mut backoff = Backoff::default();
         loop {
             match Session::open(&client, ttl, labels.clone()).await {
-                Err(error) if error.is_transient() && self.outlasts_outage() => {
+                Err(error) if (error.is_transient() || error.reason() == QUOTA) && self.outlasts_outage() => {
                     tracing::debug!(%error, "cannot open a session; retrying");
                 }
                 result => return result,
             }
-            tokio::time::sleep(backoff.next_delay().min(self.deadline.since(Moment::now()))).await;
+            self.pause(&mut backoff).await;
         }
     }
 }

@@ -124,3 +124,21 @@ async fn renewals_and_releases_pass_calls_that_use_all_streams() {
     .await;
     holder.release().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_limit_outlasts_a_full_quota() {
+    let server = Server::start_with(&["--quota-backend-bytes=1048576"]);
+    let client = Client::connect(&server.endpoint()).unwrap();
+    let session = client.session(TIMEOUT).await.unwrap();
+    for number in 0..32 {
+        // The later writes fail, and raise the alarm.
+        let _ = client.kv().put(format!("fill/{number}"), vec![0; 1 << 16]).await;
+    }
+
+    let wait = Duration::from_millis(300);
+    for lock in [client.lock("a"), client.lock("a").session(&session)] {
+        let start = std::time::Instant::now();
+        assert_eq!(lock.acquire_within(wait).await.err().unwrap().reason(), "QUOTA");
+        assert!(start.elapsed() >= wait);
+    }
+}
