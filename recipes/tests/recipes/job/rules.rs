@@ -95,16 +95,18 @@ fn every_period_of_a_year_runs_exactly_once_in_five_time_zones() {
         ["Europe/London", "America/New_York", "America/Santiago", "Asia/Kathmandu", "Australia/Lord_Howe"]
     {
         for &(period_s, time) in &schedules {
+            let boundaries = ticks(zone, period_s, (0, 0));
             let ticks = ticks(zone, period_s, time);
             assert!((ticks.len() as i64 - 365 * DAY / period_s).abs() <= 1);
 
             let mut job = Job::default();
-            for tick in ticks {
+            for (tick, boundary) in ticks.into_iter().zip(boundaries) {
                 let is_overdue = job.0.as_ref().is_some_and(|run| run.is_overdue(tick * 1_000));
                 let hosts = random.random_range(1..=3);
                 let clocks = (0..hosts).map(|_| tick * 1_000 + random.random_range(-2_000..=2_000));
                 let runs = clocks.filter(|clock| job.trigger(*clock, period_s, zone)).count();
                 assert_eq!((runs, is_overdue), (1, false), "{zone}, every {period_s} s, at {tick}");
+                assert_eq!(job.0.as_ref().unwrap().slot, boundary, "{zone}, every {period_s} s");
             }
         }
     }
