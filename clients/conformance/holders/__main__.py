@@ -17,15 +17,17 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
+from . import liveness
 from .drivers import DRIVERS, HERE
+from .environments import COVERING_SECONDS, ENVIRONMENTS, DriverPair, pairs, plan_rounds
 from .episode import Setup
 from .history import Finding
+from .hosts import private_hosts
 from .members import Cluster
+from .rounds import run_rounds
 from .runner import Runner, select
 
 CLIENTS = HERE.parent.parent
-#: Runs of at least this many seconds must cover every feasible pair, even on a slow machine.
-COVERING_SECONDS = 1800
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -42,6 +44,13 @@ def parse_arguments() -> argparse.Namespace:
     add("--only", nargs="+", default=[""], metavar="GLOB", help="run the episodes whose names contain one")
     add("--list", action="store_true", help="print the names of the selected episodes")
     add("--drivers", nargs="+", choices=DRIVERS, default=list(DRIVERS), help="clients to test (all)")
+    add(
+        "--environments",
+        nargs="+",
+        choices=(*ENVIRONMENTS, "none"),
+        metavar="NAME",
+        help=f"run only one round, which combines these: {', '.join(ENVIRONMENTS)}; `none` runs no round",
+    )
     add("--concurrency", type=int, default=20, help="episodes with client faults that run at once (20)")
     add("--fail-fast", action="store_true", help="stop at the first finding")
     add("--keep", action="store_true", help="keep the logs and timelines of a successful run too")
@@ -58,7 +67,27 @@ def parse_arguments() -> argparse.Namespace:
     for pattern in arguments.only:
         if not select(arguments.drivers, [pattern]):
             parser.error(f"no episode matches '{pattern}'; see --list")
+
+    if not arguments.environments:
+        arguments.rounds = plan_rounds(arguments.seconds)
+    elif "none" not in arguments.environments:
+        arguments.rounds = [tuple(dict.fromkeys(arguments.environments))]
+    elif len(arguments.environments) == 1:
+        arguments.rounds = []
+    else:
+        parser.error("--environments cannot combine 'none' with other names")
     return arguments
+
+
+def prepare_rounds(arguments: argparse.Namespace, home: Path) -> None:
+    """Copy the operator's CLI, and try the tools that the environments need."""
+    needed = {name for environments in arguments.rounds for name in environments}
+    if needed:
+        shutil.copy(arguments.cli, home / "tenure")
+    if "proxy" in needed:
+        subprocess.run(["haproxy", "-v"], stdout=subprocess.DEVNULL, check=True)
+    if "one-name" in needed:
+        subprocess.run([*private_hosts(home), "true"], check=True)
 
 
 def prepare_driver(kind: str, arguments: argparse.Namespace, home: Path) -> list[str]:
@@ -86,19 +115,24 @@ def prepare_driver(kind: str, arguments: argparse.Namespace, home: Path) -> list
     return [sys.executable, str(shutil.copy(HERE / "python_driver.py", home / "python")), kind]
 
 
-async def run(arguments: argparse.Namespace, setup: Setup, selected: list[str]) -> Runner:
+async def run(
+    arguments: argparse.Namespace, setup: Setup, selected: list[str], covered: set[DriverPair]
+) -> Runner:
     runner = Runner(setup, selected, arguments.seconds)
     with contextlib.ExitStack() as stack:
-        for kind in setup.commands.keys() - {"cli"}:
-            setup.drivers[kind] = stack.enter_context(contextlib.closing(setup.spawn(kind)))
+        stack.enter_context(setup.running_drivers())
         steady, faulty = (
             stack.enter_context(contextlib.closing(Cluster(setup.home / "tenured", setup.home / name)))
             for name in ("client-faults", "member-faults")
         )
 
-        work = asyncio.gather(
-            runner.with_client_faults(steady, arguments.concurrency), runner.with_member_faults(faulty)
-        )
+        parts = [run_rounds(runner, arguments.rounds, covered)]
+        if arguments.environments in (None, ["none"]):
+            parts += [
+                runner.with_client_faults(steady, arguments.concurrency),
+                runner.with_member_faults(faulty),
+            ]
+        work = asyncio.gather(*parts)
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, work.cancel)
         if arguments.fail_fast:
@@ -114,14 +148,23 @@ async def run(arguments: argparse.Namespace, setup: Setup, selected: list[str]) 
     return runner
 
 
-def summarize(runner: Runner, must_cover: bool) -> None:
-    missing = sorted(runner.feasible - runner.covered)
-    if missing and must_cover and not runner.findings:
+def summarize(runner: Runner, arguments: argparse.Namespace, covered: set[DriverPair]) -> None:
+    feasible = pairs(arguments.drivers, set(arguments.environments or ENVIRONMENTS))
+    missing: list[tuple[str, ...]] = []
+    if arguments.environments in (None, ["none"]):
+        missing += sorted(runner.feasible - runner.covered)
+    if set(liveness.NAMES) <= set(runner.selected):
+        missing += sorted(feasible - covered)
+
+    if not runner.outcomes and not runner.findings:
+        runner.report("run", [Finding("incomplete", "no selected episode ran in these environments")])
+    if missing and arguments.seconds >= COVERING_SECONDS and not runner.findings:
         runner.report("run", [Finding("coverage", f"these pairs never occurred: {missing}")])
 
     outcomes = runner.outcomes
     print("episodes:", ", ".join(f"{outcomes[one]} {one}" for one in ("passed", "inconclusive", "failed")))
     print(f"grants: {outcomes['grants']}; pairs covered: {len(runner.covered)} of {len(runner.feasible)}")
+    print(f"pairs of environments, counted for each driver: {len(covered)} of {len(feasible)}")
     rules = Counter(finding.rule for finding in runner.findings)
     print("findings:", ", ".join(f"{count} {rule}" for rule, count in rules.most_common()) or "none")
 
@@ -139,6 +182,7 @@ def main() -> int:
     home = Path(tempfile.mkdtemp(prefix="tenure-holders-"))
     try:
         shutil.copy(arguments.server, home / "tenured")
+        prepare_rounds(arguments, home)
         commands = {kind: prepare_driver(kind, arguments, home) for kind in arguments.drivers}
     except (OSError, subprocess.CalledProcessError) as error:
         shutil.rmtree(home)
@@ -146,8 +190,10 @@ def main() -> int:
         return 2
 
     print(f"seed {arguments.seed}; logs in {home}", flush=True)
-    runner = asyncio.run(run(arguments, Setup(home, arguments.seed, commands, arguments.mixed), selected))
-    summarize(runner, arguments.seconds >= COVERING_SECONDS)
+    covered: set[DriverPair] = set()
+    setup = Setup(home, arguments.seed, commands, arguments.mixed)
+    runner = asyncio.run(run(arguments, setup, selected, covered))
+    summarize(runner, arguments, covered)
     if not runner.findings and not arguments.keep:
         shutil.rmtree(home)
     return int(bool(runner.findings))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import json
 from collections.abc import AsyncIterator
@@ -19,12 +20,14 @@ class Refused(Exception):
 
 
 @contextlib.asynccontextmanager
-async def send(port: int, path: str, request: Message) -> AsyncIterator[asyncio.StreamReader]:
+async def send(port: int, path: str, request: Message, user: str = "") -> AsyncIterator[asyncio.StreamReader]:
     """Send a request, and drop the call at the end of the block. HTTP/1.0 avoids chunked responses."""
     body = json.dumps(request)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     with contextlib.closing(writer):
         head = f"POST {path} HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Length: {len(body)}"
+        if user:
+            head += f"\r\nAuthorization: Basic {base64.b64encode(user.encode()).decode()}"
         writer.write(f"{head}\r\n\r\n{body}".encode())
         yield reader
 
@@ -43,10 +46,12 @@ async def receive(reader: asyncio.StreamReader) -> Message:
     raise ConnectionError("the connection was closed without a response")
 
 
-async def call_once(port: int, path: str, request: Message, limit: float = 10) -> Message | None:
+async def call_once(
+    port: int, path: str, request: Message, limit: float = 10, user: str = ""
+) -> Message | None:
     """Return the first message of the response, or `None` if the outcome is unknown."""
     try:
-        async with send(port, path, request) as reader:
+        async with send(port, path, request, user) as reader:
             return await asyncio.wait_for(receive(reader), limit)
     except (OSError, asyncio.TimeoutError, json.JSONDecodeError):
         return None

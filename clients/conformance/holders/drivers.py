@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Callable
 
 from .history import Event, History, Request, assume, now
-from .members import environment
+from .members import Access, environment
 from .proxy import Link
 from .waiting import until
 
@@ -134,12 +134,12 @@ class Job:
 class Client(ABC):
     """An application with its own link to the members."""
 
-    def __init__(self, name: str, history: History, link: Link, ttl: int) -> None:
+    def __init__(self, name: str, history: History, link: Link, access: Access, ttl: int) -> None:
         self.name = name
         self.history = history
         self.link = link
         self.ttl = ttl
-        self.endpoints = ",".join(f"127.0.0.1:{port}" for port in link.ports)
+        self.access = access
         self.jobs: list[Job] = []
         #: The processes that serve only this client.
         self.processes: list[Process] = []
@@ -188,12 +188,12 @@ class LibraryClient(Client):
     """A client of a library. Its jobs share a session, which outlives them."""
 
     def __init__(
-        self, name: str, history: History, link: Link, ttl: int, driver: Driver, timeout: int
+        self, name: str, history: History, link: Link, access: Access, ttl: int, driver: Driver, timeout: int
     ) -> None:
-        super().__init__(name, history, link, ttl)
+        super().__init__(name, history, link, access, ttl)
         self.driver = driver
         self.is_open = True
-        driver.send("open", client=name, endpoints=self.endpoints, ttl=ttl, timeout=timeout)
+        driver.send("open", client=name, ttl=ttl, timeout=timeout, **access.settings())
 
     def launch(self, job: Job) -> None:
         job.label = ("job", job.id)
@@ -212,8 +212,10 @@ class LibraryClient(Client):
 class CliClient(Client):
     """Runs `tenure lock`, `tenure sem` or `tenure elect` for each job."""
 
-    def __init__(self, name: str, history: History, link: Link, ttl: int, command: list[str]) -> None:
-        super().__init__(name, history, link, ttl)
+    def __init__(
+        self, name: str, history: History, link: Link, access: Access, ttl: int, command: list[str]
+    ) -> None:
+        super().__init__(name, history, link, access, ttl)
         self.command = command
 
     def launch(self, job: Job) -> None:
@@ -224,7 +226,8 @@ class CliClient(Client):
             "permits": ["sem", f"--permits={request.permits}"],
             "term": ["elect", f"--id={request.candidate}", f"--priority={request.priority}"],
         }[request.mode]
-        arguments += [request.names[0], f"--ttl={self.ttl}s", f"--endpoints={self.endpoints}"]
+        arguments += [request.names[0], f"--ttl={self.ttl}s"]
+        arguments += [f"--{name}={value}" for name, value in self.access.settings().items()]
         if request.delay:
             arguments.append(f"--delay={request.delay}s")
         far_from_deadline = now() + self.ttl / 2

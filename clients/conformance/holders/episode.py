@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import dataclasses
 import itertools
 import random
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
 from pathlib import Path
 from typing import Any, Callable
 
@@ -40,15 +41,22 @@ class Setup:
     def spawn(self, kind: str) -> Driver:
         return Driver(self.commands[kind], self.home / f"{kind}.log")
 
+    @contextlib.contextmanager
+    def running_drivers(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            for kind in self.commands.keys() - {"cli"}:
+                self.drivers[kind] = stack.enter_context(contextlib.closing(self.spawn(kind)))
+            yield
+
 
 class Episode:
     def __init__(self, setup: Setup, cluster: Cluster, name: str, attempt: int = 1) -> None:
         self.setup = setup
         self.cluster = cluster
-        self.name = name
+        self.name = cluster.prefix + name
         #: From 1. Directed episodes multiply their TTLs by it, to succeed on a slow machine.
         self.attempt = attempt
-        self.random = random.Random(f"{setup.seed} {name}")
+        self.random = random.Random(f"{setup.seed} {self.name}")
         self.history = History()
         self.clients: list[Client] = []
 
@@ -59,19 +67,27 @@ class Episode:
     def resource(self, mode: str, suffix: str = "") -> Resource:
         return Resource(self.cluster, self.history, self.name + suffix, mode)
 
-    async def client(self, kind: str = "", ttl: int = 20, timeout: int = 10, private: bool = False) -> Client:
+    async def client(
+        self,
+        kind: str = "",
+        ttl: int = 20,
+        timeout: int = 10,
+        private: bool = False,
+        order: list[int] | None = None,
+    ) -> Client:
         """Connect a client, by default of a random kind. A private one has its own process."""
         kind = kind or self.random.choice(list(self.setup.commands))
         link = Link()
-        await link.listen(self.random.sample(self.cluster.ports, len(self.cluster.ports)))
+        size = len(self.cluster.ports)
+        access = await self.cluster.connect(link, order or self.random.sample(range(size), size))
         name = f"{kind}-{next(SERIALS)}"
 
         client: Client
         if kind == "cli":
-            client = CliClient(name, self.history, link, ttl, self.setup.commands[kind])
+            client = CliClient(name, self.history, link, access, ttl, self.setup.commands[kind])
         else:
             driver = self.setup.spawn(kind) if private else self.setup.drivers[kind]
-            client = LibraryClient(name, self.history, link, ttl, driver, timeout)
+            client = LibraryClient(name, self.history, link, access, ttl, driver, timeout)
             if private:
                 client.processes.append(driver)
         self.clients.append(client)

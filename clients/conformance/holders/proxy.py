@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import functools
 import re
+import socket
 from typing import Callable
 
 #: - reset: connections are closed, and so are new ones.
@@ -19,6 +21,7 @@ STREAM_REQUEST = re.compile(rb"POST /v1/\w+/(follow|campaign) ")
 FRAME_HEADER = 9
 DATA_FRAME = 0
 HEADERS_FRAME = 1
+TLS_HANDSHAKE = b"\x16\x03"
 
 
 class Frames:
@@ -48,7 +51,11 @@ class Frames:
 
 
 class Connection:
-    def __init__(self, client: asyncio.StreamWriter, server: asyncio.StreamWriter, target: int) -> None:
+    def __init__(
+        self, client: asyncio.StreamWriter, server: asyncio.StreamWriter, target: int, link: Link
+    ) -> None:
+        self.link = link
+        self.is_used = False
         self.client = client
         self.server = server
         self.target = target
@@ -105,11 +112,30 @@ class Connection:
         if not is_request:
             return self.frames.filter(data, "mute-streams" in self.faults) if self.frames else data
 
+        if not self.is_used:
+            self.is_used = True
+            self.link.reached.add(self.target)
+            self.link.protocols.add("tls" if data.startswith(TLS_HANDSHAKE) else "clear")
+
         if data.startswith(b"PRI * HTTP/2"):
             self.frames = Frames()
         elif data.startswith(b"POST "):
             self.is_http_stream = bool(STREAM_REQUEST.match(data))
         return data
+
+
+def bind_one_port(addresses: list[str]) -> list[socket.socket]:
+    while True:
+        sockets = [socket.create_server((addresses[0], 0))]
+        try:
+            for address in addresses[1:]:
+                sockets.append(socket.create_server((address, sockets[0].getsockname()[1])))
+            return sockets
+        except OSError as error:
+            for bound in sockets:
+                bound.close()
+            if error.errno != errno.EADDRINUSE:
+                raise
 
 
 class Link:
@@ -122,12 +148,27 @@ class Link:
         self.faults: dict[str, Callable[[Connection], bool]] = {}
         #: The faults that have reached at least one connection.
         self.confirmed: set[str] = set()
+        #: The targets that were sent anything, and whether with `tls` or in the `clear`.
+        self.reached: set[int] = set()
+        self.protocols: set[str] = set()
 
     async def listen(self, targets: list[int]) -> None:
         for target in targets:
             listener = await asyncio.start_server(functools.partial(self.serve, target), "127.0.0.1", 0)
             self.listeners.append(listener)
             self.ports.append(listener.sockets[0].getsockname()[1])
+
+    async def listen_on_one_port(self, targets: dict[str, int]) -> int:
+        """Forward each address to its target, and return their common port."""
+        sockets = bind_one_port(list(targets))
+        for bound, target in zip(sockets, targets.values()):
+            self.listeners.append(
+                await asyncio.start_server(functools.partial(self.serve, target), sock=bound)
+            )
+        return int(sockets[0].getsockname()[1])
+
+    def endpoints(self) -> str:
+        return ",".join(f"127.0.0.1:{port}" for port in self.ports)
 
     def inject(self, fault: str, selects: Callable[[Connection], bool] = lambda _: True) -> None:
         self.faults[fault] = selects
@@ -158,7 +199,7 @@ class Link:
         # Before Python 3.12, asyncio logs an error for each handler that is cancelled at exit.
         with contextlib.closing(client), contextlib.suppress(OSError, asyncio.CancelledError):
             responses, server = await asyncio.open_connection("127.0.0.1", target)
-            connection = Connection(client, server, target)
+            connection = Connection(client, server, target, self)
             self.connections.add(connection)
             self.apply(connection)
 

@@ -182,7 +182,14 @@ class Driver:
 
     def open(self, command: dict[str, Any]) -> None:
         connect = tenure.Client if self.blocking else tenure.aio.Client
-        client = connect(command["endpoints"], ttl=command["ttl"], timeout=command["timeout"])
+        user = f"{command['user']}:{command['password']}" if "user" in command else ""
+        client = connect(
+            command["endpoints"],
+            ca=command.get("cacert", ""),
+            user=user,
+            ttl=command["ttl"],
+            timeout=command["timeout"],
+        )
         self.clients[command["client"]] = client
 
     def close(self, command: dict[str, Any]) -> None:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Iterator
 from fnmatch import fnmatchcase
 
-from . import directed, fencing, wire
+from . import directed, fencing, liveness, wire
 from .api import Refused
 from .checker import check
 from .episode import Episode, Script, Setup
@@ -43,6 +43,7 @@ def directed_scripts(drivers: list[str]) -> dict[str, Script]:
 
 def select(drivers: list[str], patterns: list[str]) -> list[str]:
     names = [*directed_scripts(drivers), LAGGING_REPORT, CLIENT_SCHEDULE, MEMBER_SCHEDULE, RECOVERY]
+    names += liveness.NAMES
     return [name for name in names if any(fnmatchcase(name, f"*{pattern}*") for pattern in patterns)]
 
 
@@ -53,6 +54,7 @@ class Runner:
         self.end = now() + seconds
         self.outcomes: Counter[str] = Counter()
         self.findings: list[Finding] = []
+        self.failed_names: set[str] = set()
         self.failed = asyncio.Event()
         self.running: Counter[Cluster] = Counter()
         self.admission = asyncio.Lock()
@@ -61,6 +63,7 @@ class Runner:
 
     def report(self, name: str, findings: list[Finding], timeline: str = "") -> None:
         self.findings += findings
+        self.failed_names.add(name)
         self.failed.set()
         print(*(f"FAILED {name}: {finding}" for finding in findings), timeline, sep="\n", flush=True)
 
@@ -102,19 +105,22 @@ class Runner:
             print(episode.name, doubt, "\n" + episode.history.timeline(), file=log)
         return "" if findings else doubt
 
-    async def direct(self, cluster: Cluster, name: str, script: Script) -> None:
-        """Repeat a directed episode until it has reached its situation."""
+    async def direct(self, cluster: Cluster, name: str, script: Script, setup: Setup | None = None) -> bool:
+        """Repeat a directed episode until it has reached its situation. Return whether it passed."""
         if name not in self.selected:
-            return
+            return False
 
         for attempt in range(1, ATTEMPTS + 1):
             await self.admit(cluster)
-            episode = Episode(self.setup, cluster, f"{name}.{attempt}", attempt)
+            episode = Episode(setup or self.setup, cluster, f"{name}.{attempt}", attempt)
             if not (doubt := await self.judge(episode, script(episode))):
-                return
+                return episode.name not in self.failed_names
         self.report(
-            name, [Finding("inconclusive", f"{ATTEMPTS} attempts: {doubt}")], episode.history.timeline()
+            episode.name,
+            [Finding("inconclusive", f"{ATTEMPTS} attempts: {doubt}")],
+            episode.history.timeline(),
         )
+        return False
 
     def rounds(self, cluster: Cluster, name: str, faults: tuple[str, ...], size: int) -> Iterator[list[Play]]:
         """Yield groups of random episodes with a common fault until the time is over."""
@@ -141,6 +147,7 @@ class Runner:
                 await self.direct(cluster, name, script)
             for (play,) in rounds:
                 await self.admit(cluster)
+                play.outage.started.set()
                 await self.play(play)
 
         await cluster.heal()
@@ -185,8 +192,10 @@ async def cause_outage(cluster: Cluster, plays: list[Play]) -> None:
     for play in plays:
         await play.ready.wait()
 
-    cluster.inject(first.plan.fault, member)
-    first.outage.started.set()
-    await asyncio.sleep(FAULT_SECONDS[first.plan.duration])
-    first.outage.ended.set()
-    await cluster.heal()
+    async with cluster.under_pressure():
+        if first.plan.fault in MEMBER_FAULTS:
+            cluster.inject(first.plan.fault, member)
+        first.outage.started.set()
+        await asyncio.sleep(FAULT_SECONDS[first.plan.duration])
+        first.outage.ended.set()
+        await cluster.heal()

@@ -19,7 +19,7 @@ FAULT_SECONDS = {"below-timeout": 0.7, "below-ttl": 2.5, "above-ttl": 5.0}
 
 
 class Outage:
-    """Synchronizes a member's fault with the episodes that share it."""
+    """Synchronizes a member's fault or a full quota with the episodes that share it."""
 
     def __init__(self) -> None:
         self.started = asyncio.Event()
@@ -94,6 +94,9 @@ class Play:
         other = await episode.client(ttl=6)
         if plan.mode == "permits":
             await self.resource.set_capacity(3)
+        if "preempt" in self.actions:
+            # With a full quota, a policy can be changed but not created.
+            await self.resource.call("elections/policy", set={"preemption_grace_s": 1})
         if plan.driver != "cli":
             await episode.hold(episode.resource("exclusive", "-bystander"), self.client)
 
@@ -129,8 +132,8 @@ class Play:
 
     async def inject(self) -> None:
         """Start the fault, and the step that it is to meet."""
+        await self.outage.started.wait()
         if self.plan.fault in MEMBER_FAULTS:
-            await self.outage.started.wait()
             self.episode.history.note("fault", f"{self.plan.fault} {self.episode.cluster.faulty}")
         elif self.plan.fault in LINK_FAULTS:
             await self.client.inject(self.plan.fault)

@@ -1,0 +1,168 @@
+"""Episodes in which all drivers must keep and get grants while their deployment is in trouble."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import partial
+
+from .deployment import LEARNER, Deployment
+from .drivers import Job
+from .episode import Episode, Script
+from .evidence import observe
+from .history import Finding, Request, assume, now, require
+from .members import MEMBERS
+from .recovery import hold_eventually
+from .resources import SUCCESSOR
+
+RESTORE = "live/restore"
+FROZEN = "live/frozen-member"
+RESTARTED = "live/restarted-member"
+NAMES = (RESTORE, FROZEN, RESTARTED)
+#: The clients' default.
+TTL = 15
+
+
+class Liveness:
+    def __init__(self, cluster: Deployment) -> None:
+        self.cluster = cluster
+        #: The environments that were in effect, by driver.
+        self.proven: defaultdict[str, set[str]] = defaultdict(set)
+
+    def scripts(self) -> dict[str, Script]:
+        """The restore comes first, so that all other episodes run in the recovered cluster."""
+        first: dict[str, Script] = {RESTORE: self.restore} if "recovery" in self.cluster.environments else {}
+        return {**first, FROZEN: partial(self.fail_over, True), RESTARTED: partial(self.fail_over, False)}
+
+    async def fail_over(self, freeze: bool, episode: Episode) -> None:
+        """The clients' member fails. Holders stay, waiters take over, and new clients acquire."""
+        cluster = self.cluster
+        ttl = TTL * min(episode.attempt, 3)
+        victim = (await cluster.leader() + episode.random.randint(0, 1)) % len(MEMBERS)
+        learners = list(range(LEARNER, len(cluster.ports)))
+        others = [member for member in MEMBERS if member != victim]
+
+        holders, waiters = await line_up(episode, ttl, [victim, *learners, *others])
+        sessions = {job: (await episode.listed(job)).session for job in holders + waiters}
+        target = cluster.proxy_port if cluster.proxy else cluster.public_ports[victim]
+        assume(all(target in job.client.link.reached for job in holders), "a holder uses another member")
+
+        # Another member has to raise the alarm, because only the one that did so clears it.
+        cluster.faulty.add(victim)
+        try:
+            with assuming_quorum(episode, TTL / 3):
+                async with cluster.under_pressure():
+                    await outlast_fault(episode, victim, freeze, ttl)
+                    await require_running(holders, "grant-lost", "did not keep their grants")
+                    for holder in holders:
+                        holder.order("finish")
+                    await require_running(waiters, "no-takeover", "did not take over")
+                    was_full = await cluster.is_full()
+                await admit_newcomers(episode, ttl, [*learners, victim, *others])
+        finally:
+            await cluster.heal()
+
+        for kind in episode.setup.commands:
+            clients = [client for client in episode.clients if client.name.startswith(kind)]
+            own = {session for job, session in sessions.items() if job.client in clients}
+            self.proven[kind] |= observe(cluster, clients, own) | ({"quota"} if was_full else set())
+
+    async def restore(self, episode: Episode) -> None:
+        """A restore undoes a handover. Its holders stop, and the same clients acquire again."""
+        cluster = self.cluster
+        holders, waiters = await line_up(episode, min(6 * episode.attempt, 30))
+        before = await cluster.call("/v3/maintenance/status")
+
+        async with cluster.under_pressure():
+            await cluster.save_backup()
+            for holder in holders:
+                holder.order("finish")
+            for waiter in waiters:
+                await waiter.running()
+
+            episode.history.note("fault", "all members are lost")
+            await cluster.restore_backup()
+            episode.history.note("heal", "the backup is restored")
+            for waiter in waiters:
+                await waiter.reaches("lost", rule="never-told")
+
+        after = await cluster.call("/v3/maintenance/status")
+        require(
+            before["header"]["cluster_id"] != after["header"]["cluster_id"], "environment", "same cluster ID"
+        )
+        for job in waiters + holders:
+            (await hold_eventually(job.client, job.request)).order("finish")
+        for kind in episode.setup.commands:
+            self.proven[kind].add("recovery")
+
+
+async def line_up(episode: Episode, ttl: int, order: list[int] | None = None) -> tuple[list[Job], list[Job]]:
+    """Return holders and their waiters: for each driver, those of a lock and of a term."""
+    holders, waiters = [], []
+    for kind in episode.setup.commands:
+        first, second = [await episode.client(kind, ttl, order=order) for _ in range(2)]
+        for mode in ("exclusive", "term"):
+            resource = episode.resource(mode, f"-{kind}-{mode}")
+            holders.append(await episode.hold(resource, first))
+            waiters.append(await episode.enqueue(resource, second, candidate=SUCCESSOR))
+    return holders, waiters
+
+
+async def outlast_fault(episode: Episode, victim: int, freeze: bool, ttl: int) -> None:
+    """Freeze or restart a member, and return when no earlier renewal counts any more."""
+    cluster = episode.cluster
+    episode.history.note("fault", f"member {victim} {'freezes' if freeze else 'stops'}")
+    if freeze:
+        cluster.inject("pause-member", victim)
+    else:
+        await cluster.stop(victim)
+
+    # Each half includes a renewal of every session.
+    await asyncio.sleep(ttl / 2)
+    if not freeze:
+        episode.history.note("heal", f"member {victim} starts")
+        cluster.start(victim)
+        cluster.faulty.add(victim)
+    await asyncio.sleep(ttl / 2)
+
+
+async def admit_newcomers(episode: Episode, ttl: int, order: list[int]) -> None:
+    clients = [await episode.client(kind, ttl, order=order) for kind in episode.setup.commands]
+    jobs = [client.start(Request((f"{episode.name}-{client.name}",))) for client in clients]
+    await require_running(jobs, "no-grant", "did not get a free lock")
+
+
+async def require_running(jobs: list[Job], rule: str, text: str) -> None:
+    for job in jobs:
+        await job.reaches("tick", rule=rule)
+
+    # The CLI's command learns of a loss by the signal that also asks it to release.
+    failed = [job.id for job in jobs if not job.is_running() or job.saw("asked")]
+    require(not failed, rule, f"{', '.join(failed)} {text}, although a quorum served")
+
+
+@contextlib.contextmanager
+def assuming_quorum(episode: Episode, limit: float) -> Iterator[None]:
+    """Make a failure inconclusive if the healthy members committed nothing for `limit` seconds."""
+    cluster = episode.cluster
+    commits = [now()]
+
+    async def probe() -> None:
+        while True:
+            if await cluster.ask(cluster.port(), "/v3/kv/deleterange", {"key": "AA=="}, limit=1):
+                commits.append(now())
+            await asyncio.sleep(0.25)
+
+    probing = asyncio.create_task(probe())
+    try:
+        yield
+    except Finding as finding:
+        outage = max(later - earlier for earlier, later in zip(commits, [*commits[1:], now()]))
+        episode.history.note("log", f"the longest time without a commit was {outage:.1f} s")
+        if finding.rule in ("grant-lost", "no-takeover", "no-grant"):
+            assume(outage < limit, f"the quorum stalled for {outage:.1f} s: {finding}")
+        raise
+    finally:
+        probing.cancel()
