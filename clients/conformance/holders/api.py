@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import json
 from collections.abc import AsyncIterator
@@ -20,14 +19,16 @@ class Refused(Exception):
 
 
 @contextlib.asynccontextmanager
-async def send(port: int, path: str, request: Message, user: str = "") -> AsyncIterator[asyncio.StreamReader]:
+async def send(
+    port: int, path: str, request: Message, token: str = ""
+) -> AsyncIterator[asyncio.StreamReader]:
     """Send a request, and drop the call at the end of the block. HTTP/1.0 avoids chunked responses."""
     body = json.dumps(request)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     with contextlib.closing(writer):
         head = f"POST {path} HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Length: {len(body)}"
-        if user:
-            head += f"\r\nAuthorization: Basic {base64.b64encode(user.encode()).decode()}"
+        if token:
+            head += f"\r\nAuthorization: {token}"
         writer.write(f"{head}\r\n\r\n{body}".encode())
         yield reader
 
@@ -47,11 +48,11 @@ async def receive(reader: asyncio.StreamReader) -> Message:
 
 
 async def call_once(
-    port: int, path: str, request: Message, limit: float = 10, user: str = ""
+    port: int, path: str, request: Message, limit: float = 10, token: str = ""
 ) -> Message | None:
     """Return the first message of the response, or `None` if the outcome is unknown."""
     try:
-        async with send(port, path, request, user) as reader:
+        async with send(port, path, request, token) as reader:
             return await asyncio.wait_for(receive(reader), limit)
     except (OSError, asyncio.TimeoutError, json.JSONDecodeError):
         return None

@@ -14,7 +14,7 @@ from pathlib import Path
 from launcher import free_ports, url
 
 from . import haproxy, hosts
-from .api import Refused, call_once
+from .api import Message, Refused, call_once
 from .history import Finding, require
 from .members import MEMBERS, Access, Cluster, environment
 from .proxy import Link
@@ -26,7 +26,8 @@ COMMAND_ATTEMPTS = 3
 USER = "app"
 #: Shorter than the time between two renewals in `liveness.py`, because use extends a simple token.
 TOKEN_SECONDS = 3
-QUOTA_BYTES = 4 << 20
+LOGIN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
+QUOTA_BYTES = 1 << 20
 #: Each value is below a tenth of the quota. Otherwise the alarm could clear itself.
 BALLAST = {"key": base64.b64encode(b"ballast").decode(), "value": "A" * (QUOTA_BYTES // 16)}
 
@@ -42,6 +43,9 @@ class Deployment(Cluster):
         self.jwt = jwt
         self.env = {**environment(), "TENURE_RUNTIME_THREADS": "3" if "threads" in environments else "1"}
         self.password = secrets.token_hex(8)
+        self.has_users = False
+        self.root_token = ""
+        self.logging_in = asyncio.Lock()
         self.certificates = self.home / "tls/member" if "tls" in environments else None
         #: The members' ports for the clients under test. With TLS, they accept nothing else.
         self.public_ports = free_ports(len(self.ports)) if self.certificates else self.ports
@@ -99,11 +103,12 @@ class Deployment(Cluster):
         for name, process in (("the learner", self.processes.get(LEARNER)), ("HAProxy", self.proxy)):
             require(not process or process.poll() is None, "crash", f"{name} in {self.home} exited")
 
+    def target(self, member: int) -> int:
+        """Return the port behind a member's endpoint. Health checks hide the learner, so it has its own."""
+        return self.proxy_port if self.proxy and member != LEARNER else self.public_ports[member]
+
     async def connect(self, link: Link, order: list[int]) -> Access:
-        # Clients list the learner beside the proxy, whose health checks may hide it.
-        targets = [
-            self.proxy_port if self.proxy and one != LEARNER else self.public_ports[one] for one in order
-        ]
+        targets = [self.target(member) for member in order]
         if "one-name" in self.environments:
             port = await link.listen_on_one_port(dict(zip(hosts.ADDRESSES, targets)))
             access = Access(f"{hosts.NAMES[len(targets)]}:{port}")
@@ -117,11 +122,31 @@ class Deployment(Cluster):
             access.user, access.password = USER, self.password
         return access
 
+    async def ask(self, port: int, path: str, request: Message, limit: float = 10) -> Message | None:
+        for _ in range(2):
+            token = self.root_token
+            try:
+                return await call_once(port, path, request, limit, token)
+            except Refused as error:
+                if not any(text in str(error) for text in LOGIN_ERRORS):
+                    raise
+
+            async with self.logging_in:
+                if self.root_token == token:
+                    self.root_token = await self.log_in(self.port(), "root")
+        return None
+
+    async def log_in(self, port: int, name: str) -> str:
+        """Return a token, which is empty if the member does not respond."""
+        request = {"name": name, "password": self.password}
+        response = await call_once(port, "/v3/auth/authenticate", request, TOKEN_SECONDS)
+        return str(response["token"]) if response else ""
+
     async def operate(self, *arguments: str) -> None:
         """Run the CLI as the operator."""
         settings = {**environment(), "TENURE_ENDPOINTS": url(self.port())}
-        if self.credentials:
-            settings["TENURE_USER"] = self.credentials
+        if self.has_users:
+            settings["TENURE_USER"] = f"root:{self.password}"
 
         command = [str(self.cli), *arguments]
         for _ in range(COMMAND_ATTEMPTS):
@@ -167,13 +192,12 @@ class Deployment(Cluster):
         for kind in ("lock", "election", "keys"):
             await self.operate("grant", USER, kind, self.prefix)
 
-        self.credentials = f"root:{self.password}"
         await self.call("/v3/auth/enable")
+        self.has_users = True
         async for _ in attempts("environment", f"{USER} may read locks outside {self.prefix}"):
             try:
-                await call_once(
-                    self.port(), "/v1/locks/inspect", {"name": "x"}, user=f"{USER}:{self.password}"
-                )
+                port = self.port()
+                await call_once(port, "/v1/locks/inspect", {"name": "x"}, token=await self.log_in(port, USER))
             except Refused as error:
                 if "permission denied" in str(error):
                     return
@@ -229,7 +253,7 @@ class Deployment(Cluster):
         self.start(0)
         # The empty members would found a cluster of their own if they could not reach this one.
         async for _ in attempts("unavailable", "the restored member does not respond"):
-            if await self.ask(self.ports[0], "/v3/maintenance/status", {}):
+            if await call_once(self.ports[0], "/v3/maintenance/status", {}):
                 break
 
         await self.heal()

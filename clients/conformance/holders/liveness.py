@@ -9,13 +9,14 @@ from collections.abc import Iterator
 from functools import partial
 
 from .deployment import LEARNER, Deployment
-from .drivers import Job
+from .drivers import Client, Job
 from .episode import Episode, Script
 from .evidence import observe
 from .history import Finding, Request, assume, now, require
 from .members import MEMBERS
 from .recovery import hold_eventually
 from .resources import SUCCESSOR
+from .waiting import until
 
 RESTORE = "live/restore"
 FROZEN = "live/frozen-member"
@@ -23,6 +24,7 @@ RESTARTED = "live/restarted-member"
 NAMES = (RESTORE, FROZEN, RESTARTED)
 #: The clients' default.
 TTL = 15
+MODES = ("exclusive", "term")
 
 
 class Liveness:
@@ -44,10 +46,8 @@ class Liveness:
         learners = list(range(LEARNER, len(cluster.ports)))
         others = [member for member in MEMBERS if member != victim]
 
-        holders, waiters = await line_up(episode, ttl, [victim, *learners, *others])
+        holders, waiters = await self.line_up(episode, ttl, [victim, *learners, *others])
         sessions = {job: (await episode.listed(job)).session for job in holders + waiters}
-        target = cluster.proxy_port if cluster.proxy else cluster.public_ports[victim]
-        assume(all(target in job.client.link.reached for job in holders), "a holder uses another member")
 
         # Another member has to raise the alarm, because only the one that did so clears it.
         cluster.faulty.add(victim)
@@ -60,7 +60,7 @@ class Liveness:
                         holder.order("finish")
                     await require_running(waiters, "no-takeover", "did not take over")
                     was_full = await cluster.is_full()
-                await admit_newcomers(episode, ttl, [*learners, victim, *others])
+                await self.admit_newcomers(episode, ttl, [*learners, victim, *others])
         finally:
             await cluster.heal()
 
@@ -72,7 +72,9 @@ class Liveness:
     async def restore(self, episode: Episode) -> None:
         """A restore undoes a handover. Its holders stop, and the same clients acquire again."""
         cluster = self.cluster
-        holders, waiters = await line_up(episode, min(6 * episode.attempt, 30))
+        holders, waiters = await self.line_up(
+            episode, min(6 * episode.attempt, 30), list(range(len(cluster.ports)))
+        )
         before = await cluster.call("/v3/maintenance/status")
 
         async with cluster.under_pressure():
@@ -97,17 +99,46 @@ class Liveness:
         for kind in episode.setup.commands:
             self.proven[kind].add("recovery")
 
+    async def connect(self, episode: Episode, kind: str, ttl: int, order: list[int]) -> Client:
+        """Connect a client that reaches only its first member until its link is healed."""
+        client = await episode.client(kind, ttl, order=order)
+        client.link.steer(self.cluster.target(order[0]))
+        return client
 
-async def line_up(episode: Episode, ttl: int, order: list[int] | None = None) -> tuple[list[Job], list[Job]]:
-    """Return holders and their waiters: for each driver, those of a lock and of a term."""
-    holders, waiters = [], []
-    for kind in episode.setup.commands:
-        first, second = [await episode.client(kind, ttl, order=order) for _ in range(2)]
-        for mode in ("exclusive", "term"):
-            resource = episode.resource(mode, f"-{kind}-{mode}")
-            holders.append(await episode.hold(resource, first))
-            waiters.append(await episode.enqueue(resource, second, candidate=SUCCESSOR))
-    return holders, waiters
+    async def line_up(self, episode: Episode, ttl: int, order: list[int]) -> tuple[list[Job], list[Job]]:
+        """Return holders and waiters at the first member: for each driver, those of a lock and a term."""
+        holders, waiters = [], []
+        for kind in episode.setup.commands:
+            client = await self.connect(episode, kind, ttl, order)
+            holders += [client.start(Request((f"{episode.name}-{kind}-{mode}",), mode)) for mode in MODES]
+        for holder in holders:
+            await holder.running()
+
+        for kind in episode.setup.commands:
+            client = await self.connect(episode, kind, ttl, order)
+            for mode in MODES:
+                waiters.append(
+                    client.start(Request((f"{episode.name}-{kind}-{mode}",), mode, candidate=SUCCESSOR))
+                )
+        for waiter in waiters:
+            await episode.listed(waiter)
+
+        for client in episode.clients:
+            client.link.heal()
+        return holders, waiters
+
+    async def admit_newcomers(self, episode: Episode, ttl: int, order: list[int]) -> None:
+        """New clients get a lock, although the first member that they reach may not serve."""
+
+        async def start(kind: str) -> Job:
+            client = await self.connect(episode, kind, ttl, order)
+            job = client.start(Request((f"{episode.name}-{client.name}",)))
+            await until(lambda: client.link.reached or job.saw("done"), "stuck", f"{job.id} never connected")
+            client.link.heal()
+            return job
+
+        jobs = await asyncio.gather(*map(start, episode.setup.commands))
+        await require_running(jobs, "no-grant", "did not get a free lock")
 
 
 async def outlast_fault(episode: Episode, victim: int, freeze: bool, ttl: int) -> None:
@@ -126,12 +157,6 @@ async def outlast_fault(episode: Episode, victim: int, freeze: bool, ttl: int) -
         cluster.start(victim)
         cluster.faulty.add(victim)
     await asyncio.sleep(ttl / 2)
-
-
-async def admit_newcomers(episode: Episode, ttl: int, order: list[int]) -> None:
-    clients = [await episode.client(kind, ttl, order=order) for kind in episode.setup.commands]
-    jobs = [client.start(Request((f"{episode.name}-{client.name}",))) for client in clients]
-    await require_running(jobs, "no-grant", "did not get a free lock")
 
 
 async def require_running(jobs: list[Job], rule: str, text: str) -> None:

@@ -61,8 +61,6 @@ class Cluster(Members):
         super().__init__(binary, home, size, env=environment())
         #: Starts the names of all episodes in this cluster, and so those of their locks and keys.
         self.prefix = ""
-        #: The orchestrator's `NAME:PASSWORD`, if authentication is enabled.
-        self.credentials = ""
         self.peers = Link()
         #: Members that the orchestrator's own calls avoid.
         self.faulty: set[int] = set()
@@ -150,7 +148,8 @@ class Cluster(Members):
         return healthy[next(self.turns) % len(healthy)]
 
     async def ask(self, port: int, path: str, request: Message, limit: float = 10) -> Message | None:
-        return await call_once(port, path, request, limit, self.credentials)
+        """Make one attempt of a call. A subclass may authenticate it."""
+        return await call_once(port, path, request, limit)
 
     async def call(self, method: str, **request: object) -> Message:
         """Retry a call until a member responds. A relative `method` is below `/v1`."""

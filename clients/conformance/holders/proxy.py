@@ -112,7 +112,7 @@ class Connection:
         if not is_request:
             return self.frames.filter(data, "mute-streams" in self.faults) if self.frames else data
 
-        if not self.is_used:
+        if not self.is_used and not self.server.is_closing():
             self.is_used = True
             self.link.reached.add(self.target)
             self.link.protocols.add("tls" if data.startswith(TLS_HANDSHAKE) else "clear")
@@ -175,6 +175,10 @@ class Link:
         for connection in self.connections:
             self.apply(connection)
         self.faults.pop("stall", None)
+
+    def steer(self, target: int) -> None:
+        """Reset the connections to all other targets until healing."""
+        self.inject("reset", lambda connection: connection.target != target)
 
     def apply(self, connection: Connection) -> None:
         for fault, selects in self.faults.items():
