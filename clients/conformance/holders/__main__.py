@@ -19,15 +19,17 @@ from pathlib import Path
 
 from . import liveness
 from .drivers import DRIVERS, HERE
-from .environments import COVERING_SECONDS, ENVIRONMENTS, DriverPair, pairs, plan_rounds
+from .environments import COVERING_SECONDS, ENVIRONMENTS, pairs, plan_rounds
 from .episode import Setup
-from .history import Finding
+from .history import Finding, now
 from .hosts import private_hosts
 from .members import Cluster
-from .rounds import run_rounds
+from .rounds import run_briefly, run_in_turn
 from .runner import Runner, select
 
 CLIENTS = HERE.parent.parent
+#: The part of a long run that its rounds get.
+ROUNDS_SHARE = 0.6
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -115,9 +117,28 @@ def prepare_driver(kind: str, arguments: argparse.Namespace, home: Path) -> list
     return [sys.executable, str(shutil.copy(HERE / "python_driver.py", home / "python")), kind]
 
 
-async def run(
-    arguments: argparse.Namespace, setup: Setup, selected: list[str], covered: set[DriverPair]
-) -> Runner:
+async def run_episodes(
+    arguments: argparse.Namespace, runner: Runner, steady: Cluster, faulty: Cluster
+) -> None:
+    """Run the rounds before the plain cluster's client faults, which use all the CPU time they get."""
+    rounds = arguments.rounds
+    if arguments.environments and rounds:
+        await run_in_turn(runner, rounds, arguments.seconds)
+        return
+
+    if arguments.seconds < COVERING_SECONDS:
+        await run_briefly(runner, rounds)
+        runner.end = now() + arguments.seconds
+        rounds = []
+
+    async def rounds_then_client_faults() -> None:
+        await run_in_turn(runner, rounds, arguments.seconds * ROUNDS_SHARE)
+        await runner.with_client_faults(steady, arguments.concurrency)
+
+    await asyncio.gather(rounds_then_client_faults(), runner.with_member_faults(faulty))
+
+
+async def run(arguments: argparse.Namespace, setup: Setup, selected: list[str]) -> Runner:
     runner = Runner(setup, selected, arguments.seconds)
     with contextlib.ExitStack() as stack:
         stack.enter_context(setup.running_drivers())
@@ -126,13 +147,7 @@ async def run(
             for name in ("client-faults", "member-faults")
         )
 
-        parts = [run_rounds(runner, arguments.rounds, covered)]
-        if arguments.environments in (None, ["none"]):
-            parts += [
-                runner.with_client_faults(steady, arguments.concurrency),
-                runner.with_member_faults(faulty),
-            ]
-        work = asyncio.gather(*parts)
+        work = asyncio.create_task(run_episodes(arguments, runner, steady, faulty))
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, work.cancel)
         if arguments.fail_fast:
@@ -148,7 +163,8 @@ async def run(
     return runner
 
 
-def summarize(runner: Runner, arguments: argparse.Namespace, covered: set[DriverPair]) -> None:
+def summarize(runner: Runner, arguments: argparse.Namespace) -> None:
+    covered = runner.environment_pairs
     feasible = pairs(arguments.drivers, set(arguments.environments or ENVIRONMENTS))
     missing: list[tuple[str, ...]] = []
     if arguments.environments in (None, ["none"]):
@@ -190,10 +206,9 @@ def main() -> int:
         return 2
 
     print(f"seed {arguments.seed}; logs in {home}", flush=True)
-    covered: set[DriverPair] = set()
     setup = Setup(home, arguments.seed, commands, arguments.mixed)
-    runner = asyncio.run(run(arguments, setup, selected, covered))
-    summarize(runner, arguments, covered)
+    runner = asyncio.run(run(arguments, setup, selected))
+    summarize(runner, arguments)
     if not runner.findings and not arguments.keep:
         shutil.rmtree(home)
     return int(bool(runner.findings))

@@ -25,7 +25,7 @@ DriverPair = tuple[str, str, str]
 
 
 def plan_rounds(seconds: int) -> list[tuple[str, ...]]:
-    count = max(2, seconds * len(ROUNDS) // COVERING_SECONDS)
+    count = 2 if seconds < COVERING_SECONDS else seconds * len(ROUNDS) // COVERING_SECONDS
     return list(itertools.islice(itertools.cycle(ROUNDS), count))
 
 

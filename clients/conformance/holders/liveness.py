@@ -7,6 +7,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
+from statistics import median
 
 from .deployment import LEARNER, Deployment
 from .drivers import Client, Job
@@ -24,6 +25,7 @@ RESTARTED = "live/restarted-member"
 NAMES = (RESTORE, FROZEN, RESTARTED)
 #: The clients' default.
 TTL = 15
+PROBE_INTERVAL = 0.25
 MODES = ("exclusive", "term")
 
 
@@ -52,7 +54,7 @@ class Liveness:
         # Another member has to raise the alarm, because only the one that did so clears it.
         cluster.faulty.add(victim)
         try:
-            with assuming_quorum(episode, TTL / 3):
+            with assuming_quorum(episode, ttl):
                 async with cluster.under_pressure():
                     await outlast_fault(episode, victim, freeze, ttl)
                     await require_running(holders, "grant-lost", "did not keep their grants")
@@ -169,25 +171,26 @@ async def require_running(jobs: list[Job], rule: str, text: str) -> None:
 
 
 @contextlib.contextmanager
-def assuming_quorum(episode: Episode, limit: float) -> Iterator[None]:
-    """Make a failure inconclusive if the healthy members committed nothing for `limit` seconds."""
+def assuming_quorum(episode: Episode, ttl: int) -> Iterator[None]:
+    """Make a lack of progress inconclusive if the healthy members were too slow for this TTL."""
     cluster = episode.cluster
     commits = [now()]
 
     async def probe() -> None:
         while True:
+            await asyncio.sleep(PROBE_INTERVAL)
             if await cluster.ask(cluster.port(), "/v3/kv/deleterange", {"key": "AA=="}, limit=1):
                 commits.append(now())
-            await asyncio.sleep(0.25)
 
     probing = asyncio.create_task(probe())
     try:
         yield
     except Finding as finding:
-        outage = max(later - earlier for earlier, later in zip(commits, [*commits[1:], now()]))
-        episode.history.note("log", f"the longest time without a commit was {outage:.1f} s")
+        waits = [later - earlier - PROBE_INTERVAL for earlier, later in zip(commits, [*commits[1:], now()])]
+        speed = f"commits took {median(waits):.2f} s in the median, and up to {max(waits):.1f} s"
+        episode.history.note("log", speed)
         if finding.rule in ("grant-lost", "no-takeover", "no-grant"):
-            assume(outage < limit, f"the quorum stalled for {outage:.1f} s: {finding}")
+            assume(max(waits) < TTL / 3 and median(waits) < ttl / 100, f"{speed}: {finding}")
         raise
     finally:
         probing.cancel()

@@ -1,4 +1,4 @@
-"""Runs the episodes in one deployment after the other, and records the pairs of environments."""
+"""Runs the episodes in deployments, and records the pairs of environments."""
 
 from __future__ import annotations
 
@@ -33,32 +33,40 @@ BATCH = 40
 CONCURRENCY = 10
 
 
-async def run_rounds(runner: Runner, rounds: list[tuple[str, ...]], covered: set[DriverPair]) -> None:
-    """Divide the time among the rounds, and add the pairs that occur to `covered`."""
+async def run_briefly(runner: Runner, rounds: list[tuple[str, ...]]) -> None:
+    """Run the least part of each round. It mostly waits, so the rounds run side by side."""
+    await asyncio.gather(*(run_round(runner, number, one, now()) for number, one in enumerate(rounds, 1)))
+
+
+async def run_in_turn(runner: Runner, rounds: list[tuple[str, ...]], seconds: float) -> None:
+    began = now()
+    for number, environments in enumerate(rounds, 1):
+        await run_round(runner, number, environments, began + seconds * number / len(rounds))
+
+
+async def run_round(runner: Runner, number: int, environments: tuple[str, ...], end: float) -> None:
     if all(name.startswith("server/") for name in runner.selected):
         return
 
     setup = runner.setup
-    for number, environments in enumerate(rounds, 1):
-        name = f"round-{number}"
-        end = now() + (runner.end - now()) / (len(rounds) - number + 1)
-        cluster = Deployment(setup.home, name, environments, jwt=(setup.seed + number) % 2 == 0)
-        tokens = " (JSON Web Tokens)" if cluster.jwt and "user" in environments else ""
-        print(f"{name}: {' '.join(environments)}{tokens}", flush=True)
+    name = f"round-{number}"
+    cluster = Deployment(setup.home, name, environments, jwt=(setup.seed + number) % 2 == 0)
+    tokens = " (JSON Web Tokens)" if cluster.jwt and "user" in environments else ""
+    print(f"{name}: {' '.join(environments)}{tokens}", flush=True)
 
-        prefix = private_hosts(cluster.home) if "one-name" in environments else []
-        commands = {kind: prefix + command for kind, command in setup.commands.items()}
-        own = dataclasses.replace(setup, home=cluster.home, commands=commands, drivers={})
-        with contextlib.closing(cluster), own.running_drivers():
-            try:
-                await cluster.deploy()
-                current = Round(runner, own, cluster, end)
-                covered |= await current.check_liveness()
-                await current.use_remaining_time()
-            except Finding as finding:
-                runner.report(name, [finding])
-            except Refused as error:
-                runner.report(name, [Finding("error", repr(error))])
+    prefix = private_hosts(cluster.home) if "one-name" in environments else []
+    commands = {kind: prefix + command for kind, command in setup.commands.items()}
+    own = dataclasses.replace(setup, home=cluster.home, commands=commands, drivers={})
+    with contextlib.closing(cluster), own.running_drivers():
+        try:
+            await cluster.deploy()
+            current = Round(runner, own, cluster, end)
+            runner.environment_pairs.update(await current.check_liveness())
+            await current.use_remaining_time()
+        except Finding as finding:
+            runner.report(name, [finding])
+        except Refused as error:
+            runner.report(name, [Finding("error", repr(error))])
 
 
 class Round:
@@ -73,7 +81,12 @@ class Round:
     async def check_liveness(self) -> set[DriverPair]:
         """Return the pairs of environments that were in effect."""
         episodes = liveness.Liveness(self.cluster)
-        passed = [await self.direct(name, script) for name, script in episodes.scripts().items()]
+        scripts = episodes.scripts()
+        # In a round without time, the restore takes the place of the restart.
+        if liveness.RESTORE in scripts and now() >= self.end:
+            del scripts[liveness.RESTARTED]
+
+        passed = [await self.direct(name, script) for name, script in scripts.items()]
         if not all(passed):
             return set()
 

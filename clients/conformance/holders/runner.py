@@ -14,6 +14,7 @@ from fnmatch import fnmatchcase
 from . import directed, fencing, liveness, wire
 from .api import Refused
 from .checker import check
+from .environments import DriverPair
 from .episode import Episode, Script, Setup
 from .history import Finding, Inconclusive, now
 from .members import MEMBER_FAULTS, MEMBERS, Cluster
@@ -60,6 +61,7 @@ class Runner:
         self.admission = asyncio.Lock()
         self.feasible: set[Pair] = set()
         self.covered: set[Pair] = set()
+        self.environment_pairs: set[DriverPair] = set()
 
     def report(self, name: str, findings: list[Finding], timeline: str = "") -> None:
         self.findings += findings
