@@ -19,7 +19,7 @@ from pathlib import Path
 
 from . import liveness
 from .drivers import DRIVERS, HERE
-from .environments import COVERING_SECONDS, ENVIRONMENTS, pairs, plan_rounds
+from .environments import COVERING_SECONDS, ENVIRONMENTS, SECONDS_PER_ROUND, pairs, plan_rounds
 from .episode import Setup
 from .history import Finding, now
 from .hosts import private_hosts
@@ -51,7 +51,7 @@ def parse_arguments() -> argparse.Namespace:
         nargs="+",
         choices=(*ENVIRONMENTS, "none"),
         metavar="NAME",
-        help=f"run only one round, which combines these: {', '.join(ENVIRONMENTS)}; `none` runs no round",
+        help=f"run only rounds that combine these: {', '.join(ENVIRONMENTS)}; `none` runs no round",
     )
     add("--concurrency", type=int, default=20, help="episodes with client faults that run at once (20)")
     add("--fail-fast", action="store_true", help="stop at the first finding")
@@ -73,7 +73,8 @@ def parse_arguments() -> argparse.Namespace:
     if not arguments.environments:
         arguments.rounds = plan_rounds(arguments.seconds)
     elif "none" not in arguments.environments:
-        arguments.rounds = [tuple(dict.fromkeys(arguments.environments))]
+        count = max(1, arguments.seconds // SECONDS_PER_ROUND)
+        arguments.rounds = [tuple(dict.fromkeys(arguments.environments))] * count
     elif len(arguments.environments) == 1:
         arguments.rounds = []
     else:

@@ -124,6 +124,17 @@ async def stale_grant(mode: str, kind: str, episode: Episode) -> None:
     await replace_and_resume(episode, waiters, other)
 
 
+async def arrived(episode: Episode, jobs: list[Job]) -> list[Job]:
+    """Return the jobs that the server lists soon. The others may wait for a handshake that is held."""
+    end = now() + WINDOW / 2
+    async for _ in attempts("stuck", "no request reached the server"):
+        entries = await asyncio.gather(*map(episode.entry, jobs))
+        if all(entries) or (any(entries) and now() > end):
+            break
+        assume(not any(job.saw("done") for job in jobs), "a job ended early")
+    return [job for job, entry in zip(jobs, entries) if entry]
+
+
 async def pause_before_responses(episode: Episode, mode: str, kind: str, freeze: bool) -> list[Job]:
     """Return the jobs of a paused client whose sockets contain their grants."""
     client = await episode.client(kind, ttl=4 * episode.attempt, private=True)
@@ -132,7 +143,10 @@ async def pause_before_responses(episode: Episode, mode: str, kind: str, freeze:
     await client.inject("hold-responses")
     names = [f"{episode.name}-{number}" for number in range(8)]
     jobs = [client.start(Request((name,), mode, scoped=True, freeze=freeze)) for name in names]
-    await asyncio.gather(*map(episode.listed, jobs))
+    if freeze:
+        await asyncio.gather(*map(episode.listed, jobs))
+    else:
+        jobs = await arrived(episode, jobs)
     await client.inject("pause-driver")
     assume(not any(job.saw("done") for job in jobs), "the session expired before the pause")
 

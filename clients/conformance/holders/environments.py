@@ -19,13 +19,15 @@ ROUNDS = (
 )
 #: Runs of at least this many seconds must cover every feasible pair, even on a slow machine.
 COVERING_SECONDS = 1800
+#: Longer runs have more rounds, so that what episodes leave behind does not fill a quota.
+SECONDS_PER_ROUND = COVERING_SECONDS // len(ROUNDS)
 
 #: A driver and two environments.
 DriverPair = tuple[str, str, str]
 
 
 def plan_rounds(seconds: int) -> list[tuple[str, ...]]:
-    count = 2 if seconds < COVERING_SECONDS else seconds * len(ROUNDS) // COVERING_SECONDS
+    count = 2 if seconds < COVERING_SECONDS else seconds // SECONDS_PER_ROUND
     return list(itertools.islice(itertools.cycle(ROUNDS), count))
 
 

@@ -31,6 +31,8 @@ from .scheduled import Outage, Play
 #: Directed episodes between two groups of random ones, and how many of them run at once.
 BATCH = 40
 CONCURRENCY = 10
+#: These read the traffic, or need new connections while responses are held.
+CLEAR_TEXT_ONLY = ("mute-streams", "muted-streams", "blocked-loop")
 
 
 async def run_briefly(runner: Runner, rounds: list[tuple[str, ...]]) -> None:
@@ -130,8 +132,10 @@ class Round:
                 return
 
     def applies(self, name: str) -> bool:
-        """Leave out episodes without a driver, and the fault that has to read the traffic if it cannot."""
-        return not name.startswith("server/") and not ("mute" in name and self.cluster.certificates)
+        """Return whether an episode or fault is possible here, and involves a driver."""
+        if "tls" in self.cluster.environments and any(part in name for part in CLEAR_TEXT_ONLY):
+            return False
+        return not name.startswith("server/")
 
     async def direct(self, name: str, script: Script) -> bool:
         return await self.runner.direct(self.cluster, name, script, self.setup)
