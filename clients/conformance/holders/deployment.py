@@ -28,8 +28,7 @@ USER = "app"
 TOKEN_SECONDS = 3
 LOGIN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
 QUOTA_BYTES = 1 << 20
-#: Each value is below a tenth of the quota. Otherwise the alarm could clear itself.
-BALLAST = {"key": base64.b64encode(b"ballast").decode(), "value": "A" * (QUOTA_BYTES // 16)}
+BALLAST_KEY = base64.b64encode(b"ballast").decode()
 
 
 class Deployment(Cluster):
@@ -66,6 +65,11 @@ class Deployment(Cluster):
             await self.add_users()
         if "proxy" in self.environments:
             self.proxy = haproxy.start(self.home, self.proxy_port, self.public_ports, self.certificates)
+            async for _ in attempts("environment", f"HAProxy does not listen; see its log in {self.home}"):
+                with contextlib.suppress(OSError):
+                    _, writer = await asyncio.open_connection("127.0.0.1", self.proxy_port)
+                    writer.close()
+                    break
 
     def start(self, number: int, *flags: str, **settings: object) -> None:
         known = range(LEARNER + 1) if number == LEARNER else MEMBERS
@@ -206,10 +210,12 @@ class Deployment(Cluster):
         return "NOSPACE" in str(await self.call("/v3/maintenance/alarm"))
 
     async def fill(self) -> None:
-        """Write until the members refuse it."""
+        """Use 95 % of the quota, so that the alarm does not clear itself, and then exceed it."""
+        used = int((await self.call("/v3/maintenance/status"))["dbSize"])
+
         try:
-            for _ in range(2 * QUOTA_BYTES // len(BALLAST["value"])):
-                await self.call("/v3/kv/put", **BALLAST)
+            for size in (max(0, QUOTA_BYTES * 95 // 100 - used), *[QUOTA_BYTES // 16] * 16):
+                await self.call("/v3/kv/put", key=BALLAST_KEY, value=base64.b64encode(bytes(size)).decode())
         except Refused as error:
             if "space exceeded" in str(error):
                 return
@@ -218,7 +224,7 @@ class Deployment(Cluster):
 
     async def free(self) -> None:
         async for _ in attempts("stuck", "the alarm stays after a compaction"):
-            deleted = await self.call("/v3/kv/deleterange", key=BALLAST["key"])
+            deleted = await self.call("/v3/kv/deleterange", key=BALLAST_KEY)
             # Refused if this revision is compacted already.
             with contextlib.suppress(Refused):
                 await self.call("/v3/kv/compaction", revision=deleted["header"]["revision"])

@@ -18,7 +18,7 @@ defaults
     timeout check 1s
     timeout client 30s
     timeout server 30s
-    default-server inter 500ms fall 2 rise 1
+    default-server inter 1s fastinter 100ms fall 3 rise 1
 frontend clients
     bind 127.0.0.1:{port} {tls}
     use_backend grpc if {{ req.hdr(content-type) -m beg application/grpc }}

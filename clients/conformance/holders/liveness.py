@@ -17,7 +17,6 @@ from .history import Finding, Request, assume, now, require
 from .members import MEMBERS
 from .recovery import hold_eventually
 from .resources import SUCCESSOR
-from .waiting import until
 
 RESTORE = "live/restore"
 FROZEN = "live/frozen-member"
@@ -49,7 +48,8 @@ class Liveness:
         others = [member for member in MEMBERS if member != victim]
 
         holders, waiters = await self.line_up(episode, ttl, [victim, *learners, *others])
-        sessions = {job: (await episode.listed(job)).session for job in holders + waiters}
+        entries = await asyncio.gather(*map(episode.listed, episode.jobs))
+        sessions = {job: entry.session for job, entry in zip(episode.jobs, entries)}
 
         # Another member has to raise the alarm, because only the one that did so clears it.
         cluster.faulty.add(victim)
@@ -96,8 +96,9 @@ class Liveness:
         require(
             before["header"]["cluster_id"] != after["header"]["cluster_id"], "environment", "same cluster ID"
         )
-        for job in waiters + holders:
-            (await hold_eventually(job.client, job.request)).order("finish")
+        for jobs in (waiters, holders):
+            for again in await asyncio.gather(*(hold_eventually(job.client, job.request) for job in jobs)):
+                again.order("finish")
         for kind in episode.setup.commands:
             self.proven[kind].add("recovery")
 
@@ -122,8 +123,7 @@ class Liveness:
                 waiters.append(
                     client.start(Request((f"{episode.name}-{kind}-{mode}",), mode, candidate=SUCCESSOR))
                 )
-        for waiter in waiters:
-            await episode.listed(waiter)
+        await asyncio.gather(*map(episode.listed, waiters))
 
         for client in episode.clients:
             client.link.heal()
@@ -131,15 +131,11 @@ class Liveness:
 
     async def admit_newcomers(self, episode: Episode, ttl: int, order: list[int]) -> None:
         """New clients get a lock, although the first member that they reach may not serve."""
-
-        async def start(kind: str) -> Job:
-            client = await self.connect(episode, kind, ttl, order)
-            job = client.start(Request((f"{episode.name}-{client.name}",)))
-            await until(lambda: client.link.reached or job.saw("done"), "stuck", f"{job.id} never connected")
-            client.link.heal()
-            return job
-
-        jobs = await asyncio.gather(*map(start, episode.setup.commands))
+        jobs = []
+        for kind in episode.setup.commands:
+            client = await episode.client(kind, ttl, order=order)
+            client.link.steer(self.cluster.target(order[0]), once=True)
+            jobs.append(client.start(Request((f"{episode.name}-{client.name}",))))
         await require_running(jobs, "no-grant", "did not get a free lock")
 
 

@@ -176,9 +176,9 @@ class Link:
             self.apply(connection)
         self.faults.pop("stall", None)
 
-    def steer(self, target: int) -> None:
-        """Reset the connections to all other targets until healing."""
-        self.inject("reset", lambda connection: connection.target != target)
+    def steer(self, target: int, once: bool = False) -> None:
+        """Reset connections to other targets until healing or, with `once`, until this one is reached."""
+        self.inject("reset", lambda connection: connection.target != target and not (once and self.reached))
 
     def apply(self, connection: Connection) -> None:
         for fault, selects in self.faults.items():
