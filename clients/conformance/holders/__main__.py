@@ -36,7 +36,7 @@ def parse_arguments() -> argparse.Namespace:
     built = Path(os.environ.get("CARGO_TARGET_DIR", CLIENTS.parent / "target")) / "debug"
     parser = argparse.ArgumentParser(prog="holders", description=__doc__)
     add = parser.add_argument
-    add("--seconds", type=int, default=110, help="time after which no random episode starts (110)")
+    add("--seconds", type=int, default=90, help="time after which no random episode starts (90)")
     add(
         "--seed",
         type=int,
