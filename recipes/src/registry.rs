@@ -10,7 +10,7 @@
 //!
 //! Every transition is one transaction that compares what was read. Windows, deadlines and the
 //! removal of lost instances are leases. Nothing here reads a clock; callers pass timestamps, which
-//! are for display only.
+//! are for display, and help `loss.rs` to tell replacements from survivors.
 
 mod checks;
 mod control;
@@ -31,7 +31,9 @@ mod reconcile;
 mod register;
 mod remote;
 mod selector;
+mod standby;
 mod survey;
+mod traffic;
 mod transition;
 mod validate;
 
@@ -52,6 +54,7 @@ pub use policy::Policy as EffectivePolicy;
 pub use projection::prefix as projection_prefix;
 pub use remote::{CheckedServices, interval_ms, timeout_ms, validate as validate_check};
 pub use selector::selects;
+pub use traffic::shares as traffic_shares;
 pub use validate::register as validate_registration;
 
 #[deprecated(note = "renamed to `KeyChange`")]

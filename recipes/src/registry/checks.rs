@@ -1,5 +1,5 @@
 //! Decides which changes make it necessary to check a service. Ordinary registrations, heartbeats
-//! and deregistrations do not.
+//! and deregistrations do so only during a protection, or beside standby instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,12 @@ use crate::primitives::{Failure, Primitives};
 pub enum ServiceCheck {
     /// An instance was removed. If it was the last one, the service is removed too.
     Emptied,
-    /// An instance is alive again. If all are, the protection can end.
+    /// An instance has changed or is alive again, which may end the protection.
     Recovered,
     /// An `alive` key or a timer expired, the protection ended, or the projections have changed.
     Ended,
+    /// An instance has changed, which may start or end the traffic of those with weight 0.
+    Standby,
 }
 
 impl ServiceCheck {
@@ -29,6 +31,7 @@ impl ServiceCheck {
             ServiceCheck::Emptied => Some((keys.instances(service).0, false)),
             ServiceCheck::Recovered => Some((keys.service_key(ServiceKey::Protection, service), true)),
             ServiceCheck::Ended => None,
+            ServiceCheck::Standby => Some((keys.service_key(ServiceKey::Standby, service), true)),
         }
     }
 }
@@ -56,9 +59,16 @@ pub fn affected<'a>(
             (Some(ParsedKey::Instance { kind: InstanceKey::Alive, service, .. }), KeyChange::Put) => {
                 checks.entry(service).or_default().insert(ServiceCheck::Recovered);
             }
-            (Some(ParsedKey::Instance { kind: InstanceKey::Instance, service, id }), KeyChange::Deleted) => {
-                checks.entry(service.clone()).or_default().insert(ServiceCheck::Emptied);
-                removed_instances.insert((service, id));
+            (Some(ParsedKey::Instance { kind: InstanceKey::Instance, service, id }), _) => {
+                let due = checks.entry(service.clone()).or_default();
+                due.extend([ServiceCheck::Recovered, ServiceCheck::Standby]);
+                if change == KeyChange::Deleted {
+                    due.insert(ServiceCheck::Emptied);
+                    removed_instances.insert((service, id));
+                }
+            }
+            (Some(ParsedKey::Service { kind: ServiceKey::Standby, service }), KeyChange::Put) => {
+                checks.entry(service).or_default().insert(ServiceCheck::Standby);
             }
             (
                 Some(ParsedKey::Instance { kind: InstanceKey::Alive | InstanceKey::DrainTimer, service, id }),
@@ -100,6 +110,11 @@ impl<P: Primitives> Registry<P> {
                 let protection = self.keys.service_key(ServiceKey::Protection, service);
                 let (_, [protection_kv]) = read_keys(&self.primitives, [&protection]).await?;
                 if protection_kv.is_some() { self.reconcile(service).await } else { Ok(()) }
+            }
+            ServiceCheck::Standby => {
+                let marker = self.keys.service_key(ServiceKey::Standby, service);
+                let (_, [marker_kv]) = read_keys(&self.primitives, [&marker]).await?;
+                if marker_kv.is_some() { self.project_standby(service).await } else { Ok(()) }
             }
         }
     }

@@ -92,6 +92,7 @@ impl<P: Primitives> Registry<P> {
             .if_unchanged(&instance_key, Some(&stored.kv))
             .put(&instance_key, &record, stored.kv.lease)
             .project(Some(&stored.record), Some(&record));
+        transition = self.mark_standby(transition, &request.service, &record);
         if checks_minimum {
             // Concurrent withdrawals conflict on this key, so they cannot rely on the same count.
             let withdrawals = self.keys.service_key(ServiceKey::Withdrawals, &request.service);

@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use tenure_proto::tenure::v1::heartbeat_result::Outcome;
 use tenure_proto::tenure::v1::{Health, Heartbeat, HeartbeatResult, InstanceRecord};
 
-use super::instance::StoredInstance;
+use super::instance::{StoredInstance, admitted_health};
 use super::keys::InstanceKey;
 use super::policy::Policy;
 use super::transition::{Freshness, Read, Transition, read, read_keys};
@@ -171,12 +171,15 @@ impl<P: Primitives> Registry<P> {
         store_health: &mut Option<bool>,
     ) -> InstanceRecord {
         let mut record = stored.record.clone();
+        let beat = &Heartbeat { health: admitted_health(&record, beat.health()).into(), ..beat.clone() };
+
         let health_changed = self.observe_health(beat, record.health());
         if health_changed && store_health.is_none() {
             *store_health = Some(self.count_report(beat, stored, policy));
         }
         if health_changed && *store_health == Some(true) {
             record.health = beat.health;
+            record.never_passed &= beat.health() != Health::Passing;
             record.note.clone_from(&beat.note);
             record.health_since_unix_ms = self.now_unix_ms();
             self.damping().reset_note(&beat.service, &beat.id);

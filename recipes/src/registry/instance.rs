@@ -71,8 +71,19 @@ pub fn from_record(
 /// Returns whether the instance should receive traffic. An instance that misses heartbeats stays
 /// routable until it is marked as lost.
 pub fn is_routable(record: &InstanceRecord) -> bool {
-    let is_healthy = !record.lost && matches!(record.health(), Health::Passing | Health::Warning);
+    !record.lost && is_in_service(record)
+}
+
+/// Returns whether the instance is routable unless it is lost.
+pub fn is_in_service(record: &InstanceRecord) -> bool {
+    let is_healthy = matches!(record.health(), Health::Passing | Health::Warning);
     is_healthy && record.drain.is_none() && !record.maintenance
+}
+
+/// Returns the health to store for a report. Many checks exit with the code of a warning when their
+/// service is dead, so a warning does not make an instance routable that has never passed.
+pub fn admitted_health(record: &InstanceRecord, reported: Health) -> Health {
+    if record.never_passed && reported == Health::Warning { Health::Starting } else { reported }
 }
 
 /// Returns the operator's override, or the registration's weight.

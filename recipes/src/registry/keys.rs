@@ -13,6 +13,7 @@
 //! registry/<service>/protection-timer      empty, on a lease until the protection must end
 //! registry/<service>/withdrawals           empty, written with each withdrawal that must leave a minimum
 //! registry/<service>/projecting            empty; a change of the projections is in progress
+//! registry/<service>/standby               empty; a projected instance may have weight 0
 //! ```
 
 use crate::key::Root;
@@ -66,14 +67,16 @@ pub enum ServiceKey {
     ProtectionTimer,
     Withdrawals,
     Projecting,
+    Standby,
 }
 
 impl ServiceKey {
-    const ALL: [ServiceKey; 4] = [
+    const ALL: [ServiceKey; 5] = [
         ServiceKey::Protection,
         ServiceKey::ProtectionTimer,
         ServiceKey::Withdrawals,
         ServiceKey::Projecting,
+        ServiceKey::Standby,
     ];
 
     fn segment(self) -> &'static str {
@@ -82,6 +85,7 @@ impl ServiceKey {
             ServiceKey::ProtectionTimer => "protection-timer",
             ServiceKey::Withdrawals => "withdrawals",
             ServiceKey::Projecting => "projecting",
+            ServiceKey::Standby => "standby",
         }
     }
 }

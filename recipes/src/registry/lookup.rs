@@ -61,10 +61,15 @@ impl<P: Primitives> Registry<P> {
             let (service, id) = sort_key(last);
             InstancePlace { service: service.to_owned(), id: id.to_owned(), revision }
         });
-        Ok(LookupResponse { header: response_header(revision), instances: selected, next })
+
+        let mut services: Vec<&str> = selected.iter().map(|instance| sort_key(instance).0).collect();
+        services.dedup();
+        let protection_of = |service: &str| Some((service.to_owned(), mirror.protection_status(service)?));
+        let protections = services.into_iter().filter_map(protection_of).collect();
+        Ok(LookupResponse { header: response_header(revision), instances: selected, next, protections })
     }
 
-    /// Returns all instances of a service that receive traffic, from this member's state.
+    /// Returns the routable instances of a service, from this member's state.
     pub async fn routable(&self, service: &str) -> Result<Vec<Instance>, Failure> {
         let (mirror, _) = self.load(&self.keys.service(service), LATEST, Freshness::Serializable).await?;
         Ok(mirror.instances().filter(|instance| instance.routable).collect())
@@ -188,7 +193,7 @@ fn service_summary(name: String, policy_kv: &KeyValue, mirror: &Mirror) -> Servi
     let mut service = Service {
         policy: Some(policy::decode(Some(policy_kv))),
         policy_revision: policy_kv.mod_revision,
-        protection: mirror.protection(&name).cloned(),
+        protection: mirror.protection_status(&name),
         name,
         ..Service::default()
     };

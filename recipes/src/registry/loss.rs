@@ -3,10 +3,19 @@
 //!
 //! Each loss is remembered for one window. While recently lost and newly silent instances together
 //! stay within the policy's share, silent ones are marked as lost at once. Otherwise the protection
-//! starts: instances lost within the window are restored, and silent ones stay stale until they are
-//! alive again, an operator confirms the loss, or `max_protect` has passed.
+//! starts: instances lost within the window are restored, and silent ones stay stale until enough
+//! instances are alive, an operator confirms the loss, or `max_protect` has passed.
+//!
+//! "Enough" refers to the size of the service before the loss. Replacements often register before
+//! the loss is noticed, and must not count toward that size. Only timestamps can identify them, so
+//! a wrong clock changes how many instances are enough, but never to none.
 
+use super::instance::{self, StoredInstance};
 use super::policy::Policy;
+use super::traffic;
+
+/// Allowance for the delay with which an expiry is noticed, and for differences between clocks.
+const NOTICE_DELAY_MS: i64 = 5_000;
 
 /// Counts of a service's instances.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,6 +39,52 @@ pub fn is_mass_loss(counts: &ServiceCounts, policy: &Policy) -> bool {
     counts.silent > 0
         && lost >= u64::from(policy.protect_min)
         && lost * 100 > total * u64::from(policy.max_loss_percent)
+}
+
+/// The instances that would receive traffic if all silent and recently lost ones were kept.
+pub struct Evidence<'a> {
+    alive: Vec<&'a StoredInstance>,
+    missing: Vec<&'a StoredInstance>,
+}
+
+impl<'a> Evidence<'a> {
+    /// Takes the instances that were not lost before the window, and whether each sends heartbeats.
+    pub fn new(instances: impl Iterator<Item = (&'a StoredInstance, bool)>) -> Evidence<'a> {
+        let candidates = instances.filter(|(stored, _)| instance::is_in_service(&stored.record));
+        let receivers = traffic::shares(candidates, |(stored, _)| instance::weight(&stored.record));
+
+        let mut evidence = Evidence { alive: Vec::new(), missing: Vec::new() };
+        for (_, (stored, is_alive)) in receivers {
+            if is_alive { evidence.alive.push(stored) } else { evidence.missing.push(stored) }
+        }
+        evidence
+    }
+
+    pub fn alive(&self) -> u32 {
+        u32::try_from(self.alive.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns how many instances must be alive for a loss that is noticed now to be accepted.
+    pub fn needed(&self, policy: &Policy, now_unix_ms: i64) -> u32 {
+        let last_heard_ms = |stored: &&StoredInstance| {
+            let record = &stored.record;
+            let noticed_ms = if record.lost { record.health_since_unix_ms } else { now_unix_ms };
+            noticed_ms.saturating_sub(record.ttl_s.saturating_mul(1_000)).saturating_sub(NOTICE_DELAY_MS)
+        };
+        let loss_began_ms = self.missing.iter().map(last_heard_ms).min().unwrap_or(i64::MAX);
+        let newest_missing = self.missing.iter().map(|stored| stored.kv.create_revision).max().unwrap_or(0);
+
+        let survivors = self.alive.iter().filter(|stored| {
+            stored.kv.create_revision < newest_missing || stored.record.health_since_unix_ms < loss_began_ms
+        });
+        needed_of(survivors.count() + self.missing.len(), policy)
+    }
+}
+
+/// Returns how many of `instances` remain after the largest loss that the policy accepts.
+pub fn needed_of(instances: usize, policy: &Policy) -> u32 {
+    let remaining_percent = u64::from(100_u32.saturating_sub(policy.max_loss_percent));
+    u32::try_from((instances as u64 * remaining_percent).div_ceil(100)).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use tenure_proto::tenure::v1::{Instance, InstanceSelector, Protection};
 
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, Keys, ParsedKey, ServiceKey};
+use super::loss::Evidence;
 use super::selector::selects;
 use crate::primitives::Change;
 
@@ -95,6 +96,16 @@ impl Mirror {
     /// Returns a service's mass-loss protection if it is active.
     pub fn protection(&self, service: &str) -> Option<&Protection> {
         self.protections.get(service)
+    }
+
+    /// Returns a service's active protection with the current number of instances that are alive.
+    pub(super) fn protection_status(&self, service: &str) -> Option<Protection> {
+        let protection = self.protection(service)?;
+        let entries = self.services.get(service).into_iter().flat_map(BTreeMap::values);
+        let instances = entries.filter_map(|entry| Some((entry.stored.as_ref()?, entry.alive)));
+
+        let evidence = Evidence::new(instances.filter(|(stored, _)| !stored.record.lost));
+        Some(Protection { alive: evidence.alive(), ..*protection })
     }
 
     /// Mirrors a written record, `alive` key or protection. Other keys do not affect lookups.

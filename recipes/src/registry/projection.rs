@@ -32,7 +32,7 @@ const DEFAULT_TTL_S: i64 = 30;
 const WILDCARD: &str = "any";
 
 /// Returns the keys and values that an instance's projections publish. The result is empty if the
-/// instance is not routable.
+/// instance is not routable. With weight 0, `standby.rs` decides whether these keys exist.
 pub fn projected_keys(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
     let Some(registration) = &record.registration else { return BTreeMap::new() };
     if !instance::is_routable(record) {
@@ -67,11 +67,17 @@ impl Transition {
     /// Adds the changes of an instance's projected keys to a transition; `None` stands for a
     /// missing record.
     pub fn project(self, before: Option<&InstanceRecord>, after: Option<&InstanceRecord>) -> Transition {
+        let has_weight = |record: &InstanceRecord| instance::weight(record) > 0;
+        let was_published = before.is_some_and(has_weight);
+        let is_published = after.is_some_and(has_weight);
         let before = before.map(projected_keys).unwrap_or_default();
         let after = after.map(projected_keys).unwrap_or_default();
 
         let deletes = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
-        let puts = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
+        let puts = after.iter().filter(|(key, value)| {
+            let is_current = was_published && before.get(*key) == Some(*value);
+            is_published && !is_current
+        });
         let puts = puts.map(|(key, value)| (key.clone(), Some(value.clone())));
         self.set_projected(deletes.chain(puts).collect::<Vec<_>>())
     }

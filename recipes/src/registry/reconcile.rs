@@ -2,12 +2,14 @@
 //! ends drains and the protection. Any process may do this. Concurrent attempts are harmless, as
 //! each transaction compares what it read.
 
+use prost::Message;
+use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{InstanceRecord, Protection};
 
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
-use super::loss::{ServiceCounts, is_mass_loss};
+use super::loss::{ServiceCounts, is_mass_loss, needed_of};
 use super::policy::Policy;
 use super::projection::PROJECTIONS_MAX;
 use super::survey::Survey;
@@ -44,7 +46,8 @@ impl<P: Primitives> Registry<P> {
     /// Completes transitions at one service until none is due.
     pub async fn reconcile(&self, service: &str) -> Result<(), Failure> {
         let all_ids = None;
-        self.reconcile_instances(service, all_ids).await
+        self.reconcile_instances(service, all_ids).await?;
+        self.project_standby(service).await
     }
 
     /// Completes the transitions that changes of a service's `keys` have made due. The caller must
@@ -92,8 +95,7 @@ impl<P: Primitives> Registry<P> {
     pub async fn reconcile_all(&self) -> Result<(), Failure> {
         let mut services = Vec::new();
         let policies = self.keys.policies("");
-        let collect =
-            |kv: tenure_proto::mvccpb::KeyValue| services.extend(self.keys.parse_policy_key(&kv.key));
+        let collect = |kv: KeyValue| services.extend(self.keys.parse_policy_key(&kv.key));
         self.scan(&policies, LATEST, Freshness::Linearizable, Scan::KeysOnly, collect).await?;
 
         for service in services {
@@ -120,8 +122,8 @@ impl<P: Primitives> Registry<P> {
         }
 
         let silent = survey.silent();
-        if survey.protection.is_some() {
-            return self.reconcile_protected(service, survey, silent).await;
+        if let Some(protection) = &survey.protection {
+            return self.reconcile_protected(service, survey, protection, silent).await;
         }
         if survey.is_empty() {
             self.remove_if_empty(service).await?;
@@ -130,11 +132,13 @@ impl<P: Primitives> Registry<P> {
             return Ok(false);
         }
 
-        // Silent instances become lost, unless there are so many that the service is protected.
+        // Silent instances become lost, unless they are many and too few others are alive.
         let policy = self.read_effective_policy(service).await?;
         let counts = survey.counts();
-        if !survey.is_partial && is_mass_loss(&counts, &policy) {
-            self.start_protection(service, &counts, &policy).await?;
+        let evidence = survey.evidence();
+        let needed = evidence.needed(&policy, self.now_unix_ms());
+        if !survey.is_partial && is_mass_loss(&counts, &policy) && evidence.alive() < needed {
+            self.start_protection(service, &counts, needed, &policy).await?;
         } else {
             self.rewrite(service, &silent, Rewrite::Lost, &policy).await?;
         }
@@ -146,31 +150,37 @@ impl<P: Primitives> Registry<P> {
         &self,
         service: &str,
         survey: &Survey,
+        protection: &KeyValue,
         silent: Vec<String>,
     ) -> Result<bool, Failure> {
         let policy = self.read_effective_policy(service).await?;
 
-        // While the timer runs, recent losses are undone and silent instances stay.
+        // Version 0.2.0 does not store how many instances are needed.
+        let stored = Protection::decode(protection.value.clone()).unwrap_or_default();
+        let needed =
+            if stored.needed > 0 { stored.needed } else { needed_of(stored.instances as usize, &policy) };
+        let applies = survey.protection_timer && survey.evidence().alive() < needed;
+
+        // While it applies, recent losses are undone and silent instances stay.
         let recently_lost = survey.recently_lost();
-        if survey.protection_timer && !recently_lost.is_empty() {
+        if applies && !recently_lost.is_empty() {
             self.rewrite(service, &recently_lost, Rewrite::Restore, &policy).await?;
             return Ok(true);
         }
-        if survey.protection_timer && !silent.is_empty() {
+        if applies && !silent.is_empty() {
             return Ok(false);
         }
 
-        // The timer has expired, so instances that are still silent are lost.
+        // Enough instances are alive or the timer has expired, so the silent ones are lost.
         if !silent.is_empty() {
             self.rewrite(service, &silent, Rewrite::LostAfterProtection, &policy).await?;
             return Ok(true);
         }
 
         // No instance is silent any more, so the protection ends.
-        let protection = self.keys.service_key(ServiceKey::Protection, service);
         let transition = Transition::default()
-            .if_unchanged(&protection, survey.protection.as_ref())
-            .delete(&protection)
+            .if_unchanged(&protection.key, Some(protection))
+            .delete(&protection.key)
             .delete(&self.keys.service_key(ServiceKey::ProtectionTimer, service));
         transition.commit(&self.primitives).await?;
         Ok(true)
@@ -187,14 +197,19 @@ impl<P: Primitives> Registry<P> {
         &self,
         service: &str,
         counts: &ServiceCounts,
+        needed: u32,
         policy: &Policy,
     ) -> Result<(), Failure> {
-        let (lease, _) = self.grant_lease(policy.max_protect_s).await?;
+        let (lease, ttl_s) = self.grant_lease(policy.max_protect_s).await?;
+        let since_unix_ms = self.now_unix_ms();
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let value = Protection {
             lost: count(counts.recently_lost + counts.silent),
             instances: count(counts.instances - counts.lost_before),
-            since_unix_ms: self.now_unix_ms(),
+            since_unix_ms,
+            until_unix_ms: since_unix_ms + ttl_s * 1_000,
+            needed,
+            alive: 0,
         };
 
         let protection = self.keys.service_key(ServiceKey::Protection, service);

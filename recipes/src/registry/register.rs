@@ -131,7 +131,7 @@ impl<P: Primitives> Registry<P> {
         // that a client has overwritten. Their history counts against the quota.
         let previous = state.stored.as_ref().map(|stored| &stored.record);
         let transition = if has_space(&self.primitives).await? {
-            transition.project(previous, None).project(None, Some(&record))
+            transition.project(previous, Some(&record)).project(None, Some(&record))
         } else {
             transition.project(previous, Some(&record))
         };
@@ -200,8 +200,11 @@ impl<P: Primitives> Registry<P> {
             // A remote instance receives no traffic before its first health check.
             (Health::Unspecified, None) if registration.remote => Health::Starting,
             (Health::Unspecified, None) => Health::Passing,
-            (health, _) => health,
+            (health, Some(stored)) => instance::admitted_health(&stored.record, health),
+            (health, None) => health,
         };
+        let never_passed = matches!(health, Health::Starting | Health::Critical)
+            && continued.is_none_or(|stored| stored.record.never_passed);
         let health_since_unix_ms = match continued {
             Some(stored) if stored.record.health() == health && !stored.record.lost => {
                 stored.record.health_since_unix_ms
@@ -229,6 +232,7 @@ impl<P: Primitives> Registry<P> {
             ttl_s,
             health_since_unix_ms,
             projections: policy::decode(state.policy.as_ref()).projections,
+            never_passed,
         }
     }
 
@@ -276,7 +280,7 @@ impl<P: Primitives> Registry<P> {
         if had_drain && record.drain.is_none() {
             transition = transition.delete(&key(InstanceKey::Draining)).delete(&key(InstanceKey::DrainTimer));
         }
-        transition
+        self.mark_standby(transition, &registration.service, record)
     }
 
     /// Removes an instance. Leaves a tombstone, so that a delayed registration cannot bring the

@@ -1,15 +1,16 @@
-//! Determines a service's state without reading values. The existence and the leases of its keys
-//! show which instances are alive, lost or draining. A partial survey reads only some instances,
-//! and counts the others.
+//! Determines a service's state. The existence and the leases of its keys show which instances are
+//! alive, lost or draining; values are read only to decide about mass-loss protection. A partial
+//! survey reads only some instances, and counts the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_proto::mvccpb::KeyValue;
 
 use super::Registry;
+use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
-use super::loss::{ServiceCounts, is_mass_loss};
+use super::loss::{Evidence, ServiceCounts, is_mass_loss};
 use super::policy::Policy;
 use super::transition::Freshness;
 use crate::primitives::{Failure, Primitives};
@@ -28,6 +29,8 @@ pub struct Survey {
     pub is_partial: bool,
     /// Instances by id. The value is true if the record is on a lease that will remove it.
     instances: BTreeMap<String, bool>,
+    /// Empty unless values were read.
+    records: Vec<StoredInstance>,
     alive: BTreeSet<String>,
     losses: BTreeSet<String>,
     draining: BTreeSet<String>,
@@ -66,6 +69,14 @@ impl Survey {
         }
     }
 
+    /// Returns the evidence for or against a protection. Requires a survey that has read values.
+    pub fn evidence(&self) -> Evidence<'_> {
+        Evidence::new(self.records.iter().filter_map(|stored| {
+            let id = &stored.registration().id;
+            (!stored.record.lost || self.losses.contains(id)).then(|| (stored, self.alive.contains(id)))
+        }))
+    }
+
     pub fn is_empty(&self) -> bool {
         !self.is_partial && self.instances.is_empty()
     }
@@ -76,6 +87,7 @@ impl Survey {
                 // Only the record of a lost instance has a lease.
                 let is_lost = kv.lease != 0;
                 self.instances.insert(id, is_lost);
+                self.records.extend(StoredInstance::decode(kv));
             }
             ParsedKey::Instance { kind: InstanceKey::Alive, id, .. } => {
                 self.alive.insert(id);
@@ -93,7 +105,7 @@ impl Survey {
             ParsedKey::Service { kind: ServiceKey::ProtectionTimer, .. } => self.protection_timer = true,
             ParsedKey::Service { kind: ServiceKey::Projecting, .. } => self.projecting = Some(kv),
             ParsedKey::Instance { kind: InstanceKey::Tombstone | InstanceKey::Overrides, .. }
-            | ParsedKey::Service { kind: ServiceKey::Withdrawals, .. } => {}
+            | ParsedKey::Service { kind: ServiceKey::Withdrawals | ServiceKey::Standby, .. } => {}
         }
     }
 }
@@ -134,8 +146,17 @@ impl<P: Primitives> Registry<P> {
         Ok(is_mass_loss(&ServiceCounts { instances, silent, ..ServiceCounts::default() }, &policy))
     }
 
-    /// Reads all keys of a service at one revision, without their values.
+    /// Reads all keys of a service at one revision, with their values if it is protected or has
+    /// silent instances.
     pub(super) async fn survey(&self, service: &str) -> Result<Survey, Failure> {
+        let survey = self.scan_service(service, Scan::KeysOnly).await?;
+        if survey.protection.is_none() && survey.silent().is_empty() {
+            return Ok(survey);
+        }
+        self.scan_service(service, Scan::WithValues).await
+    }
+
+    async fn scan_service(&self, service: &str, scan: Scan) -> Result<Survey, Failure> {
         let mut survey = Survey::default();
         let range = self.keys.service(service);
         let collect = |kv: KeyValue| {
@@ -144,7 +165,7 @@ impl<P: Primitives> Registry<P> {
             }
         };
 
-        match self.scan(&range, LATEST, Freshness::Linearizable, Scan::KeysOnly, collect).await {
+        match self.scan(&range, LATEST, Freshness::Linearizable, scan, collect).await {
             Ok(_) => Ok(survey),
             Err(Failure::Compacted { .. }) => {
                 Err(Failure::contended("a compaction interrupted the read of the service; retry"))

@@ -1,6 +1,7 @@
 //! Tests of the registry on a server in memory.
 
 mod costs;
+mod evidence;
 mod failures;
 mod fixture;
 mod invariants;

@@ -3,7 +3,8 @@
 //!
 //! An instance that passes is checked by one member. Otherwise a second one checks it too, and the
 //! better result counts. If many healthy instances fail at once from one member, that member is
-//! probably partitioned. It becomes suspect, and such results are ignored for a while.
+//! probably partitioned. It becomes suspect, and such results are ignored for a while, except in
+//! services that have enough other instances that pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -22,6 +23,8 @@ const CONFIRMATIONS: usize = 2;
 const FAILING_PERCENT: usize = 40;
 const FAILING_MIN: usize = 3;
 const SUSPECT_MS: u64 = 600_000;
+/// Time for which a count of a service's passing instances is reused.
+const RECOUNT_MS: u64 = 1_000;
 /// Time until the first heartbeat of an instance. Later ones follow after half of the TTL, unless a
 /// result was reported meanwhile.
 const FIRST_HEARTBEAT_MS: u64 = 500;
@@ -41,6 +44,8 @@ pub struct Schedule {
     heartbeats: BTreeSet<(u64, InstanceKey)>,
     /// Statistics per member, over the instances that it was the first to check.
     member_stats: BTreeMap<u64, MemberStats>,
+    /// The time and the result of the last count by [`Schedule::has_enough_passing`], by service.
+    enough_passing: BTreeMap<String, (u64, bool)>,
 }
 
 struct RemoteInstance {
@@ -84,8 +89,9 @@ impl MemberStats {
         self.suspect_since_ms = exceeds_threshold.then(|| self.suspect_since_ms.unwrap_or(now_ms));
     }
 
-    fn is_suspect(&self, now_ms: u64) -> bool {
-        self.suspect_since_ms.is_some_and(|since_ms| now_ms < since_ms + SUSPECT_MS)
+    /// Returns the start of the suspicion if it still applies.
+    fn suspect_since(&self, now_ms: u64) -> Option<u64> {
+        self.suspect_since_ms.filter(|since_ms| now_ms < since_ms + SUSPECT_MS)
     }
 }
 
@@ -186,6 +192,7 @@ impl Schedule {
 
     /// Removes all instances of a service from the schedule.
     pub fn clear(&mut self, service: &str) {
+        self.enough_passing.remove(service);
         let keys: Vec<InstanceKey> = self.instances_of(service).map(|(key, _)| key.clone()).collect();
         for key in &keys {
             self.remove(key);
@@ -291,9 +298,12 @@ impl Schedule {
             check.result_count += 1;
             // Keep the healthiest result. Ignore a new failure if the member may itself be
             // partitioned.
-            let is_suspect = self.member_stats.get(&member).is_some_and(|stats| stats.is_suspect(now_ms));
+            let suspect_since = self.member_stats.get(&member).and_then(|stats| stats.suspect_since(now_ms));
+            let is_ignored = is_new_failure
+                && suspect_since
+                    .is_some_and(|since_ms| !self.has_enough_passing(&check.key.0, since_ms, now_ms));
             let is_better = check.best.as_ref().is_none_or(|(_, best)| rank(&result) > rank(best));
-            if is_better && !(is_new_failure && is_suspect) {
+            if is_better && !is_ignored {
                 check.best = Some((member, result));
             }
         }
@@ -308,6 +318,27 @@ impl Schedule {
 
         self.reschedule(&check, now_ms);
         self.conclude(check, now_ms)
+    }
+
+    /// Returns whether at least half of the service's healthy instances have passed a check after
+    /// `since_ms`, as they have once each failed instance is replaced.
+    fn has_enough_passing(&mut self, service: &str, since_ms: u64, now_ms: u64) -> bool {
+        if let Some((counted_ms, is_enough)) = self.enough_passing.get(service)
+            && now_ms < counted_ms + RECOUNT_MS
+        {
+            return *is_enough;
+        }
+
+        let is_recent_pass =
+            |latest: &Latest| latest.at_ms > since_ms && latest.result.health() == Health::Passing;
+        let (passing, others): (Vec<_>, Vec<_>) = self
+            .instances_of(service)
+            .filter(|(_, instance)| matches!(instance.health, Health::Passing | Health::Warning))
+            .partition(|(_, instance)| instance.latest.as_ref().is_some_and(is_recent_pass));
+
+        let is_enough = passing.len() >= others.len();
+        self.enough_passing.insert(service.to_owned(), (now_ms, is_enough));
+        is_enough
     }
 
     /// Schedules the next check of an instance. The interval counts from the start of `check`, so a

@@ -18,8 +18,12 @@ pub const RECIPE: Recipe = Recipe { kind: "registry", items_for_events, item_for
 
 /// Characters for the kinds of check. An item for the reconciler is one of them, followed by the
 /// service's name.
-const CHECK_TAGS: [(char, ServiceCheck); 3] =
-    [('-', ServiceCheck::Emptied), ('+', ServiceCheck::Recovered), ('!', ServiceCheck::Ended)];
+const CHECK_TAGS: [(char, ServiceCheck); 4] = [
+    ('-', ServiceCheck::Emptied),
+    ('+', ServiceCheck::Recovered),
+    ('!', ServiceCheck::Ended),
+    ('0', ServiceCheck::Standby),
+];
 
 /// Returns the registry on this member's store.
 pub fn open(store: LocalStore) -> Registry<LocalStore> {

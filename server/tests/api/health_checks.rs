@@ -193,12 +193,12 @@ async fn members_check_health_of_remote_instances() {
     }
 
     let passing = Health::Passing;
-    let warning = Health::Warning;
     let critical = Health::Critical;
     let expected = [
         ("fine", passing),
         ("broken", critical),
-        ("busy", warning),
+        // A warning does not count before the first pass.
+        ("busy", Health::Starting),
         ("hanging", critical),
         ("redirecting", critical),
         ("trickling", critical),

@@ -48,6 +48,7 @@ fn life_of_one_instance_ignores_the_others() {
 #[test]
 fn losses_one_at_a_time_start_the_protection_at_its_threshold() {
     let mut fixture = with_instances(40, 0);
+    fixture.advance_with_heartbeats(0..40, 30);
     for (index, instance) in fixture.lookup().values().take(17).enumerate() {
         assert_eq!(fixture.routable(), 40 - index);
         fixture.store.expire(instance.lease);

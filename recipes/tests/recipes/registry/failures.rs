@@ -105,19 +105,20 @@ fn mass_loss_protection_ends_after_maximum_duration() {
 }
 
 #[test]
-fn mass_loss_protection_ends_when_all_instances_recover() {
+fn mass_loss_protection_ends_when_enough_instances_recover() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(10);
     fixture.advance(TTL + 1);
     assert_eq!(stale(&fixture), 10);
 
-    fixture.advance_with_heartbeats(0..9, TTL);
-    assert_eq!(stale(&fixture), 1);
-    assert_eq!(protected(&fixture), Some(true));
+    fixture.advance_with_heartbeats(0..5, TTL);
+    assert_eq!((stale(&fixture), protected(&fixture)), (5, Some(true)));
+
+    fixture.advance_with_heartbeats(0..6, TTL);
+    assert_eq!((lost(&fixture), protected(&fixture)), (4, Some(false)));
 
     fixture.advance_with_heartbeats(0..10, TTL);
-    assert_eq!(stale(&fixture), 0);
-    assert_eq!(protected(&fixture), Some(false));
+    assert_eq!(fixture.routable(), 10);
 
     // A later loss is evaluated independently of this one.
     fixture.advance_with_heartbeats(0..9, 2 * TTL);

@@ -11,7 +11,8 @@ use tenure_proto::tenure::v1::{Endpoint, Health, InstanceRecord, Projection, Tom
 use crate::support::Store;
 
 pub fn check(store: &Store, seed: u64) {
-    check_projections(store, seed);
+    let is_settled = false;
+    check_projections(store, is_settled, seed);
 
     let mut instances: BTreeMap<String, (InstanceRecord, KeyValue)> = BTreeMap::new();
     let mut by_kind: BTreeMap<String, BTreeMap<String, KeyValue>> = BTreeMap::new();
@@ -61,9 +62,11 @@ pub fn check(store: &Store, seed: u64) {
     }
 }
 
-/// Checks that the keys outside the registry are exactly the projections of its records.
-fn check_projections(store: &Store, seed: u64) {
+/// Checks that the keys outside the registry are exactly the projections of its records. Those of
+/// instances with weight 0 may lag until the registry is settled.
+fn check_projections(store: &Store, is_settled: bool, seed: u64) {
     let mut expected = BTreeMap::new();
+    let mut standby = BTreeMap::new();
     for kv in store.keys(b"/_tenure/registry/") {
         if !String::from_utf8(kv.key.to_vec()).unwrap().contains("/instance/") {
             continue;
@@ -71,7 +74,9 @@ fn check_projections(store: &Store, seed: u64) {
         let record = InstanceRecord::decode(kv.value).unwrap();
         let healthy = matches!(record.health(), Health::Passing | Health::Warning) && !record.lost;
         if healthy && record.drain.is_none() && !record.maintenance {
-            expected.extend(
+            let weight = record.weight.or(record.registration.as_ref().unwrap().weight);
+            let entries = if weight == Some(0) { &mut standby } else { &mut expected };
+            entries.extend(
                 record.projections.iter().filter_map(|projection| projected_entry(projection, &record)),
             );
         }
@@ -84,6 +89,14 @@ fn check_projections(store: &Store, seed: u64) {
             String::from_utf8(kv.key.to_vec()).unwrap(),
             String::from_utf8(kv.value.to_vec()).unwrap(),
         );
+    }
+
+    if is_settled {
+        let parent = |key: &str| key.rsplit_once('/').unwrap().0.to_owned();
+        standby.retain(|key, _| expected.keys().all(|other| parent(other) != parent(key)));
+        expected.extend(standby);
+    } else {
+        actual.retain(|key, _| !standby.contains_key(key));
     }
     assert_eq!(actual, expected, "seed {seed}");
 }
@@ -115,6 +128,9 @@ fn projected_entry(projection: &Projection, record: &InstanceRecord) -> Option<(
 /// Checks that every record has the projections of the service's policy. This holds only when no
 /// task has anything left to do.
 pub fn assert_projections_applied(store: &Store, projections: &[Projection], seed: u64) {
+    let is_settled = true;
+    check_projections(store, is_settled, seed);
+
     for kv in store.keys(b"/_tenure/registry/") {
         let key = String::from_utf8(kv.key.to_vec()).unwrap();
         assert!(!key.ends_with("/projecting"), "seed {seed}: {key} was leaked");

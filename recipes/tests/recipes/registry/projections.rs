@@ -102,11 +102,25 @@ fn projection_omits_unroutable_instances() {
     }
 
     fixture.heartbeat(["1".to_owned()], Health::Passing);
-    fixture.set("1", Change::Weight(0), false);
-    assert!(projected(&fixture.store)["/skydns/local/web/1"].contains(r#""weight":1,"#));
-
     deregister(&mut fixture, "1");
     assert_eq!(keys(&fixture.store).len(), all_but_one);
+}
+
+#[test]
+fn weight_zero_is_projected_only_as_a_last_resort() {
+    let mut fixture = fixture_with(2);
+    fixture.set("1", Change::Weight(0), false);
+    assert_eq!(keys(&fixture.store), ["/skydns/local/web/0", "web/0"]);
+
+    fixture.heartbeat(["0".to_owned()], Health::Critical);
+    assert_eq!(keys(&fixture.store), ["/skydns/local/web/1", "web/1"]);
+
+    fixture.heartbeat(["0".to_owned()], Health::Passing);
+    assert_eq!(keys(&fixture.store), ["/skydns/local/web/0", "web/0"]);
+
+    fixture.set("1", Change::Weight(1), false);
+    assert_eq!(keys(&fixture.store).len(), 4);
+    assert_eq!(fixture.store.keys(b"/_tenure/registry/web/standby"), []);
 }
 
 #[test]

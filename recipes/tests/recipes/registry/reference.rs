@@ -29,11 +29,18 @@ pub struct Reference {
     saved: BTreeMap<String, Overrides>,
     /// Latest end of the protection, if it is active.
     protected: Option<u64>,
+    /// Number of instances that must be alive for the protection to end.
+    needed: usize,
+    registrations: u64,
 }
 
 struct Entry {
     registration: Registration,
     health: Health,
+    health_since: u64,
+    never_passed: bool,
+    /// Position in the order in which the ids were first registered.
+    created: u64,
     /// Time up to which the instance counts as alive. After that it is stale or lost.
     alive_until: u64,
     /// Set while the instance is lost. It is removed at `remove_at`, and counts as a recent loss
@@ -72,8 +79,31 @@ impl Entry {
     }
 
     fn routable(&self) -> bool {
-        let healthy = self.lost.is_none() && matches!(self.health, Health::Passing | Health::Warning);
-        healthy && self.drain.is_none() && !self.maintenance
+        self.lost.is_none() && self.is_in_service()
+    }
+
+    fn is_in_service(&self) -> bool {
+        matches!(self.health, Health::Passing | Health::Warning) && self.drain.is_none() && !self.maintenance
+    }
+
+    fn weight(&self) -> u32 {
+        self.weight.or(self.registration.weight).unwrap_or(100)
+    }
+
+    /// Applies a sign of life of the same incarnation.
+    fn report(&mut self, reported: Health, now: u64) {
+        let health = match reported {
+            Health::Unspecified => self.health,
+            Health::Warning if self.never_passed => Health::Starting,
+            _ => reported,
+        };
+        if self.lost.take().is_some() || health != self.health {
+            self.health_since = now;
+        }
+
+        self.health = health;
+        self.never_passed &= health != Health::Passing;
+        self.alive_until = now + TTL_S * 1_000;
     }
 }
 
@@ -120,7 +150,11 @@ impl Reference {
             None => self.take_saved(&registration.id),
         };
         let Overrides { drain, drain_until, maintenance, weight } = overrides.unwrap_or_default();
+        self.registrations += 1;
         let mut entry = Entry {
+            created: before.as_ref().map_or(self.registrations, |before| before.created),
+            health_since: now,
+            never_passed: matches!(request.health(), Health::Starting | Health::Critical),
             health: Health::Passing,
             alive_until: now + TTL_S * 1_000,
             lost: None,
@@ -148,11 +182,8 @@ impl Reference {
                 before.alive_until = entry.alive_until;
                 entry = before;
             } else if registration.incarnation == existing.incarnation {
-                if request.health() == Health::Unspecified {
-                    entry.health = before.health;
-                }
-                entry.drain = before.drain;
-                entry.drain_until = before.drain_until;
+                before.report(request.health(), now);
+                entry = Entry { registration: registration.clone(), ..before };
             }
         }
 
@@ -164,11 +195,7 @@ impl Reference {
     pub fn heartbeat(&mut self, id: &str, incarnation: i64, health: Health) -> heartbeat_result::Outcome {
         let outcome = match self.instances.get_mut(id) {
             Some(entry) if entry.registration.incarnation == incarnation => {
-                entry.alive_until = self.now_ms + TTL_S * 1_000;
-                entry.lost = None;
-                if health != Health::Unspecified {
-                    entry.health = health;
-                }
+                entry.report(health, self.now_ms);
                 heartbeat_result::Outcome::Alive
             }
             Some(entry) if entry.registration.incarnation > incarnation => {
@@ -234,6 +261,8 @@ impl Reference {
             Change::Maintenance(on) => entry.maintenance = *on,
             Change::Weight(weight) => entry.weight = Some(*weight).filter(|weight| *weight <= 65_535),
         }
+
+        self.settle();
         set_instance_response::Outcome::Set
     }
 
@@ -253,7 +282,7 @@ impl Reference {
         self.end_drains();
 
         let now = self.now_ms;
-        if self.protected.is_some_and(|until| until <= now) {
+        if self.protected.is_some_and(|until| until <= now || self.count_evidence().0 >= self.needed) {
             self.protected = None;
             for entry in self.instances.values_mut().filter(|entry| is_overdue(entry, now)) {
                 entry.lost = Some(Lost { remove_at: now + DEREGISTER_AFTER_S * 1_000, recent_until: 0 });
@@ -266,23 +295,49 @@ impl Reference {
         let total = self.instances.len() - (lost - recently_lost);
         let is_mass_loss = overdue + recently_lost >= PROTECT_MIN
             && (overdue + recently_lost) * 100 > total * MAX_LOSS_PERCENT;
-        if self.protected.is_none() && overdue > 0 && is_mass_loss {
+        let (alive, needed) = self.count_evidence();
+        if self.protected.is_none() && overdue > 0 && is_mass_loss && alive < needed {
+            self.needed = needed;
             self.protected = Some(now + MAX_PROTECT_S * 1_000);
         }
 
         for entry in self.instances.values_mut() {
             if self.protected.is_some() && is_recently_lost(entry, now) {
                 entry.lost = None;
+                entry.health_since = now;
             } else if self.protected.is_none() && is_overdue(entry, now) {
                 let retention_ms = DEREGISTER_AFTER_S * 1_000;
                 let window_ms = WINDOW_S * 1_000;
                 entry.lost = Some(Lost { remove_at: now + retention_ms, recent_until: now + window_ms });
+                entry.health_since = now;
             }
         }
 
         if self.protected.is_some() && !self.instances.values().any(|entry| is_overdue(entry, now)) {
             self.protected = None;
         }
+    }
+
+    /// Returns how many instances are alive and receive traffic, and how many a new loss requires.
+    fn count_evidence(&self) -> (usize, usize) {
+        let now = self.now_ms;
+        let mut entries: Vec<&Entry> = self.instances.values().collect();
+        entries
+            .retain(|entry| entry.is_in_service() && (entry.lost.is_none() || is_recently_lost(entry, now)));
+        if entries.iter().any(|entry| entry.weight() > 0) {
+            entries.retain(|entry| entry.weight() > 0);
+        }
+
+        let (alive, missing): (Vec<&Entry>, Vec<&Entry>) =
+            entries.iter().partition(|entry| entry.alive_until > now);
+        let noticed = |entry: &Entry| if entry.lost.is_some() { entry.health_since } else { now };
+        let replacements = alive.iter().filter(|entry| {
+            missing.iter().all(|other| other.created < entry.created)
+                && missing.iter().any(|other| noticed(other) <= entry.health_since + (TTL_S + 5) * 1_000)
+        });
+
+        let before_loss = entries.len() - replacements.count();
+        (alive.len(), (before_loss * (100 - MAX_LOSS_PERCENT)).div_ceil(100))
     }
 
     fn end_drains(&mut self) {
@@ -314,7 +369,7 @@ impl Reference {
                 drain: entry.drain.clone(),
                 maintenance: entry.maintenance,
                 stale: is_overdue(entry, self.now_ms),
-                weight: entry.weight.or(entry.registration.weight).unwrap_or(100),
+                weight: entry.weight(),
                 routable: entry.routable(),
                 ..Instance::default()
             };

@@ -328,3 +328,22 @@ fn heartbeat_of_an_earlier_incarnation_does_not_delay_the_next() {
     schedule.record_heartbeat(outdated, &alive, 1_000);
     assert_eq!(schedule.take_heartbeats(1, 1_000 + FIRST_HEARTBEAT_MS).len(), 1);
 }
+
+#[test]
+fn mass_failure_counts_once_replacements_pass() {
+    let is_dead = |host: &str| host.rsplit('.').next().unwrap().parse::<usize>().unwrap() < 100;
+    let probe = |_, host: &str| result(if is_dead(host) { Health::Critical } else { Health::Passing });
+    let failures_in_second_interval = |schedule: &mut Schedule, start_ms| {
+        run_interval(schedule, start_ms, probe);
+        let reported = run_interval(schedule, start_ms + INTERVAL_MS, probe);
+        reported.values().filter(|health| **health == Health::Critical).count()
+    };
+
+    let mut schedule = schedule(100, 0);
+    assert_eq!(failures_in_second_interval(&mut schedule, 0), 0);
+
+    for id in 100..210 {
+        schedule.update(&instance(id, Health::Passing), 2 * INTERVAL_MS);
+    }
+    assert_eq!(failures_in_second_interval(&mut schedule, 2 * INTERVAL_MS), 100);
+}

@@ -31,8 +31,9 @@ const (
 	Health_HEALTH_UNSPECIFIED Health = 0
 	Health_HEALTH_STARTING    Health = 1
 	Health_HEALTH_PASSING     Health = 2
-	Health_HEALTH_WARNING     Health = 3
-	Health_HEALTH_CRITICAL    Health = 4
+	// Stored as STARTING if the instance was registered as STARTING or CRITICAL and has never passed.
+	Health_HEALTH_WARNING  Health = 3
+	Health_HEALTH_CRITICAL Health = 4
 	// No heartbeat for the TTL. Set by the registry only.
 	Health_HEALTH_LOST Health = 5
 )
@@ -696,7 +697,7 @@ type Instance struct {
 	// mass-loss protection applies. `health` is the last reported value.
 	Stale bool `protobuf:"varint,6,opt,name=stale,proto3" json:"stale,omitempty"`
 	// Share of the traffic relative to other instances: the operator's override if there is one,
-	// otherwise the registration's.
+	// otherwise the registration's. 0: no traffic, unless all routable instances have weight 0.
 	Weight uint32 `protobuf:"varint,7,opt,name=weight,proto3" json:"weight,omitempty"`
 	// PASSING or WARNING, not drained and not in maintenance. A stale instance stays as it was.
 	Routable bool `protobuf:"varint,8,opt,name=routable,proto3" json:"routable,omitempty"`
@@ -705,8 +706,7 @@ type Instance struct {
 	ModRevision    int64 `protobuf:"varint,10,opt,name=mod_revision,json=modRevision,proto3" json:"mod_revision,omitempty"`
 	// Lease that keeps the instance alive: its own or the session's.
 	Lease int64 `protobuf:"varint,11,opt,name=lease,proto3" json:"lease,omitempty"`
-	// Time of the last change of `health`, as Unix milliseconds of a member's clock. For display
-	// only.
+	// Time of the last change of `health`, as Unix milliseconds of a member's clock.
 	HealthSinceUnixMs int64 `protobuf:"varint,12,opt,name=health_since_unix_ms,json=healthSinceUnixMs,proto3" json:"health_since_unix_ms,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -1941,7 +1941,9 @@ type LookupResponse struct {
 	// Ordered by service and id.
 	Instances []*Instance `protobuf:"bytes,2,rep,name=instances,proto3" json:"instances,omitempty"`
 	// Present if there are more: pass it as `after`.
-	Next          *InstancePlace `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
+	Next *InstancePlace `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
+	// The active mass-loss protections of the services in `instances`, by service.
+	Protections   map[string]*Protection `protobuf:"bytes,4,rep,name=protections,proto3" json:"protections,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1993,6 +1995,13 @@ func (x *LookupResponse) GetInstances() []*Instance {
 func (x *LookupResponse) GetNext() *InstancePlace {
 	if x != nil {
 		return x.Next
+	}
+	return nil
+}
+
+func (x *LookupResponse) GetProtections() map[string]*Protection {
+	if x != nil {
+		return x.Protections
 	}
 	return nil
 }
@@ -2224,8 +2233,8 @@ type ServicePolicy struct {
 	// Minimum number of routable instances that a drain or maintenance must leave, unless forced.
 	MinAvailable uint32 `protobuf:"varint,5,opt,name=min_available,json=minAvailable,proto3" json:"min_available,omitempty"`
 	// Mass-loss protection: if more than this percentage of the instances, and at least
-	// `protect_min`, go silent within `window_s`, none of them is marked as lost. 0: 40; above 100:
-	// disabled.
+	// `protect_min`, go silent within `window_s`, none of them is marked as lost until enough
+	// instances are alive again; see Protection. 0: 40; above 100: disabled.
 	MaxLossPercent uint32 `protobuf:"varint,6,opt,name=max_loss_percent,json=maxLossPercent,proto3" json:"max_loss_percent,omitempty"`
 	// 0: 3.
 	ProtectMin uint32 `protobuf:"varint,7,opt,name=protect_min,json=protectMin,proto3" json:"protect_min,omitempty"`
@@ -2351,7 +2360,8 @@ func (x *ServicePolicy) GetCheck() *HealthCheck {
 // A check of the remote instances' health. Each instance is checked by one member. Unless it passes,
 // a second member checks it too, and the better result counts. `up` and `down` of the policy apply.
 // If a member finds more than 40 % of its instances failing that were well before, and at least 3,
-// it may be cut off: for 10 minutes such results do not count.
+// it may be cut off: for 10 minutes such results do not count, unless at least half of the
+// service's healthy instances have passed since.
 type HealthCheck struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Question:
@@ -2719,7 +2729,8 @@ func (x *LatestCheck) GetUnixMs() int64 {
 // Maintains one key for each routable instance, in the format of another system. The key is
 // written, changed and deleted in the same revision as the instance. Key ranges of projections must
 // not overlap, also between services, and must be outside `/_tenure/`. If a client writes such a
-// key itself, the change stays until the instance is next written.
+// key itself, the change stays until the instance is next written. An instance with weight 0 has a
+// key only while all have weight 0; that key changes in a later revision.
 type Projection struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Into:
@@ -2816,14 +2827,22 @@ func (*Projection_Naming_) isProjection_Into() {}
 func (*Projection_Skydns) isProjection_Into() {}
 
 // Mass-loss protection in progress: so many instances went silent at once that none is marked as
-// lost.
+// lost. It keeps the instances that are `stale`.
 type Protection struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// At the start: the number of lost or silent instances, and of all instances.
 	Lost      uint32 `protobuf:"varint,1,opt,name=lost,proto3" json:"lost,omitempty"`
 	Instances uint32 `protobuf:"varint,2,opt,name=instances,proto3" json:"instances,omitempty"`
 	// Start, as Unix milliseconds of a member's clock. For display only.
-	SinceUnixMs   int64 `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	SinceUnixMs int64 `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	// Latest end, likewise. 0 if version 0.2.0 has started the protection.
+	UntilUnixMs int64 `protobuf:"varint,4,opt,name=until_unix_ms,json=untilUnixMs,proto3" json:"until_unix_ms,omitempty"`
+	// The protection ends as soon as `alive` reaches this number: the instances that were routable
+	// before the loss, less `max_loss_percent`. 0 if version 0.2.0 has started the protection.
+	Needed uint32 `protobuf:"varint,5,opt,name=needed,proto3" json:"needed,omitempty"`
+	// Current number of instances that send heartbeats and receive traffic, including replacements.
+	// Not stored.
+	Alive         uint32 `protobuf:"varint,6,opt,name=alive,proto3" json:"alive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2875,6 +2894,27 @@ func (x *Protection) GetInstances() uint32 {
 func (x *Protection) GetSinceUnixMs() int64 {
 	if x != nil {
 		return x.SinceUnixMs
+	}
+	return 0
+}
+
+func (x *Protection) GetUntilUnixMs() int64 {
+	if x != nil {
+		return x.UntilUnixMs
+	}
+	return 0
+}
+
+func (x *Protection) GetNeeded() uint32 {
+	if x != nil {
+		return x.Needed
+	}
+	return 0
+}
+
+func (x *Protection) GetAlive() uint32 {
+	if x != nil {
+		return x.Alive
 	}
 	return 0
 }
@@ -3350,7 +3390,10 @@ type InstanceRecord struct {
 	HealthSinceUnixMs int64 `protobuf:"varint,10,opt,name=health_since_unix_ms,json=healthSinceUnixMs,proto3" json:"health_since_unix_ms,omitempty"`
 	// Projections by which the instance's keys in other formats were written. They differ from the
 	// policy's until a change has reached this instance.
-	Projections   []*Projection `protobuf:"bytes,11,rep,name=projections,proto3" json:"projections,omitempty"`
+	Projections []*Projection `protobuf:"bytes,11,rep,name=projections,proto3" json:"projections,omitempty"`
+	// The instance has been only STARTING or CRITICAL so far. Version 0.2.0 drops the field, after
+	// which a warning makes the instance routable.
+	NeverPassed   bool `protobuf:"varint,12,opt,name=never_passed,json=neverPassed,proto3" json:"never_passed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3460,6 +3503,13 @@ func (x *InstanceRecord) GetProjections() []*Projection {
 		return x.Projections
 	}
 	return nil
+}
+
+func (x *InstanceRecord) GetNeverPassed() bool {
+	if x != nil {
+		return x.NeverPassed
+	}
+	return false
 }
 
 // Stored value that keeps an operator's settings while an instance has no record.
@@ -3577,7 +3627,7 @@ type WatchInstancesResponse_SnapshotPart struct {
 
 func (x *WatchInstancesResponse_SnapshotPart) Reset() {
 	*x = WatchInstancesResponse_SnapshotPart{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[40]
+	mi := &file_tenure_v1_registry_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3589,7 +3639,7 @@ func (x *WatchInstancesResponse_SnapshotPart) String() string {
 func (*WatchInstancesResponse_SnapshotPart) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_SnapshotPart) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[40]
+	mi := &file_tenure_v1_registry_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3622,7 +3672,7 @@ type WatchInstancesResponse_SnapshotEnd struct {
 
 func (x *WatchInstancesResponse_SnapshotEnd) Reset() {
 	*x = WatchInstancesResponse_SnapshotEnd{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[41]
+	mi := &file_tenure_v1_registry_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3634,7 +3684,7 @@ func (x *WatchInstancesResponse_SnapshotEnd) String() string {
 func (*WatchInstancesResponse_SnapshotEnd) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_SnapshotEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[41]
+	mi := &file_tenure_v1_registry_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3670,7 +3720,7 @@ type WatchInstancesResponse_Delta struct {
 
 func (x *WatchInstancesResponse_Delta) Reset() {
 	*x = WatchInstancesResponse_Delta{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[42]
+	mi := &file_tenure_v1_registry_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3682,7 +3732,7 @@ func (x *WatchInstancesResponse_Delta) String() string {
 func (*WatchInstancesResponse_Delta) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Delta) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[42]
+	mi := &file_tenure_v1_registry_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3729,7 +3779,7 @@ type WatchInstancesResponse_Bookmark struct {
 
 func (x *WatchInstancesResponse_Bookmark) Reset() {
 	*x = WatchInstancesResponse_Bookmark{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[43]
+	mi := &file_tenure_v1_registry_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3741,7 +3791,7 @@ func (x *WatchInstancesResponse_Bookmark) String() string {
 func (*WatchInstancesResponse_Bookmark) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Bookmark) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[43]
+	mi := &file_tenure_v1_registry_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3774,7 +3824,7 @@ type WatchInstancesResponse_Reset struct {
 
 func (x *WatchInstancesResponse_Reset) Reset() {
 	*x = WatchInstancesResponse_Reset{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[44]
+	mi := &file_tenure_v1_registry_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3786,7 +3836,7 @@ func (x *WatchInstancesResponse_Reset) String() string {
 func (*WatchInstancesResponse_Reset) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Reset) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[44]
+	mi := &file_tenure_v1_registry_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3820,7 +3870,7 @@ type WatchInstancesResponse_Removal struct {
 
 func (x *WatchInstancesResponse_Removal) Reset() {
 	*x = WatchInstancesResponse_Removal{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[45]
+	mi := &file_tenure_v1_registry_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3832,7 +3882,7 @@ func (x *WatchInstancesResponse_Removal) String() string {
 func (*WatchInstancesResponse_Removal) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Removal) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[45]
+	mi := &file_tenure_v1_registry_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3881,7 +3931,7 @@ type HealthCheck_Tls struct {
 
 func (x *HealthCheck_Tls) Reset() {
 	*x = HealthCheck_Tls{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[47]
+	mi := &file_tenure_v1_registry_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3893,7 +3943,7 @@ func (x *HealthCheck_Tls) String() string {
 func (*HealthCheck_Tls) ProtoMessage() {}
 
 func (x *HealthCheck_Tls) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[47]
+	mi := &file_tenure_v1_registry_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3935,7 +3985,7 @@ type Projection_Naming struct {
 
 func (x *Projection_Naming) Reset() {
 	*x = Projection_Naming{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[48]
+	mi := &file_tenure_v1_registry_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3947,7 +3997,7 @@ func (x *Projection_Naming) String() string {
 func (*Projection_Naming) ProtoMessage() {}
 
 func (x *Projection_Naming) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[48]
+	mi := &file_tenure_v1_registry_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3988,7 +4038,7 @@ type Projection_SkyDns struct {
 
 func (x *Projection_SkyDns) Reset() {
 	*x = Projection_SkyDns{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[49]
+	mi := &file_tenure_v1_registry_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4000,7 +4050,7 @@ func (x *Projection_SkyDns) String() string {
 func (*Projection_SkyDns) ProtoMessage() {}
 
 func (x *Projection_SkyDns) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[49]
+	mi := &file_tenure_v1_registry_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4192,11 +4242,15 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\rInstancePlace\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\x03R\brevision\"\xd1\x01\n" +
+	"\brevision\x18\x03 \x01(\x03R\brevision\"\x92\x03\n" +
 	"\x0eLookupResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12?\n" +
 	"\tinstances\x18\x02 \x03(\v2!.tenure.client.tenure.v1.InstanceR\tinstances\x12:\n" +
-	"\x04next\x18\x03 \x01(\v2&.tenure.client.tenure.v1.InstancePlaceR\x04next\"\xe9\x01\n" +
+	"\x04next\x18\x03 \x01(\v2&.tenure.client.tenure.v1.InstancePlaceR\x04next\x12Z\n" +
+	"\vprotections\x18\x04 \x03(\v28.tenure.client.tenure.v1.LookupResponse.ProtectionsEntryR\vprotections\x1ac\n" +
+	"\x10ProtectionsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x129\n" +
+	"\x05value\x18\x02 \x01(\v2#.tenure.client.tenure.v1.ProtectionR\x05value:\x028\x01\"\xe9\x01\n" +
 	"\x15WatchInstancesRequest\x12A\n" +
 	"\bservices\x18\x01 \x01(\v2%.tenure.client.tenure.v1.ServiceRangeR\bservices\x12E\n" +
 	"\bselector\x18\x02 \x01(\v2).tenure.client.tenure.v1.InstanceSelectorR\bselector\x12%\n" +
@@ -4294,12 +4348,15 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x06domain\x18\x01 \x01(\tR\x06domain\x12\x12\n" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x12\x13\n" +
 	"\x05ttl_s\x18\x03 \x01(\x03R\x04ttlSB\x06\n" +
-	"\x04into\"b\n" +
+	"\x04into\"\xb4\x01\n" +
 	"\n" +
 	"Protection\x12\x12\n" +
 	"\x04lost\x18\x01 \x01(\rR\x04lost\x12\x1c\n" +
 	"\tinstances\x18\x02 \x01(\rR\tinstances\x12\"\n" +
-	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\"\xaf\x02\n" +
+	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\x12\"\n" +
+	"\runtil_unix_ms\x18\x04 \x01(\x03R\vuntilUnixMs\x12\x16\n" +
+	"\x06needed\x18\x05 \x01(\rR\x06needed\x12\x14\n" +
+	"\x05alive\x18\x06 \x01(\rR\x05alive\"\xaf\x02\n" +
 	"\aService\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12>\n" +
 	"\x06policy\x18\x02 \x01(\v2&.tenure.client.tenure.v1.ServicePolicyR\x06policy\x12'\n" +
@@ -4337,7 +4394,7 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\aservice\x18\x01 \x01(\tR\aservice\"q\n" +
 	"\x15EndProtectionResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x14\n" +
-	"\x05ended\x18\x02 \x01(\bR\x05ended\"\xdf\x03\n" +
+	"\x05ended\x18\x02 \x01(\bR\x05ended\"\x82\x04\n" +
 	"\x0eInstanceRecord\x12I\n" +
 	"\fregistration\x18\x01 \x01(\v2%.tenure.client.tenure.v1.RegistrationR\fregistration\x127\n" +
 	"\x06health\x18\x02 \x01(\x0e2\x1f.tenure.client.tenure.v1.HealthR\x06health\x12\x12\n" +
@@ -4350,7 +4407,8 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x05ttl_s\x18\t \x01(\x03R\x04ttlS\x12/\n" +
 	"\x14health_since_unix_ms\x18\n" +
 	" \x01(\x03R\x11healthSinceUnixMs\x12E\n" +
-	"\vprojections\x18\v \x03(\v2#.tenure.client.tenure.v1.ProjectionR\vprojectionsB\t\n" +
+	"\vprojections\x18\v \x03(\v2#.tenure.client.tenure.v1.ProjectionR\vprojections\x12!\n" +
+	"\fnever_passed\x18\f \x01(\bR\vneverPassedB\t\n" +
 	"\a_weight\"\x93\x01\n" +
 	"\x11InstanceOverrides\x124\n" +
 	"\x05drain\x18\x01 \x01(\v2\x1e.tenure.client.tenure.v1.DrainR\x05drain\x12 \n" +
@@ -4380,7 +4438,7 @@ func file_tenure_v1_registry_proto_rawDescGZIP() []byte {
 }
 
 var file_tenure_v1_registry_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_tenure_v1_registry_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_tenure_v1_registry_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_tenure_v1_registry_proto_goTypes = []any{
 	(Health)(0),                                 // 0: tenure.client.tenure.v1.Health
 	(Drain_End)(0),                              // 1: tenure.client.tenure.v1.Drain.End
@@ -4430,17 +4488,18 @@ var file_tenure_v1_registry_proto_goTypes = []any{
 	(*Tombstone)(nil),                           // 45: tenure.client.tenure.v1.Tombstone
 	nil,                                         // 46: tenure.client.tenure.v1.Registration.LabelsEntry
 	nil,                                         // 47: tenure.client.tenure.v1.InstanceSelector.LabelsEntry
-	(*WatchInstancesResponse_SnapshotPart)(nil), // 48: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
-	(*WatchInstancesResponse_SnapshotEnd)(nil),  // 49: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
-	(*WatchInstancesResponse_Delta)(nil),        // 50: tenure.client.tenure.v1.WatchInstancesResponse.Delta
-	(*WatchInstancesResponse_Bookmark)(nil),     // 51: tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
-	(*WatchInstancesResponse_Reset)(nil),        // 52: tenure.client.tenure.v1.WatchInstancesResponse.Reset
-	(*WatchInstancesResponse_Removal)(nil),      // 53: tenure.client.tenure.v1.WatchInstancesResponse.Removal
-	nil,                                         // 54: tenure.client.tenure.v1.HealthCheck.HeadersEntry
-	(*HealthCheck_Tls)(nil),                     // 55: tenure.client.tenure.v1.HealthCheck.Tls
-	(*Projection_Naming)(nil),                   // 56: tenure.client.tenure.v1.Projection.Naming
-	(*Projection_SkyDns)(nil),                   // 57: tenure.client.tenure.v1.Projection.SkyDns
-	(*etcd.ResponseHeader)(nil),                 // 58: tenure.client.etcdserverpb.ResponseHeader
+	nil,                                         // 48: tenure.client.tenure.v1.LookupResponse.ProtectionsEntry
+	(*WatchInstancesResponse_SnapshotPart)(nil), // 49: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
+	(*WatchInstancesResponse_SnapshotEnd)(nil),  // 50: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
+	(*WatchInstancesResponse_Delta)(nil),        // 51: tenure.client.tenure.v1.WatchInstancesResponse.Delta
+	(*WatchInstancesResponse_Bookmark)(nil),     // 52: tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
+	(*WatchInstancesResponse_Reset)(nil),        // 53: tenure.client.tenure.v1.WatchInstancesResponse.Reset
+	(*WatchInstancesResponse_Removal)(nil),      // 54: tenure.client.tenure.v1.WatchInstancesResponse.Removal
+	nil,                                         // 55: tenure.client.tenure.v1.HealthCheck.HeadersEntry
+	(*HealthCheck_Tls)(nil),                     // 56: tenure.client.tenure.v1.HealthCheck.Tls
+	(*Projection_Naming)(nil),                   // 57: tenure.client.tenure.v1.Projection.Naming
+	(*Projection_SkyDns)(nil),                   // 58: tenure.client.tenure.v1.Projection.SkyDns
+	(*etcd.ResponseHeader)(nil),                 // 59: tenure.client.etcdserverpb.ResponseHeader
 }
 var file_tenure_v1_registry_proto_depIdxs = []int32{
 	8,  // 0: tenure.client.tenure.v1.Registration.endpoints:type_name -> tenure.client.tenure.v1.Endpoint
@@ -4451,19 +4510,19 @@ var file_tenure_v1_registry_proto_depIdxs = []int32{
 	1,  // 5: tenure.client.tenure.v1.Drain.end:type_name -> tenure.client.tenure.v1.Drain.End
 	9,  // 6: tenure.client.tenure.v1.RegisterRequest.registration:type_name -> tenure.client.tenure.v1.Registration
 	0,  // 7: tenure.client.tenure.v1.RegisterRequest.health:type_name -> tenure.client.tenure.v1.Health
-	58, // 8: tenure.client.tenure.v1.RegisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	59, // 8: tenure.client.tenure.v1.RegisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	2,  // 9: tenure.client.tenure.v1.RegisterResponse.outcome:type_name -> tenure.client.tenure.v1.RegisterResponse.Outcome
 	10, // 10: tenure.client.tenure.v1.RegisterResponse.instance:type_name -> tenure.client.tenure.v1.Instance
 	0,  // 11: tenure.client.tenure.v1.Heartbeat.health:type_name -> tenure.client.tenure.v1.Health
 	14, // 12: tenure.client.tenure.v1.HeartbeatRequest.heartbeats:type_name -> tenure.client.tenure.v1.Heartbeat
-	58, // 13: tenure.client.tenure.v1.HeartbeatResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	59, // 13: tenure.client.tenure.v1.HeartbeatResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	17, // 14: tenure.client.tenure.v1.HeartbeatResponse.results:type_name -> tenure.client.tenure.v1.HeartbeatResult
 	3,  // 15: tenure.client.tenure.v1.HeartbeatResult.outcome:type_name -> tenure.client.tenure.v1.HeartbeatResult.Outcome
 	0,  // 16: tenure.client.tenure.v1.HeartbeatResult.health:type_name -> tenure.client.tenure.v1.Health
-	58, // 17: tenure.client.tenure.v1.DeregisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	59, // 17: tenure.client.tenure.v1.DeregisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	4,  // 18: tenure.client.tenure.v1.DeregisterResponse.outcome:type_name -> tenure.client.tenure.v1.DeregisterResponse.Outcome
 	11, // 19: tenure.client.tenure.v1.SetInstanceRequest.drain:type_name -> tenure.client.tenure.v1.Drain
-	58, // 20: tenure.client.tenure.v1.SetInstanceResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	59, // 20: tenure.client.tenure.v1.SetInstanceResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	5,  // 21: tenure.client.tenure.v1.SetInstanceResponse.outcome:type_name -> tenure.client.tenure.v1.SetInstanceResponse.Outcome
 	10, // 22: tenure.client.tenure.v1.SetInstanceResponse.instance:type_name -> tenure.client.tenure.v1.Instance
 	47, // 23: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
@@ -4471,49 +4530,51 @@ var file_tenure_v1_registry_proto_depIdxs = []int32{
 	23, // 25: tenure.client.tenure.v1.LookupRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
 	22, // 26: tenure.client.tenure.v1.LookupRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
 	25, // 27: tenure.client.tenure.v1.LookupRequest.after:type_name -> tenure.client.tenure.v1.InstancePlace
-	58, // 28: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	59, // 28: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	10, // 29: tenure.client.tenure.v1.LookupResponse.instances:type_name -> tenure.client.tenure.v1.Instance
 	25, // 30: tenure.client.tenure.v1.LookupResponse.next:type_name -> tenure.client.tenure.v1.InstancePlace
-	23, // 31: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
-	22, // 32: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
-	58, // 33: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	48, // 34: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
-	49, // 35: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
-	50, // 36: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
-	51, // 37: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
-	52, // 38: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
-	34, // 39: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
-	30, // 40: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
-	54, // 41: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
-	55, // 42: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
-	58, // 43: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	33, // 44: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
-	0,  // 45: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
-	56, // 46: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
-	57, // 47: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
-	29, // 48: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	35, // 49: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
-	58, // 50: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	36, // 51: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
-	29, // 52: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	58, // 53: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	7,  // 54: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
-	29, // 55: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	58, // 56: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	9,  // 57: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
-	0,  // 58: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
-	11, // 59: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
-	34, // 60: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
-	11, // 61: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
-	10, // 62: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
-	10, // 63: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
-	53, // 64: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
-	6,  // 65: tenure.client.tenure.v1.WatchInstancesResponse.Removal.reason:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal.Reason
-	66, // [66:66] is the sub-list for method output_type
-	66, // [66:66] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	48, // 31: tenure.client.tenure.v1.LookupResponse.protections:type_name -> tenure.client.tenure.v1.LookupResponse.ProtectionsEntry
+	23, // 32: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
+	22, // 33: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
+	59, // 34: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	49, // 35: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
+	50, // 36: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
+	51, // 37: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
+	52, // 38: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
+	53, // 39: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
+	34, // 40: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
+	30, // 41: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
+	55, // 42: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
+	56, // 43: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
+	59, // 44: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	33, // 45: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
+	0,  // 46: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
+	57, // 47: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
+	58, // 48: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
+	29, // 49: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	35, // 50: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
+	59, // 51: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	36, // 52: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
+	29, // 53: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	59, // 54: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	7,  // 55: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
+	29, // 56: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	59, // 57: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	9,  // 58: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
+	0,  // 59: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
+	11, // 60: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
+	34, // 61: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
+	11, // 62: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
+	35, // 63: tenure.client.tenure.v1.LookupResponse.ProtectionsEntry.value:type_name -> tenure.client.tenure.v1.Protection
+	10, // 64: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
+	10, // 65: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
+	54, // 66: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
+	6,  // 67: tenure.client.tenure.v1.WatchInstancesResponse.Removal.reason:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal.Reason
+	68, // [68:68] is the sub-list for method output_type
+	68, // [68:68] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_registry_proto_init() }
@@ -4556,7 +4617,7 @@ func file_tenure_v1_registry_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tenure_v1_registry_proto_rawDesc), len(file_tenure_v1_registry_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   50,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1,0 +1,133 @@
+//! Maintains the projected keys of standby instances: those with weight 0. Whether they receive
+//! traffic depends on the other instances, which the transition of one instance does not read.
+//!
+//! So such a transition only writes a marker key. While the marker exists, every change of an
+//! instance makes the reconciler compare the service's projected keys with the traffic rule.
+
+use std::collections::BTreeMap;
+
+use tenure_proto::tenure::v1::{InstanceRecord, Projection};
+
+use super::instance::{StoredInstance, weight};
+use super::keys::ServiceKey;
+use super::lookup::{LATEST, Scan};
+use super::projection::{self, PROJECTIONS_MAX, projected_keys};
+use super::transition::{Freshness, Transition, read, read_keys};
+use super::{Registry, policy, traffic};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
+
+/// Number of instances per transaction. etcd allows 128 operations.
+const INSTANCES_PER_TXN: usize = 120 / PROJECTIONS_MAX;
+
+impl<P: Primitives> Registry<P> {
+    /// Adds the marker to a transition that writes `record`, if that instance needs it.
+    pub(super) fn mark_standby(
+        &self,
+        transition: Transition,
+        service: &str,
+        record: &InstanceRecord,
+    ) -> Transition {
+        if !is_standby(record) {
+            return transition;
+        }
+        transition.put_empty(&self.keys.service_key(ServiceKey::Standby, service), NO_LEASE)
+    }
+
+    /// Makes the projected keys follow the traffic rule, and creates or deletes the marker.
+    pub(super) async fn project_standby(&self, service: &str) -> Result<(), Failure> {
+        let marker_key = self.keys.service_key(ServiceKey::Standby, service);
+        let (_, [policy_kv, marker]) =
+            read_keys(&self.primitives, [&self.keys.policy(service), &marker_key]).await?;
+        let projections = policy::decode(policy_kv.as_ref()).projections;
+        if projections.is_empty() && marker.is_none() {
+            return Ok(());
+        }
+
+        let mut instances = Vec::new();
+        let collect = |kv| instances.extend(StoredInstance::decode(kv));
+        let range = self.keys.instances(service);
+        let revision = match self
+            .scan(&range, LATEST, Freshness::Linearizable, Scan::WithValues, collect)
+            .await
+        {
+            Err(Failure::Compacted { .. }) => {
+                return Err(Failure::contended("a compaction interrupted the read of the instances; retry"));
+            }
+            result => result?,
+        };
+
+        let has_standby = instances.iter().any(|stored| is_standby(&stored.record));
+        if marker.is_none() {
+            if !has_standby {
+                return Ok(());
+            }
+            Transition::default().put_empty(&marker_key, NO_LEASE).commit(&self.primitives).await?;
+        }
+
+        // The others are still to be rewritten after a change of the projections.
+        instances.retain(|stored| stored.record.projections == projections);
+        let published = published_keys(&instances, &projections);
+        for batch in instances.chunks(INSTANCES_PER_TXN) {
+            self.correct_keys(batch, &published, &marker_key).await?;
+        }
+
+        if !has_standby {
+            let if_current = Transition::default().if_unchanged_since(&range, revision);
+            if_current.delete(&marker_key).commit(&self.primitives).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes those keys of `batch` that are `published`, and deletes the others. This includes
+    /// instances with a weight, because version 0.2.0 raises a weight without writing the key.
+    async fn correct_keys(
+        &self,
+        batch: &[StoredInstance],
+        published: &BTreeMap<Vec<u8>, String>,
+        marker_key: &[u8],
+    ) -> Result<(), Failure> {
+        let keys: Vec<Vec<u8>> =
+            batch.iter().flat_map(|stored| projected_keys(&stored.record).into_keys()).collect();
+        let current = read(&self.primitives, &keys, Freshness::Linearizable).await?.kvs;
+
+        let mut corrections = Vec::new();
+        for (key, kv) in keys.into_iter().zip(current) {
+            let wanted = published.get(&key).cloned();
+            if wanted.as_ref().map(String::as_bytes) != kv.as_ref().map(|kv| &kv.value[..]) {
+                corrections.push((key, wanted));
+            }
+        }
+        if corrections.is_empty() {
+            return Ok(());
+        }
+
+        // Writing the marker causes another pass, in case an instance outside the batch has changed.
+        // After a conflict, the conflicting change causes one.
+        let mut transition = Transition::default().set_projected(corrections).put_empty(marker_key, NO_LEASE);
+        for stored in batch {
+            transition = transition.if_unchanged(&stored.kv.key, Some(&stored.kv));
+        }
+        transition.commit(&self.primitives).await.map(drop)
+    }
+}
+
+fn is_standby(record: &InstanceRecord) -> bool {
+    weight(record) == 0 && !record.projections.is_empty()
+}
+
+/// Returns the keys and values of the instances that receive traffic. Each projection decides among
+/// the instances that have its endpoint.
+fn published_keys(instances: &[StoredInstance], projections: &[Projection]) -> BTreeMap<Vec<u8>, String> {
+    let mut weighted_keys = Vec::new();
+    for StoredInstance { record, .. } in instances {
+        weighted_keys.extend(projected_keys(record).into_iter().map(|pair| (pair, weight(record))));
+    }
+
+    let mut published = BTreeMap::new();
+    for prefix in projections.iter().filter_map(projection::prefix) {
+        let candidates = weighted_keys.iter().filter(|((key, _), _)| key.starts_with(&prefix));
+        let receivers = traffic::shares(candidates, |(_, weight)| *weight);
+        published.extend(receivers.into_iter().map(|(_, (pair, _))| pair.clone()));
+    }
+    published
+}
