@@ -1,6 +1,6 @@
 //! A DNS server for services and leaders, for clients that know nothing of Tenure. Every member
-//! answers from its own state, without a quorum too. It answers for its own domain only and
-//! forwards no query.
+//! answers from its own state, without a quorum too, up to `--dns-max-stale`. It answers for its
+//! own domain only and forwards no query.
 //!
 //! | file        | content                                                     |
 //! |-------------|-------------------------------------------------------------|
@@ -123,7 +123,10 @@ impl Dns {
         let Some(subject) = names::parse(&request.labels(), &self.settings) else {
             return request.encode(&Response::empty(ResponseCode::Refused));
         };
-        if !self.can_answer() {
+        // The age, and an address that is part of its name, cannot be outdated.
+        let is_age = subject == Subject::Domain && request.kind() == RecordType::TXT;
+        let may_be_outdated = !is_age && !matches!(subject, Subject::Address(_));
+        if !self.can_answer() || (may_be_outdated && self.is_too_stale()) {
             return request.encode(&Response::empty(ResponseCode::ServFail));
         }
 
@@ -154,6 +157,12 @@ impl Dns {
         self.readiness.is_serving() || (self.age_s() >= STARTUP_WAIT_S && has_stored_state())
     }
 
+    /// Returns whether this member's state may be older than `--dns-max-stale` allows. The age of
+    /// the state that a member has stored before its start is unknown.
+    fn is_too_stale(&self) -> bool {
+        self.settings.max_stale.is_some_and(|limit| !self.readiness.is_serving() || self.age() >= limit)
+    }
+
     /// Returns the records of a name in this server's domain.
     async fn answer(&self, request: &Request, subject: Subject, client: IpAddr) -> Result<Response, Failure> {
         let found = match subject {
@@ -164,6 +173,10 @@ impl Dns {
             }
             Subject::Service { labels, endpoint } => {
                 self.directory.service(&labels, endpoint.as_deref()).await?
+            }
+            Subject::Backend { labels, endpoint } => {
+                let found = self.directory.service(&labels, endpoint.as_deref()).await?;
+                found.filter(|targets| !targets.list.is_empty())
             }
             Subject::Leader(labels) => self.directory.leader(&labels).await?,
             Subject::Intermediate => Some(Targets::none()),
@@ -211,9 +224,14 @@ impl Dns {
         hosts.map(Target::host_only).collect()
     }
 
-    /// Returns the seconds since this member lost its leader, or 0 if it has one.
+    /// Returns the time since this member lost its leader, or zero if it has one.
+    fn age(&self) -> Duration {
+        let lost_since = *self.lost_since.lock();
+        Duration::from_millis(lost_since.map_or(0, |since| self.clock.now_ms().saturating_sub(since)))
+    }
+
     fn age_s(&self) -> u64 {
-        self.lost_since.lock().map_or(0, |since| self.clock.now_ms().saturating_sub(since) / 1_000)
+        self.age().as_secs()
     }
 
     /// Records when this member lost its leader, and updates the staleness metric. Never returns.

@@ -1,6 +1,7 @@
 //! Settings of the DNS server.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use super::http::split_list;
 
@@ -18,6 +19,8 @@ pub struct Dns {
     pub names: Names,
     /// The key prefix of Patroni's clusters, with a slash at both ends.
     pub patroni: Option<String>,
+    /// Time without a leader after which queries fail.
+    pub max_stale: Option<Duration>,
 }
 
 /// The services, elections and Patroni scopes that are exposed over DNS, which has no

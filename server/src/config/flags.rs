@@ -267,6 +267,10 @@ pub(super) struct DnsFlags {
     /// all, or none if authentication is enabled]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_names)]
     pub dns_names: Names,
+    /// Time without a leader after which DNS queries get SERVFAIL, so that resolvers use another
+    /// member; 5s is recommended, and 0 means no limit.
+    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = parse_duration)]
+    pub dns_max_stale: Duration,
 }
 
 #[derive(Debug, clap::Args)]

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 
 use hickory_proto::rr::rdata::{CNAME, HINFO, SRV, TXT};
 use hickory_proto::rr::{Name, RData, RecordType};
+use tenure_recipes::registry::traffic_shares;
 
 use super::message::{Request, Response};
 use super::names;
@@ -44,6 +45,14 @@ pub fn choose(
     rng: &mut Rng,
 ) -> Response {
     let Targets { list: mut targets, ttl_s } = targets;
+
+    for (weight, target) in traffic_shares(&mut targets, |target| target.weight.into()) {
+        target.weight = u16::try_from(weight).unwrap_or(u16::MAX);
+    }
+    // An address record cannot say that its target receives no traffic.
+    if !matches!(request.kind(), RecordType::SRV | RecordType::TXT) {
+        targets.retain(|target| target.weight > 0);
+    }
 
     // This hasher has fixed keys, so all members agree on the order.
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
@@ -98,19 +107,13 @@ fn shuffle(candidates: &mut [Candidate], rng: &mut Rng) {
     });
 }
 
-/// Returns the targets' distinct addresses of one type. An address record cannot carry a weight, so
-/// targets with weight 0 are omitted unless all have it.
+/// Returns the targets' distinct addresses of one type.
 fn address_records(targets: &[Target], kind: RecordType) -> impl Iterator<Item = Candidate> {
     let mut weights = BTreeMap::<IpAddr, u64>::new();
     for target in targets {
         for address in &target.addresses {
             *weights.entry(*address).or_default() += u64::from(target.weight);
         }
-    }
-
-    // Addresses of weight 0 are returned only if there are no others.
-    if weights.values().any(|weight| *weight > 0) {
-        weights.retain(|_, weight| *weight > 0);
     }
 
     let addresses = targets.iter().flat_map(|target| &target.addresses);

@@ -196,10 +196,10 @@ impl Directory {
                 catalog.insert(name, name);
             }
 
-            // Patroni registers the scope `pg_main` in Consul as `pg-main`.
+            // Patroni registers the scopes `pg_main` and `pg.main` in Consul as `pg-main`.
             if kind == Kind::PatroniScope {
                 for name in &names {
-                    catalog.insert(&name.replace(['_', ' '], "-"), name);
+                    catalog.insert(&name.replace(['_', ' ', '.'], "-"), name);
                 }
             }
             Ok(catalog)

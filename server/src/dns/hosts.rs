@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dns_lookup::LookupErrorKind;
+use dns_lookup::{AddrFamily, AddrInfoHints, LookupErrorKind, SockType};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
@@ -28,8 +28,9 @@ const NAMES_MAX: usize = 20_000;
 /// Maximum number of lookups that run at a time, each on a blocking thread.
 const LOOKUPS_MAX: usize = 16;
 
-/// A blocking function that returns the addresses of a host name, or `None` on a temporary failure.
-pub type Lookup = fn(&str) -> Option<Vec<IpAddr>>;
+/// A blocking function that returns a host name's addresses of one family or of both, or `None` on
+/// a temporary failure.
+pub type Lookup = fn(&str, Option<AddrFamily>) -> Option<Vec<IpAddr>>;
 
 pub struct Hosts {
     clock: Arc<dyn Clock>,
@@ -76,8 +77,12 @@ impl Hosts {
             }
 
             // Many machines map their own name to a loopback address, which is wrong elsewhere.
+            // A query from loopback may have been forwarded for another machine.
+            let is_localhost =
+                matches!(&target.host, Host::Name(name) if name.rsplit('.').next() == Some("localhost"));
+            let allows_loopback = is_localhost && client.is_loopback();
             target.addresses.clone_from(&entry.borrow().addresses);
-            target.addresses.retain(|address| client.is_loopback() || !address.is_loopback());
+            target.addresses.retain(|address| allows_loopback || !address.is_loopback());
         }
     }
 
@@ -119,7 +124,8 @@ impl Hosts {
 /// addresses.
 async fn refresh(name: String, entry: watch::Sender<Entry>, lookup: Lookup, permits: Arc<Semaphore>) {
     let _permit = permits.acquire().await;
-    let result = tokio::task::spawn_blocking(move || lookup(&name)).await;
+    let previous = entry.borrow().addresses.clone();
+    let result = tokio::task::spawn_blocking(move || confirmed_lookup(&name, &previous, lookup)).await;
 
     entry.send_modify(|entry| {
         if let Ok(Some(mut addresses)) = result {
@@ -131,9 +137,24 @@ async fn refresh(name: String, entry: watch::Sender<Entry>, lookup: Lookup, perm
     });
 }
 
+/// Looks up a name, and keeps the `previous` addresses of a family unless they are definitely gone.
+/// A lookup of both families does not report that the query for one of them has failed.
+fn confirmed_lookup(name: &str, previous: &[IpAddr], lookup: Lookup) -> Option<Vec<IpAddr>> {
+    let mut addresses = lookup(name, None)?;
+
+    for (family, is_ipv4) in [(AddrFamily::Inet, true), (AddrFamily::Inet6, false)] {
+        let is_of_family = |address: &IpAddr| address.is_ipv4() == is_ipv4;
+        if previous.iter().any(is_of_family) && !addresses.iter().any(is_of_family) {
+            let confirmed = lookup(name, Some(family)).unwrap_or_else(|| previous.to_vec());
+            addresses.extend(confirmed.into_iter().filter(is_of_family));
+        }
+    }
+    Some(addresses)
+}
+
 /// Looks up a host name with `getaddrinfo`. Returns an empty list if the name has no addresses,
 /// and `None` if the lookup failed and the previous addresses should be kept.
-pub fn system_lookup(name: &str) -> Option<Vec<IpAddr>> {
+pub fn system_lookup(name: &str, family: Option<AddrFamily>) -> Option<Vec<IpAddr>> {
     // A leader's value may be a number, which `getaddrinfo` would take for an IPv4 address.
     if name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
         return Some(Vec::new());
@@ -141,8 +162,13 @@ pub fn system_lookup(name: &str) -> Option<Vec<IpAddr>> {
 
     // A link-local IPv6 address is useless without its interface.
     let is_usable = |address: &IpAddr| !matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
-    match dns_lookup::lookup_host(name) {
-        Ok(addresses) => Some(addresses.filter(is_usable).collect()),
+    let hints = AddrInfoHints {
+        socktype: SockType::Stream.into(),
+        address: family.map_or(0, Into::into),
+        ..AddrInfoHints::default()
+    };
+    match dns_lookup::getaddrinfo(Some(name), None, Some(hints)) {
+        Ok(entries) => Some(entries.flatten().map(|entry| entry.sockaddr.ip()).filter(is_usable).collect()),
         Err(error) => {
             tracing::debug!(name, "cannot resolve a host name for a DNS response: {error}");
             match error.kind() {
@@ -173,24 +199,35 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cached_addresses_are_kept_only_on_temporary_lookup_failures() {
         let clock = Arc::new(ManualClock::starting_at(0));
-        let mut hosts = Hosts::new(clock.clone(), |_| Some(vec![LOOPBACK, REMOTE]));
-        assert_eq!(resolve(&hosts, LOOPBACK).await, [REMOTE, LOOPBACK]);
+        let mut hosts = Hosts::new(clock.clone(), |_, _| Some(vec![LOOPBACK, REMOTE]));
+        assert_eq!(resolve(&hosts, LOOPBACK).await, [REMOTE], "the client may be a forwarder");
         assert_eq!(resolve(&hosts, REMOTE).await, [REMOTE]);
 
-        hosts.lookup = |_| None;
+        hosts.lookup = |_, _| None;
         clock.advance(REFRESH_MS);
         assert_eq!(resolve(&hosts, REMOTE).await, [REMOTE]);
 
-        hosts.lookup = |_| Some(Vec::new());
+        hosts.lookup = |_, _| Some(Vec::new());
         assert_eq!(resolve(&hosts, REMOTE).await, [REMOTE], "the result is cached");
         clock.advance(REFRESH_MS);
         assert!(resolve(&hosts, REMOTE).await.is_empty());
     }
 
+    #[test]
+    fn failure_of_one_family_keeps_its_addresses() {
+        const IPV6: IpAddr = IpAddr::V6(std::net::Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 1));
+
+        let nothing: Lookup = |_, family| family.is_none().then(Vec::new);
+        assert_eq!(confirmed_lookup("db", &[REMOTE], nothing).unwrap(), [REMOTE]);
+
+        let only_ipv6: Lookup = |_, family| family.is_none().then(|| vec![IPV6]);
+        assert_eq!(confirmed_lookup("db", &[REMOTE, IPV6], only_ipv6).unwrap(), [IPV6, REMOTE]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn stalled_lookup_does_not_stall_queries() {
         let clock = Arc::new(ManualClock::starting_at(0));
-        let hosts = Hosts::new(clock.clone(), |_| Some(vec![REMOTE]));
+        let hosts = Hosts::new(clock.clone(), |_, _| Some(vec![REMOTE]));
         assert_eq!(resolve(&hosts, REMOTE).await, [REMOTE]);
 
         let _all_permits = hosts.permits.acquire_many(LOOKUPS_MAX as u32).await.unwrap();

@@ -5,6 +5,7 @@
 //! | `web.service.DOMAIN`       | the instances of the service `web` that receive traffic          |
 //! | `TAG.web.service.DOMAIN`   | those with this label, version or zone                           |
 //! | `_web._TAG.service.DOMAIN` | the same for SRV queries; an endpoint's name or protocol too     |
+//! | `_web._TAG.backend.DOMAIN` | the same, but the name exists only while it has instances        |
 //! | `main.db.leader.DOMAIN`    | the leader of the election `db/main`                             |
 //! | `0a000007.addr.DOMAIN`     | an address, as the target of SRV records                         |
 //! | `ns.DOMAIN`                | the members                                                      |
@@ -25,6 +26,12 @@ pub enum Subject {
         /// The labels of the service, possibly after those of a tag. Never empty.
         labels: Vec<String>,
         /// Name or protocol of an endpoint, or else a tag.
+        endpoint: Option<String>,
+    },
+    /// A service that gets NXDOMAIN instead of an empty response, which HAProxy cannot tell from
+    /// SERVFAIL.
+    Backend {
+        labels: Vec<String>,
         endpoint: Option<String>,
     },
     /// The leader of the election with these labels.
@@ -58,6 +65,12 @@ fn parse_relative(labels: &[&str]) -> Subject {
         [endpoint] if endpoint.starts_with('_') => Subject::Intermediate,
         [digits, "addr"] => parse_address(digits).map_or(Subject::Unknown, Subject::Address),
         [name @ .., "leader"] => Subject::Leader(to_owned(name)),
+        [name @ .., "backend"] if name.last().is_none_or(|label| label.starts_with('_')) => {
+            match parse_relative(name) {
+                Subject::Service { labels, endpoint } => Subject::Backend { labels, endpoint },
+                _ => Subject::Intermediate,
+            }
+        }
         // An SRV name of the form `_service._endpoint` (RFC 2782).
         [first, parents @ .., endpoint, "service"] | [first, parents @ .., endpoint]
             if first.starts_with('_') && endpoint.starts_with('_') =>
@@ -112,6 +125,7 @@ mod tests {
             datacenter: "dc1".to_owned(),
             names: config::Names::AllUnlessAuthEnabled,
             patroni: None,
+            max_stale: None,
         };
         parse(&labels(name), &settings)
     }
@@ -129,6 +143,7 @@ mod tests {
             ("_api.shop._tcp.service.tenure", service("api.shop", Some("tcp"))),
             ("_web._tcp.tenure", service("web", Some("tcp"))),
             ("main.db.leader.tenure", Subject::Leader(labels("main.db"))),
+            ("_tcp.backend.tenure", Subject::Intermediate),
             ("tenure", Subject::Domain),
             ("ns.tenure", Subject::Members),
         ] {

@@ -87,7 +87,9 @@ impl Target {
 
         let port = u16::try_from(endpoint.port).unwrap_or_default();
         let weight = u16::try_from(instance.weight).unwrap_or(u16::MAX);
-        Some(Target::new(Host::parse(&endpoint.host), port, weight, txt_strings(registration)))
+        let mut texts = txt_strings(registration);
+        texts.extend(instance.stale.then(|| "stale=true".to_owned()));
+        Some(Target::new(Host::parse(&endpoint.host), port, weight, texts))
     }
 
     /// Parses `10.0.0.1:5432`, a host alone, or a URL. Keeps nothing but the host and the port,

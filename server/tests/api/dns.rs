@@ -298,6 +298,44 @@ fn member_without_quorum_serves_dns_even_after_a_restart() {
 }
 
 #[test]
+fn member_fails_queries_beyond_the_staleness_limit() {
+    let mut cluster = Cluster::prepared(2, &["--dns-max-stale=1s"]);
+    let dns_port = free_port();
+    cluster.members[0].launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
+    cluster.start_all();
+    register(cluster.members[0].launch.client_port, "web-1", "10.0.0.1", &json!({}));
+    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
+
+    cluster.members[1].kill();
+    let deadline = Deadline::after(TIMEOUT);
+    for name in ["web.service.tenure", "unknown.service.tenure", "db.leader.tenure"] {
+        while resolve(dns_port, name, TYPE::A).rcode() != RCODE::ServerFailure {
+            assert!(deadline.pause(), "{name}");
+        }
+    }
+    assert!(answer_records(&resolve(dns_port, "tenure", TYPE::TXT))[0].starts_with("age_s="));
+
+    cluster.members[1].spawn();
+    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
+}
+
+#[test]
+fn backend_name_exists_only_with_instances() {
+    let (server, dns_port) = start();
+    let client_port = server.launch.client_port;
+    register(client_port, "a", "10.0.0.1", &json!({}));
+    wait_for_records(dns_port, "_web._tcp.backend.tenure", TYPE::SRV, &["100 8080 0a000001.addr.tenure"]);
+
+    post(
+        client_port,
+        "/v1/registry/set-instance",
+        &json!({ "service": "web", "id": "a", "maintenance": true }),
+    );
+    wait_for_records(dns_port, "_web._tcp.service.tenure", TYPE::SRV, &[]);
+    assert_eq!(resolve(dns_port, "_web._tcp.backend.tenure", TYPE::SRV).rcode(), RCODE::NameError);
+}
+
+#[test]
 fn member_without_stored_state_fails_queries() {
     let mut cluster = Cluster::prepared(3, &[]);
     let dns_port = free_port();

@@ -72,14 +72,14 @@ fn replica_name_omits_starting_and_noloadbalance_nodes() {
 
 #[test]
 fn scopes_resolve_in_any_spelling_unless_hidden() {
-    let (server, dns_port) = start_with(&["--dns-patroni=/service", "--dns-names=PG_,citus,primary"]);
+    let (server, dns_port) = start_with(&["--dns-patroni=/service", "--dns-names=PG_,pg.,citus,primary"]);
     let port = server.launch.client_port;
-    for scope in ["PG_Main", "citus/0", "hidden"] {
+    for scope in ["PG_Main", "pg.v2", "citus/0", "hidden"] {
         put_primary(port, scope);
     }
     register(port, "a", "10.0.0.9", &json!({ "service": "primary.pg-main" }));
 
-    for name in ["primary.pg_main", "primary.pg-main", "primary.0.citus"] {
+    for name in ["primary.pg_main", "primary.pg-main", "primary.pg-v2", "primary.0.citus"] {
         wait_for_records(dns_port, &format!("{name}.service.tenure"), TYPE::A, &["10.0.0.1"]);
     }
     wait_for_records(dns_port, "citus.service.tenure", TYPE::A, &[]);
