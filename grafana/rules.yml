@@ -264,7 +264,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} services lost so many instances at once that protection keeps them in rotation: see `tenure show`.'
+          summary: '{{ $value }} services lost so many instances at once that protection keeps them in rotation: see `tenure why` and `tenure end-protection`.'
           runbook_url: 'docs/troubleshooting.md#instances-are-lost'
       - alert: TenureFileDescriptorsRunOut
         expr: 'process_open_fds{job=~".*(tenure|etcd).*"} / process_max_fds{job=~".*(tenure|etcd).*"} > 0.8'

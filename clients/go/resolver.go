@@ -2,18 +2,14 @@ package tenure
 
 import (
 	"context"
-	"errors"
+	"iter"
 	"log/slog"
 	"maps"
 	"math/rand/v2"
-	"net"
 	"slices"
-	"strconv"
-	"strings"
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/resolver"
 	"google.golang.org/protobuf/proto"
 
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
@@ -77,23 +73,33 @@ func (r *Resolver) Age() time.Duration {
 	return time.Duration(now() - r.heard)
 }
 
-// Pick returns a random instance by weight, and false if there is none.
-func (r *Resolver) Pick() (Instance, bool) {
-	all := r.instances()
-	sum := 0
-	for _, instance := range all {
-		sum += int(instance.Weight)
-	}
-	if sum == 0 {
-		return Instance{}, false
-	}
-	drawn := rand.IntN(sum)
-	for _, instance := range all {
-		if drawn -= int(instance.Weight); drawn < 0 {
-			return instance, true
+// Pick returns a random instance by weight, and false if there is none. Instances with weight 0 are
+// picked only if all have it.
+func (r *Resolver) Pick() (picked Instance, ok bool) {
+	var sum uint64
+	for instance, weight := range trafficShares(r.instances()) {
+		sum += weight
+		if rand.Uint64N(sum) < weight {
+			picked = instance
 		}
 	}
-	return Instance{}, false
+	return picked, sum > 0
+}
+
+// trafficShares yields the instances that receive traffic, each with its positive weight.
+func trafficShares(routable []Instance) iter.Seq2[Instance, uint64] {
+	hasWeights := slices.ContainsFunc(routable, func(instance Instance) bool { return instance.Weight > 0 })
+
+	return func(yield func(Instance, uint64) bool) {
+		for _, instance := range routable {
+			if hasWeights && instance.Weight == 0 {
+				continue
+			}
+			if !yield(instance, uint64(max(instance.Weight, 1))) {
+				return
+			}
+		}
+	}
 }
 
 // Close stops following the registry.
@@ -180,54 +186,3 @@ func add(known map[string]Instance, instances []*wire.Instance) {
 		known[own.GetId()] = found
 	}
 }
-
-// Resolver lets gRPC find services: grpc.NewClient("tenure:///web", grpc.WithResolvers(db.Resolver())).
-func (c *Client) Resolver() resolver.Builder { return builder{c} }
-
-type builder struct{ client *Client }
-
-func (b builder) Scheme() string { return "tenure" }
-
-func (b builder) Build(target resolver.Target, connection resolver.ClientConn, _ resolver.BuildOptions) (resolver.Resolver, error) {
-	service := strings.TrimPrefix(target.URL.Path, "/")
-	if service == "" {
-		return nil, errors.New("the target names no service; write tenure:///SERVICE")
-	}
-	ctx, stop := context.WithCancel(b.client.life)
-	go func() {
-		changed := make(chan struct{}, 1)
-		notify := func() { offer(changed, struct{}{}) }
-		found, err := b.client.resolve(ctx, service, notify)
-		for err != nil {
-			// gRPC builds no other resolver after an error, and a permission may be granted later.
-			connection.ReportError(err)
-			if !sleep(ctx, b.client.idleInterval) {
-				return
-			}
-			found, err = b.client.resolve(ctx, service, notify)
-		}
-		defer found.Close()
-		for {
-			select {
-			case <-ctx.Done():
-				return
-			case <-changed:
-			}
-			var state resolver.State
-			for _, instance := range found.All() {
-				address := net.JoinHostPort(instance.Host, strconv.Itoa(instance.Port))
-				state.Endpoints = append(state.Endpoints, resolver.Endpoint{Addresses: []resolver.Address{{Addr: address}}})
-			}
-			// gRPC tells of an empty state by itself.
-			_ = connection.UpdateState(state)
-		}
-	}()
-	return closing(stop), nil
-}
-
-// closing is a resolver that sends updates by itself.
-type closing context.CancelFunc
-
-func (c closing) ResolveNow(resolver.ResolveNowOptions) {}
-
-func (c closing) Close() { c() }

@@ -39,7 +39,7 @@ use crate::commands::elections::{elect, history, transfer};
 use crate::commands::inspection::{ls, policy, show, ui, watch, why};
 use crate::commands::keys::{del, get, lease, put, render, txn, undo};
 use crate::commands::locks::{break_lock, kill, lock, queue, sem};
-use crate::commands::registry::{deregister, drain, maintenance, project, register, undrain};
+use crate::commands::registry::{deregister, drain, end_protection, maintenance, project, register, undrain};
 use crate::commands::security::{auth, grant, role, secure, user, whoami};
 use crate::failure::Failure;
 
@@ -112,6 +112,8 @@ enum PublicCommand {
     Maintenance(maintenance::Maintenance),
     /// Remove an instance from the registry
     Deregister(deregister::Deregister),
+    /// End a service's mass-loss protection, and mark its silent instances as lost
+    EndProtection(end_protection::EndProtection),
     /// Show or change the policy of a lock, election or service
     #[command(subcommand)]
     Policy(policy::Policy),
@@ -271,6 +273,7 @@ async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
         PublicCommand::Break(break_lock) => break_lock.run().await,
         PublicCommand::Transfer(transfer) => transfer.run().await,
         PublicCommand::Drain(drain) => drain.run().await,
+        PublicCommand::EndProtection(end_protection) => end_protection.run().await,
         PublicCommand::Undrain(undrain) => undrain.run().await,
         PublicCommand::Maintenance(maintenance) => maintenance.run().await,
         PublicCommand::Deregister(deregister) => deregister.run().await,

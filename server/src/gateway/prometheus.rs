@@ -7,18 +7,18 @@
 //!
 //! Instances that are drained, in maintenance or unhealthy are included, because they are running
 //! and need monitoring. Lost instances are omitted. `health=passing` returns only instances whose
-//! health is passing.
+//! health is passing. The label `weight` is positive for those that receive traffic.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use http_body_util::Full;
 use prost::Message;
 use tenure_proto::tenure::v1::{
-    Endpoint, Health, Instance, InstanceSelector, ListServicesRequest, LookupRequest, ServiceRange,
-    service_range,
+    Endpoint, Health, Instance, InstanceSelector, ListServicesRequest, LookupRequest, Protection,
+    ServiceRange, service_range,
 };
 use tenure_recipes::Error;
-use tenure_recipes::registry::Registry;
+use tenure_recipes::registry::{Registry, traffic_shares};
 use tonic::body::Body;
 use tonic::codegen::http::header::{HeaderValue, WWW_AUTHENTICATE};
 use tonic::codegen::http::request::Parts;
@@ -55,6 +55,13 @@ struct Query {
     endpoint: Option<String>,
 }
 
+/// The selected instances, ordered by service, and the protections of their services.
+#[derive(Default)]
+struct Selection {
+    instances: Vec<Instance>,
+    protections: BTreeMap<String, Protection>,
+}
+
 impl Discovery {
     pub fn new(node: &Node) -> Discovery {
         Discovery { registry: registry::open(node.local_store()) }
@@ -73,9 +80,8 @@ impl Discovery {
     /// Returns the response that lists the selected instances as target groups.
     async fn targets(self, query: Query) -> Response<Body> {
         match self.instances(&query).await {
-            Ok(Some(instances)) => {
-                let to_group = |instance| to_target_group(instance, query.endpoint.as_deref());
-                let groups: Vec<_> = instances.iter().filter_map(to_group).collect();
+            Ok(Some(selection)) => {
+                let groups = selection.target_groups(query.endpoint.as_deref());
                 let body = serde_json::Value::Array(groups).to_string();
                 typed_response(StatusCode::OK, "application/json", body)
             }
@@ -94,8 +100,8 @@ impl Discovery {
 
     /// Returns the selected instances that are not lost, or `None` if the query names services and
     /// none of them exists.
-    async fn instances(&self, query: &Query) -> Result<Option<Vec<Instance>>, Error> {
-        let mut instances = Vec::new();
+    async fn instances(&self, query: &Query) -> Result<Option<Selection>, Error> {
+        let mut selection = Selection::default();
         for range in query.ranges() {
             let selector = Some(query.selector.clone());
             let mut request = LookupRequest { services: Some(range), selector, ..LookupRequest::default() };
@@ -103,7 +109,8 @@ impl Discovery {
                 let page = self.registry.lookup(request.clone()).await?;
                 let not_lost =
                     page.instances.into_iter().filter(|instance| instance.health() != Health::Lost);
-                instances.extend(not_lost);
+                selection.instances.extend(not_lost);
+                selection.protections.extend(page.protections);
                 request.after = page.next;
                 if request.after.is_none() {
                     break;
@@ -111,14 +118,14 @@ impl Discovery {
             }
         }
 
-        if !instances.is_empty() || query.services.is_empty() {
-            return Ok(Some(instances));
+        if !selection.instances.is_empty() || query.services.is_empty() {
+            return Ok(Some(selection));
         }
 
         // Distinguish a service without matching instances from an unknown service.
         for service in &query.services {
             if self.service_exists(service).await? {
-                return Ok(Some(instances));
+                return Ok(Some(selection));
             }
         }
         Ok(None)
@@ -223,6 +230,38 @@ impl Query {
         }
         self.services.iter().cloned().map(service_range::Which::Service).map(range).collect()
     }
+}
+
+impl Selection {
+    /// Returns the target groups, including the labels that depend on the rest of the service.
+    fn target_groups(&self, endpoint_name: Option<&str>) -> Vec<serde_json::Value> {
+        let mut groups = Vec::new();
+        for instances in self.instances.chunk_by(|left, right| service_of(left) == service_of(right)) {
+            let routable = (0..instances.len()).filter(|index| instances[*index].routable);
+            let mut weights = vec![0; instances.len()];
+            for (weight, index) in traffic_shares(routable, |index| instances[*index].weight) {
+                weights[index] = weight;
+            }
+
+            for (instance, weight) in instances.iter().zip(weights) {
+                let Some(mut group) = to_target_group(instance, endpoint_name) else { continue };
+                let labels = &mut group["labels"];
+                labels[format!("{LABEL_PREFIX}weight")] = weight.to_string().into();
+                if instance.stale
+                    && let Some(protection) = self.protections.get(service_of(instance))
+                {
+                    let until_unix_s = protection.until_unix_ms / 1_000;
+                    labels[format!("{LABEL_PREFIX}protected_until")] = until_unix_s.to_string().into();
+                }
+                groups.push(group);
+            }
+        }
+        groups
+    }
+}
+
+fn service_of(instance: &Instance) -> &str {
+    instance.registration.as_ref().map_or("", |registration| &registration.service)
 }
 
 /// Converts an instance to a Prometheus target group. Returns `None` if the instance lacks the

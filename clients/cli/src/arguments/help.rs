@@ -6,7 +6,10 @@ use clap::Command;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Locks and sessions", &["lock", "sem", "queue", "break", "kill"]),
     ("Elections", &["elect", "history", "transfer"]),
-    ("Service registry", &["register", "drain", "undrain", "maintenance", "deregister", "project"]),
+    (
+        "Service registry",
+        &["register", "drain", "undrain", "maintenance", "deregister", "end-protection", "project"],
+    ),
     ("Inspection and policies", &["ls", "show", "why", "watch", "policy", "ui"]),
     ("Keys and leases", &["get", "put", "del", "undo", "txn", "lease", "render"]),
     ("Cluster", &["cluster", "member", "endpoint", "move-leader", "alarm", "compact", "defrag"]),

@@ -2,6 +2,7 @@
 
 pub mod deregister;
 pub mod drain;
+pub mod end_protection;
 pub mod health_check;
 mod instance;
 pub mod maintenance;

@@ -8,6 +8,7 @@ use tenure_client::proto::tenure::v1::service_range::Which;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, Error};
 use tenure_recipes::Root;
+use tenure_recipes::registry::traffic_shares;
 use tonic::Code;
 
 use crate::duration;
@@ -30,6 +31,11 @@ const OPTIONAL_COLUMNS: [(&str, Cell); 3] = [("VERSION", version), ("LABELS", la
 
 /// Returns all instances of a service.
 pub async fn list(client: &Client, service: &str) -> Result<Vec<Instance>, Error> {
+    Ok(lookup(client, service).await?.0)
+}
+
+/// Returns all instances of a service, and its mass-loss protection if that is active.
+pub async fn lookup(client: &Client, service: &str) -> Result<(Vec<Instance>, Option<Protection>), Error> {
     let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
     let mut request = LookupRequest { services, ..LookupRequest::default() };
     let mut instances = Vec::new();
@@ -38,7 +44,7 @@ pub async fn list(client: &Client, service: &str) -> Result<Vec<Instance>, Error
         instances.extend(page.instances);
         match page.next {
             Some(next) => request.after = Some(next),
-            None => return Ok(instances),
+            None => return Ok((instances, page.protections.get(service).copied())),
         }
     }
 }
@@ -83,7 +89,7 @@ async fn list_absent(
 
 /// Returns the service as text and JSON, or `None` if nothing is known about it.
 pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
-    let instances = list(client, name).await?;
+    let (instances, protection) = lookup(client, name).await?;
     let absent = list_absent(client, name, &instances).await?;
     if instances.is_empty() && absent.is_empty() {
         return Ok(None);
@@ -111,7 +117,12 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
         text += &format!("\n{} is not registered, and will be {state} when it registers again", escape(id));
         absent_objects.push(json!({ "id": id, "draining": drain.is_some(), "maintenance": maintenance }));
     }
-    Ok(Some((text, json!({ "instances": objects, "absent": absent_objects }))))
+    if let Some(protection) = &protection {
+        text += &format!("\n{}", escape(&explain_protection(name, &instances, protection)));
+    }
+
+    let protection = protection.as_ref().map(protection_json);
+    Ok(Some((text, json!({ "instances": objects, "absent": absent_objects, "protection": protection }))))
 }
 
 /// Appends each of [`OPTIONAL_COLUMNS`] for which any instance has a value. `rows` has one row per
@@ -149,10 +160,25 @@ fn note(instance: &Instance) -> String {
 }
 
 /// Explains in one paragraph how many instances receive traffic, and why the others do not.
-pub fn explain(name: &str, instances: &[Instance]) -> String {
-    let excluded: Vec<&Instance> = instances.iter().filter(|instance| !instance.routable).collect();
-    let routable = instances.len() - excluded.len();
-    let mut text = format!("The service {name} has {routable} of {} instances routable.", instances.len());
+pub fn explain(name: &str, instances: &[Instance], protection: Option<&Protection>) -> String {
+    let (routable, excluded): (Vec<_>, Vec<_>) = instances.iter().partition(|instance| instance.routable);
+    let silent = routable.iter().filter(|instance| instance.stale).count();
+    let alive = routable.len() - silent;
+    let total = instances.len();
+    let mut text = match silent {
+        0 => format!("The service {name} has {alive} of {total} instances routable."),
+        _ => format!(
+            "The service {name} has {alive} of {total} instances alive and routable, and {silent} silent but still in rotation."
+        ),
+    };
+
+    if let Some(protection) = protection {
+        text += &format!(" {}", explain_protection(name, instances, protection));
+    }
+    if traffic_shares(&routable, |instance| instance.weight).len() < routable.len() {
+        let standby = format_ids(routable.into_iter().filter(|instance| instance.weight == 0));
+        text += &format!(" Weight 0 keeps traffic away from {standby}.");
+    }
 
     for instance in excluded.iter().take(EXPLAINED_MAX) {
         let id = instance.registration.as_ref().map_or("", |registration| &registration.id);
@@ -172,6 +198,44 @@ pub fn explain(name: &str, instances: &[Instance]) -> String {
         text += &format!(" `tenure show {name}` lists {} more.", excluded.len() - EXPLAINED_MAX);
     }
     text
+}
+
+/// Explains which instances a protection keeps, for how long, and how to end it.
+fn explain_protection(name: &str, instances: &[Instance], protection: &Protection) -> String {
+    let kept = format_ids(instances.iter().filter(|instance| instance.stale));
+    let end = format_protection_end(protection);
+    format!(
+        "Mass-loss protection keeps {kept} without heartbeats {end}. If they are dead, run `tenure end-protection {name}`."
+    )
+}
+
+/// Formats the conditions under which a protection ends.
+pub fn format_protection_end(protection: &Protection) -> String {
+    let Protection { until_unix_ms, needed, alive, .. } = *protection;
+    // Version 0.2.0 records neither condition.
+    if until_unix_ms == 0 {
+        return "for at most the policy's --max-protect".to_owned();
+    }
+    format!("until {}, or until {needed} are alive (now {alive})", duration::format_utc(until_unix_ms))
+}
+
+pub fn protection_json(protection: &Protection) -> Value {
+    json!({
+        "sinceUnixMs": protection.since_unix_ms,
+        "untilUnixMs": protection.until_unix_ms,
+        "needed": protection.needed,
+        "alive": protection.alive,
+    })
+}
+
+/// Lists the first [`EXPLAINED_MAX`] IDs, and counts the others.
+fn format_ids<'a>(instances: impl Iterator<Item = &'a Instance>) -> String {
+    let mut ids = instances.filter_map(|instance| Some(instance.registration.as_ref()?.id.as_str()));
+    let listed = ids.by_ref().take(EXPLAINED_MAX).collect::<Vec<_>>().join(", ");
+    match ids.count() {
+        0 => listed,
+        others => format!("{listed} and {others} more"),
+    }
 }
 
 /// Fetches the latest server-side health check results, keyed by instance ID. The servers check
@@ -242,7 +306,7 @@ pub fn row(instance: &Instance) -> Vec<String> {
     ]
 }
 
-fn health_name(health: Health) -> String {
+pub fn health_name(health: Health) -> String {
     health.as_str_name().trim_start_matches("HEALTH_").to_lowercase()
 }
 

@@ -114,6 +114,7 @@ fn subcommands_need_only_the_permissions_for_what_they_show() {
     for (line, expected) in [
         ("why single", "The lock single is held by"),
         ("why db", "The election db has no leader"),
+        ("why web", "The service web has 0 of 0"),
         ("show single", "HOLDER"),
         ("ls --prefix jobs/ -o json", "locks"),
         ("policy service web", ""),

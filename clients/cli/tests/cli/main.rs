@@ -29,5 +29,6 @@ mod stopping;
 mod subcommands;
 mod text;
 mod tls;
+mod traffic;
 mod undo;
 mod waiting;

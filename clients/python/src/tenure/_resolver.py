@@ -78,9 +78,14 @@ class Resolver:
         return _clock.now() - self._view.heard
 
     def pick(self) -> Instance | None:
-        """Return a random instance by weight, or `None` if there is none."""
-        able = [instance for instance in self._instances().values() if instance.weight > 0]
-        return random.choices(able, [instance.weight for instance in able])[0] if able else None
+        """Return a random instance by weight, or `None` if there is none.
+
+        Instances with weight 0 are picked only if all have it.
+        """
+        routable = list(self._instances().values())
+        receivers = [instance for instance in routable if instance.weight > 0] or routable
+        weights = [max(instance.weight, 1) for instance in receivers]
+        return random.choices(receivers, weights)[0] if receivers else None
 
     def close(self) -> None:
         """Stop following the registry."""

@@ -1,4 +1,4 @@
-//! Load balancing: draws two instances at random and picks the less busy one. This spreads work
+//! Load balancing: draws two instances by weight and picks the less busy one. This spreads work
 //! nearly as evenly as comparing all instances. It also avoids that all clients rush to the least
 //! busy instance.
 
@@ -6,7 +6,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use rand::seq::IndexedRandom;
 use tenure_proto::tenure::v1::{Instance, Registration};
+use tenure_recipes::registry::traffic_shares;
 
 /// Number of requests in flight from this client, by service and id.
 #[derive(Clone, Default)]
@@ -16,26 +18,22 @@ pub(crate) struct Balancer {
 
 impl Balancer {
     /// Picks the less loaded of two random instances, and counts one request in flight for it.
-    /// Returns `None` if no instance has a positive weight.
+    /// Returns `None` if there is no instance.
     pub fn pick(&self, instances: &[Instance]) -> Option<Picked> {
-        let eligible: Vec<&Instance> = instances
-            .iter()
-            .filter(|instance| instance.weight > 0 && instance.registration.is_some())
-            .collect();
-        let draw = || rand::random_range(0..eligible.len());
-        let (first, second) = match eligible.len() {
-            0 => return None,
-            1 => (eligible[0], eligible[0]),
-            _ => (eligible[draw()], eligible[draw()]),
-        };
+        let candidates = instances.iter().filter(|instance| instance.registration.is_some());
+        let shares = traffic_shares(candidates, |instance| instance.weight);
+        let draw =
+            || shares.choose_weighted(&mut rand::rng(), |(weight, _)| u64::from(*weight)).ok().copied();
+        let first = draw()?;
+        let second = draw()?;
 
+        // Idle instances have equal loads, so that the first draw, and thus the weight, decides.
         let mut in_flight = self.in_flight.lock();
-        let load = |instance: &Instance| {
+        let load = |(weight, instance): (u32, &Instance)| {
             let count = in_flight.get(&instance_key(instance)).copied().unwrap_or_default();
-            // Including the new request lets the weight decide between idle instances.
-            f64::from(count + 1) / f64::from(instance.weight)
+            f64::from(count) / f64::from(weight)
         };
-        let chosen = if load(second) < load(first) { second } else { first };
+        let (_, chosen) = if load(second) < load(first) { second } else { first };
 
         *in_flight.entry(instance_key(chosen)).or_default() += 1;
         Some(Picked { instance: chosen.clone(), balancer: self.clone() })
@@ -94,7 +92,7 @@ mod tests {
     fn pick_spreads_load_by_weight_and_requests_in_flight() {
         let balancer = Balancer::default();
         assert!(balancer.pick(&[]).is_none());
-        assert!(balancer.pick(&[instance("out", 0)]).is_none());
+        assert!(balancer.pick(&[instance("last", 0)]).is_some());
 
         let instances = [instance("small", 100), instance("large", 300), instance("out", 0)];
         let picks: Vec<Picked> = (0..400).filter_map(|_| balancer.pick(&instances)).collect();

@@ -21,6 +21,9 @@ use crate::connection::clock::Moment;
 use crate::connection::error::Error;
 use crate::connection::feed::{Feed, HEARTBEAT};
 
+/// Time between a refusal of the watch and the next attempt.
+const REFUSAL_DELAY: Duration = Duration::from_secs(2);
+
 /// The routable instances of a service, kept up to date.
 ///
 /// ```no_run
@@ -92,6 +95,7 @@ impl Resolver {
     }
 
     /// Waits until [`Resolver::instances`] has changed since the previous call to this method.
+    /// Fails while the cluster refuses the watch, which the resolver keeps retrying.
     pub async fn changed(&mut self) -> Result<(), Error> {
         loop {
             // The block ends the borrow before the await below.
@@ -113,15 +117,19 @@ impl Resolver {
         }
     }
 
-    /// Picks an instance for a request by the power of two choices: draws two random instances, and
-    /// takes the one with fewer in-flight requests relative to its weight. The request counts as in
-    /// flight until the returned value is dropped. Returns `None` if there is no instance.
+    /// Picks an instance for a request by the power of two choices: draws two instances by weight,
+    /// and takes the one with fewer in-flight requests relative to its weight. Instances with
+    /// weight 0 are drawn only if all have it.
+    ///
+    /// The request counts as in flight until the returned value is dropped. Returns `None` if there
+    /// is no instance.
     pub fn pick(&self) -> Option<Picked> {
         self.balancer.pick(&self.instances())
     }
 }
 
-/// Applies the watch's messages and publishes the resulting instances, until a final error.
+/// Applies the watch's messages and publishes the resulting instances. Retries after a refusal,
+/// because a permission may come back.
 async fn follow(
     mut feed: Feed<WatchInstancesRequest, WatchInstancesResponse>,
     sender: watch::Sender<ResolverState>,
@@ -134,7 +142,8 @@ async fn follow(
             Ok(response) => response,
             Err(error) => {
                 sender.send_modify(|state| state.error = Some(error));
-                return;
+                tokio::time::sleep(REFUSAL_DELAY).await;
+                continue;
             }
         };
 
@@ -154,6 +163,7 @@ async fn follow(
 
         sender.send_modify(|state| {
             state.last_received = Moment::now();
+            state.error = None;
             if changed {
                 state.instances = Arc::new(mirror.instances.values().cloned().collect());
             }

@@ -9,6 +9,7 @@ use tenure_client::proto::tenure::v1::*;
 use super::denials::Denials;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
+use crate::output::instances::{format_protection_end, protection_json};
 use crate::output::jobs::{self, LastRun};
 use crate::output::{self, Format, print_json, print_line, warn};
 use crate::{duration, labels};
@@ -293,11 +294,18 @@ async fn list_services(client: &Client, prefix: &str) -> Result<Listing, Failure
     loop {
         let page = client.admin().list_services(request.clone()).await?;
         for service in &page.services {
-            let state = if service.protection.is_some() { "mass-loss protection" } else { "-" };
+            let state = match &service.protection {
+                Some(protection) => format!(
+                    "mass-loss protection keeps {} silent {}",
+                    service.stale,
+                    format_protection_end(protection)
+                ),
+                None => "-".to_owned(),
+            };
             let counts = [service.instances, service.routable, service.lost].map(|count| count.to_string());
             let mut row = vec![service.name.clone()];
             row.extend(counts);
-            row.push(state.into());
+            row.push(state);
             listing.rows.push(row);
             listing.json.push(json!({
                 "name": service.name,
@@ -306,6 +314,7 @@ async fn list_services(client: &Client, prefix: &str) -> Result<Listing, Failure
                 "lost": service.lost,
                 "stale": service.stale,
                 "protected": service.protection.is_some(),
+                "protection": service.protection.as_ref().map(protection_json),
             }));
         }
 

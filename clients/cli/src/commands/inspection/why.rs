@@ -40,6 +40,8 @@ impl Why {
         let mut denials = Denials::default();
         let lock = denials.permit("lock", inspect_lock(&client, &self.name).await)?;
         let election = denials.permit("election", inspect_election(&client, &self.name).await)?;
+        let service =
+            denials.permit("service", instances::lookup(&client, &self.name).await.map_err(Failure::from))?;
         denials.finish()?;
 
         let mut paragraphs = Vec::new();
@@ -49,10 +51,10 @@ impl Why {
         {
             paragraphs.push(explain_election(&self.name, &election));
         }
-        match instances::list(&client, &self.name).await {
-            Ok(found) if !found.is_empty() => paragraphs.push(instances::explain(&self.name, &found)),
-            Ok(_) | Err(tenure_client::Error::Refused { code: tonic::Code::PermissionDenied, .. }) => {}
-            Err(error) => return Err(error.into()),
+        if let Some((found, protection)) = service
+            && (!found.is_empty() || (paragraphs.is_empty() && lock.is_none()))
+        {
+            paragraphs.push(instances::explain(&self.name, &found, protection.as_ref()));
         }
         let job = if lock.is_some() { LastRun::read(&client, &self.name).await? } else { None };
         // If the name is that of an election or a service, a free lock is not mentioned.

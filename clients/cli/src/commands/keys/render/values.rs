@@ -12,10 +12,12 @@ use tenure_client::proto::tenure::v1::service_range::Which;
 use tenure_client::proto::tenure::v1::{
     ElectionLeaderRequest, Instance, InstanceSelector, ListServicesRequest, LookupRequest, ServiceRange,
 };
+use tenure_recipes::registry::traffic_shares;
 
 use super::raw_text;
 use crate::commands::inspection::ls;
 use crate::failure::Failure;
+use crate::output::instances::health_name;
 
 /// A value that a template uses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,21 +114,23 @@ impl Values {
         }
     }
 
-    /// Reads the routable instances, ordered by id. The revision is that of the first page.
+    /// Reads the instances that receive traffic, ordered by id. The revision is the first page's.
     async fn read_instances(&self, service: &str) -> Result<(Value, i64), Failure> {
         let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
         let selector = Some(InstanceSelector { routable: true, ..InstanceSelector::default() });
         let mut request = LookupRequest { services, selector, ..LookupRequest::default() };
-        let mut instances = Vec::new();
+        let mut instances: Vec<Instance> = Vec::new();
         let mut first_revision = None;
 
         loop {
             let page = self.client.admin().lookup(request.clone()).await?;
             let revision = *first_revision.get_or_insert(revision_of(page.header));
-            instances.extend(page.instances.iter().map(instance_value));
+            instances.extend(page.instances);
             request.after = page.next;
             if request.after.is_none() {
-                return Ok((instances.into(), revision));
+                let shares = traffic_shares(&instances, |instance| instance.weight);
+                let values = shares.into_iter().map(|(weight, instance)| instance_value(instance, weight));
+                return Ok((values.collect(), revision));
             }
         }
     }
@@ -155,7 +159,7 @@ fn revision_of(header: Option<ResponseHeader>) -> i64 {
 
 /// Converts an instance to a template value. `address`, `host` and `port` are those of its first
 /// endpoint.
-fn instance_value(instance: &Instance) -> Value {
+fn instance_value(instance: &Instance, weight: u32) -> Value {
     let registration = instance.registration.clone().unwrap_or_default();
     let endpoints = registration.endpoints.iter().map(|endpoint| {
         Value::from(BTreeMap::<&str, Value>::from([
@@ -177,7 +181,9 @@ fn instance_value(instance: &Instance) -> Value {
         ("endpoints", endpoints.into()),
         ("zone", registration.zone.into()),
         ("version", registration.version.into()),
-        ("weight", instance.weight.into()),
+        ("weight", weight.into()),
+        ("health", health_name(instance.health()).into()),
+        ("stale", instance.stale.into()),
         ("labels", registration.labels.into()),
     ]))
 }

@@ -1,0 +1,37 @@
+"""Holds the resolver to clients/conformance/traffic.json."""
+
+from collections import Counter
+from typing import Any
+
+import pytest
+from support import post, shared
+
+from tenure import Client
+
+SERVICES = shared("traffic.json")["services"]
+PICKS = 10_000
+
+
+def register(service: str, row: dict[str, Any]) -> None:
+    identity = {"service": service, "id": row["id"], "incarnation": 1}
+    registration = {**identity, "ttl_s": 600, "weight": row["weight"]}
+    post("/v1/registry/register", registration=registration, health=row["health"][0])
+
+    for health in row["health"][1:]:
+        post("/v1/registry/beat", heartbeats=[{**identity, "health": health}])
+    for change in row["changes"]:
+        post("/v1/registry/set-instance", service=service, id=row["id"], **change)
+
+
+@pytest.mark.parametrize("case", SERVICES)
+def test_picks_follow_traffic_table(db: Client, name: str, case: str) -> None:
+    post("/v1/registry/set-policy", service=name, policy={"down": 1})
+    for row in SERVICES[case]:
+        register(name, row)
+
+    resolver = db.resolve(name)
+    counts = Counter(instance.id for _ in range(PICKS) if (instance := resolver.pick()))
+
+    total = sum(row["share"] for row in SERVICES[case])
+    expected = {row["id"]: PICKS * row["share"] / total for row in SERVICES[case] if row["share"]}
+    assert dict(counts) == pytest.approx(expected, abs=PICKS / 20)
