@@ -1,0 +1,230 @@
+"""Tests the documented configurations while members and instances fail. `outages` builds the network.
+
+1. The member that all clients use is cut off, the host with all instances dies, and replacements
+   start elsewhere. Errors must end within one TTL, the staleness limit and one check interval.
+2. The quorum is lost. All clients must keep reaching the replacements.
+3. The cluster recovers, and all instances go into maintenance. No client may reach them any more.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import time
+import urllib.request
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+from recipes import HOME, PAGE, RESOLVER_PORT, UNBOUND_SETTINGS, running, wait_for, write_recipe
+
+TTL_S = 5
+MAX_STALE_S = 5
+CHECK_INTERVAL_S = 1
+DNS_TTL_S = 5
+MEMBERS = (1, 2, 3)
+OLD_HOST = 4
+NEW_HOST = 5
+INSTANCE_PORTS = (9000, 9001, 9002)
+DNSMASQ_PORT = RESOLVER_PORT + 1
+
+NGINX_SETTINGS = f"""
+daemon off;
+pid {HOME}/nginx.pid;
+events {{}}
+http {{
+  access_log off;
+  include {HOME}/upstream.conf;
+  server {{ listen 8081; location / {{ proxy_pass http://web; }} }}
+}}
+"""
+
+
+def request(port: int) -> set[str]:
+    """Return the host that responds to a request through a proxy, if any."""
+    try:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=1.5) as response:
+            return {response.read().decode().split(":")[0]}
+    except OSError:
+        return set()
+
+
+def query(server: str, port: int, pattern: str = r"\sA\s+([0-9.]+)") -> set[str]:
+    """Return the matches in dig's output for the service; by default its addresses."""
+    command = ["dig", "+tries=1", "+time=3", f"@{server}", "-p", str(port), "web.service.tenure"]
+    return set(
+        re.findall(pattern, subprocess.run(command, capture_output=True, text=True, check=False).stdout)
+    )
+
+
+PROXIES = {"haproxy": partial(request, 8080), "nginx": partial(request, 8081), "grpc": partial(request, 8082)}
+RESOLVERS = {
+    "unbound": partial(query, "127.0.0.1", RESOLVER_PORT),
+    "dnsmasq": partial(query, "127.0.0.1", DNSMASQ_PORT),
+}
+CLIENTS = PROXIES | RESOLVERS
+
+
+def address(host: int) -> str:
+    return f"10.0.0.{host}"
+
+
+def run(command: str) -> str:
+    return subprocess.run(command.split(), stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+def start_on(host: int, command: str) -> None:
+    with (HOME / f"host{host}.log").open("a") as log:
+        subprocess.Popen(f"ip netns exec host{host} {command}".split(), stdout=log, stderr=log)
+
+
+def filter_packets(host: int, rule: str) -> None:
+    chain = f"chain input {{ type filter hook input priority 0; {rule}; }}"
+    run(f"ip netns exec host{host} nft table ip cut {{ {chain}; }}")
+
+
+def remove_filters() -> None:
+    for member in MEMBERS:
+        run(f"ip netns exec host{member} nft flush ruleset")
+
+
+def wait_for_status(status: str) -> None:
+    for member in MEMBERS:
+        wait_for(partial(query, address(member), 8600, r"status: (\w+)"), {status})
+
+
+def start_members() -> None:
+    cluster = ",".join(f"m{member}=http://{address(member)}:2380" for member in MEMBERS)
+    for member in MEMBERS:
+        url = f"http://{address(member)}"
+        start_on(
+            member,
+            f"tenured --name m{member} --data-dir {HOME}/m{member} --initial-cluster {cluster}"
+            f" --listen-client-urls {url}:2379 --advertise-client-urls {url}:2379"
+            f" --listen-peer-urls {url}:2380 --initial-advertise-peer-urls {url}:2380"
+            f" --listen-dns {address(member)} --dns-max-stale {MAX_STALE_S}s",
+        )
+    wait_for_status("NXDOMAIN")
+
+
+def start_instances(host: int) -> None:
+    for port in INSTANCE_PORTS:
+        start_on(
+            host,
+            f"tenure register web --host {address(host)} --port {port} --ttl {TTL_S}s"
+            f" --check tcp --every {CHECK_INTERVAL_S}s -- service serve {address(host)}:{port}",
+        )
+
+
+def recipe_for_all_members(language: str, settings: str) -> str:
+    """Write a resolver's configuration with one address line per member, and return its path."""
+    path = Path(write_recipe(language, settings))
+    lines = "".join(rf"\g<1>{address(member)}\g<2>" for member in MEMBERS)
+    path.write_text(re.sub(r"(.*)127\.0\.0\.1(.8600\n)", lines, path.read_text()))
+    return str(path)
+
+
+def start_clients(stack: ExitStack) -> None:
+    guide = PAGE.with_name("service-discovery.md").read_text()
+    (template,) = re.findall(r"^upstream web .*?^}\n", guide, re.DOTALL | re.MULTILINE)
+    (HOME / "upstream.tpl").write_text(template)
+    (HOME / "upstream.conf").write_text("upstream web { server 127.0.0.1:1 down; }")
+    (HOME / "nginx.conf").write_text(NGINX_SETTINGS)
+
+    nginx = f"nginx -e stderr -c {HOME}/nginx.conf"
+    dnsmasq_settings = f"port={DNSMASQ_PORT}\nno-resolv\nno-hosts\n"
+    for command in (
+        f"haproxy -db -f {write_recipe('haproxy')}",
+        nginx,
+        f"tenure render {HOME}/upstream.tpl={HOME}/upstream.conf -- {nginx} -s reload",
+        "service relay 127.0.0.1:8082",
+        f"unbound -d -c {recipe_for_all_members('unbound', UNBOUND_SETTINGS)}",
+        f"dnsmasq --no-daemon --conf-file={recipe_for_all_members('dnsmasq', dnsmasq_settings)}",
+    ):
+        stack.enter_context(running(*command.split()))
+
+
+def last_errors(duration_s: float) -> dict[str, float]:
+    """Use all clients for a while. Return when each last missed the new host, if it did."""
+    start = time.monotonic()
+    errors = {}
+
+    def use(name: str, client: Callable[[], set[str]]) -> None:
+        while (elapsed_s := time.monotonic() - start) < duration_s:
+            if client() != {address(NEW_HOST)}:
+                errors[name] = elapsed_s
+            time.sleep(0.2)
+
+    with ThreadPoolExecutor(len(CLIENTS)) as pool:
+        list(pool.map(use, CLIENTS, CLIENTS.values()))
+    return errors
+
+
+def check_dead_host_and_cut_off_member() -> None:
+    filter_packets(1, f"ip saddr {address(2)}-{address(3)} drop")
+    run(f"ip link set link{OLD_HOST} down")
+    for pid in run(f"ip netns pids host{OLD_HOST}").split():
+        with suppress(ProcessLookupError):
+            os.kill(int(pid), signal.SIGKILL)
+    start_instances(NEW_HOST)
+
+    limit_s = TTL_S + MAX_STALE_S + CHECK_INTERVAL_S
+    errors = last_errors(limit_s + 3 * DNS_TTL_S)
+    errors = {name: errors.get(name, 0) for name in CLIENTS}
+    print("last error:", ", ".join(f"{name} after {errors[name]:.1f} s" for name in CLIENTS))
+    assert all(errors[name] <= limit_s for name in PROXIES), f"the limit is {limit_s} s"
+    assert all(errors[name] <= limit_s + DNS_TTL_S for name in RESOLVERS), (
+        "a resolver exceeds the records' TTL"
+    )
+
+
+def check_lost_quorum() -> None:
+    filter_packets(2, f"ip saddr {address(1)}-{address(3)} drop")
+    errors = last_errors(MAX_STALE_S)
+    wait_for_status("SERVFAIL")
+
+    errors |= last_errors(4 * DNS_TTL_S)
+    assert not errors, errors
+    print("no errors without a quorum")
+
+
+def check_removal_of_last_instances() -> None:
+    remove_filters()
+    wait_for_status("NOERROR")
+
+    for port in INSTANCE_PORTS:
+        run(f"tenure maintenance web {address(NEW_HOST)}:{port} on")
+    for client in CLIENTS.values():
+        wait_for(client, set())
+    print("the last instances leave the rotation")
+
+
+def main() -> None:
+    os.environ["TENURE_ENDPOINTS"] = ",".join(f"{address(member)}:2379" for member in MEMBERS)
+    start_members()
+    start_instances(OLD_HOST)
+
+    with ExitStack() as stack:
+        # Make the clients that keep a connection choose the first member.
+        for member in (2, 3):
+            filter_packets(member, "ip saddr 10.0.0.100 tcp dport 2379 reject with tcp reset")
+        start_clients(stack)
+        for name in ("nginx", "grpc"):
+            wait_for(CLIENTS[name], {address(OLD_HOST)})
+        remove_filters()
+
+        wait_for(lambda: set(re.findall(r"\d+ of \d+", run("tenure why web"))), {"3 of 3"})
+        for client in CLIENTS.values():
+            wait_for(client, {address(OLD_HOST)})
+
+        check_dead_host_and_cut_off_member()
+        check_lost_quorum()
+        check_removal_of_last_instances()
+
+
+if __name__ == "__main__":
+    main()
