@@ -1,7 +1,12 @@
 //! Parses YAML, and therefore JSON, into a tree that keeps each value's text and line. Typed
 //! deserialization would lose both.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput};
+
+/// Maximum memory for the values that the aliases of one document repeat.
+const REPEATED_BYTES_MAX: usize = 2 << 20;
 
 #[derive(Debug)]
 pub struct SyntaxError {
@@ -9,13 +14,13 @@ pub struct SyntaxError {
     pub text: String,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Node {
     pub line: usize,
     pub content: Content,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Content {
     /// `plain` means without quotes, so that words such as `null` have their YAML meaning.
     Scalar {
@@ -26,17 +31,69 @@ pub enum Content {
     Mapping(Vec<Pair>),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Pair {
     pub key: String,
     pub line: usize,
     pub value: Node,
 }
 
+impl Node {
+    /// Returns the approximate memory of the node and its children, in bytes.
+    fn size(&self) -> usize {
+        let content = match &self.content {
+            Content::Scalar { text, .. } => text.len(),
+            Content::List(items) => items.iter().map(Node::size).sum(),
+            Content::Mapping(pairs) => pairs.iter().map(|pair| pair.key.len() + pair.value.size()).sum(),
+        };
+        size_of::<Pair>() + content
+    }
+}
+
 /// Parses `text` as a single YAML document. Returns `None` if the document is empty. `depth_max`
-/// limits the nesting, and counts scalars as a level.
+/// limits the nesting as written, and counts scalars as a level. Resolves aliases and merge keys.
 pub fn parse_document(text: &str, depth_max: usize) -> Result<Option<Node>, SyntaxError> {
-    let mut events = Events(Parser::new_from_str(text));
+    parse_events(text, depth_max).or_else(|error| match join_surrogates(text) {
+        Some(joined) => parse_events(&joined, depth_max),
+        None => Err(error),
+    })
+}
+
+/// Rewrites JSON's escaped surrogate pairs, which the parser rejects, as YAML's `\UXXXXXXXX`.
+/// Returns `None` if that may have changed a scalar in which a backslash is ordinary text.
+fn join_surrogates(text: &str) -> Option<String> {
+    let mut joined = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(first) = rest.chars().next() {
+        if let Some((character, after)) = split_surrogate_pair(rest) {
+            joined += &format!("\\U{:08X}", u32::from(character));
+            rest = after;
+        } else {
+            let (unchanged, after) =
+                rest.split_at(if rest.starts_with(r"\\") { 2 } else { first.len_utf8() });
+            joined += unchanged;
+            rest = after;
+        }
+    }
+
+    let is_ambiguous = Parser::new_from_str(&joined).map_while(Result::ok).any(|(event, _)| {
+        matches!(event, Event::Scalar(text, style, ..) if style != ScalarStyle::DoubleQuoted && text.contains(r"\U00"))
+    });
+    (!is_ambiguous).then_some(joined)
+}
+
+/// Decodes an escaped surrogate pair at the start of `text`, and returns it with the remaining text.
+fn split_surrogate_pair(text: &str) -> Option<(char, &str)> {
+    let (high, rest) = text.strip_prefix(r"\u")?.split_at_checked(4)?;
+    let (low, rest) = rest.strip_prefix(r"\u")?.split_at_checked(4)?;
+    let units = [u16::from_str_radix(high, 16).ok()?, u16::from_str_radix(low, 16).ok()?];
+    let character = char::decode_utf16(units).next()?.ok()?;
+    (character.len_utf16() == 2).then_some((character, rest))
+}
+
+fn parse_events(text: &str, depth_max: usize) -> Result<Option<Node>, SyntaxError> {
+    let mut events =
+        Events { parser: Parser::new_from_str(text), anchors: BTreeMap::new(), repeated_bytes: 0 };
     let mut root = None;
     loop {
         let (event, line) = events.next()?;
@@ -57,12 +114,17 @@ pub fn parse_document(text: &str, depth_max: usize) -> Result<Option<Node>, Synt
     Ok(root.filter(|node| !matches!(&node.content, Content::Scalar { text, plain: true } if is_null(text))))
 }
 
-struct Events<'a>(Parser<'a, StrInput<'a>>);
+struct Events<'a> {
+    parser: Parser<'a, StrInput<'a>>,
+    /// The complete nodes that have an anchor, by the parser's number for it.
+    anchors: BTreeMap<usize, Node>,
+    repeated_bytes: usize,
+}
 
 impl<'a> Events<'a> {
     /// Returns the next event with its line number.
     fn next(&mut self) -> Result<(Event<'a>, usize), SyntaxError> {
-        match self.0.next_event() {
+        match self.parser.next_event() {
             Some(Ok((event, Span { start, .. }))) => Ok((event, start.line())),
             Some(Err(error)) => {
                 let text = format!("invalid YAML: {}", error.info());
@@ -84,16 +146,36 @@ impl<'a> Events<'a> {
             return reject("the value is nested too deeply");
         }
 
-        let content = match start_event {
-            Event::Scalar(text, style, ..) => {
-                Content::Scalar { text: text.into_owned(), plain: style == ScalarStyle::Plain }
+        let (content, anchor) = match start_event {
+            Event::Scalar(text, style, anchor, tag) => {
+                // A tag overrides the quotes, as in `!!null ""` and `!!str null`.
+                let tag = tag.filter(|tag| tag.is_yaml_core_schema());
+                let plain = tag.map_or(style == ScalarStyle::Plain, |tag| tag.suffix != "str");
+                (Content::Scalar { text: text.into_owned(), plain }, anchor)
             }
-            Event::SequenceStart(..) => Content::List(self.parse_items(depth_left - 1)?),
-            Event::MappingStart(..) => Content::Mapping(self.parse_pairs(depth_left - 1)?),
-            Event::Alias(_) => return reject("aliases (*) are not supported; repeat the value"),
+            Event::SequenceStart(anchor, _) => (Content::List(self.parse_items(depth_left - 1)?), anchor),
+            Event::MappingStart(anchor, _) => {
+                (Content::Mapping(merge(self.parse_pairs(depth_left - 1)?)?), anchor)
+            }
+            Event::Alias(anchor) => {
+                let Some(node) = self.anchors.get(&anchor) else {
+                    return reject("an alias (*) must not be part of the value that it refers to");
+                };
+                self.repeated_bytes += node.size();
+                if self.repeated_bytes > REPEATED_BYTES_MAX {
+                    return reject(&format!("aliases (*) expand to more than {REPEATED_BYTES_MAX} bytes"));
+                }
+                (node.content.clone(), 0)
+            }
             _ => return reject("unexpected end of document; expected a value"),
         };
-        Ok(Node { line, content })
+
+        // The parser numbers anchors from 1.
+        let node = Node { line, content };
+        if anchor != 0 {
+            self.anchors.insert(anchor, node.clone());
+        }
+        Ok(node)
     }
 
     /// Parses the items of a sequence that has begun, and consumes its end.
@@ -123,6 +205,24 @@ impl<'a> Events<'a> {
             pairs.push(Pair { key, line, value });
         }
     }
+}
+
+/// Replaces each merge key (`<<`) by those pairs of its mappings whose keys are not set yet.
+fn merge(pairs: Vec<Pair>) -> Result<Vec<Pair>, SyntaxError> {
+    let (merges, mut pairs): (Vec<_>, Vec<_>) = pairs.into_iter().partition(|pair| pair.key == "<<");
+    let sources = merges.into_iter().flat_map(|pair| match pair.value.content {
+        Content::List(items) => items,
+        content => vec![Node { line: pair.line, content }],
+    });
+
+    let mut keys: BTreeSet<String> = pairs.iter().map(|pair| pair.key.clone()).collect();
+    for Node { line, content } in sources {
+        let Content::Mapping(inherited) = content else {
+            return Err(SyntaxError { line, text: "a merge key (<<) must refer to mappings".to_owned() });
+        };
+        pairs.extend(inherited.into_iter().filter(|pair| keys.insert(pair.key.clone())));
+    }
+    Ok(pairs)
 }
 
 /// Returns whether an unquoted scalar means null.
