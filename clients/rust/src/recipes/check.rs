@@ -30,7 +30,7 @@ impl<E: Display> From<Result<(), E>> for CheckResult {
 }
 
 /// The interval, timeout and failure threshold of a health check.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckTimes {
     /// Time between two checks.
     pub every: Duration,
@@ -95,6 +95,7 @@ impl Check {
 struct HealthTracker {
     failures_max: u32,
     failures: u32,
+    has_passed: bool,
     reported: CheckResult,
 }
 
@@ -103,6 +104,7 @@ impl HealthTracker {
         HealthTracker {
             failures_max,
             failures: 0,
+            has_passed: false,
             reported: CheckResult { health: Health::Starting, note: String::new() },
         }
     }
@@ -113,11 +115,14 @@ impl HealthTracker {
     fn record(&mut self, mut result: CheckResult) -> Option<CheckResult> {
         self.failures = if result.health == Health::Passing { 0 } else { self.failures.saturating_add(1) };
         let is_confirmed = self.failures == 0 || self.failures >= self.failures_max;
-        if !is_confirmed {
-            if self.reported.health != Health::Starting {
-                return None;
-            }
-            // An instance that has never passed shows what it is waiting for.
+        self.has_passed |= result.health == Health::Passing;
+        if self.has_passed && !is_confirmed {
+            return None;
+        }
+
+        // An instance that has never passed shows what it is waiting for. A warning would make it
+        // routable.
+        if !self.has_passed && (!is_confirmed || result.health == Health::Warning) {
             result.health = Health::Starting;
         }
 
@@ -177,6 +182,18 @@ mod tests {
 
         let other_reason = CheckResult::from(Err("404"));
         assert_eq!(tracker.record(other_reason.clone()), Some(other_reason));
+    }
+
+    #[test]
+    fn warning_counts_only_after_the_first_pass() {
+        let mut tracker = HealthTracker::new(1);
+        let mut record = |health| tracker.record(CheckResult { health, note: "busy".into() }).unwrap().health;
+
+        assert_eq!(record(Health::Warning), Health::Starting);
+        assert_eq!(record(Health::Critical), Health::Critical);
+        assert_eq!(record(Health::Warning), Health::Starting);
+        assert_eq!(record(Health::Passing), Health::Passing);
+        assert_eq!(record(Health::Warning), Health::Warning);
     }
 
     #[tokio::test(start_paused = true)]

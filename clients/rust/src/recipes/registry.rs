@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::FutureExt;
+use futures::future::{AbortHandle, Abortable, BoxFuture};
 use parking_lot::Mutex;
 use tenure_proto::tenure::v1::heartbeat_result::Outcome as HeartbeatOutcome;
 use tenure_proto::tenure::v1::register_response::Outcome as RegisterOutcome;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome as SetOutcome;
 use tenure_proto::tenure::v1::{
-    DeregisterRequest, Drain, Endpoint, Health, Heartbeat, HeartbeatRequest, HeartbeatResult,
-    RegisterRequest, RegisterResponse, Registration, SetInstanceRequest,
+    DeregisterRequest, Drain, Endpoint, Health, Heartbeat, HeartbeatRequest, RegisterRequest,
+    RegisterResponse, Registration, SetInstanceRequest,
 };
 use tokio::sync::{Notify, watch};
 use tonic::Code;
@@ -232,6 +233,7 @@ impl Instance {
         let shared = Arc::new(Shared {
             desired: Mutex::new(desired),
             drain: Mutex::default(),
+            check: Mutex::default(),
             changed: Notify::new(),
             stopped: watch::Sender::new(false),
             was_removed: AtomicBool::new(false),
@@ -241,10 +243,7 @@ impl Instance {
 
         // Use separate tasks, so that a blocking health check does not delay heartbeats.
         shared.spawn(send_heartbeats(shared.clone(), generation, ttl, sent));
-        if let Some(check) = self.check {
-            let state = shared.clone();
-            shared.spawn(check.run(move |result| state.set_health(result.health, result.note)));
-        }
+        shared.set_check(self.check);
         Ok(Registered { client: self.client, shared })
     }
 }
@@ -266,6 +265,8 @@ struct Shared {
     desired: Mutex<Desired>,
     /// The drain that this process has requested.
     drain: Mutex<Option<Drain>>,
+    /// Ends the current health check.
+    check: Mutex<Option<AbortHandle>>,
     /// Wakes the heartbeat task before the next heartbeat is due.
     changed: Notify,
     /// Ends the heartbeats and checks.
@@ -287,16 +288,33 @@ impl Registered {
     /// Sets the instance's health and an explanatory note, and reports them in an immediate
     /// heartbeat. The values are kept if the instance has to register again.
     pub fn set_health(&self, health: Health, note: impl Into<String>) {
-        self.shared.set_health(health, note.into());
+        let note = note.into();
+        self.shared.set_health(&mut self.shared.desired.lock(), health, note);
     }
 
     /// Applies `change` to the registration and publishes the result atomically. Changes to the
     /// service, id and incarnation are ignored. Fails if another process has taken the id.
     pub async fn update(&self, change: impl FnOnce(&mut Registration)) -> Result<(), Error> {
+        self.publish(|desired| change(&mut desired.registration)).await
+    }
+
+    /// Replaces the description, the health and the check by those of `instance`, without leaving
+    /// the registry. Otherwise like [`Registered::update`]. An instance with a check is starting
+    /// again, unless [`Instance::health`] is called after [`Instance::check`].
+    pub async fn reconfigure(&self, instance: Instance) -> Result<(), Error> {
+        let Instance { registration, health, check, .. } = instance;
+        let change = |desired: &mut Desired| {
+            *desired = Desired { registration, health, note: String::new() };
+            self.shared.set_check(check);
+        };
+        self.publish(change).await
+    }
+
+    async fn publish(&self, change: impl FnOnce(&mut Desired)) -> Result<(), Error> {
         let desired = {
             let mut desired = self.shared.desired.lock();
             let previous = desired.registration.clone();
-            change(&mut desired.registration);
+            change(&mut desired);
 
             // Keep the identity. The sequence number lets the server ignore delayed updates.
             desired.registration.service = previous.service;
@@ -306,8 +324,10 @@ impl Registered {
             desired.clone()
         };
 
-        let response = self.client.admin().register(desired.register_request()).await?;
-        if is_registered(&response, &desired.registration) {
+        let response = self.client.admin().register(desired.register_request()).await;
+        // The TTL may be shorter now. The response to a heartbeat sets the new interval.
+        self.shared.changed.notify_one();
+        if is_registered(&response?, &desired.registration) {
             return Ok(());
         }
 
@@ -470,7 +490,7 @@ async fn send_heartbeats(
         match if is_recovered { HeartbeatOutcome::NotRegistered } else { result.outcome() } {
             HeartbeatOutcome::Alive => {
                 backoff = Backoff::default();
-                ttl = renewed_ttl(&result, ttl);
+                ttl = renewed_ttl(result.ttl_s, ttl);
                 sent = attempt_start;
             }
             // The registry has lost the instance, or sent no result. Register in either case.
@@ -484,6 +504,7 @@ async fn send_heartbeats(
                 match client.within(route.generation).admin().register(request).await {
                     Ok(response) if is_registered(&response, &desired.registration) => {
                         generation = route.generation;
+                        ttl = renewed_ttl(response.ttl_s, ttl);
                         sent = attempt_start;
                     }
                     Ok(response) => {
@@ -501,8 +522,26 @@ async fn send_heartbeats(
 }
 
 impl Shared {
-    fn set_health(&self, health: Health, note: String) {
-        let mut desired = self.desired.lock();
+    /// Ends the current health check, and starts `check`.
+    fn set_check(self: &Arc<Self>, check: Option<Check>) {
+        let (handle, abort) = AbortHandle::new_pair();
+        if let Some(previous) = self.check.lock().replace(handle.clone()) {
+            previous.abort();
+        }
+        let Some(check) = check else { return };
+
+        let shared = self.clone();
+        let report = move |result: CheckResult| {
+            // A check is replaced under this lock, so a late result cannot apply to its successor.
+            let mut desired = shared.desired.lock();
+            if !handle.is_aborted() {
+                shared.set_health(&mut desired, result.health, result.note);
+            }
+        };
+        self.spawn(Abortable::new(check.run(report), abort).map(drop));
+    }
+
+    fn set_health(&self, desired: &mut Desired, health: Health, note: String) {
         desired.health = health;
         desired.note = note;
         self.changed.notify_one();
@@ -551,10 +590,10 @@ impl Shared {
     }
 }
 
-/// Returns the TTL in a heartbeat result, or `previous` if the result has no TTL because the
+/// Returns the TTL in a response, or `previous` if the response has no TTL because the
 /// instance is bound to a session.
-fn renewed_ttl(result: &HeartbeatResult, previous: Duration) -> Duration {
-    if result.ttl_s > 0 { ttl_from_seconds(result.ttl_s) } else { previous }
+fn renewed_ttl(ttl_s: i64, previous: Duration) -> Duration {
+    if ttl_s > 0 { ttl_from_seconds(ttl_s) } else { previous }
 }
 
 /// Converts a TTL to a duration of at least one second, so that heartbeats cannot spin.
