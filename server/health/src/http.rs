@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use tonic::codegen::http::StatusCode;
 use tonic::codegen::http::uri::Authority;
 
+use crate::excerpt::excerpt;
 use crate::{BoxError, RESPONSE_BYTES_MAX, Target, Verdict, format_authority, strip_brackets, tls};
 
 /// Maximum time to wait for the rest of a response after its status.
@@ -16,18 +17,19 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends a GET request and passes the verdict to `report` as soon as the status has arrived. Then
 /// reads a short response to its end, because servers log an error if the client hangs up early.
+/// The verdict is reported again with the start of the body.
 pub(crate) async fn probe(
     check: &HealthCheck,
     path: &str,
     target: &Target<'_>,
-    report: impl FnOnce(Verdict),
+    mut report: impl FnMut(Verdict),
 ) -> Result<(), BoxError> {
     if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(format!("the path {path:?} contains characters that must be percent-encoded").into());
     }
 
     let request = format_request(check, path, &format_authority(target.name, target.port));
-    let report_status = |status| report(to_verdict(path, status));
+    let report_status = |status, response: &[u8]| report(to_verdict(check, path, status, response));
     let stream = TcpStream::connect(&target.addresses[..]).await?;
     let Some(settings) = &check.tls else { return exchange(stream, &request, report_status).await };
 
@@ -54,9 +56,13 @@ fn format_request(check: &HealthCheck, path: &str, authority: &str) -> String {
 }
 
 /// Maps a status to a verdict: 2xx is passing, 429 is a warning, and anything else is critical.
-fn to_verdict(path: &str, status: StatusCode) -> Verdict {
+fn to_verdict(check: &HealthCheck, path: &str, status: StatusCode, response: &[u8]) -> Verdict {
     // Every consumer of the service can read the reason, and a query may contain a token.
-    let reason = || format!("GET {}: {status}", path.split('?').next().unwrap_or_default());
+    let (path, query) = path.split_once('?').unwrap_or((path, ""));
+    let reason = || match excerpt(response, check, query) {
+        Some(text) => format!("GET {path}: {status}: {text}"),
+        None => format!("GET {path}: {status}"),
+    };
     match status.as_u16() {
         200..300 => Verdict::PASSING,
         429 => Verdict { health: Health::Warning, reason: reason() },
@@ -69,24 +75,24 @@ fn to_verdict(path: &str, status: StatusCode) -> Verdict {
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &str,
-    report: impl FnOnce(StatusCode),
+    mut report: impl FnMut(StatusCode, &[u8]),
 ) -> Result<(), BoxError> {
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
 
     let mut response = Vec::with_capacity(1 << 10);
-    loop {
+    let status = loop {
         if stream.read_buf(&mut response).await? == 0 {
             return Err("the connection was closed without a response".into());
         }
         if let Some(status) = parse_status(&response)? {
-            report(status);
-            break;
+            break status;
         }
         if response.len() > RESPONSE_BYTES_MAX {
             return Err("the response has no status".into());
         }
-    }
+    };
+    report(status, &response);
 
     // The verdict is known, so errors no longer matter.
     let finish = async {
@@ -98,6 +104,7 @@ async fn exchange(
         stream.shutdown().await
     };
     let _ = timeout(BODY_TIMEOUT, finish).await;
+    report(status, &response);
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Checks the health of an application at its address. The members use this for remote instances,
 //! and `tenure register` for the instances that it keeps registered.
 
+mod excerpt;
 mod http;
 mod syntax;
 mod tls;
@@ -19,7 +20,6 @@ use tokio::net::{TcpStream, lookup_host};
 use tonic::transport::Endpoint;
 
 pub use syntax::{format_probe, parse};
-pub use tls::parse_certificates;
 
 /// Maximum number of bytes read from an HTTP or gRPC response.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;

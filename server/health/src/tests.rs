@@ -84,6 +84,26 @@ async fn http_status_determines_health_without_redirects() {
 }
 
 #[tokio::test]
+async fn failure_shows_the_start_of_the_body_without_secrets() {
+    let mut check = parse("http:/ready?full=1&key=sesame").unwrap();
+    check.headers.insert("Authorization".into(), "Bearer hunter2".into());
+    let long = format!("\r\n{}", "é".repeat(5_000));
+    let shortened = format!(": {}...", "é".repeat(120));
+
+    for (rest, expected) in [
+        ("\r\n db:\r\n\t\x1bdown\n", ": db: down"),
+        ("Transfer-Encoding: chunked\r\n\r\n4\r\ndb: \r\n4\r\ndown\r\n0\r\n\r\n", ": db: down"),
+        ("Transfer-Encoding: chunked\r\n\r\nffffffffffffffff\r\ncut", ": cut"),
+        ("\r\nhunter2 may not GET ?full=1&key=sesame", ": * may not GET ?full=1&key=*"),
+        ("\r\nPK\0\0", ""),
+        (&long, &shortened),
+    ] {
+        let (verdict, _) = exchange(&check, &format!("HTTP/1.1 103 X\r\n\r\nHTTP/1.1 503 X\r\n{rest}")).await;
+        assert_eq!(verdict, Verdict::critical(format!("GET /ready: 503 Service Unavailable{expected}")));
+    }
+}
+
+#[tokio::test]
 async fn request_has_the_server_name_and_headers_of_the_check() {
     let mut check = HealthCheck { server_name: "db.example".into(), ..parse("http:/healthz").unwrap() };
     check.headers = [("User-Agent".into(), "probe".into()), ("X-Token".into(), "a b".into())].into();
@@ -131,7 +151,7 @@ async fn check_url_cannot_bypass_the_allowed_networks() {
 
 /// Starts an HTTPS server that responds with status 200, and returns its port.
 async fn serve_https(certificate: &CertificateDer<'static>, key: &KeyPair) -> u16 {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tenure_tls::crypto_provider());
     let builder =
         ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
@@ -181,4 +201,28 @@ async fn https_verifies_the_issuer_and_the_name() {
         probe_loopback(&check("ca.example", &ca.pem(), false), self_signed_port).await,
         Verdict::PASSING
     );
+}
+
+#[tokio::test]
+async fn https_accepts_an_unusual_expired_certificate_only_if_listed_or_insecure() {
+    // webpki cannot parse a certificate with an unknown critical extension, nor one of version 1.
+    let mut extension = rcgen::CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]);
+    extension.set_criticality(true);
+    let mut params = CertificateParams::new(["db.example".to_owned()]).unwrap();
+    params.custom_extensions.push(extension);
+    params.not_after = rcgen::date_time_ymd(2001, 1, 1);
+    let key = KeyPair::generate().unwrap();
+    let certificate = params.self_signed(&key).unwrap();
+    let port = serve_https(certificate.der(), &key).await;
+
+    for (name, ca_pem, skip_verify, expected) in [
+        ("web.example", String::new(), true, Health::Passing),
+        ("db.example", certificate.pem(), false, Health::Passing),
+        ("web.example", certificate.pem(), false, Health::Critical),
+        ("db.example", String::new(), false, Health::Critical),
+    ] {
+        let tls = Some(Tls { ca_pem, skip_verify });
+        let check = HealthCheck { server_name: name.into(), tls, ..parse("https:/").unwrap() };
+        assert_eq!(probe_loopback(&check, port).await.health, expected, "{check:?}");
+    }
 }

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use parking_lot::Mutex;
@@ -26,9 +26,13 @@ use crate::output::warn;
 /// Number of bytes kept from the end of a script's output.
 const OUTPUT_MAX: usize = 64 << 10;
 /// Runs the first argument as a script, and then prints its exit code between two [`EXIT_MARKER`]s.
-/// The process itself may be reaped elsewhere, see `child/descendants.rs`.
+/// The process is reaped together with its orphans, by `Children` in `child/descendants.rs`.
 const SCRIPT: &str = r#"/bin/sh -c "$0" 2>&1; printf '<tenure-exit>%s<tenure-exit>' "$?""#;
 const EXIT_MARKER: &str = "<tenure-exit>";
+/// Number of reasons that are logged for one health before [`LOG_INTERVAL`] applies. A response may
+/// differ each time, for example by a timestamp.
+const LOG_BURST: u32 = 5;
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Health check flags of `tenure register`.
 #[derive(Args)]
@@ -127,7 +131,7 @@ impl RequestFlags {
 /// Reads the certificates of a PEM file. Leaves out everything else, such as a private key.
 fn read_certificates(path: &Path) -> Result<String, String> {
     let pem = text_file::read(path)?;
-    let certificates = tenure_health::parse_certificates(&pem);
+    let certificates = tenure_tls::parse_pem_chain(pem.as_bytes());
     let certificates = certificates.map_err(|error| format!("{}: {error}", path.display()))?;
 
     let encode = |der: &[u8]| base64::Engine::encode(&base64::engine::general_purpose::STANDARD, der);
@@ -197,6 +201,7 @@ impl Checks {
 }
 
 /// A health check that this process runs.
+#[derive(Clone, PartialEq)]
 pub struct LocalCheck {
     check: Check,
     host: String,
@@ -205,12 +210,13 @@ pub struct LocalCheck {
 }
 
 impl LocalCheck {
-    /// Attaches the check to an instance. Every change of its result is logged under `name`.
+    /// Attaches the check to an instance. Changes of its result are logged under `name`.
     pub fn attach(self, instance: Instance, name: String) -> Instance {
         // `run` applies the timeout itself, so that a timeout is logged like any other failure.
         let times =
             CheckTimes { timeout: self.times.timeout.saturating_add(Duration::from_secs(1)), ..self.times };
-        let check = Arc::new(LoggedCheck { check: self, name, last_verdict: Mutex::new(Verdict::PASSING) });
+        let logged = Mutex::new(LoggedVerdict { verdict: Verdict::PASSING, at: Instant::now(), count: 0 });
+        let check = Arc::new(LoggedCheck { check: self, name, logged });
 
         instance.check(times, move || {
             let check = check.clone();
@@ -218,7 +224,7 @@ impl LocalCheck {
         })
     }
 
-    async fn run(&self) -> Verdict {
+    pub async fn run(&self) -> Verdict {
         let timeout = self.times.timeout;
         match &self.check {
             Check::Probe(probe) => {
@@ -238,16 +244,35 @@ struct LoggedCheck {
     check: LocalCheck,
     /// The instance's name in log lines.
     name: String,
-    last_verdict: Mutex<Verdict>,
+    logged: Mutex<LoggedVerdict>,
+}
+
+/// The verdict that was logged last.
+struct LoggedVerdict {
+    verdict: Verdict,
+    at: Instant,
+    /// Number of consecutive log lines with this health.
+    count: u32,
+}
+
+impl LoggedVerdict {
+    /// Returns whether `verdict` is to be logged, and if so, remembers it.
+    fn admit(&mut self, verdict: &Verdict, now: Instant) -> bool {
+        let count = if verdict.health == self.verdict.health { self.count } else { 0 };
+        let is_due = *verdict != self.verdict && (count < LOG_BURST || now >= self.at + LOG_INTERVAL);
+        if is_due {
+            *self = LoggedVerdict { verdict: verdict.clone(), at: now, count: count.saturating_add(1) };
+        }
+        is_due
+    }
 }
 
 impl LoggedCheck {
     /// Runs the check once, and logs the verdict if it differs from the previous one.
     async fn run(&self) -> CheckResult {
         let verdict = self.check.run().await;
-        let previous_verdict = std::mem::replace(&mut *self.last_verdict.lock(), verdict.clone());
 
-        if previous_verdict != verdict {
+        if self.logged.lock().admit(&verdict, Instant::now()) {
             let name = &self.name;
             let message = match verdict.health {
                 Health::Passing => format!("the health check of {name} passes"),
@@ -327,6 +352,16 @@ mod tests {
         for invalid in ["", "http", "http:healthz", "tcp:80", "exec:", "exec: ", "ping"] {
             assert!(parse_check(invalid).is_err(), "{invalid}");
         }
+    }
+
+    #[test]
+    fn changing_reason_does_not_flood_the_log() {
+        let now = Instant::now();
+        let mut logged = LoggedVerdict { verdict: Verdict::PASSING, at: now, count: 0 };
+
+        assert_eq!((0..100).filter(|number| logged.admit(&Verdict::critical(number), now)).count(), 5);
+        assert!(logged.admit(&Verdict::critical("later"), now + LOG_INTERVAL));
+        assert!(logged.admit(&Verdict::PASSING, now + LOG_INTERVAL));
     }
 
     #[tokio::test]
