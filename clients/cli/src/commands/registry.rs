@@ -8,5 +8,6 @@ mod instance;
 pub mod maintenance;
 pub mod project;
 pub mod register;
+mod selection;
 mod text_file;
 pub mod undrain;

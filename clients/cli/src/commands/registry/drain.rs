@@ -1,4 +1,4 @@
-//! The subcommand `drain`, which stops routing new traffic to an instance.
+//! The subcommand `drain`, which stops routing new traffic to an instance or a host.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use clap::Args;
 use tenure_client::proto::tenure::v1::set_instance_request::Change;
 use tenure_client::whole_seconds;
 
-use super::instance::update_instance;
+use super::selection::Selection;
 use crate::connection::Endpoints;
 use crate::duration;
 use crate::failure::Failure;
@@ -14,17 +14,20 @@ use crate::failure::Failure;
 const EXAMPLES: &str = "\
 The instance stays drained after the deadline and after a restart, until `tenure undrain`.
 
+With --host, drains the instances that are registered there now. If a service's policy refuses one,
+the others are still drained, and the exit code is 1.
+
 Examples:
   tenure drain web web-7 --deadline 2m --reason 'new kernel'
-  tenure undrain web web-7";
+  tenure undrain web web-7
+  tenure drain --host 10.0.0.7
+  tenure undrain --host 10.0.0.7";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Drain {
-    /// Name of the service
-    service: String,
-    /// ID of the instance
-    id: String,
+    #[command(flatten)]
+    selection: Selection,
     /// Grace period for in-flight requests
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration::parse)]
     deadline: Duration,
@@ -46,6 +49,6 @@ impl Drain {
             persistent: true,
             ..Default::default()
         };
-        update_instance(&self.endpoints, self.service, self.id, Change::Drain(drain), self.force).await
+        self.selection.update(&self.endpoints, Change::Drain(drain), self.force).await
     }
 }

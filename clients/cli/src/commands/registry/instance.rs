@@ -1,5 +1,6 @@
 //! Changes to one instance, which `drain`, `undrain`, `maintenance` and `deregister` share.
 
+use tenure_client::Client;
 use tenure_client::proto::tenure::v1::SetInstanceRequest;
 use tenure_client::proto::tenure::v1::set_instance_request::Change;
 use tenure_client::proto::tenure::v1::set_instance_response::Outcome;
@@ -16,12 +17,24 @@ pub async fn update_instance(
     change: Change,
     force: bool,
 ) -> Result<(), Failure> {
+    apply_change(&endpoints.client()?, service, id, change, force).await?;
+    print_line("done")
+}
+
+/// Applies `change` like [`update_instance`], but prints only warnings.
+pub async fn apply_change(
+    client: &Client,
+    service: String,
+    id: String,
+    change: Change,
+    force: bool,
+) -> Result<(), Failure> {
     let instance = format!("{id} of {service}");
     let not_found = not_found(&service, &id);
     let is_drain = matches!(change, Change::Drain(_));
     let resumes_traffic = matches!(change, Change::Undrain(_) | Change::Maintenance(false));
     let request = SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 };
-    let response = endpoints.client()?.admin().set_instance(request).await?;
+    let response = client.admin().set_instance(request).await?;
 
     match response.outcome() {
         Outcome::Set | Outcome::Unspecified => {
@@ -36,7 +49,7 @@ pub async fn update_instance(
             if resumes_traffic && !updated.routable {
                 warn(&format!("{instance} still receives no traffic; `tenure why SERVICE` gives the reason"));
             }
-            print_line("done")
+            Ok(())
         }
         Outcome::NotRegistered => Err(Failure::failed(not_found)),
         Outcome::MinAvailable => {

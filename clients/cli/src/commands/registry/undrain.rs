@@ -1,18 +1,16 @@
-//! The subcommand `undrain`, which resumes routing traffic to a drained instance.
+//! The subcommand `undrain`, which resumes routing traffic to a drained instance or a host.
 
 use clap::Args;
 use tenure_client::proto::tenure::v1::set_instance_request::Change;
 
-use super::instance::update_instance;
+use super::selection::Selection;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 
 #[derive(Args)]
 pub struct Undrain {
-    /// Name of the service
-    service: String,
-    /// ID of the instance
-    id: String,
+    #[command(flatten)]
+    selection: Selection,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -20,6 +18,6 @@ pub struct Undrain {
 impl Undrain {
     pub async fn run(self) -> Result<(), Failure> {
         let force = false;
-        update_instance(&self.endpoints, self.service, self.id, Change::Undrain(true), force).await
+        self.selection.update(&self.endpoints, Change::Undrain(true), force).await
     }
 }
