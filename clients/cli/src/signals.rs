@@ -41,6 +41,15 @@ impl Signals {
         Signals::listen_to(&TERMINATION)
     }
 
+    /// Listens to the signals that ask this process to end, and separately to SIGHUP as a request
+    /// to reload. That request also arrives under `nohup`.
+    pub fn with_reloads() -> Result<(Signals, Signal), Failure> {
+        // This comes first, because it records whether SIGHUP was ignored.
+        let mut stops = Signals::listen()?;
+        stops.handlers.retain(|(number, _)| is_stop(*number));
+        Ok((stops, install_handler(Number::HUP)?))
+    }
+
     /// Listens to all signals that are passed on to a command.
     pub fn all() -> Result<Signals, Failure> {
         Signals::listen_to(&[&TERMINATION[..], &USER_DEFINED].concat())
@@ -54,10 +63,7 @@ impl Signals {
             if number == Number::HUP && ignores_hangup() {
                 continue;
             }
-            let handler = signal(SignalKind::from_raw(number.as_raw())).map_err(|error| {
-                Failure::failed(format!("cannot install a handler for {}: {error}", name(number)))
-            })?;
-            handlers.push((number, handler));
+            handlers.push((number, install_handler(number)?));
         }
 
         // The count tells `wait_as_pid_one` whether other code handles the signals.
@@ -103,6 +109,11 @@ impl Drop for Signals {
     fn drop(&mut self) {
         LISTENER_COUNT.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+fn install_handler(number: Number) -> Result<Signal, Failure> {
+    signal(SignalKind::from_raw(number.as_raw()))
+        .map_err(|error| Failure::failed(format!("cannot install a handler for {}: {error}", name(number))))
 }
 
 /// Runs `work` until it completes or a termination signal arrives. The inner error is the signal;

@@ -39,8 +39,8 @@ impl ExitedProcess {
 
 impl Children {
     /// Makes this process a subreaper, so that it adopts orphaned descendants, provided that it can
-    /// list and therefore kill them. Afterwards, children must be reaped only through
-    /// [`Children::next`].
+    /// list and therefore kill them. The caller must reap them, through [`Children::next`] or
+    /// [`Children::reap_during`].
     pub fn adopt() -> Result<Children, Failure> {
         #[cfg(target_os = "linux")]
         if can_list_descendants() {
@@ -53,6 +53,19 @@ impl Children {
         let sigchld = sigchld
             .map_err(|error| Failure::failed(format!("cannot install a handler for SIGCHLD: {error}")))?;
         Ok(Children { sigchld })
+    }
+
+    /// Runs `work`, and meanwhile reaps every child that ends. No other code may wait for a child
+    /// during that time.
+    pub async fn reap_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+            tokio::select! {
+                result = &mut work => return result,
+                _ = self.sigchld.recv() => {}
+            }
+        }
     }
 
     /// Reaps the next child that ends. Returns `None` if there are no children.

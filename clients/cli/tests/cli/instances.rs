@@ -1,6 +1,9 @@
 //! Tests the life of a service instance on the command line: registering, checks, an operator's
 //! interventions, and leaving.
 
+mod daemon;
+mod leaks;
+
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::process::Output;
@@ -301,4 +304,33 @@ fn remote_instance_replaces_a_running_process_only_with_takeover() {
     registry.fails(remote, 75, "--takeover");
     registry.ok(&format!("{remote} --takeover"));
     assert_eq!(serving.wait_exit_code(), 76);
+}
+
+#[test]
+fn host_is_drained_by_its_label_or_its_first_endpoint() {
+    let registry = Registry::start();
+    let list = "
+        - {service: api, id: a, host: 10.0.0.1, port: 80, labels: {host: node1}}
+        - {service: db, id: a, host: 10.0.0.1, port: 81}
+        - {service: web, id: a, host: node1, port: 82}
+        - {service: other, id: a, ports: ['10.0.0.10:80', 'admin=10.0.0.1:83']}";
+    let _daemon = daemon::Daemon::start(&registry, list, "");
+    registry.wait_for("other", "routable", true);
+    let drained =
+        || ["api", "db", "web", "other"].map(|service| registry.instance(service)["draining"] == true);
+
+    assert_eq!(registry.ok("drain --host NODE1."), "drained a of api\ndrained a of web\n");
+    registry.ok("undrain api --host node1");
+    assert_eq!(drained(), [false, false, true, false]);
+
+    registry.ok("policy service api --min-available 1");
+    registry.fails("drain --host 10.0.0.1", 1, "1 of 2 instances");
+    assert_eq!(drained(), [false, true, true, false]);
+    registry.ok("drain --host 10.0.0.1 --force");
+    registry.ok("undrain --host node1");
+    assert_eq!(drained(), [false, true, false, false]);
+
+    registry.fails("drain --host node2", 1, "no registered instance");
+    registry.fails("drain web a --host node1", 2, "--host");
+    registry.fails("drain web", 2, "<ID>");
 }

@@ -4,18 +4,21 @@
 mod address;
 mod description;
 mod file;
+mod instances;
+mod keeper;
 mod remote;
 
-use std::cell::Cell;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use futures::future::join_all;
-use tenure_client::{Client, Error, Registered};
+use futures::future::abortable;
 
-use self::description::{Description, Planned};
+use self::description::{Description, Name, Planned};
+use self::instances::Instances;
+use self::keeper::{Keeper, Reloads};
+use crate::child::descendants::Children;
 use crate::child::options::StopOptions;
 use crate::child::{Job, Lost, Running};
 use crate::commands::locks::lock::release_or_warn;
@@ -36,6 +39,9 @@ command receives the signal after --shutdown-delay; a later signal kills the com
 registry is unreachable, the command keeps running and is registered again later. If another process
 takes over the ID, the command receives SIGTERM.
 
+With --no-wait, the command starts at once. The registration is retried until it succeeds, also
+while the cluster rejects it or the ID is in use.
+
 Without a command, keeps a service that already runs registered until tenure is stopped.
 
 With --check, the instance receives traffic after the first passing check, until three consecutive
@@ -47,7 +53,7 @@ deregister`, and exits. The members run the health check, which is the same for 
 of a service. Repeating the command changes nothing.
 
 With --file, registers every instance in a YAML or JSON list. The keys are `service` and the names of
-the flags from --id to --remote.
+the flags from --id to --remote. SIGHUP reloads the file; an invalid file changes nothing.
 
 Exit codes: that of the command; 75 the ID is in use by a live process; 76 the ID was taken over or
 deregistered; 77 the cluster is unreachable, has no leader or rejected the request; 124 --timeout
@@ -67,12 +73,15 @@ Examples:
 pub struct Register {
     #[command(flatten)]
     description: Description,
-    /// YAML or JSON file with a list of instances to register
+    /// YAML or JSON file with a list of instances to register; SIGHUP reloads it
     #[arg(long, value_name = "FILE", conflicts_with_all = description::argument_ids())]
     file: Option<PathBuf>,
     /// Replace a live instance with the same ID
     #[arg(long)]
     takeover: bool,
+    /// Start CMD without waiting for the cluster, and retry the registration until it succeeds
+    #[arg(long)]
+    no_wait: bool,
     /// Delay between deregistering and signalling CMD, so that clients can stop sending requests
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse, requires = "command")]
     shutdown_delay: Duration,
@@ -90,63 +99,113 @@ impl Register {
     /// without a command, until a signal arrives. Returns the command's exit code, or 0 without a
     /// command. Fails if all local instances are lost. Remote instances stay registered.
     pub async fn run(self) -> Result<u8, Failure> {
-        let planned = match &self.file {
-            Some(path) => file::read(path).map_err(Failure::usage)?,
-            None => vec![self.description.plan().map_err(Failure::usage)?],
-        };
-        let (remote, local): (Vec<_>, Vec<_>) =
-            planned.into_iter().partition(|plan| plan.registration.remote);
-        if local.is_empty() && !self.command.is_empty() {
-            return Err(Failure::usage("the file lists only remote instances, which have no command"));
-        }
-
+        let planned = self.plan().map_err(Failure::usage)?;
         let client = self.endpoints.client().map_err(Failure::before_command)?;
-        if local.is_empty() {
-            return remote::register(&client, remote, self.takeover).await.map(|()| 0);
-        }
-        remote::register(&client, remote, self.takeover).await.map_err(Failure::before_command)?;
+        let first = planned.iter().find(|plan| !plan.registration.remote).map(Planned::name);
+        let instances = Instances::new(client.clone());
+        let mut keeper = Keeper::new(client, &instances, planned, self.takeover);
 
-        // Listen from now on, so that no signal is lost between registering and waiting.
-        let mut signals = Signals::listen().map_err(Failure::before_command)?;
-        let mut instances = Instances::default();
-        let registered = tokio::select! {
-            biased;
-            result = instances.register(&client, local, self.takeover) => result,
-            signal = signals.next() => {
-                Err(Failure::not_acquired(format!("received {} before the registration", signals::name(signal))))
+        let Some(first) = first else {
+            if self.no_wait {
+                keeper.register_eventually().await;
+            } else {
+                keeper.register().await?;
             }
+            return Ok(0);
         };
 
-        let result = match registered {
-            Err(failure) => Err(failure),
-            Ok(()) if self.command.is_empty() => {
-                warn("no command was given; the registration lasts until tenure is stopped");
-                tokio::select! {
-                    _ = signals.next() => Ok(0),
-                    lost = instances.wait_for_loss() => Err(Failure::lost(lost.reason)),
-                }
-            }
-            Ok(()) => self.run_command(&instances).await,
-        };
-
-        release_or_warn(instances.withdraw(), "the instance will be marked as lost after its TTL").await;
+        let result = self.keep_registered(keeper, &instances, first).await;
+        release_or_warn(instances.withdraw(|_| true), "the instance will be marked as lost after its TTL")
+            .await;
         result
     }
 
-    /// Runs the command. A termination signal takes the instances out of rotation first.
-    async fn run_command(self, instances: &Instances) -> Result<u8, Failure> {
-        // With several instances, the command's environment names only the first.
-        let mut environment = Vec::new();
-        if let Some(first) = instances.all.first() {
-            environment.push(("TENURE_SERVICE", first.service.clone()));
-            environment.push(("TENURE_INSTANCE", first.id.clone()));
+    /// Returns the instances from the file or the flags.
+    fn plan(&self) -> Result<Vec<Planned>, String> {
+        let Some(path) = &self.file else {
+            let plan = self.description.plan()?;
+            // No retry could register an instance that exceeds the server's limits.
+            if self.no_wait {
+                plan.check_limits()?;
+            }
+            return Ok(vec![plan]);
+        };
+
+        let planned = file::read(path)?;
+        if planned.is_empty() {
+            return Err(format!("{}: the list of instances is empty", path.display()));
         }
+        if planned.iter().all(|plan| plan.registration.remote) && !self.command.is_empty() {
+            return Err("the file lists only remote instances, which have no command".to_owned());
+        }
+        Ok(planned)
+    }
+
+    /// Registers the instances and waits for the end. The caller must withdraw them.
+    async fn keep_registered(
+        self,
+        mut keeper: Keeper<'_>,
+        instances: &Instances,
+        first: Name,
+    ) -> Result<u8, Failure> {
+        // Listen from now on, so that no signal is lost between registering and waiting.
+        let (mut signals, reloads) = self.listen().map_err(Failure::before_command)?;
+        // Reaps the scripts of checks and their orphans. While a command runs, `Running` does that.
+        let mut children = Children::adopt().map_err(Failure::before_command)?;
+
+        if !self.no_wait {
+            tokio::select! {
+                biased;
+                result = children.reap_during(keeper.register()) => result.map_err(Failure::before_command)?,
+                signal = signals.next_unmerged() => {
+                    let signal = signals::name(signal);
+                    return Err(Failure::not_acquired(format!("received {signal} before the registration")));
+                }
+            }
+        }
+
+        let keeping = keeper.run(reloads);
+        if !self.command.is_empty() {
+            return self.run_command(keeping, instances, first).await;
+        }
+
+        warn("no command was given; the registration lasts until tenure is stopped");
+        tokio::select! {
+            _ = signals.next_unmerged() => Ok(0),
+            reason = children.reap_during(keeping) => Err(Failure::lost(reason)),
+        }
+    }
+
+    fn listen(&self) -> Result<(Signals, Option<Reloads>), Failure> {
+        let Some(path) = self.file.clone() else { return Ok((Signals::listen()?, None)) };
+        let (signals, hangups) = Signals::with_reloads()?;
+        Ok((signals, Some(Reloads { path, hangups })))
+    }
+
+    /// Runs the command, and stops it if `keeping` reports a loss. A termination signal takes the
+    /// instances out of rotation first.
+    async fn run_command(
+        self,
+        keeping: impl Future<Output = &'static str>,
+        instances: &Instances,
+        first: Name,
+    ) -> Result<u8, Failure> {
+        // With several instances, the command's environment names only the first.
+        let mut environment = vec![("TENURE_SERVICE", first.service), ("TENURE_INSTANCE", first.id)];
         environment.extend(self.endpoints.environment());
         let job = Job { command: self.command, environment, held: None, options: self.stop };
 
+        // Once the instances are leaving, nothing may register them again or report them as lost.
+        let (keeping, keeper) = abortable(keeping);
+        let loss = async {
+            let Ok(reason) = keeping.await else { return std::future::pending().await };
+            Lost { reason: reason.to_owned(), grace: REPLACED_GRACE }
+        };
+
         // Deregister instead of draining: unlike a drain, that cannot hit a successor with this ID.
         let leave = async {
-            match tokio::time::timeout(WITHDRAW_TIMEOUT, instances.withdraw()).await {
+            keeper.abort();
+            match tokio::time::timeout(WITHDRAW_TIMEOUT, instances.withdraw(|_| true)).await {
                 Ok(Ok(())) => warn(&format!(
                     "deregistered; stopping the command in {}s",
                     self.shutdown_delay.as_secs_f64()
@@ -159,92 +218,6 @@ impl Register {
 
         let running = Running::start(job).await?;
         let no_stop_request = std::future::pending();
-        running.wait_delaying_stop(instances.wait_for_loss(), no_stop_request, leave).await
-    }
-}
-
-/// The instances whose heartbeats this process sends.
-#[derive(Default)]
-struct Instances {
-    all: Vec<LocalInstance>,
-    /// The heartbeats have been stopped on purpose.
-    leaving: Cell<bool>,
-    /// The registry has confirmed the removal of all instances.
-    withdrawn: Cell<bool>,
-}
-
-struct LocalInstance {
-    service: String,
-    id: String,
-    registered: Registered,
-}
-
-impl Instances {
-    /// Registers the instances in order. After a failure, the caller must withdraw the earlier ones.
-    async fn register(
-        &mut self,
-        client: &Client,
-        planned: Vec<Planned>,
-        takeover: bool,
-    ) -> Result<(), Failure> {
-        let needs_host = planned.iter().any(Planned::needs_host);
-        let default_host = if needs_host { address::detect(client).await } else { String::new() };
-
-        for plan in planned {
-            let service = plan.registration.service.clone();
-            let id = plan.registration.id.clone();
-            let instance = plan.into_instance(client, &default_host);
-            let instance = if takeover { instance.takeover() } else { instance };
-
-            let registered = instance.register().await.map_err(|error| match error.reason() {
-                tenure_client::ALREADY_REGISTERED => Failure::not_acquired(format!(
-                    "instance {id} of {service} is already registered by another process; \
-                     if this is a restart, pass --takeover or wait for the TTL"
-                )),
-                _ => Failure::from(error).before_command(),
-            })?;
-            warn(&format!("registered as {id} of {service}"));
-            self.all.push(LocalInstance { service, id, registered });
-        }
-        Ok(())
-    }
-
-    /// Deregisters all instances, unless that has succeeded before.
-    async fn withdraw(&self) -> Result<(), Error> {
-        self.leaving.set(true);
-        if !self.withdrawn.get() {
-            let results = join_all(self.all.iter().map(|instance| instance.registered.withdraw())).await;
-            results.into_iter().collect::<Result<(), Error>>()?;
-            self.withdrawn.set(true);
-        }
-        Ok(())
-    }
-
-    /// Waits until others have deregistered or taken over every instance.
-    async fn wait_for_loss(&self) -> Lost {
-        let wait = async |LocalInstance { service, id, registered }: &LocalInstance| {
-            registered.replaced().await;
-            // Stopping the heartbeats on purpose also ends the wait above, but is not a loss.
-            if self.leaving.get() {
-                std::future::pending::<()>().await;
-            }
-
-            let reason = if registered.was_removed() {
-                "the instance was deregistered"
-            } else {
-                "another process was registered under this ID"
-            };
-            if self.all.len() > 1 {
-                warn(&format!("{id} of {service}: {reason}"));
-            }
-            reason
-        };
-
-        let reasons = join_all(self.all.iter().map(wait)).await;
-        let reason = match reasons[..] {
-            [reason] => reason,
-            _ => "all instances were deregistered or taken over",
-        };
-        Lost { reason: reason.to_owned(), grace: REPLACED_GRACE }
+        running.wait_delaying_stop(loss, no_stop_request, leave).await
     }
 }

@@ -1,15 +1,17 @@
 //! The flags that describe one instance, on the command line or in a file, and their validation.
 
+use std::fmt;
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use clap::{Args, Command, Id};
-use tenure_client::{Client, Instance, whole_seconds};
+use tenure_client::{Instance, whole_seconds};
 use tenure_health::strip_brackets;
 use tenure_proto::tenure::v1::{Endpoint, HealthCheck, RegisterRequest, Registration};
 use tenure_recipes::registry::validate_registration;
 
 use crate::commands::registry::health_check::{Checks, LocalCheck};
+use crate::output::warn;
 use crate::{duration, labels};
 
 #[derive(Args)]
@@ -30,9 +32,13 @@ pub struct Description {
     /// Label for filtering lookups; repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
-    /// Label without a value, as in the DNS name TAG.web.service.tenure; repeatable
-    #[arg(long, value_name = "TAG", value_delimiter = ',')]
+    /// Label without a value, as in the DNS name TAG.web.service.tenure; repeatable, or separated
+    /// by commas
+    #[arg(long, value_name = "TAG")]
     tag: Vec<String>,
+    /// The tags are the items of a list, so commas do not separate them.
+    #[arg(skip)]
+    pub has_tag_list: bool,
     /// Version of the instance, for filtering lookups
     #[arg(long, value_name = "VERSION", default_value = "", hide_default_value = true)]
     version: String,
@@ -42,9 +48,10 @@ pub struct Description {
     /// Relative load-balancing weight
     #[arg(long, value_name = "N", default_value_t = 100)]
     weight: u16,
-    /// Time without a heartbeat after which the instance is marked as lost
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse_ttl)]
-    ttl: Duration,
+    /// Time without a heartbeat after which the instance is marked as lost [default: that of the
+    /// service's policy, or 15s]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    ttl: Option<Duration>,
     #[command(flatten)]
     checks: Checks,
     /// Register an external instance that the members health-check, without running a command
@@ -101,10 +108,11 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
 }
 
 /// A validated instance that is ready to be registered.
+#[derive(Clone)]
 pub struct Planned {
     /// An endpoint's host is empty if this machine's address is to be used.
     pub registration: Registration,
-    local_check: Option<LocalCheck>,
+    pub local_check: Option<LocalCheck>,
     pub remote_check: Option<HealthCheck>,
 }
 
@@ -128,7 +136,11 @@ impl Description {
         // The hostname outlasts a change of this machine's address, so it identifies the instance.
         let default_id = || format!("{}:{}", host_of(first).unwrap_or_else(labels::hostname), first.number);
         // A tag is a label with an empty value.
-        let tags = self.tag.iter().map(|tag| (tag.trim().to_owned(), String::new()));
+        let tags = self
+            .tag
+            .iter()
+            .flat_map(|text| self.split_tags(text))
+            .map(|tag| (tag.trim().to_owned(), String::new()));
         let registration = Registration {
             service: self.service.clone().unwrap_or_default(),
             id: self.id.clone().unwrap_or_else(default_id),
@@ -138,7 +150,7 @@ impl Description {
             version: self.version.clone(),
             zone: self.zone.clone(),
             weight: Some(self.weight.into()),
-            ttl_s: whole_seconds(self.ttl),
+            ttl_s: self.ttl.map_or(0, whole_seconds),
             remote: self.remote,
             ..Registration::default()
         };
@@ -154,45 +166,89 @@ impl Description {
             Ok(Planned { registration, local_check, remote_check: None })
         }
     }
+
+    fn split_tags<'a>(&self, text: &'a str) -> Vec<&'a str> {
+        if self.has_tag_list {
+            return vec![text];
+        }
+
+        if text.split_once('=').is_some_and(|(_, value)| value.contains(',')) {
+            warn(&format!("{text:?} is split into several tags; use a label for a value with commas"));
+        }
+        text.split(',').collect()
+    }
+}
+
+/// The identity of an instance.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Name {
+    pub service: String,
+    pub id: String,
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} of {}", self.id, self.service)
+    }
 }
 
 impl Planned {
+    pub fn name(&self) -> Name {
+        Name { service: self.registration.service.clone(), id: self.registration.id.clone() }
+    }
+
+    /// Returns whether the health of `other` also applies to this instance.
+    pub fn has_same_check(&self, other: &Planned) -> bool {
+        let address = |plan: &Planned| {
+            plan.registration.endpoints.first().map(|first| (first.host.clone(), first.port))
+        };
+        self.local_check == other.local_check && address(self) == address(other)
+    }
+
+    pub fn has_same_description(&self, other: &Planned) -> bool {
+        let incarnation = other.registration.incarnation;
+        Registration { incarnation, ..self.registration.clone() } == other.registration
+    }
+
+    /// Returns a copy in which every endpoint has a host.
+    pub fn with_default_host(&self, host: &str) -> Planned {
+        let mut plan = self.clone();
+        for endpoint in plan.registration.endpoints.iter_mut().filter(|endpoint| endpoint.host.is_empty()) {
+            host.clone_into(&mut endpoint.host);
+        }
+        plan
+    }
+
     pub fn needs_host(&self) -> bool {
         self.registration.endpoints.iter().any(|endpoint| endpoint.host.is_empty())
     }
 
     /// Applies the limits of the server, so that a file is rejected before any of it is registered.
     pub fn check_limits(&self) -> Result<(), String> {
-        let mut registration = self.registration.clone();
-        for endpoint in registration.endpoints.iter_mut().filter(|endpoint| endpoint.host.is_empty()) {
-            endpoint.host = labels::hostname();
-        }
-
+        let registration = self.with_default_host(&labels::hostname()).registration;
         let request = RegisterRequest { registration: Some(registration), ..RegisterRequest::default() };
         validate_registration(&request).map(drop).map_err(|refusal| refusal.to_string())
     }
 
-    /// Returns the client's builder for an instance whose heartbeats this process sends.
-    pub fn into_instance(self, client: &Client, default_host: &str) -> Instance {
-        let Registration { service, id, endpoints, labels, version, zone, weight, ttl_s, .. } =
-            self.registration;
+    /// Adds the description and the check to the client's builder for this instance.
+    pub fn describe(&self, instance: Instance) -> Instance {
+        let Registration { endpoints, labels, version, zone, weight, ttl_s, .. } = self.registration.clone();
         // Ports and weights were validated, so this never saturates.
         let to_u16 = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
 
-        let mut instance = client.registry().instance(&service, &id).version(version).zone(zone);
-        instance = instance
-            .weight(to_u16(weight.unwrap_or_default()))
-            .ttl(Duration::from_secs(ttl_s.unsigned_abs()));
+        let mut instance = instance.version(version).zone(zone).weight(to_u16(weight.unwrap_or_default()));
+        if ttl_s > 0 {
+            instance = instance.ttl(Duration::from_secs(ttl_s.unsigned_abs()));
+        }
         for Endpoint { name, host, port, .. } in endpoints {
-            instance =
-                instance.endpoint(name, if host.is_empty() { default_host } else { &host }, to_u16(port));
+            instance = instance.endpoint(name, host, to_u16(port));
         }
         for (key, value) in labels {
             instance = instance.label(key, value);
         }
 
-        match self.local_check {
-            Some(check) => check.attach(instance, format!("{id} of {service}")),
+        match self.local_check.clone() {
+            Some(check) => check.attach(instance, self.name().to_string()),
             None => instance,
         }
     }

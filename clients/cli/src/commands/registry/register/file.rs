@@ -9,25 +9,45 @@ use tenure_units::yaml::{Content, Node, Pair, SyntaxError, is_null, parse_docume
 
 use super::description::{self, Description, Planned};
 use crate::commands::registry::text_file;
+use crate::output::warn;
 
 /// Maximum nesting: `services`, the list, an entry, a list or mapping in it, and its values.
 const DEPTH_MAX: usize = 5;
+/// Keys whose values may be numbers. In all others, `1.0` is text.
+const NUMERIC_KEYS: [&str; 6] = ["port", "weight", "ttl", "every", "check-timeout", "check-failures"];
 
 /// Reads and validates all instances. The error names the file and the line.
 pub fn read(path: &Path) -> Result<Vec<Planned>, String> {
-    parse(&text_file::read(path)?)
-        .map_err(|SyntaxError { line, text }| format!("{}:{line}: {text}", path.display()))
+    let source = text_file::read(path)?;
+    parse(&source).map_err(|SyntaxError { line, text }| {
+        format!("{}:{line}: {text}{}", path.display(), find_foreign_syntax(&source).unwrap_or_default())
+    })
+}
+
+/// Returns a hint about text that the parser reports only by its consequences.
+fn find_foreign_syntax(source: &str) -> Option<String> {
+    source.lines().enumerate().find_map(|(index, line)| {
+        let found = match line.trim_start().as_bytes() {
+            [b'/', b'/' | b'*', ..] => "a comment that does not start with #",
+            [b'`', b'`', b'`', ..] => "a Markdown code fence",
+            _ if line.contains('\u{a0}') => "a non-breaking space",
+            _ => return None,
+        };
+        Some(format!("; line {} has {found}", index + 1))
+    })
 }
 
 fn error_at(line: usize, text: impl Into<String>) -> SyntaxError {
     SyntaxError { line, text: text.into() }
 }
 
-/// Parses a list of instances, or a single one. Rejects an instance that is listed twice.
+/// Parses a list of instances, or a single one. Rejects an instance that is listed twice, and
+/// different checks for the remote instances of one service.
 fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {
     let entries = parse_entries(text)?;
     let command = description::command();
     let mut line_by_instance = BTreeMap::new();
+    let mut remote_checks = BTreeMap::new();
     let mut planned = Vec::new();
     for entry in entries {
         let line = entry.line;
@@ -40,12 +60,21 @@ fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {
                 format!("instance {id} of {service} is already listed on line {first}"),
             ));
         }
+        if let Some(check) = &plan.remote_check
+            && remote_checks.insert(service.clone(), check.clone()).is_some_and(|other| other != *check)
+        {
+            let text = format!(
+                "the remote instances of {service} have different health checks; use the same health check \
+                 for all of them"
+            );
+            return Err(error_at(line, text));
+        }
         planned.push(plan);
     }
     Ok(planned)
 }
 
-/// Returns the YAML node of each instance in the document. Fails if there are none.
+/// Returns the YAML node of each instance in the document. Fails if the document is empty.
 fn parse_entries(text: &str) -> Result<Vec<Node>, SyntaxError> {
     // The list may be nested under a single top-level key, `services`.
     let root = parse_document(text, DEPTH_MAX)?.map(|root| match root.content {
@@ -56,7 +85,7 @@ fn parse_entries(text: &str) -> Result<Vec<Node>, SyntaxError> {
     });
 
     match root {
-        Some(Node { content: Content::List(entries), .. }) if !entries.is_empty() => Ok(entries),
+        Some(Node { content: Content::List(entries), .. }) => Ok(entries),
         // PowerShell's ConvertTo-Json writes a list of one entry as that entry.
         Some(entry @ Node { content: Content::Mapping(_), .. }) => Ok(vec![entry]),
         _ => Err(error_at(1, "expected a list of instances, such as `- {service: web, port: 8080}`")),
@@ -73,6 +102,7 @@ fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
     let mut flags = Vec::new();
     let mut service = Vec::new();
     let mut line_by_key = BTreeMap::new();
+    let mut has_tag_list = false;
     for Pair { key, line, value } in pairs {
         let argument = find_argument(command, &key).ok_or_else(|| {
             let known: Vec<&str> = command.get_arguments().map(key_of).collect();
@@ -80,6 +110,16 @@ fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
         })?;
         if let Some(first) = line_by_key.insert(key_of(argument), line) {
             return Err(error_at(line, format!("{key} is already set on line {first}")));
+        }
+
+        match (key_of(argument), &value.content) {
+            ("tag", Content::List(_)) => has_tag_list = true,
+            ("port", Content::Mapping(ports)) if ports.len() > 1 => warn(&format!(
+                "line {line}: {:?} is the default port only because it is the first key of a mapping, which \
+                 tools may reorder; write a list, such as [\"http=8080\", \"admin=9100\"]",
+                ports[0].key
+            )),
+            _ => {}
         }
 
         let words =
@@ -91,7 +131,8 @@ fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
     let words = flags.into_iter().chain(["--".to_owned()]).chain(service);
     let matches = command.clone().try_get_matches_from(words);
     let description = matches.and_then(|matches| Description::from_arg_matches(&matches));
-    let description = description.map_err(|error| locate_error(&error, &line_by_key, entry.line))?;
+    let mut description = description.map_err(|error| locate_error(&error, &line_by_key, entry.line))?;
+    description.has_tag_list = has_tag_list;
 
     let plan = description.plan().map_err(|text| error_at(entry.line, text))?;
     plan.check_limits().map_err(|text| error_at(entry.line, text))?;
@@ -130,12 +171,13 @@ fn find_argument<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
 /// Converts a value to command-line words. A null value gives none. The error is a message that
 /// follows the name of the key.
 fn to_words(argument: &Arg, content: Content) -> Result<Vec<String>, &'static str> {
+    let key = key_of(argument);
+    let normalize = |text| if NUMERIC_KEYS.contains(&key) { normalize_number(text) } else { text };
     let scalar = |node: Node| match node.content {
         Content::Scalar { text, plain: true } if is_null(&text) => Ok(String::new()),
-        Content::Scalar { text, .. } => Ok(text),
+        Content::Scalar { text, .. } => Ok(normalize(text)),
         Content::List(_) | Content::Mapping(_) => Err("must not contain lists or mappings"),
     };
-    let key = key_of(argument);
     // A mapping becomes `NAME:VALUE` words for HTTP headers, and `KEY=VALUE` words otherwise.
     let separator = if key == "check-header" { ':' } else { '=' };
 
@@ -148,10 +190,13 @@ fn to_words(argument: &Arg, content: Content) -> Result<Vec<String>, &'static st
                 _ => Err("must be true or false"),
             };
         }
-        Content::Scalar { text, .. } => vec![text],
+        Content::Scalar { text, .. } => vec![normalize(text)],
         _ if !is_repeatable(argument) => return Err("must be a single value"),
         Content::List(items) => items.into_iter().map(scalar).collect::<Result<_, _>>()?,
         Content::Mapping(_) if key == "tag" => return Err("must be a list"),
+        Content::Mapping(pairs) if separator == '=' && pairs.iter().any(|pair| pair.key.contains('=')) => {
+            return Err("must not have a name that contains =");
+        }
         Content::Mapping(pairs) => {
             let join = |pair: Pair| scalar(pair.value).map(|value| format!("{}{separator}{value}", pair.key));
             pairs.into_iter().map(join).collect::<Result<_, _>>()?
@@ -162,4 +207,56 @@ fn to_words(argument: &Arg, content: Content) -> Result<Vec<String>, &'static st
         return Ok(values);
     }
     Ok(values.iter().map(|value| format!("--{key}={value}")).collect())
+}
+
+/// Rewrites a whole number from a tool that has only floats, such as `8080.0` or `1e3`. Leaves
+/// `1.000` to be rejected, because it may mean a thousand.
+fn normalize_number(text: String) -> String {
+    let is_float = text.ends_with(".0") || text.contains(['e', 'E']);
+    let number = text.parse::<f64>().ok().filter(|number| is_float && number.fract() == 0.0);
+    number.map_or(text, |number| number.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn notations_of_different_tools_give_the_same_instance() {
+        let last = |text: &str| parse(text).unwrap().pop().unwrap();
+        let expected =
+            last(r"{service: web, port: 80, version: '1.0', tags: ['a=b,c', '🚀', '\ud83d\ude80']}");
+        assert!(expected.registration.labels.keys().eq([r"\ud83d\ude80", "a=b,c", "🚀"]));
+
+        let tags = r#"["a=b,c", "\ud83d\uDE80", "\\ud83d\\ude80"]"#;
+        for text in [
+            r#"[{"port":80.0,"service":"web","tags":TAGS,"version":"1.0","weight":1e2,"zone":null}]"#,
+            "- {service: db, port: 1, tags: &id001 TAGS}\n- {service: web, port: 80, version: 1.0, tags: *id001}",
+            "services:\n- &db {service: db, port: 80, version: 1.0, tags: TAGS}\n- {<<: *db, service: web}",
+            r#"{service: web, port: !!int "80", version: !!str 1.0, zone: !!null "null", tags: TAGS}"#,
+        ] {
+            assert!(last(&text.replace("TAGS", tags)).has_same_description(&expected), "{text}");
+        }
+        assert_eq!(last("{service: web, port: 80, tags: 'a, b'}").registration.labels.len(), 2);
+    }
+
+    #[test]
+    fn ambiguous_or_excessive_values_are_rejected() {
+        let doublings: Vec<_> =
+            (0..40).map(|level| format!("&a{} [*a{level}, *a{level}]", level + 1)).collect();
+        for (pair, cause) in [
+            ("weight: 1.000", "invalid value '1.000'"),
+            ("labels: {a=b: c}", "contains ="),
+            (r#"zone: "\ud83d""#, "invalid Unicode"),
+            (r#"zone: "\ud83d\ude80", id: '\ud83d\ude80'"#, "invalid Unicode"),
+            ("<<: 1", "merge key"),
+            ("tags: &a [*a]", "must not be part"),
+            (&format!("tags: [&a0 x, {}]", doublings.join(", ")), "expand to more"),
+        ] {
+            let error = parse(&format!("{{service: web, port: 80, {pair}}}")).err().unwrap();
+            assert!(error.text.contains(cause), "{pair}: {}", error.text);
+        }
+    }
 }

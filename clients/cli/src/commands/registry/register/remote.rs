@@ -72,21 +72,14 @@ async fn require_unused_ids(client: &Client, service: &str, plans: &[&Planned]) 
 }
 
 /// Returns the policy that gives the instances their check, with the revision that it replaces.
-/// Returns `None` if the policy can stay as it is. Fails if the instances have different checks, or
-/// if the check of the service's other remote instances would change.
+/// Returns `None` if the policy can stay as it is. Fails if the check of the service's other remote
+/// instances would change.
 async fn plan_policy(
     client: &Client,
     service: &str,
     plans: &[&Planned],
 ) -> Result<Option<(ServicePolicy, i64)>, Failure> {
-    let mut checks = plans.iter().filter_map(|plan| plan.remote_check.as_ref());
-    let Some(requested) = checks.next() else { return Ok(None) };
-    if checks.any(|other| other != requested) {
-        return Err(Failure::usage(format!(
-            "the remote instances of {service} have different health checks; use the same health check for \
-             all of them"
-        )));
-    }
+    let Some(requested) = plans.iter().find_map(|plan| plan.remote_check.as_ref()) else { return Ok(None) };
 
     // Settings without a flag are 0 in `requested`, and keep their current values.
     let (mut policy, revision) = policy::get_service(client, service).await?;

@@ -1,0 +1,147 @@
+//! The instances whose heartbeats this process sends: adds, changes and withdraws them.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tenure_client::{Client, Error, Instance, Registered};
+use tenure_proto::tenure::v1::Health;
+
+use super::description::{Name, Planned};
+use crate::failure::Failure;
+use crate::output::warn;
+
+/// The local instances. No borrow lasts across an `await`, so they can be withdrawn at any time.
+pub struct Instances {
+    client: Client,
+    entries: RefCell<BTreeMap<Name, Entry>>,
+    /// The builders of registrations without a response. A retry needs their incarnation, or it
+    /// would conflict with an earlier attempt that has succeeded.
+    unanswered: RefCell<BTreeMap<Name, Instance>>,
+}
+
+#[derive(Clone)]
+struct Entry {
+    registered: Rc<Registered>,
+    plan: Planned,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum State {
+    Published,
+    /// The registry has not confirmed the latest plan.
+    Changed,
+    /// The heartbeats have stopped, but the registry has not confirmed the removal.
+    Leaving,
+}
+
+impl Instances {
+    pub fn new(client: Client) -> Instances {
+        Instances { client, entries: RefCell::default(), unanswered: RefCell::default() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.borrow().is_empty()
+    }
+
+    /// Registers an instance, or changes it in place. Does nothing if it is already as planned. With
+    /// `checks_first`, a new check runs beforehand, so that a healthy instance is routable at once.
+    pub async fn apply(&self, plan: Planned, takeover: bool, checks_first: bool) -> Result<(), Failure> {
+        let name = plan.name();
+        let entry = self.entries.borrow().get(&name).cloned();
+        match entry {
+            Some(Entry { state: State::Leaving, .. }) => self.withdraw(|other| *other == name).await?,
+            Some(entry) => return Ok(self.change(entry, plan).await?),
+            None => {}
+        }
+
+        let builder = self.unanswered.borrow_mut().remove(&name).unwrap_or_else(|| self.builder(&name));
+        let instance = plan.describe(builder.clone());
+        let instance = if checks_first { with_first_result(instance, &plan).await } else { instance };
+        let instance = if takeover { instance.takeover() } else { instance };
+
+        let result = instance.register().await;
+        if matches!(result, Err(Error::Unavailable(_) | Error::Unknown(_))) {
+            self.unanswered.borrow_mut().insert(name.clone(), builder);
+        }
+        let registered = result.map_err(|error| match error.reason() {
+            tenure_client::ALREADY_REGISTERED => Failure::not_acquired(format!(
+                "instance {name} is already registered by another process; if this is a restart, pass \
+                 --takeover or wait for the TTL"
+            )),
+            _ => Failure::from(error),
+        })?;
+
+        warn(&format!("registered as {name}"));
+        let entry = Entry { registered: Rc::new(registered), plan, state: State::Published };
+        self.entries.borrow_mut().insert(name, entry);
+        Ok(())
+    }
+
+    fn builder(&self, name: &Name) -> Instance {
+        self.client.registry().instance(&name.service, &name.id)
+    }
+
+    async fn change(&self, entry: Entry, plan: Planned) -> Result<(), Error> {
+        let name = plan.name();
+        let result = if !plan.has_same_check(&entry.plan) {
+            let instance = with_first_result(plan.describe(self.builder(&name)), &plan).await;
+            entry.registered.reconfigure(instance).await
+        } else if !plan.has_same_description(&entry.plan) || entry.state == State::Changed {
+            entry.registered.update(|registration| registration.clone_from(&plan.registration)).await
+        } else {
+            return Ok(());
+        };
+
+        // The client keeps the new plan even if it could not publish it.
+        let state = if result.is_ok() { State::Published } else { State::Changed };
+        self.entries.borrow_mut().insert(name.clone(), Entry { plan, state, ..entry });
+        result.inspect(|()| warn(&format!("updated {name}")))
+    }
+
+    /// Deregisters the selected instances. Can be repeated after a failure or a cancellation.
+    pub async fn withdraw(&self, is_selected: impl Fn(&Name) -> bool) -> Result<(), Error> {
+        self.unanswered.borrow_mut().retain(|name, _| !is_selected(name));
+        let mut leaving = Vec::new();
+        for (name, entry) in self.entries.borrow_mut().iter_mut().filter(|(name, _)| is_selected(name)) {
+            entry.state = State::Leaving;
+            leaving.push((name.clone(), entry.registered.clone()));
+        }
+
+        let withdrawals = leaving.iter().map(async |(name, registered)| {
+            registered.withdraw().await?;
+            self.entries.borrow_mut().remove(name);
+            Ok(())
+        });
+        join_all(withdrawals).await.into_iter().collect()
+    }
+
+    /// Waits until another client has deregistered or taken over one of the current instances, and
+    /// forgets it. Returns its name and the reason, or `None` if there are none. Cancel-safe.
+    pub async fn next_loss(&self) -> Option<(Name, &'static str)> {
+        let entries = self.entries.borrow().clone();
+        let staying = entries.into_iter().filter(|(_, entry)| entry.state != State::Leaving);
+        let losses = staying.map(async |(name, entry)| {
+            entry.registered.replaced().await;
+            (name, entry.registered.was_removed())
+        });
+        let (name, was_removed) = losses.collect::<FuturesUnordered<_>>().next().await?;
+
+        self.entries.borrow_mut().remove(&name);
+        let reason = if was_removed {
+            "the instance was deregistered"
+        } else {
+            "another process was registered under this ID"
+        };
+        Some((name, reason))
+    }
+}
+
+/// Runs the plan's check once. If it passes, the instance skips the health `starting`.
+async fn with_first_result(instance: Instance, plan: &Planned) -> Instance {
+    let Some(check) = &plan.local_check else { return instance };
+    if check.run().await.health == Health::Passing { instance.health(Health::Passing) } else { instance }
+}
