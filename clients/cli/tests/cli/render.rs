@@ -4,12 +4,12 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::process::{Command, Stdio};
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tenure_proto::etcdserverpb::PutRequest;
 
 use crate::fixture::running::{Running, until};
-use crate::fixture::{Cluster, bytes, free_ports, run_err, run_ok};
+use crate::fixture::{Cluster, bytes, children, free_ports, run_err, run_ok};
 
 /// A member, and a directory for templates and their output.
 struct Setup {
@@ -200,4 +200,18 @@ fn check_can_execute_a_rendered_script() {
 
     setup.run(&["render", "--once", &pair, "--check", r#""$1""#]);
     assert_eq!(setup.read("script"), "#!/bin/sh\nexit 0\n");
+}
+
+#[test]
+fn orphan_of_a_hook_is_adopted_and_reaped() {
+    let setup = Setup::start();
+    let template = setup.template("out", "text");
+    let script = format!("sleep 120 & echo $! > {}", setup.path("pid"));
+    let rendering = Running::start(&setup.args(&["render", &template, "--", "sh", "-c", &script]));
+
+    until("the hook has run", || setup.read("pid").ends_with('\n'));
+    let orphan = Pid::from_raw(setup.read("pid").trim().parse().unwrap()).unwrap();
+    until("the orphan is adopted", || children(rendering.pid()) == [orphan]);
+    kill_process(orphan, Signal::KILL).unwrap();
+    until("the orphan is reaped", || children(rendering.pid()).is_empty());
 }

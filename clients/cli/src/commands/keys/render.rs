@@ -10,6 +10,7 @@ mod raw_text;
 mod target;
 mod template;
 mod triggers;
+mod undefined;
 mod values;
 
 use std::ffi::OsString;
@@ -24,6 +25,7 @@ use self::hooks::Hooks;
 use self::target::Target;
 use self::triggers::Triggers;
 use self::values::Values;
+use crate::child::descendants::Children;
 use crate::connection::Endpoints;
 use crate::duration;
 use crate::failure::Failure;
@@ -160,6 +162,8 @@ impl Renderer {
         let templates = self.files.iter().map(|(template, _)| template.clone()).collect();
         let outputs = self.files.iter().map(|(_, target)| target.path().to_owned()).collect();
         let mut triggers = Triggers::new(self.client.clone(), templates, outputs)?;
+        // Hooks may leave orphans, and in a container no other process may reap them.
+        let mut orphans = Children::adopt()?;
         let mut reported: Vec<String> = Vec::new();
         let mut retry_delay = RETRY_DELAY_MIN;
 
@@ -174,10 +178,11 @@ impl Renderer {
 
             // Wait for the next trigger. After a failure, retry with a growing delay even without
             // one.
+            let trigger = orphans.reap_during(triggers.next());
             if !reported.is_empty() {
-                let _ = tokio::time::timeout(retry_delay, triggers.next()).await;
+                let _ = tokio::time::timeout(retry_delay, trigger).await;
                 retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
-            } else if let Err(failure) = triggers.next().await {
+            } else if let Err(failure) = trigger.await {
                 warn(&format!("the files are no longer kept up to date: {failure}; retrying"));
                 reported.push(failure.to_string());
             }

@@ -4,33 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use minijinja::syntax::SyntaxConfig;
-use minijinja::value::{Rest, ValueKind, ValueOrKwargs};
-use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Value};
+use minijinja::value::Rest;
+use minijinja::{AutoEscape, Environment, Error, ErrorKind, Value};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::values::{Dependency, Values};
-use super::{line_ends, raw_text};
+use super::{line_ends, raw_text, undefined};
 use crate::failure::Failure;
-
-/// The built-in filters that write their input as text.
-const TEXT_FILTERS: [&str; 15] = [
-    "capitalize",
-    "e",
-    "escape",
-    "format",
-    "indent",
-    "join",
-    "lower",
-    "pprint",
-    "replace",
-    "safe",
-    "string",
-    "title",
-    "tojson",
-    "trim",
-    "upper",
-];
 
 /// Returns the value of a dependency, or `None` if it cannot be read.
 type Lookup = Arc<dyn Fn(Dependency) -> Option<Value> + Send + Sync>;
@@ -80,7 +61,6 @@ fn environment(lookup: Lookup) -> Environment<'static> {
     syntax.trim_blocks(true).lstrip_blocks(true).keep_trailing_newline(true);
 
     let mut environment = Environment::new();
-    environment.set_undefined_behavior(UndefinedBehavior::Strict);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_syntax(syntax.build().expect("the default delimiters are valid"));
 
@@ -94,41 +74,21 @@ fn environment(lookup: Lookup) -> Environment<'static> {
     add_function("service", Dependency::Service);
     add_function("leader", Dependency::Leader);
 
-    environment.add_function("services", move |prefix: Option<String>| {
-        read(Dependency::Services(prefix.unwrap_or_default()))
+    // An `Option` would take an undefined prefix for an omitted one.
+    environment.add_function("services", move |arguments: Rest<Value>| match &arguments[..] {
+        [] => read(Dependency::Services(String::new())),
+        [prefix] if prefix.is_none() => read(Dependency::Services(String::new())),
+        [prefix] if undefined::is_missing(prefix) => Err(ErrorKind::UndefinedError.into()),
+        [prefix] => read(Dependency::Services(prefix.to_string())),
+        _ => Err(ErrorKind::TooManyArguments.into()),
     });
     environment.add_function("env", |name: String| match std::env::var_os(name) {
         Some(value) => raw_text::from_bytes(value.as_encoded_bytes()).into(),
         None => Value::UNDEFINED,
     });
     environment.add_filter("fromjson", parse_json);
-    propagate_undefined(&mut environment);
+    undefined::forbid(&mut environment);
     environment
-}
-
-/// Makes the [`TEXT_FILTERS`] return an undefined value if their input contains one. They would
-/// otherwise turn a missing key into empty text or `null`, and the file would be written.
-fn propagate_undefined(environment: &mut Environment<'static>) {
-    let builtins = Arc::new(environment.clone());
-    for name in TEXT_FILTERS {
-        let builtins = builtins.clone();
-        environment.add_filter(name, move |arguments: Rest<ValueOrKwargs>| {
-            let arguments = arguments.into_values();
-            if arguments.iter().any(contains_undefined) {
-                return Ok(Value::UNDEFINED);
-            }
-            builtins.empty_state().apply_filter(name, &arguments)
-        });
-    }
-}
-
-fn contains_undefined(value: &Value) -> bool {
-    let mut items = value.try_iter().into_iter().flatten();
-    match value.kind() {
-        ValueKind::Seq | ValueKind::Iterable => items.any(|item| contains_undefined(&item)),
-        ValueKind::Map => items.any(|key| value.get_item(&key).is_ok_and(|item| contains_undefined(&item))),
-        _ => value.is_undefined(),
-    }
 }
 
 /// Parses JSON text. An undefined value stays undefined, so that `default` can follow.
@@ -199,6 +159,7 @@ mod tests {
             Dependency::Key(key) if key == b"json" => {
                 Some(Value::from(r#"{"ports": [80, 443], "a": "x\"y"}"#))
             }
+            Dependency::Services(_) => Some(Value::from(vec!["web"])),
             _ => Some(Value::UNDEFINED),
         };
         render(source.as_bytes(), Arc::new(lookup)).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
@@ -215,7 +176,9 @@ mod tests {
 
     #[test]
     fn filters_do_not_hide_a_missing_key() {
-        for filter in TEXT_FILTERS.iter().chain(&["int", "float", "length", "split", "lines", "list"]) {
+        for filter in
+            undefined::TEXT_FILTERS.iter().chain(&["int", "float", "length", "split", "lines", "list"])
+        {
             assert!(render_text(&format!("{{{{ key('a') | {filter} }}}}")).is_err(), "{filter}");
         }
         for expression in ["[key('a'), 1] | join", "{'b': key('a')} | tojson", "'b' ~ key('a')"] {
@@ -225,6 +188,60 @@ mod tests {
         assert_eq!(render_text("{{ key('a') | trim | default('b') }}"), Ok("b".to_owned()));
         assert_eq!(render_text("{{ ['a', 'b'] | map('upper') | join(',') }}"), Ok("A,B".to_owned()));
         assert_eq!(render_text("{{ [1] | tojson(indent=1) }}"), Ok("[\n 1\n]".to_owned()));
+    }
+
+    /// Renders an expression with `all`, a list in which one item lacks the label `rack`.
+    fn evaluate(expression: &str) -> Result<String, String> {
+        let all = "[{'id': 1, 'labels': {'rack': 7} }, {'id': 2, 'labels': {} }]";
+        render_text(&format!("{{% set all = {all} %}}{{{{ {expression} }}}}"))
+    }
+
+    #[test]
+    fn collections_and_arguments_do_not_hide_an_undefined_value() {
+        let expressions = [
+            "all | join(',', attribute='labels.rack')",
+            "all | join(',', 'labels.rack')",
+            "all | sum(attribute='labels.rack')",
+            "all | sum('labels.rack')",
+            "all | map(attribute='labels.rack') | list",
+            "all | map(attribute='labels.rack') | max",
+            "all | groupby('labels.rack')",
+            "all | selectattr('id', 'eq', key('a')) | list",
+            "all | sort(attribute=key('a'))",
+            "[key('a'), 1]",
+            "{key('a'): 1}",
+            "[1 if false]",
+            "key('a') | chain([1]) | join",
+            "[1] | zip(key('a')) | list",
+            "'a b' | split(key('a'))",
+            "services(env('TENURE_UNSET')) | join",
+            "keys(env('TENURE_UNSET')) | default(1)",
+        ];
+        for expression in expressions {
+            let result = evaluate(expression);
+            assert!(
+                result.as_ref().is_err_and(|reason| reason.contains("undefined")),
+                "{expression}: {result:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn handled_and_omitted_values_are_no_error() {
+        for (expression, expected) in [
+            ("['a', 'b' if false] | join", "a"),
+            ("'b' if false", ""),
+            ("('b' if false) | upper", ""),
+            ("all | join(',', attribute='id')", "1,2"),
+            ("all | sum(attribute='id')", "3"),
+            ("all | map(attribute='labels.rack', default=0) | join", "70"),
+            ("all | map(attribute='labels.rack') | select('defined') | join", "7"),
+            ("all | selectattr('labels.rack', 'defined') | join(attribute='id')", "1"),
+            ("[key('a')] | chain([1]) | map('default', 0) | join", "01"),
+            ("services() | join", "web"),
+        ] {
+            assert_eq!(evaluate(expression).as_deref(), Ok(expected), "{expression}");
+        }
     }
 
     #[test]
