@@ -104,9 +104,9 @@ enum PublicCommand {
     Break(break_lock::Break),
     /// Transfer the leadership of an election to another candidate
     Transfer(transfer::Transfer),
-    /// Stop routing new traffic to an instance
+    /// Stop routing new traffic to an instance or a host
     Drain(drain::Drain),
-    /// Resume routing traffic to an instance
+    /// Resume routing traffic to an instance or a host
     Undrain(undrain::Undrain),
     /// Start or end the maintenance of an instance
     Maintenance(maintenance::Maintenance),

@@ -360,7 +360,7 @@ mod tests {
             ("name:\n  a: b", 2, "name must be a value, not a mapping"),
             ("- name", 1, "the file is not a mapping; expected one key: value pair per line"),
             ("name: a\n---\nname: b", 3, "multiple YAML documents are not supported"),
-            ("name: &a x\ndata-dir: *a", 2, "aliases (*) are not supported; repeat the value"),
+            ("name: &a [*a]", 1, "an alias (*) must not be part of the value that it refers to"),
             ("log-outputs: [[[[[[a]]]]]]", 1, "the value is nested too deeply"),
         ];
 

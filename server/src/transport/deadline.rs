@@ -157,7 +157,7 @@ mod tests {
         let response = DeadlineLayer.layer(Never).call(request).await.unwrap();
 
         assert!(started.elapsed() >= Duration::from_millis(50));
-        let status = Status::from_header_map(response.headers()).unwrap();
+        let status = tonic::Status::from_header_map(response.headers()).unwrap();
         assert_eq!(
             (status.code(), status.message()),
             (tonic::Code::DeadlineExceeded, "context deadline exceeded")

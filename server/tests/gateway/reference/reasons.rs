@@ -86,7 +86,7 @@ fn every_reason_in_the_source_has_a_meaning() {
     let explained: BTreeSet<String> = MEANINGS.iter().map(|(name, _)| (*name).to_owned()).collect();
     assert_eq!(codes().into_keys().collect::<BTreeSet<_>>(), explained, "update MEANINGS");
 
-    let attaches_reasons = |path: &String| code(path).contains("with_error_details");
+    let attaches_reasons = |path: &String| code(path).contains("with_error_info");
     let files: Vec<String> = rust_files("server/src").into_iter().filter(attaches_reasons).collect();
     assert_eq!(files, [CONVERSION], "reasons in other files would be missing from docs/api.md");
 }

@@ -35,7 +35,8 @@ const EXAMPLES: &str = "\
 Templates use Jinja syntax and can call these functions:
   key(\"config/colour\")   the value of a key; add `| default(\"blue\")` if it may be missing
   keys(\"config/\")        the keys below a prefix, as a map without the prefix
-  service(\"web\")         the routable instances, each with id, address, host, port,
+  service(\"web\")         the instances that receive traffic, each with health, stale,
+                         id, address, host, port,
                          endpoints, zone, version, weight and labels
   services()             the names of all services; services(\"team/\") selects a prefix
   leader(\"db/main\")      the value that the leader of an election publishes
