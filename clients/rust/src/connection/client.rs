@@ -379,7 +379,7 @@ impl Client {
         let start = Moment::now();
         let deadline = start.after(max_wait + self.options().request_timeout);
         let deadline = self.deadline.map_or(deadline, |limit| limit.min(deadline));
-        let mut failures = Failures::default();
+        let mut failures = Failures::new(self.deadline.is_some());
         let client = if retry == Retry::Stateless { self.clone() } else { self.within(self.generation()) };
 
         loop {

@@ -85,6 +85,14 @@ impl Dialer {
         }
     }
 
+    /// Resolves the name if that has never succeeded, so that a later connection needs no name server.
+    pub async fn resolve_ahead(self) {
+        if self.addresses.lock().is_empty() {
+            // A connection repeats a failed lookup, and reports its error.
+            let _ = self.resolve().await;
+        }
+    }
+
     /// Resolves the name again, and connects to the first address that accepts.
     async fn connect(self) -> io::Result<TcpStream> {
         let addresses = self.resolve().await?;
@@ -219,6 +227,16 @@ mod tests {
             dialer.advance();
         }
         assert_eq!(visited, open);
+    }
+
+    #[tokio::test]
+    async fn name_that_was_resolved_ahead_needs_no_name_server() {
+        let (_listener, address) = listen();
+        let dialer = dialer(vec![Ok(vec![address]), Err(io::Error::other("SERVFAIL"))]);
+
+        dialer.clone().resolve_ahead().await;
+        assert_eq!(*dialer.addresses.lock(), [address]);
+        assert_eq!(peer(&dialer).await, address);
     }
 
     #[tokio::test]

@@ -19,18 +19,23 @@ pub(crate) struct Failures {
     rejections: BTreeMap<String, usize>,
     /// The description of the latest of these.
     last_rejection: Option<String>,
-    /// A member that may serve the call has failed for a reason that passes.
-    saw_outage: bool,
+    /// A voter may serve the call later, so a learner's refusal is not final.
+    expects_voter: bool,
 }
 
 impl Failures {
+    /// Starts the record of a call. A caller with a wait limit also waits for a voter to appear.
+    pub fn new(has_wait_limit: bool) -> Failures {
+        Failures { expects_voter: has_wait_limit, ..Failures::default() }
+    }
+
     /// Records a failed attempt, and returns the pause before the next one. Fails if every address
     /// has rejected the call.
     pub fn record(&mut self, pool: &Pool, route: Route, fault: &Fault) -> Result<Duration, Error> {
         self.count += 1;
         self.outcome_unknown |= matches!(fault, Fault::Lost(_) | Fault::Busy { may_be_executed: true, .. });
         // Behind a name or a load balancer, voters that are down cause no fault of their own.
-        self.saw_outage |= !matches!(fault, Fault::Unsuitable(_))
+        self.expects_voter |= !matches!(fault, Fault::Unsuitable(_))
             || pool.member(route).dialer.address_count() > 1
             || pool.was_served();
 
@@ -68,8 +73,7 @@ impl Failures {
         let fault = match (&self.last_rejection, last) {
             // A rejection explains more than a member that is down.
             (Some(text), _) => Fault::NotExecuted(text.clone()),
-            // A learner's refusal is final only if no voter was tried.
-            (None, Fault::Unsuitable(error)) if self.saw_outage => {
+            (None, Fault::Unsuitable(error)) if self.expects_voter => {
                 Fault::NotExecuted(format!("no voting member has served the call: {error}"))
             }
             (None, fault) => fault,

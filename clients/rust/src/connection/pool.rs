@@ -182,10 +182,15 @@ impl Pool {
         self.reached.store(true, Ordering::Relaxed);
     }
 
-    /// Records that a call has succeeded.
+    /// Records that a call has succeeded. After the first one, resolves the other members' names,
+    /// because the name server may fail together with the current member.
     pub fn mark_served(&self) {
         self.mark_reached();
-        self.served.store(true, Ordering::Relaxed);
+        if !self.served.swap(true, Ordering::Relaxed) {
+            for member in &self.members {
+                self.runtime.spawn(member.dialer.clone().resolve_ahead());
+            }
+        }
     }
 
     /// Returns whether any call has ever succeeded.

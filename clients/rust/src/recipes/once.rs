@@ -195,7 +195,9 @@ impl Once {
     /// another reason.
     pub async fn start(&self) -> Result<Start, Error> {
         let slot = self.current_slot()?;
-        match self.last_record().await {
+        // One attempt, because this read precedes the wait limit.
+        let timeout = self.lock.client().options().attempt_timeout;
+        match tokio::time::timeout(timeout, self.last_record()).await.unwrap_or(Ok(None)) {
             Ok(Some(run)) if slot.is_done_by(&run) => return skip(self.lock.name(), &slot, run),
             Err(error) if !error.is_transient() => return Err(error),
             // Waiting for the lock may outlast an outage, and the key is read again then.

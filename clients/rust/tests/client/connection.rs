@@ -38,6 +38,9 @@ async fn calls_move_from_a_learner_to_a_voter() {
 
     let error = impatient_client(&cluster.endpoints()[learner]).kv().put("a", "b").await.unwrap_err();
     assert!(matches!(&error, Error::Refused { text, .. } if text.contains("learner")), "{error:?}");
+
+    let lock = impatient_client(&cluster.endpoints()[learner]).lock("a");
+    assert!(matches!(lock.acquire_within(Duration::from_millis(300)).await, Err(Error::Unavailable(_))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
