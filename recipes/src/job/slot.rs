@@ -143,9 +143,17 @@ impl Slot {
     }
 
     /// Fails if the slot is so far ahead of the server's clock that its record would block later
-    /// runs.
+    /// runs, or follows from a time that is evidently not in milliseconds.
     pub fn check_clock(&self, server_unix_ms: i64) -> Result<(), Refusal> {
         let server_s = server_unix_ms / 1_000;
+        let trigger_s = self.trigger_unix_ms / 1_000;
+        if !self.is_named && trigger_s < PLAUSIBLE_SLOT_MIN && PLAUSIBLE_SLOT_MIN <= server_s {
+            let time = format_time(trigger_s);
+            let text =
+                format!("the trigger's time is {time}; check the clock, and that unix_ms is in milliseconds");
+            return Err(Refusal::new(Reason::SlotInPast, text));
+        }
+
         let limit_s = self.skew_max_s();
         if self.start.saturating_sub(server_s) <= limit_s {
             return Ok(());

@@ -259,7 +259,7 @@ impl LocalStore {
         self.node.leases.next_id().0
     }
 
-    /// Returns the wall clock's time. For display only; no decision may depend on it.
+    /// Returns the wall clock's time. No grant may depend on it.
     pub fn unix_ms(&self) -> i64 {
         i64::try_from(self.node.clock.unix_ms()).unwrap_or(i64::MAX)
     }

@@ -415,8 +415,13 @@ impl Supervisor {
                 Some(group) => format!("process group {}", group.0.as_raw_nonzero()),
                 None => format_processes(&descendants()),
             };
-            let action = if self.asked == Asked::Nobody { "stopping" } else { "waiting for" };
-            self.warn(format!("the command has exited; {action} its background processes: {remaining}"));
+            let (action, advice) = match self.asked {
+                Asked::Nobody => ("stopping", "; a server must stay in the foreground"),
+                Asked::Group | Asked::All => ("waiting for", ""),
+            };
+            self.warn(format!(
+                "the command has exited; {action} its background processes: {remaining}{advice}"
+            ));
             self.stop_all();
         }
         if now >= self.search_at {

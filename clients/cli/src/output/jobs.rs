@@ -206,5 +206,7 @@ fn format_started(run: &Record) -> String {
 
 /// Returns `host:pid` of the process that ran the job.
 pub fn process(run: &Record) -> String {
-    format!("{}:{}", run.host, run.pid)
+    // A caller of the Jobs service may omit both.
+    let host = if run.host.is_empty() { "an unknown host" } else { &run.host };
+    if run.pid == 0 { host.to_owned() } else { format!("{host}:{}", run.pid) }
 }

@@ -202,3 +202,12 @@ fn extreme_numbers_are_refused_or_handled() {
         }
     }
 }
+
+#[test]
+fn trigger_in_seconds_is_refused() {
+    let check =
+        |unix_ms| slot_of(&json!({"unix_ms": unix_ms, "period_s": HOUR})).check_clock(NEW_YEAR * 1_000);
+
+    assert!(check(NEW_YEAR).unwrap_err().text.contains("milliseconds"));
+    assert_eq!(check((NEW_YEAR - WEEK) * 1_000), Ok(()));
+}

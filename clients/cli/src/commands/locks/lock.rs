@@ -30,9 +30,9 @@ killed if `tenure` dies.
 A lock only prevents overlap: if cron starts a short job on three hosts, it runs three times. With
 --once-per, the first host records the start of the period (the slot, in TENURE_SLOT as Unix
 seconds) in the key once/NAME, and the others exit with 0. Days start at midnight UTC and weeks on
-Thursday; use --slot for local days and for months. The wait for the lock ends with the period, and
-lasts at least 3s, also with --try. `tenure show NAME` prints the latest run, and `tenure del
-once/NAME` resets the job.
+Thursday; use --time-zone for local days, and --slot for months. The wait for the lock ends with the
+period, and lasts at least 3s, also with --try. `tenure show NAME` prints the latest run, and
+`tenure del once/NAME` resets the job.
 
 Locks are not reentrant. A nested `tenure lock` or `tenure elect` that would wait for its own caller
 fails with 77, or with 75 if --wait is set. Callers are identified by TENURE_OUTER_SESSIONS; unset

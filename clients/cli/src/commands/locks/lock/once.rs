@@ -62,6 +62,14 @@ impl OnceArgs {
 
     /// Prepares the job for `slot`. Without `wait`, it waits for the lock until the slot ends.
     pub fn prepare(&self, lock: Lock, slot: i64, wait: Option<Duration>) -> Once {
+        if self
+            .overdue_after
+            .zip(self.once_per)
+            .is_some_and(|(after, period)| !after.is_zero() && after < period)
+        {
+            warn("--overdue-after counts from the latest start, so it should be longer than the period");
+        }
+
         let once = match self.once_per {
             Some(period) if self.slot.is_none() => lock.once_per(period),
             Some(period) => lock.once_per(period).slot(slot),
