@@ -313,7 +313,7 @@ fn host_is_drained_by_its_label_or_its_first_endpoint() {
         - {service: api, id: a, host: 10.0.0.1, port: 80, labels: {host: node1}}
         - {service: db, id: a, host: 10.0.0.1, port: 81}
         - {service: web, id: a, host: node1, port: 82}
-        - {service: other, id: a, ports: ['10.0.0.10:80', 'admin=10.0.0.1:83']}";
+        - {service: other, id: 'node3:80', ports: ['10.0.0.10:80', 'admin=10.0.0.1:83']}";
     let _daemon = daemon::Daemon::start(&registry, list, "");
     registry.wait_for("other", "routable", true);
     let drained =
@@ -330,6 +330,7 @@ fn host_is_drained_by_its_label_or_its_first_endpoint() {
     registry.ok("undrain --host node1");
     assert_eq!(drained(), [false, true, false, false]);
 
+    assert_eq!(registry.ok("drain --host node3"), "drained node3:80 of other\n");
     registry.fails("drain --host node2", 1, "no registered instance");
     registry.fails("drain web a --host node1", 2, "--host");
     registry.fails("drain web", 2, "<ID>");

@@ -23,7 +23,8 @@ pub struct Selection {
     /// ID of the instance
     #[arg(required_unless_present = "host", conflicts_with = "host")]
     id: Option<String>,
-    /// Select all instances that have this host in their label `host` or their first endpoint
+    /// Select all instances that have this host in their label `host`, their first endpoint, or an
+    /// ID of the form HOST:PORT
     #[arg(long, value_name = "HOST", value_parser = NonEmptyStringValueParser::new())]
     host: Option<String>,
 }
@@ -41,8 +42,8 @@ impl Selection {
         let total = found.len();
         if total == 0 {
             return Err(Failure::failed(format!(
-                "no registered instance has {host} in its label `host` or its first endpoint; `tenure show \
-                 SERVICE` lists both"
+                "no registered instance has {host} in its label `host`, its first endpoint or its ID; see \
+                 `tenure show SERVICE`"
             )));
         }
 
@@ -99,9 +100,15 @@ async fn find_on_host(
     }
 }
 
+/// Matches the names by which server/console/lib/hosts.js groups instances.
 fn is_on_host(registration: &Registration, host: &str) -> bool {
-    let endpoint = registration.endpoints.first().map(|endpoint| &endpoint.host);
-    registration.labels.get("host").into_iter().chain(endpoint).any(|own| normalize(own) == normalize(host))
+    let endpoint = registration.endpoints.first();
+    let label = registration.labels.get("host").map(String::as_str);
+    // By default, an instance publishes an IP address and has its machine's name only in its ID.
+    let name = label.or_else(|| registration.id.strip_suffix(&format!(":{}", endpoint?.port)));
+
+    let mut names = name.into_iter().chain(endpoint.map(|endpoint| endpoint.host.as_str()));
+    names.any(|own| normalize(own) == normalize(host))
 }
 
 /// Returns the form in which the spellings of one name or address are equal.
