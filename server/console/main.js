@@ -8,12 +8,15 @@ import { draftReminder } from "./lib/editor.js";
 import { sleep } from "./lib/follow.js";
 import { frame } from "./lib/frame.js";
 import { healthOf, outage } from "./lib/health.js";
-import { empty, link, time } from "./lib/parts.js";
+import { handleShortcut, keepingFocus } from "./lib/keyboard.js";
+import { empty, link, time, unbroken } from "./lib/parts.js";
 import { Permissions } from "./lib/permissions.js";
+import { SearchField } from "./lib/search.js";
 import { messageOf, now, setClock } from "./lib/text.js";
 import { access } from "./pages/access.js";
 import { election, elections } from "./pages/elections.js";
-import { find, search } from "./pages/find.js";
+import { find, loadResults, search } from "./pages/find.js";
+import { host, hosts } from "./pages/hosts.js";
 import { keys } from "./pages/keys.js";
 import { lock, locks } from "./pages/locks.js";
 import { denied, loginForm } from "./pages/login.js";
@@ -56,6 +59,7 @@ import { session, sessions } from "./pages/sessions.js";
 const PAGES = new Map([
   ["", { title: "Overview", all: overview }],
   ["services", { title: "Services", all: services, one: service }],
+  ["hosts", { title: "Hosts", all: hosts, one: host }],
   ["elections", { title: "Elections", all: elections, one: election, stored: "election" }],
   ["locks", { title: "Locks", all: locks, one: lock, stored: "lock" }],
   ["sessions", { title: "Sessions", all: sessions, one: session, stored: "session" }],
@@ -79,7 +83,12 @@ const cluster = new Cluster(new URL("..", location.href).href.replace(/\/$/u, ""
 const actions = new Actions(redraw);
 const permissions = new Permissions();
 const drafts = new Drafts(cluster);
+const searchField = new SearchField(redraw, async (signal) => (await loadResults(context, signal)).results);
 
+/** @type {Context} */
+let context;
+/** The address at which the page was opened. Its filters change the current one. */
+let openedAt = "";
 /** @type {Page} */
 let page = { title: "", follow: async () => {}, view: () => undefined };
 /** @type {"loading" | "loaded" | "denied" | "login"} */
@@ -104,7 +113,8 @@ function redraw() {
 
   const pages = [...PAGES].flatMap(([name, { title }]) => (title ? [{ name, title }] : []));
   const main = [banners(), phase === "login" ? loginForm(cluster, open, redraw) : content()];
-  draw(root, frame({ pages, current: place().kind, health, isSilent: silence !== "", user: cluster.user, logout }, main));
+  const about = { pages, current: place().kind, health, isSilent: silence !== "", user: cluster.user, logout, search: searchField.view() };
+  keepingFocus(() => draw(root, frame(about, main)));
   document.title = `${cluster.isLeaderless ? "No leader – " : ""}${phase === "login" ? "Log in" : page.title} – Tenure`;
 }
 
@@ -138,9 +148,9 @@ function content() {
   return [
     draftReminder(drafts, kind === "keys" ? name : undefined),
     path && h("nav", { key: "path", class: "path", "aria-label": "Path" }, path),
-    h("h1", {}, page.title),
+    h("h1", {}, unbroken(page.title)),
     actions.outcome(),
-    h("div", { key: `page ${location.hash}` }, phase === "loaded" ? page.view() : phase === "denied" ? denied(cluster, kind, name, Boolean(one)) : waiting()),
+    h("div", { key: `page ${openedAt}` }, phase === "loaded" ? page.view() : phase === "denied" ? denied(cluster, kind, name, Boolean(one)) : waiting()),
     hint && h("footer", {}, hint),
   ];
 }
@@ -169,8 +179,7 @@ function place() {
 function open() {
   const { kind, name, query } = place();
   const { all, one } = PAGES.get(kind) ?? { all: find };
-  /** @type {Context} */
-  const context = {
+  context = {
     ...{ cluster, actions, permissions, drafts, query, redraw, refresh },
     health: () => health,
     changed: () => {
@@ -180,6 +189,7 @@ function open() {
   const opened = name && one ? one(context, name) : all(context, name);
 
   page = opened;
+  openedAt = location.hash;
   phase = "loading";
   refresh();
   actions.close();
@@ -324,12 +334,7 @@ addEventListener("beforeunload", (event) => {
   if (drafts.hasUnsaved) event.preventDefault();
 });
 document.addEventListener("visibilitychange", followVisibility);
-document.addEventListener("keydown", (event) => {
-  const isTyping = event.target instanceof HTMLInputElement || event.target instanceof HTMLTextAreaElement;
-  if (event.key !== "/" || isTyping || event.ctrlKey || event.altKey || event.metaKey) return;
-  event.preventDefault();
-  /** @type {HTMLInputElement | null} */ (document.querySelector(".jump input"))?.focus();
-});
+document.addEventListener("keydown", handleShortcut);
 // Times that pass by themselves.
 setInterval(() => {
   if (!document.hidden && phase === "loaded") redraw();

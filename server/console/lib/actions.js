@@ -24,7 +24,7 @@ import { messageOf } from "./text.js";
  * @property {boolean} isPermitted whether the user has the permission; otherwise the action is not offered
  * @property {boolean} [isDestructive]
  * @property {Field[]} [fields]
- * @property {(values: Record<string, string>) => Promise<string>} run returns the outcome in words; throws if nothing was changed
+ * @property {(values: Record<string, string>) => Promise<string>} run returns the outcome in words; throws unless everything was changed
  */
 
 /** @type {Field} */
@@ -59,7 +59,7 @@ export class Actions {
       this.#outcome = undefined;
       this.#redraw();
       /** @type {HTMLElement | null} */
-      const first = document.querySelector(".action :is(input, textarea, button)");
+      const first = document.querySelector(".action:not(.editor) :is(input, textarea, button)");
       first?.focus();
     };
     return h("button", { type: "button", class: action.isDestructive && "destructive", "aria-expanded": String(isOpen), onclick }, action.label);
@@ -96,8 +96,8 @@ export class Actions {
       h("p", {}, action.says),
       fields,
       this.#open.failure && h("p", { role: "alert", class: "failed" }, this.#open.failure),
-      h("button", { class: action.isDestructive ? "danger" : "primary", disabled: isBusy }, isBusy ? "Working…" : action.label),
-      h("button", { type: "button", onclick: () => this.close() }, "Cancel"),
+      h("button", { class: action.isDestructive ? "danger" : "primary", "aria-disabled": String(isBusy) }, isBusy ? "Working…" : action.label),
+      h("button", { type: "button", "data-cancels": true, onclick: () => this.close() }, "Cancel"),
     );
   }
 

@@ -55,7 +55,7 @@ export class Editor {
       actions.close();
       /** @type {HTMLElement | null} */ (document.querySelector(".editor :is(input, textarea)"))?.focus();
     };
-    return actions.isAllowed && !this.draft && h("button", { type: "button", class: "primary", onclick }, this.#isNew ? "New key" : "Edit");
+    return actions.isAllowed && !this.draft && h("button", { type: "button", class: "primary", "data-opens-editor": true, onclick }, this.#isNew ? "New key" : "Edit");
   }
 
   /** @returns {Child} the form, if there is a draft */
@@ -70,7 +70,7 @@ export class Editor {
       void this.#save(draft, draft.revision);
     };
     const overwrite = (/** @type {string} */ revision) =>
-      h("button", { type: "button", class: "destructive", disabled: this.#isBusy, onclick: () => this.#save(draft, revision) }, revision === "0" ? "Create it again" : `Overwrite revision ${revision}`);
+      h("button", { type: "button", class: "destructive", "aria-disabled": String(this.#isBusy), onclick: () => this.#save(draft, revision) }, revision === "0" ? "Create it again" : `Overwrite revision ${revision}`);
     const field = { spellcheck: "false", autocomplete: "off", autocapitalize: "off", readonly: this.#isBusy };
     return h(
       "form",
@@ -80,9 +80,9 @@ export class Editor {
       h("p", { class: "quiet" }, this.#hint(draft)),
       this.#failure && h("p", { key: "failure", role: "alert", class: "failed" }, this.#failure),
       this.#conflict?.changes,
-      h("button", { key: "save", class: "primary", disabled: this.#isBusy }, this.#isBusy ? "Saving…" : "Save"),
+      h("button", { key: "save", class: "primary", "aria-disabled": String(this.#isBusy) }, this.#isBusy ? "Saving…" : "Save"),
       this.#conflict && overwrite(this.#conflict.revision),
-      h("button", { key: "discard", type: "button", onclick: () => this.#discard(draft) }, "Discard"),
+      h("button", { key: "discard", type: "button", "data-cancels": true, onclick: () => this.#discard(draft) }, "Discard"),
     );
   }
 
@@ -125,6 +125,7 @@ export class Editor {
    * @param {string} revision
    */
   async #save(draft, revision) {
+    if (this.#isBusy) return;
     const { cluster, actions, redraw, refresh } = this.#context;
     const name = parsed(draft.newKey ?? draft.page);
     const key = encode(name);

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { memberIssues, quorumOf } from "./health.js";
-import { address, state } from "./parts.js";
+import { state } from "./parts.js";
 import { hex } from "./text.js";
 
 /** @typedef {import("./dom.js").Child} Child */
@@ -12,6 +12,7 @@ import { hex } from "./text.js";
 const ICONS = {
   "": "M1.5 8h3l2-5 3 10 2-5h3",
   services: "M2 2h5v5H2zM9 2h5v5H9zM2 9h5v5H2zM9 9h5v5H9z",
+  hosts: "M2 2.5h12v8H2zM8 10.5v3M5 13.5h6",
   elections: "M3.5 14.5v-12h9l-2 3 2 3h-9",
   locks: "M3 7h10v7H3zM5 7V5a3 3 0 0 1 6 0v2",
   sessions: "M8 2a6 6 0 1 0 0 12A6 6 0 0 0 8 2zM8 5v3l2 2",
@@ -28,10 +29,11 @@ const ICONS = {
  * @param {boolean} about.isSilent whether no member answers
  * @param {string} about.user
  * @param {() => void} about.logout
+ * @param {Child} about.search
  * @param {Child} content
  * @returns {Child[]}
  */
-export function frame({ pages, current, health, isSilent, user, logout }, content) {
+export function frame({ pages, current, health, isSilent, user, logout, search }, content) {
   const links = pages.map(({ name, title }) => {
     const icon = h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: ICONS[name] }));
     return h("a", { href: `#/${name}`, "aria-current": name === current && "page" }, icon, title);
@@ -43,12 +45,12 @@ export function frame({ pages, current, health, isSilent, user, logout }, conten
     h(
       "header",
       {},
-      searchField(),
+      search,
       condition && h("a", { class: "pill", href: "#/members" }, condition),
       user && h("span", { class: "account" }, h("span", {}, user), h("button", { type: "button", onclick: logout }, "Log out")),
     ),
     h("nav", { class: "pages", "aria-label": "Pages" }, links, h("p", {}, source?.map((line) => h("span", {}, line)))),
-    h("main", { id: "main" }, content),
+    h("main", { id: "main", tabindex: -1 }, content),
   ];
 }
 
@@ -62,23 +64,4 @@ function clusterState(health) {
   if (health.alarms.length > 0) return state("bad", "Alarm");
   if (reachable < voters) return state("doubtful", `${reachable} of ${voters} members up`);
   return memberIssues(health).length > 0 ? state("doubtful", "Check the members") : state("good", "Members healthy");
-}
-
-/**
- * Returns the field that searches everything. The key `/` leads to it.
- *
- * @returns {Child}
- */
-function searchField() {
-  /** @param {SubmitEvent} event */
-  const onsubmit = (event) => {
-    event.preventDefault();
-    const form = /** @type {HTMLFormElement} */ (event.currentTarget);
-    const text = String(new FormData(form).get("name")).trim();
-    form.reset();
-    form.querySelector("input")?.blur();
-    if (text) location.hash = address("search", text);
-  };
-  const label = "Search services, instances, elections, locks and keys";
-  return h("form", { class: "jump", role: "search", onsubmit }, h("input", { name: "name", "aria-label": label, placeholder: "Search", autocomplete: "off" }), h("kbd", { "aria-hidden": "true" }, "/"));
 }

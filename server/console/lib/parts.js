@@ -8,6 +8,8 @@ import { ago, byName, clock } from "./text.js";
 
 /** The order of states, the most urgent first. */
 export const URGENCY = { bad: 0, doubtful: 1, idle: 2, good: 3 };
+/** Items that a sentence names. */
+const LISTED_MAX = 8;
 
 /**
  * Returns the address of a page within the console.
@@ -31,7 +33,31 @@ export function address(page, name, query) {
  * @returns {Child}
  */
 export function link(page, name, text = name, query = undefined) {
-  return h("a", { href: address(page, name, query) }, text);
+  return h("a", { href: address(page, name, query) }, typeof text === "string" ? unbroken(text) : text);
+}
+
+/**
+ * Returns an ID or address that does not wrap inside its port.
+ *
+ * @param {string} text
+ * @returns {Child}
+ */
+export function unbroken(text) {
+  const [, before, port, after] = /^(.*)(:\d{2,7}\b|-\d{2,5}$)(.*)$/su.exec(text) ?? [];
+  return port ? [before, h("span", { class: "port" }, port), after] : text;
+}
+
+/**
+ * Returns the first items with commas between them, and counts the others.
+ *
+ * @template T
+ * @param {T[]} items
+ * @param {(item: T) => Child} view
+ * @returns {Child}
+ */
+export function listed(items, view) {
+  const rest = items.length - LISTED_MAX;
+  return [items.slice(0, LISTED_MAX).map((item, index) => [index > 0 && ", ", view(item)]), rest > 0 && ` and ${rest} more`];
 }
 
 /**
@@ -105,7 +131,7 @@ export function chips(texts, most = Infinity) {
  */
 export function state(kind, text) {
   const shape = { good: "●", doubtful: "▲", bad: "■", idle: "○" }[kind];
-  return h("span", { class: `state ${kind}` }, h("span", { "aria-hidden": "true" }, shape), ` ${text}`);
+  return h("span", { class: `state ${kind}` }, h("span", { "aria-hidden": "true" }, shape), unbroken(` ${text}`));
 }
 
 /**

@@ -5,7 +5,7 @@ import { now, word } from "./text.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./parts.js").Kind} Kind */
-/** @typedef {{kind: Kind, text: string, at?: string}} Description `at`: the time that the record stores */
+/** @typedef {{kind: Kind, text: string, at?: string, isLoss?: boolean}} Description `at`: the time that the record stores */
 
 /**
  * @typedef {object} Happening
@@ -16,13 +16,14 @@ import { now, word } from "./text.js";
  * @property {string} page
  * @property {string} name
  * @property {string} text
+ * @property {boolean} [isLoss] an instance was removed without a drain or maintenance
  */
 
-/** Happenings that are kept. */
+/** Happenings that are kept, and as many older losses that are their service's latest happening. */
 const KEPT = 50;
 /** Revisions of the past that are searched at first. */
 const PAST = 5_000;
-/** Changes of one response that are decoded, the latest ones. */
+/** Changes of one response that are decoded, the latest ones, and as many older deletions that are their name's last change. */
 const DECODED_MAX = 100;
 
 /**
@@ -58,7 +59,9 @@ export async function* recent({ cluster, permissions }, signal) {
       for (const [index, happening] of found.entries()) happening.at ||= applied[index] || (happening.revision > opened ? now() : 0);
 
       const unique = new Map([...found.reverse(), ...latest].map((happening) => [happening.id, happening]));
-      latest = [...unique.values()].sort((one, other) => other.revision - one.revision).slice(0, KEPT);
+      const all = [...unique.values()].sort((one, other) => other.revision - one.revision);
+      const lastOfEach = new Map(all.toReversed().map((one) => [`${one.page} ${one.name}`, one]));
+      latest = all.filter((one, index) => index < KEPT || (one.isLoss && lastOfEach.get(`${one.page} ${one.name}`) === one)).slice(0, KEPT * 2);
       yield latest;
     }
     if (!isBehind) return;
@@ -76,7 +79,9 @@ async function told(cluster, events, signal) {
     const [, , kind = "", name = "", ...role] = (text(bytes(event.kv.key)) ?? "").split("/");
     return isTelling(kind, role) ? [{ event, kind, name: decodeURIComponent(name), role }] : [];
   });
-  const wanted = telling.slice(-DECODED_MAX);
+  const lastOfEach = new Map(telling.map((one) => [`${one.kind} ${one.name}`, one]));
+  const deletions = telling.slice(0, -DECODED_MAX).filter((one) => one.event.type === "DELETE" && lastOfEach.get(`${one.kind} ${one.name}`) === one);
+  const wanted = [...deletions.slice(-DECODED_MAX), ...telling.slice(-DECODED_MAX)];
   if (wanted.length === 0) return [];
 
   const records = wanted.flatMap(({ event: { kv, prev_kv } }) => [kv, prev_kv ?? { key: kv.key }]);
@@ -134,7 +139,7 @@ function term(isLatest, after, before) {
  * @returns {Description | undefined}
  */
 function instance(id, after, before) {
-  if (!after) return { kind: "idle", text: `deregistered instance ${id}` };
+  if (!after) return { kind: "idle", text: `deregistered instance ${id}`, isLoss: before && !before.drain && !before.maintenance };
   const at = after.health_since_unix_ms;
   if (!before) return { kind: "good", text: `registered instance ${id}`, at };
   if (after.lost !== before.lost) return after.lost ? { kind: "bad", text: `lost instance ${id}`, at } : { kind: "good", text: `regained instance ${id}`, at };

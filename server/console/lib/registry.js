@@ -1,9 +1,9 @@
 /** Loads services with their instances, and judges their health. */
 
 import { bar } from "./charts.js";
-import { below } from "./keys.js";
+import { below, bytes, text } from "./keys.js";
 import { loadPages } from "./lists.js";
-import { labelTexts } from "./parts.js";
+import { labelTexts, time } from "./parts.js";
 import { word } from "./text.js";
 
 /** @typedef {import("../main.js").Context} Context */
@@ -14,17 +14,20 @@ import { word } from "./text.js";
 /**
  * @typedef {object} Service
  * @property {string} name
- * @property {any[]} instances may lack some if there are very many
+ * @property {any[]} instances each with its `share` of the traffic; may lack some if there are very many
  * @property {Counts} counts
  * @property {number} total
  * @property {number} routable
- * @property {any} [policy] undefined without a quorum, or without the permission to list
+ * @property {number} serving instances that receive traffic
+ * @property {any} [policy] undefined without the permission to list
  * @property {any} [protection]
  */
 
 /** Instances in one response, few enough for a slow link, and responses that are loaded at most. */
 const PAGE = 2_000;
 const PAGES_MAX = 10;
+/** Default of a policy's `max_protect_s`. */
+const PROTECT_SECONDS = 600;
 
 /** @type {[Kind, string][]} */
 const KIND_NAMES = [["good", "passing"], ["doubtful", "warning"], ["bad", "failing"], ["idle", "out of rotation"]];
@@ -50,12 +53,13 @@ export async function loadServices({ cluster, permissions }, signal, scopes = pe
     for (let page = 0; page === 0 || (request.after && page < PAGES_MAX); page++) {
       const told = await cluster.call("/v1/registry/lookup", request, signal);
       found = found.concat(told.instances ?? []);
+      for (const [service, protection] of Object.entries(told.protections ?? {})) listed.set(service, { ...listed.get(service), protection });
       request.after = told.next;
     }
     isCut ||= request.after !== undefined;
     for (const [service, own] of Map.groupBy(found, ({ registration }) => registration.service)) instances.set(service, own);
 
-    // Policies and protection come with the list, which needs the permission for a whole prefix.
+    // Policies come with the list, which needs a quorum and the permission for a whole prefix.
     if (cluster.isLeaderless || !permissions.allow("READ", below("registry", { name, isPrefix: true }))) continue;
     const list = await loadPages([name], async (prefix, after) => {
       const { services, more } = await cluster.call("/v1/registry/services", { prefix, after, limit: isPrefix ? 1_000 : 1 }, signal);
@@ -65,28 +69,64 @@ export async function loadServices({ cluster, permissions }, signal, scopes = pe
     for (const service of list.items) if (isPrefix || service.name === name) listed.set(service.name, service);
   }
 
+  // Without the policies, the instances are still worth showing.
+  const stored = cluster.isLeaderless && permissions.isRoot ? await loadStoredPolicies(cluster, signal).catch(() => []) : [];
+  for (const { service, policy } of stored) {
+    const isWanted = scopes.some(({ name, isPrefix }) => (isPrefix ? service.startsWith(name) : service === name));
+    if (isWanted) listed.set(service, { ...listed.get(service), policy });
+  }
+
   const names = new Set([...listed.keys(), ...instances.keys()]);
   return { items: [...names].map((name) => serviceOf(name, instances.get(name) ?? [], listed.get(name), isCut)), isCut };
 }
 
 /**
+ * Reads the first policies from their keys, which needs no quorum.
+ *
+ * @param {Context["cluster"]} cluster
+ * @param {AbortSignal} signal
+ * @returns {Promise<{service: string, policy: any}[]>}
+ */
+async function loadStoredPolicies(cluster, signal) {
+  const { kvs = [] } = await cluster.call("/v3/kv/range", { ...below("services"), limit: PAGE, serializable: true }, signal);
+  const { records } = await cluster.call("/ui/decode", { records: kvs }, signal);
+  const nameOf = (/** @type {any} */ { key }) => decodeURIComponent(text(bytes(key))?.split("/").at(-1) ?? "");
+  return records.map((/** @type {any} */ { value }, /** @type {number} */ index) => ({ service: nameOf(kvs[index]), policy: value }));
+}
+
+/**
+ * Adds each instance's `share` of the traffic. Routable instances share it by weight, or equally if all have weight 0.
+ *
+ * @param {any[]} instances of one service
+ * @returns {any[]}
+ */
+function withTrafficShares(instances) {
+  const routable = instances.filter((one) => one.routable);
+  const totalWeight = routable.reduce((sum, { weight = 0 }) => sum + weight, 0);
+  const shareOf = (/** @type {any} */ { weight = 0 }) => (totalWeight > 0 ? weight / totalWeight : 1 / routable.length);
+  return instances.map((one) => ({ ...one, share: one.routable ? shareOf(one) : 0 }));
+}
+
+/**
  * @param {string} name
- * @param {any[]} instances
+ * @param {any[]} found its instances
  * @param {any} [listed] the service as the list has it
  * @param {boolean} [isCut] whether instances may be missing
  * @returns {Service}
  */
-export function serviceOf(name, instances, listed = {}, isCut = false) {
+export function serviceOf(name, found, listed = {}, isCut = false) {
+  const instances = withTrafficShares(found);
+  let routable = instances.filter((one) => one.routable).length;
   let counts = countsOf(instances);
   if (isCut && listed.instances > instances.length) {
-    const { routable = 0, stale = 0 } = listed;
-    const doubtful = Math.min(stale, routable);
+    routable = listed.routable ?? 0;
+    const doubtful = Math.min(listed.stale ?? 0, routable);
     counts = { good: routable - doubtful, doubtful, bad: listed.instances - routable, idle: 0 };
   }
 
-  const routable = counts.good + counts.doubtful;
+  const serving = counts.good + counts.doubtful;
   const { policy, protection } = listed;
-  return { name, instances, counts, total: routable + counts.bad + counts.idle, routable, policy, protection };
+  return { name, instances, counts, total: serving + counts.bad + counts.idle, routable, serving, policy, protection };
 }
 
 /**
@@ -105,9 +145,38 @@ export function countsOf(instances) {
  * @param {any} instance
  * @returns {Kind}
  */
-export function instanceKind({ routable, health, stale, drain, maintenance }) {
-  if (routable) return health === "HEALTH_PASSING" && !stale ? "good" : "doubtful";
-  return drain || maintenance || health === "HEALTH_STARTING" ? "idle" : "bad";
+export function instanceKind({ routable, share, health, stale, drain, maintenance }) {
+  if (share > 0) return health === "HEALTH_PASSING" && !stale ? "good" : "doubtful";
+  return routable || drain || maintenance || health === "HEALTH_STARTING" ? "idle" : "bad";
+}
+
+/**
+ * Returns whether an instance's heartbeats have stopped.
+ *
+ * @param {any} instance
+ * @returns {boolean}
+ */
+export function isSilent({ health, stale = false }) {
+  return stale || health === "HEALTH_LOST";
+}
+
+/**
+ * Formats an instance's share of its service's traffic.
+ *
+ * @param {any} instance
+ * @returns {string}
+ */
+export function trafficShare({ share }) {
+  return share > 0 ? `${Number((share * 100).toPrecision(share < 0.1 ? 2 : 3))}%` : "none";
+}
+
+/**
+ * Returns the latest end of a service's protection. Version 0.2.0 stores only the start.
+ *
+ * @param {Service} service
+ */
+export function protectionEnd({ protection, policy }) {
+  return time(protection.until_unix_ms ?? Number(protection.since_unix_ms) + Number(policy?.max_protect_s ?? PROTECT_SECONDS) * 1_000);
 }
 
 /**
@@ -117,7 +186,7 @@ export function instanceKind({ routable, health, stale, drain, maintenance }) {
  * @returns {{kind: Kind, text: string}}
  */
 export function serviceCondition({ counts, total, routable, policy, protection }) {
-  if (total === 0) return { kind: "idle", text: "empty" };
+  if (total === 0 && !policy?.min_available) return { kind: "idle", text: "empty" };
   if (routable === 0) return { kind: "bad", text: "down" };
   if (protection) return { kind: "bad", text: "protected" };
   if (counts.bad >= routable || routable < (policy?.min_available ?? 0)) return { kind: "bad", text: "degraded" };
@@ -145,9 +214,10 @@ export function healthBar(counts) {
  * @param {any} instance
  * @returns {string[]}
  */
-export function instanceStates({ health, drain, maintenance, stale }) {
+export function instanceStates({ health, drain, maintenance, stale, routable, share }) {
   const drained = drain && (drain.over ? "drained" : "draining");
-  return [word(health, "HEALTH_"), drained, maintenance && "in maintenance", stale && "stale"].filter(Boolean);
+  const reported = `${stale ? "last reported " : ""}${word(health, "HEALTH_")}`;
+  return [reported, drained, maintenance && "in maintenance", stale && "stale", routable && share === 0 && "weight 0"].filter(Boolean);
 }
 
 /**

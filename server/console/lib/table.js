@@ -2,6 +2,7 @@
 
 import { h } from "./dom.js";
 import { empty } from "./parts.js";
+import { parameter, setParameters } from "./query.js";
 import { byName, matches } from "./text.js";
 
 /** @typedef {import("./dom.js").Child} Child */
@@ -23,7 +24,8 @@ import { byName, matches } from "./text.js";
  * @property {(item: T) => string} key unique among the items; also breaks ties in the order
  * @property {Column<T>[]} columns
  * @property {(item: T, columns: number) => Child} [below] a further row, such as an action's form
- * @property {{label: string, text: (item: T) => string}} [filter] a field that finds items by their text
+ * @property {{label: string, text: (item: T) => string, prefix?: string}} [filter] a field that finds items by their text.
+ * The address keeps it and the order; a page's second filter needs a `prefix` for these parameters
  * @property {string} [sortBy] title of the column that is sorted at first; none keeps the items' order
  * @property {boolean} [hidesEmptyColumns]
  */
@@ -50,6 +52,12 @@ export class Table {
     this.#redraw = redraw;
     this.#layout = layout;
     this.#sortBy = layout.sortBy;
+    if (!layout.filter) return;
+
+    const { prefix = "" } = layout.filter;
+    this.#query = parameter(`${prefix}filter`);
+    this.#sortBy = parameter(`${prefix}sort`) || layout.sortBy;
+    this.#isReversed = parameter(`${prefix}reverse`) === "1";
   }
 
   /**
@@ -114,6 +122,15 @@ export class Table {
     this.#selection = undefined;
     this.#limit = ROWS;
     this.#redraw();
+
+    const { filter, sortBy } = this.#layout;
+    if (!filter) return;
+    const { prefix = "" } = filter;
+    setParameters({
+      [`${prefix}filter`]: this.#query,
+      [`${prefix}sort`]: this.#sortBy === sortBy ? "" : (this.#sortBy ?? ""),
+      [`${prefix}reverse`]: this.#isReversed ? "1" : "",
+    });
   }
 
   /**

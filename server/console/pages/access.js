@@ -6,6 +6,7 @@ import { reload } from "../lib/follow.js";
 import { after, bytes, encode, legible, parsed } from "../lib/keys.js";
 import { asCommand, chips, section } from "../lib/parts.js";
 import { covers, scopeOf } from "../lib/permissions.js";
+import { parameter, setParameters } from "../lib/query.js";
 import { Table } from "../lib/table.js";
 import { word } from "../lib/text.js";
 
@@ -24,7 +25,7 @@ export function access({ cluster, redraw, changed }) {
   /** @type {Map<string, Permission[]>} */
   let roles = new Map();
   let isOn = false;
-  let asked = "";
+  let asked = parameter("key");
   /** @type {Table<[string, string[]]>} */
   const userTable = new Table(redraw, {
     name: "Users",
@@ -76,6 +77,7 @@ export function access({ cluster, redraw, changed }) {
       const oninput = (/** @type {Event} */ event) => {
         asked = /** @type {HTMLInputElement} */ (event.currentTarget).value;
         redraw();
+        setParameters({ key: asked });
       };
       return [
         h("p", { class: "summary" }, isOn ? "Authentication is enabled." : "Users exist, but authentication is disabled. Every client has full access."),
@@ -83,7 +85,7 @@ export function access({ cluster, redraw, changed }) {
         roles.size > 0 && section("Roles", roleTable.view([...roles])),
         section(
           "Check access to a key",
-          h("label", { class: "narrow" }, "Key", h("input", { type: "search", oninput, autocomplete: "off" })),
+          h("label", { class: "narrow" }, "Key", h("input", { type: "search", value: asked, oninput, autocomplete: "off" })),
           asked && h("p", { role: "status" }, ACCESSES.map((kind) => `${allowed(users, roles, parsed(asked), kind)} can ${word(kind)} this key. `)),
         ),
         command,

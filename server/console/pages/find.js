@@ -2,20 +2,23 @@
 
 import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
+import { hostsOf } from "../lib/hosts.js";
 import { jobResult, loadJobs } from "../lib/jobs.js";
 import { INTERNAL, after, encode, legible, shown } from "../lib/keys.js";
 import { loadElections, loadKeys, loadLocks } from "../lib/lists.js";
-import { address, empty, state } from "../lib/parts.js";
+import { address, empty, state, unbroken } from "../lib/parts.js";
 import { hostAndPort, instanceKind, instanceStates, instanceText, loadServices, serviceCondition } from "../lib/registry.js";
+import { KINDS } from "../lib/search.js";
 import { Table } from "../lib/table.js";
 import { count, matches } from "../lib/text.js";
 import { leaderState } from "./elections.js";
+import { hostState } from "./hosts.js";
 import { lockState } from "./locks.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
-/** @typedef {{kind: string, name: string, href: string, detail?: Child, text?: string}} Result `text`: searched instead of the name */
+/** @typedef {import("../lib/search.js").Result} Result */
 
 /** All keys except the server's own. */
 const USER_KEYS = [
@@ -61,8 +64,8 @@ function searching(context, words, prefersExact) {
     key: ({ href }) => href,
     sortBy: "Kind",
     columns: [
-      { title: "Name", class: "name", cell: ({ name, href }) => h("a", { href }, name), order: ({ name }) => name },
-      { title: "Kind", cell: ({ kind }) => kind, order: ({ kind }) => ["service", "election", "lock", "instance", "key"].indexOf(kind) },
+      { title: "Name", class: "name", cell: ({ name, href }) => h("a", { href }, unbroken(name)), order: ({ name }) => name },
+      { title: "Kind", cell: ({ kind }) => kind, order: ({ kind }) => KINDS.indexOf(kind) },
       { title: "State", class: "wide", cell: ({ detail }) => detail },
     ],
   });
@@ -71,11 +74,11 @@ function searching(context, words, prefersExact) {
     worksWithoutLeader: true,
     async follow(signal) {
       // The lists are limited and can be slow, so the exact name is looked up first.
-      const exact = words && !context.cluster.isLeaderless ? (await load(context, signal, words)).results : [];
+      const exact = words && !context.cluster.isLeaderless ? (await loadResults(context, signal, words)).results : [];
       results = exact.filter(({ kind }) => kind !== "instance");
 
       if (words && !(prefersExact && results.length === 1)) {
-        const all = await load(context, signal);
+        const all = await loadResults(context, signal);
         const matching = [...results, ...all.results].filter(({ name, text = name }) => matches(text, words));
         results = [...new Map(matching.map((result) => [result.href, result])).values()];
         isCut = all.isCut;
@@ -89,7 +92,7 @@ function searching(context, words, prefersExact) {
     view: () => [
       results.length > 0
         ? [h("p", { class: "summary" }, `${count(results.length, "match", "matches")}.`), table.view(results)]
-        : words && empty("No service, instance, election, lock or key matches. Free locks without a job and the values of keys are not searched."),
+        : words && empty("No service, host, instance, election, lock or key matches. Free locks without a job and the values of keys are not searched."),
       isCut && h("p", { class: "quiet" }, "There are too many names to search all. A complete name is always found."),
       context.cluster.isLeaderless && h("p", { class: "quiet" }, "Locks and elections cannot be searched without a leader."),
     ],
@@ -104,7 +107,7 @@ function searching(context, words, prefersExact) {
  * @param {string} [name]
  * @returns {Promise<{results: Result[], isCut: boolean}>}
  */
-async function load(context, signal, name) {
+export async function loadResults(context, signal, name) {
   const scopes = name ? [{ name }] : undefined;
   const none = { items: [], isCut: false };
   // The user may lack the permission for a kind, and a name may be too long for it.
@@ -124,8 +127,10 @@ async function load(context, signal, name) {
   const jobs = isLed ? await loadJobs(context, signal, locks.items, name) : none;
   const lockNames = new Set(locks.items.map((one) => one.name));
   const freeJobs = jobs.items.filter((job) => !lockNames.has(job.name));
+  const hosts = name ? [] : hostsOf({ services: services.items, elections: elections.items, locks: locks.items });
 
   const results = [
+    ...hosts.map((one) => ({ kind: "host", name: one.name, href: address("hosts", one.name), detail: hostState(one) })),
     ...services.items.flatMap(serviceResults),
     ...elections.items.map((one) => ({ kind: "election", name: one.name, href: address("elections", one.name), detail: leaderState(one) })),
     ...locks.items.map((one) => ({ kind: "lock", name: one.name, href: address("locks", one.name), detail: lockState(one) })),

@@ -3,9 +3,10 @@
 import { REASON } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
+import { hostNames } from "../lib/hosts.js";
 import { below } from "../lib/keys.js";
-import { asCommand, chips, empty, facts, labelTexts, link, section, state, time } from "../lib/parts.js";
-import { hostAndPort, instanceKind, instanceStates, loadServices } from "../lib/registry.js";
+import { asCommand, chips, empty, facts, labelTexts, link, section, state, time, unbroken } from "../lib/parts.js";
+import { hostAndPort, instanceKind, instanceStates, loadServices, protectionEnd, trafficShare } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { ago, count, hex, word } from "../lib/text.js";
 
@@ -28,15 +29,16 @@ export function instancePage(context, service, id) {
   let instance;
   /** @type {any} */
   let check;
+  /** @type {import("../lib/registry.js").Service | undefined} */
+  let known;
   /** @type {Table<any>} */
   const endpointTable = new Table(redraw, {
     name: "Endpoints",
     key: (endpoint) => JSON.stringify(endpoint),
     columns: [
-      { title: "Address", class: "name", cell: (endpoint) => h("code", {}, hostAndPort(endpoint)) },
+      { title: "Address", class: "name", cell: (endpoint) => h("code", {}, unbroken(hostAndPort(endpoint))) },
       { title: "Name", cell: ({ name }) => name },
       { title: "Protocol", cell: ({ protocol }) => protocol },
-      { title: "Host", class: "bare", cell: ({ host }) => link("search", `${hostAndPort({ host, port: "" })}`, "All instances on this host") },
     ],
   });
   return {
@@ -46,18 +48,22 @@ export function instancePage(context, service, id) {
     follow: (signal) =>
       reload(cluster, signal, [below("registry", { name: service })], async () => {
         const { items } = await loadServices(context, signal, [{ name: service }]);
-        instance = items[0]?.instances.find(({ registration }) => registration.id === id);
+        [known] = items;
+        instance = known?.instances.find(({ registration }) => registration.id === id);
         check = (await loadChecks(cluster, service, instance ? [instance] : [], signal)).get(id);
         changed();
       }),
     view() {
       if (!instance) return empty(`${id} is not registered in ${service}.`);
-      const { registration, routable, weight = 0, note, drain, health_since_unix_ms } = instance;
+      const { registration, share, stale, weight = 0, note, drain, health_since_unix_ms } = instance;
       const { endpoints = [], zone, version, labels, session, remote } = registration;
+      const [host] = hostNames(registration);
       return [
-        h("p", { class: "summary" }, state(instanceKind(instance), instanceStates(instance).join(", ")), routable ? " Receives traffic." : " Receives no traffic."),
+        h("p", { class: "summary" }, state(instanceKind(instance), instanceStates(instance).join(", ")), share > 0 ? ` Receives ${trafficShare(instance)} of the traffic.` : " Receives no traffic."),
         facts([
           ["Health changed", time(health_since_unix_ms)],
+          ["Mass-loss protection", stale && known?.protection && ["keeps it until ", protectionEnd(known)]],
+          ["Host", host && link("hosts", host)],
           ["Note", note],
           ["Latest check", checkState(check)],
           ["Drain started", drain && [time(drain.since_unix_ms), drain.reason && `: ${drain.reason}`]],
@@ -67,7 +73,7 @@ export function instancePage(context, service, id) {
           ["Health source", remote ? "checks by the members" : session ? link("sessions", hex(session), `session ${hex(session)}`) : "its own heartbeats"],
           ["Labels", chips(labelTexts(labels))],
         ]),
-        h("div", { key: "buttons" }, instanceActions(context, service, instance).map((action) => actions.button(id, action))),
+        h("div", { key: "buttons" }, instanceActions(context, instance).map((action) => actions.button(id, action))),
         actions.form(id),
         section("Endpoints", endpoints.length > 0 ? endpointTable.view(endpoints) : empty("None.")),
         asCommand(cluster.address, ["show", service], "/v1/registry/lookup", { services: { service } }),
@@ -115,7 +121,7 @@ export function instanceState(instance) {
   const { note, drain, health_since_unix_ms } = instance;
   const [health, ...others] = instanceStates(instance);
   const age = `for ${ago(health_since_unix_ms)}`;
-  const details = [others.length > 0 && `${health} ${age}`, drain?.reason, note].filter(Boolean).join("; ");
+  const details = [others.length > 0 && (instance.stale ? health : `${health} ${age}`), drain?.reason, note].filter(Boolean).join("; ");
   return [
     state(instanceKind(instance), others.join(", ") || (health ?? "")),
     others.length === 0 && h("span", { class: "quiet" }, ` ${age}`),
@@ -127,12 +133,12 @@ export function instanceState(instance) {
  * Returns the actions for an instance. Each changes it only if it still is as the reader saw it.
  *
  * @param {Context} context
- * @param {string} service
  * @param {any} instance
  * @returns {Action[]}
  */
-export function instanceActions({ cluster, permissions }, service, { registration: { id }, mod_revision, drain, maintenance }) {
-  const isPermitted = permissions.allow("WRITE", below("registry", { name: service }));
+export function instanceActions({ cluster, permissions }, { registration, health, mod_revision, drain, maintenance }) {
+  const { service, id, remote } = registration;
+  const isPermitted = !cluster.isLeaderless && permissions.allow("WRITE", below("registry", { name: service }));
   /** @type {(change: object, result: string) => Promise<string>} */
   const set = async (change, result) => {
     const { outcome, routable } = await cluster.call("/v1/registry/set-instance", { service, id, if_revision: mod_revision, ...change });
@@ -151,12 +157,47 @@ export function instanceActions({ cluster, permissions }, service, { registratio
         label: "Drain",
         says: `${id} will receive no new traffic, and has 5 minutes to finish its in-flight work.`,
         fields: [REASON],
-        run: ({ reason }) => set({ drain: { deadline_s: 300, reason, persistent: true } }, "is draining"),
+        run: ({ reason }) => set(drainChange(reason), "is draining"),
       };
   const maintaining = {
     label: maintenance ? "End maintenance" : "Start maintenance",
     says: maintenance ? `${id} will receive traffic again once it is healthy.` : `${id} will receive no new traffic until maintenance is ended.`,
     run: () => set({ maintenance: !maintenance }, maintenance ? "is no longer in maintenance" : "is in maintenance"),
   };
-  return [draining, maintaining].map((action) => ({ ...action, isPermitted }));
+
+  // A process that still sends heartbeats would register again.
+  const isDead = health === "HEALTH_LOST" || (remote && ["HEALTH_CRITICAL", "HEALTH_STARTING"].includes(health));
+  return [draining, maintaining, ...(isDead ? [removal(cluster, registration, health)] : [])].map((action) => ({ ...action, isPermitted }));
+}
+
+/**
+ * Returns the change that drains an instance, with the defaults of `tenure drain`.
+ *
+ * @param {string | undefined} reason
+ */
+export function drainChange(reason) {
+  return { drain: { deadline_s: 300, reason, persistent: true } };
+}
+
+/**
+ * @param {import("../lib/cluster.js").Cluster} cluster
+ * @param {any} registration
+ * @param {string} health as the reader saw it
+ * @returns {Omit<Action, "isPermitted">}
+ */
+function removal(cluster, { service, id, incarnation }, health) {
+  return {
+    label: "Remove",
+    isDestructive: true,
+    says: `Removes ${id} from ${service}. It returns only if it is registered again.`,
+    run: async () => {
+      // The server compares only the incarnation, so check first that the instance has not recovered.
+      const { instances = [] } = await cluster.call("/v1/registry/lookup", { services: { service }, selector: { healths: [health] } });
+      const isUnchanged = instances.some((/** @type {any} */ one) => one.registration.id === id);
+      const { outcome } = isUnchanged ? await cluster.call("/v1/registry/deregister", { service, id, incarnation }) : { outcome: "CHANGED" };
+
+      if (outcome !== "DEREGISTERED") throw new Error(`${id} was modified concurrently. No changes were made.`);
+      return `${id} was removed.`;
+    },
+  };
 }

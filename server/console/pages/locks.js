@@ -76,7 +76,7 @@ function jobTable({ redraw }) {
     name: "Scheduled jobs",
     key: ({ name }) => name,
     sortBy: "Result",
-    filter: { label: "Filter by job, host or result", text: (job) => `${job.name} ${job.process} ${job.state} ${isOverdue(job) ? "overdue" : ""}` },
+    filter: { prefix: "jobs-", label: "Filter by job, host or result", text: (job) => `${job.name} ${job.process} ${job.state} ${isOverdue(job) ? "overdue" : ""}` },
     columns: [
       { title: "Job", class: "name", cell: ({ name }) => link("locks", name), order: ({ name }) => name },
       { title: "Last started", class: "tight", cell: ({ started }) => time(started), order: ({ started }) => started, isDescending: true },

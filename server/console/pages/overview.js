@@ -1,16 +1,16 @@
 /** The first page: what needs attention, the member's load, and what happened last. */
 
 import { bar, lineChart } from "../lib/charts.js";
-import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { WATCH_PAUSE, reload, repeat } from "../lib/follow.js";
 import { memberIssues, memberKind, memberState, nameOf, quotaBar } from "../lib/health.js";
-import { loadElections, loadLocks } from "../lib/lists.js";
+import { loadInventory } from "../lib/inventory.js";
 import { URGENCY, asCommand, empty, link, section, state, time } from "../lib/parts.js";
 import { recent } from "../lib/recent.js";
-import { countsOf, loadServices, serviceCondition, shares } from "../lib/registry.js";
-import { ago, byName, count, now, size, who } from "../lib/text.js";
-import { electionKind, endOf } from "./elections.js";
+import { countsOf, shares } from "../lib/registry.js";
+import { ago, count, now, size, who } from "../lib/text.js";
+import { electionKind } from "./elections.js";
+import { otherIssues, outageIssues } from "./issues.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/health.js").Health} Health */
@@ -35,8 +35,10 @@ const EVENTS = 12;
  */
 export function overview(context) {
   const { cluster, permissions, redraw, changed } = context;
-  /** @type {{services?: Service[], elections?: any[], locks?: any[], waits?: Issue[]}} undefined: not available now */
+  /** @type {import("../lib/inventory.js").Inventory} */
   let known = {};
+  /** @type {Issue[]} */
+  let others = [];
   /** @type {{samples: any[], leaders: any[]} | undefined} */
   let activity;
   /** @type {Happening[]} */
@@ -46,15 +48,9 @@ export function overview(context) {
 
   /** @param {AbortSignal} signal */
   const load = async (signal) => {
-    const isLed = !cluster.isLeaderless;
-    const [services, elections, locks, latest] = await Promise.all([
-      loadServices(context, signal).catch(unlessDenied),
-      isLed ? loadElections(context, signal).catch(unlessDenied) : undefined,
-      isLed ? loadLocks(context, signal).catch(unlessDenied) : undefined,
-      cluster.document("activity", signal),
-    ]);
-    const waits = await longWaits(cluster, locks?.items ?? [], signal);
-    known = { services: services?.items, elections: elections?.items, locks: locks?.items, waits };
+    const [inventory, latest] = await Promise.all([loadInventory(context, signal), cluster.document("activity", signal)]);
+    others = [...otherIssues(inventory), ...(await longWaits(cluster, inventory.locks ?? [], signal))];
+    known = inventory;
     activity = latest;
     changed();
   };
@@ -82,9 +78,7 @@ export function overview(context) {
     },
     view() {
       const health = context.health();
-      const { services = [], elections = [], waits = [] } = known;
-      const sorted = (/** @type {any[]} */ items) => items.toSorted((one, other) => byName(one.name, other.name));
-      const issues = [...(health ? memberIssues(health) : []), ...sorted(elections).flatMap(electionIssue), ...sorted(services).flatMap(serviceIssue), ...waits];
+      const issues = [...outageIssues(known.services ?? [], happenings), ...(health ? memberIssues(health) : []), ...others];
       issues.sort((one, other) => URGENCY[one.kind] - URGENCY[other.kind]);
       const issueRows = issues.map(({ kind, text }) => h("li", {}, state(kind, kind === "bad" ? "Critical" : "Warning"), " ", h("span", {}, text)));
       const events = eventRows(happenings, health, activity?.leaders ?? []);
@@ -104,16 +98,6 @@ export function overview(context) {
       ];
     },
   };
-}
-
-/**
- * Ignores a missing permission. The permissions of a user who is identified by a certificate are not known.
- *
- * @param {unknown} error
- */
-function unlessDenied(error) {
-  if (error instanceof Failure && error.kind === "denied") return undefined;
-  throw error;
 }
 
 /**
@@ -213,37 +197,6 @@ function eventRows(happenings, health, leaders) {
     events.splice(later + 1, 0, { id: `${at} ${leader}`, at, kind: leader ? "good" : "bad", text: [text] });
   }
   return events.map(({ id, at, kind, text }) => h("li", { key: id }, time(at, "earlier"), " ", state(kind, ""), h("span", {}, text)));
-}
-
-/**
- * @param {Service} service
- * @returns {Issue[]}
- */
-function serviceIssue(service) {
-  const { name, counts, total, routable, policy, protection } = service;
-  const { kind } = serviceCondition(service);
-  if (kind === "good" || kind === "idle") return [];
-
-  const minimum = routable < (policy?.min_available ?? 0) ? `, below its minimum of ${policy.min_available}` : "";
-  let text = ` is degraded: ${routable} of ${count(total, "instance")} ${routable === 1 ? "receives" : "receive"} traffic${minimum}.`;
-  if (counts.bad === 0 && !minimum) text = ` has a warning on ${counts.doubtful} of ${count(total, "instance")}.`;
-  if (routable === 0) text = " has no instance that can receive traffic.";
-  if (protection) text = ` is protected because ${count(protection.lost, "instance")} stopped responding at the same time.`;
-  return [{ kind, text: [link("services", name), text] }];
-}
-
-/**
- * @param {any} election
- * @returns {Issue[]}
- */
-function electionIssue(election) {
-  const { name, term, candidates } = election;
-  const kind = electionKind(election);
-  if (kind === "good" || kind === "idle") return [];
-
-  const vacancy = term?.end_unix_ms ? [" has had no leader since ", time(term.end_unix_ms)] : " has no leader";
-  const last = term && ` The term of ${term.leader?.id} ended: ${endOf(term)}.`;
-  return [{ kind, text: [link("elections", name), vacancy, `, and has ${candidates ? count(candidates, "candidate") : "no candidates"}.`, last] }];
 }
 
 /**

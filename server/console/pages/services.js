@@ -3,8 +3,8 @@
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
-import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, state, time } from "../lib/parts.js";
-import { countsOf, healthBar, hostAndPort, instanceKind, instanceText, loadServices, serviceCondition, serviceOf, shares } from "../lib/registry.js";
+import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, listed, state, time, unbroken } from "../lib/parts.js";
+import { countsOf, healthBar, hostAndPort, instanceKind, instanceText, loadServices, protectionEnd, serviceCondition, serviceOf, shares, trafficShare } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { byName, count, span } from "../lib/text.js";
 import { checkState, instanceActions, instancePage, instanceState, loadChecks } from "./instance.js";
@@ -36,7 +36,7 @@ export function services(context) {
     columns: [
       { title: "Service", class: "name", cell: ({ name }) => link("services", name), order: ({ name }) => name },
       { title: "State", class: "bare tight", cell: serviceState, order: (one) => URGENCY[serviceCondition(one).kind] },
-      { title: "Instances", class: "bare health", cell: instanceSummary, order: ({ total }) => total },
+      { title: "Instances", class: "bare health", cell: ({ counts }) => instanceSummary(counts), order: ({ total }) => total },
       { title: "Versions", class: "bare", cell: (one) => chips(distinct(one, ({ version }) => version ?? []), 2) },
       { title: "Labels", class: "bare", cell: (one) => chips(distinct(one, ({ labels }) => labelTexts(labels)), 3) },
     ],
@@ -69,12 +69,14 @@ function serviceState(service) {
 }
 
 /**
- * @param {Service} service
+ * @param {import("../lib/registry.js").Counts} counts
  * @returns {Child}
  */
-function instanceSummary({ counts, total, routable }) {
+export function instanceSummary(counts) {
+  const serving = counts.good + counts.doubtful;
+  const total = serving + counts.bad + counts.idle;
   const others = shares(counts).filter(({ kind }) => kind !== "good").map((share) => `, ${share.count} ${share.name}`);
-  return [healthBar(counts), h("small", {}, `${routable.toLocaleString("en")} of ${total.toLocaleString("en")} receive traffic`, others)];
+  return [healthBar(counts), h("small", {}, `${serving.toLocaleString("en")} of ${total.toLocaleString("en")} receive traffic`, others)];
 }
 
 /**
@@ -94,7 +96,7 @@ function distinct({ instances }, valuesOf) {
  * @returns {Page}
  */
 export function service(context, name) {
-  const { cluster, actions, query, changed } = context;
+  const { cluster, query, changed } = context;
   const id = query.get("instance");
   if (id !== null) return instancePage(context, name, id);
 
@@ -102,7 +104,7 @@ export function service(context, name) {
   let isCut = false;
   /** @type {Map<string, any>} */
   let checks = new Map();
-  const table = instanceTable(context, name, (instance) => checks.get(instance));
+  const table = instanceTable(context, "Host", (instance) => checks.get(instance));
   return {
     title: name,
     worksWithoutLeader: true,
@@ -115,19 +117,10 @@ export function service(context, name) {
         changed();
       }),
     view() {
-      const { instances, total, routable, protection, policy = {} } = known;
+      const { instances, total, serving, protection, policy = {} } = known;
       return [
-        h("p", { class: "summary" }, total > 0 ? [serviceState(known), ` ${routable.toLocaleString("en")} of ${count(total, "instance")} receive traffic.`] : "No instances."),
-        protection && [
-          h(
-            "p",
-            { class: "banner" },
-            [`${count(protection.lost, "instance")} of ${protection.instances} stopped responding at `, time(protection.since_unix_ms)],
-            ". They are not marked as lost, because the cause may be a network failure. ",
-            actions.button("protection", ending(context, name, protection)),
-          ),
-          actions.form("protection"),
-        ],
+        h("p", { class: "summary" }, serviceState(known), total > 0 ? ` ${serving.toLocaleString("en")} of ${count(total, "instance")} receive traffic.` : " No instances."),
+        protection && protectionNotice(context, known),
         total > 0 && [h("div", { key: "zones", class: "cards" }, zones(known)), table.view(instances)],
         isCut && h("p", { class: "quiet" }, `Only the first ${count(instances.length, "instance")} are loaded.`),
         facts([
@@ -140,6 +133,35 @@ export function service(context, name) {
       ];
     },
   };
+}
+
+/**
+ * Says which instances mass-loss protection keeps and until when, and offers to end it.
+ *
+ * @param {Context} context
+ * @param {Service} service
+ * @returns {Child}
+ */
+function protectionNotice(context, service) {
+  const { name, instances, protection } = service;
+  const { needed, alive = 0 } = protection;
+  const kept = instances.filter(({ stale }) => stale);
+  const early = needed && `, or once ${count(needed, "instance is", "instances are")} alive (now ${alive})`;
+
+  return h(
+    "div",
+    { key: "protection", class: "banner" },
+    h("p", {}, `Mass-loss protection is active: ${count(protection.lost, "instance")} of ${protection.instances} stopped responding at `, time(protection.since_unix_ms), "."),
+    kept.length > 0 && h("p", {}, "The cause may be a network failure, so it keeps ", listed(kept, instanceLink), "."),
+    h("p", {}, "It ends at ", protectionEnd(service), early, "."),
+    context.actions.button("protection", ending(context, name, protection)),
+    context.actions.form("protection"),
+  );
+}
+
+/** @param {any} instance */
+function instanceLink({ registration: { service, id } }) {
+  return link("services", service, id, { instance: id });
 }
 
 /**
@@ -168,34 +190,41 @@ function zones({ instances, counts }) {
 
 /**
  * @param {Context} context
- * @param {string} service
- * @param {(id: string) => any} checkOf
+ * @param {"Host" | "Service"} owner the column in which the instances differ
+ * @param {(id: string) => any} [checkOf]
  * @returns {Table<any>}
  */
-function instanceTable(context, service, checkOf) {
+export function instanceTable(context, owner, checkOf) {
   const { actions, redraw } = context;
-  const addresses = (/** @type {any} */ { registration: { endpoints = [] } }) =>
-    endpoints.map((/** @type {any} */ one) => h("div", {}, h("code", {}, hostAndPort(one)), endpoints.length > 1 && h("span", { class: "quiet" }, ` ${one.name ?? ""}`)));
-  const buttons = (/** @type {any} */ one) => instanceActions(context, service, one).map((action) => actions.button(one.registration.id, action));
+  const key = (/** @type {any} */ { registration }) => JSON.stringify([registration.service, registration.id]);
+  const ownerOf = (/** @type {any} */ { registration }) => (owner === "Host" ? (registration.labels?.host ?? "") : registration.service);
+  const addresses = (/** @type {any} */ { registration: { endpoints = [], labels } }) =>
+    endpoints.map((/** @type {any} */ one, /** @type {number} */ index) => {
+      const text = h("code", {}, unbroken(hostAndPort(one)));
+      const namesHost = owner === "Host" && index === 0 && one.host && !labels?.host;
+      return h("div", {}, namesHost ? link("hosts", one.host, text) : text, endpoints.length > 1 && h("span", { class: "quiet" }, ` ${one.name ?? ""}`));
+    });
+  const buttons = (/** @type {any} */ one) => instanceActions(context, one).map((action) => actions.button(key(one), action));
   /** @type {<T>(cells: T[]) => T[] | undefined} */
   const ifAny = (cells) => (cells.some(Boolean) ? cells : undefined);
 
   return new Table(redraw, {
     name: "Instances",
-    key: ({ registration }) => registration.id,
+    key,
     sortBy: "State",
     hidesEmptyColumns: true,
-    filter: { label: "Filter by id, address, zone, label or state", text: instanceText },
-    below: ({ registration }, columns) => actions.row(registration.id, columns),
+    filter: { label: "Filter by id, address, zone, label or state", text: (one) => `${ownerOf(one)} ${instanceText(one)}` },
+    below: (one, columns) => actions.row(key(one), columns),
     columns: [
-      { title: "Instance", class: "name", cell: ({ registration: { id } }) => link("services", service, id, { instance: id }), order: ({ registration }) => registration.id },
+      { title: "Instance", class: "name", cell: instanceLink, order: ({ registration }) => registration.id },
       { title: "State", class: "bare condition", cell: instanceState, order: (one) => URGENCY[instanceKind(one)] },
+      { title: "Traffic", class: "number", cell: (one) => [trafficShare(one), one.weight > 0 && one.weight !== 100 && h("small", {}, `weight ${one.weight}`)], order: ({ share }) => share, isDescending: true },
+      { title: owner, class: "tight", cell: (one) => ownerOf(one) && link(owner === "Host" ? "hosts" : "services", ownerOf(one)), order: ownerOf },
       { title: "Address", class: "bare tight", cell: (one) => ifAny(addresses(one)), order: ({ registration }) => hostAndPort(registration.endpoints?.[0] ?? {}) },
-      { title: "Latest check", cell: ({ registration }) => checkState(checkOf(registration.id)) },
+      { title: "Latest check", cell: ({ registration }) => checkState(checkOf?.(registration.id)) },
       { title: "Zone", class: "tight", cell: ({ registration }) => registration.zone, order: ({ registration }) => registration.zone ?? "" },
       { title: "Version", class: "tight", cell: ({ registration }) => registration.version, order: ({ registration }) => registration.version ?? "" },
-      { title: "Weight", class: "number", cell: ({ weight = 0 }) => weight !== 100 && String(weight), order: ({ weight = 0 }) => weight },
-      { title: "Labels", class: "bare", cell: ({ registration }) => chips(labelTexts(registration.labels), 2) },
+      { title: "Labels", class: "bare", cell: ({ registration }) => chips(labelTexts(registration.labels).filter((label) => !label.startsWith("host=")), 2) },
       { title: "Actions", class: "actions", cell: (one) => ifAny(buttons(one)) },
     ],
   });
@@ -210,7 +239,7 @@ function instanceTable(context, service, checkOf) {
 function ending({ cluster, permissions }, service, protection) {
   return {
     label: "End protection",
-    isPermitted: permissions.isRoot,
+    isPermitted: permissions.isRoot && !cluster.isLeaderless,
     isDestructive: true,
     says: `Immediately marks the unresponsive instances of ${service} as lost (${count(protection.lost, "instance")} when protection started). They will receive no more traffic.`,
     fields: [{ name: "name", label: `Type ${service} to confirm`, must: service }],

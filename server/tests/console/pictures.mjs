@@ -7,6 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { launch, newPage } from "./browser.mjs";
 import { call, fault, members, openSession, put, register, stand } from "./cluster.mjs";
+import { addFleet, addProtectedService } from "./incident.mjs";
 
 const { CONSOLE_PICTURES } = process.env;
 
@@ -17,6 +18,9 @@ const PAGES = {
   services: "services",
   service: "services/checkout",
   instance: "services/checkout?instance=checkout-7",
+  protection: "services/feed",
+  hosts: "hosts?filter=node-",
+  host: "hosts/node-3",
   elections: "elections",
   election: "elections/db%2Fmain",
   locks: "locks",
@@ -116,7 +120,10 @@ async function takePictures(browser, pages) {
 
 await addServices();
 await addLocksAndKeys();
+const killHost = await addFleet();
 await failOver();
+await killHost();
+await addProtectedService();
 
 // The load ends with the quorum.
 work(3_600).catch(() => {});

@@ -59,7 +59,7 @@ before(async () => {
   browser = await launch();
   page = await newPage(browser, { ignoreHTTPSErrors: true });
   for (const service of ["web", "web-secret"]) {
-    const registration = { service, id: `${service}-1`, incarnation: 1, ttl_s: 600 };
+    const registration = { service, id: `${service}-1`, incarnation: 1, ttl_s: 600, labels: { host: "shared" } };
     assert.ok((await page.request.post(`${address}/v1/registry/register`, { data: { registration } })).ok());
   }
   tenure("auth", "enable");
@@ -116,6 +116,18 @@ test("a restricted user sees and is offered only what is permitted, over TLS", a
   await appears("read and write locks jobs/*");
   await appears("read and write /app/*");
   assert.deepEqual(errors, []);
+});
+
+test("a restricted user finds and drains only their own part of a host", async () => {
+  await page.getByRole("combobox").fill("shared");
+  await page.getByRole("option").first().waitFor();
+  assert.deepEqual(await page.getByRole("option").allTextContents(), ["shared host", "web-1 instance"]);
+
+  await page.getByRole("option").first().click();
+  await button("Drain host").click();
+  await appears("Only services that app may write are affected. No other host serves web.");
+  await page.keyboard.press("Enter");
+  await appears("Drained 1 of 1 instance.");
 });
 
 test("a draft outlasts the end of a login", async () => {

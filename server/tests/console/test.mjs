@@ -14,6 +14,7 @@ import { after, before, test } from "node:test";
 
 import { launch, newPage } from "./browser.mjs";
 import { base64, call, callAt, fault, members, put, register, stand } from "./cluster.mjs";
+import { addFleet, addProtectedService } from "./incident.mjs";
 
 const { TENURE_ENDPOINTS = "", TENURE = "tenure", CONSOLE_TOOLS } = process.env;
 const axe = readFileSync(createRequire(`${CONSOLE_TOOLS}/`).resolve("axe-core/axe.min.js"), "utf8");
@@ -62,6 +63,8 @@ const open = (path) => page.goto(`${members[0]}/ui/#/${path}`);
 const appears = (text) => page.getByText(text).first().waitFor();
 const press = (name) => page.getByRole("button", { name, exact: true }).click();
 const rowNames = () => page.locator("tbody th").allTextContents();
+const focused = () => page.evaluate("document.activeElement.textContent");
+const issues = (hasText) => page.locator(".issues li", { hasText });
 const stored = async (key) => (await call("/v3/kv/range", { key: base64(key) })).kvs?.[0];
 
 /** Checks what is drawn: for people with disabilities, for small screens, and that nothing failed. */
@@ -281,6 +284,142 @@ test("the latest checks of remote instances are shown", async () => {
   await cell("down", "critical for");
   await examine("checks");
   target.close();
+
+  await page.getByRole("row", { name: "down" }).getByRole("button", { name: "Remove" }).click();
+  await page.keyboard.press("Enter");
+  await page.getByRole("link", { name: "down" }).waitFor({ state: "detached" });
+  assert.deepEqual(await rowNames(), ["up"]);
+  assert.ok(await page.evaluate("document.activeElement.matches('table *')"), "the focus stays in the table");
+});
+
+test("a dead host is one issue, after the service that it took down", async () => {
+  const kill = await addFleet();
+  await kill();
+  await open("");
+  await appears("thumbnails has no instance that can receive traffic.");
+  await appears(/Host node-3 is down, with 8 instances of cart, .* Left without a leader: compactor./u);
+  for (const more of await page.getByRole("button", { name: /more issues/u }).all()) await more.click();
+  assert.match(await issues(/thumbnails|indexer|orders/u).first().innerText(), /thumbnails has no instance/u);
+  assert.equal(await issues(/cart|stock|compactor/u).count(), 1);
+
+  await open("hosts?filter=node-");
+  await appears("shard/5");
+  assert.deepEqual(await rowNames(), [3, 1, 2, 4, 5, 6, 7, 8].map((number) => `node-${number}`));
+  await examine("hosts");
+});
+
+test("a host is drained as far as the policies allow", async () => {
+  await call("/v1/registry/set-policy", { service: "ledger", policy: { min_available: 7 } });
+  await open("hosts/NODE-5.");
+  await appears("planner");
+  assert.deepEqual((await rowNames()).slice(6), ["shard/5", "planner"]);
+  await press("Drain host");
+  await examine("host");
+  await page.keyboard.press("Enter");
+  await appears("Drained 5 of 6 instances. ledger needs node-5.example:18083 for its minimum.");
+
+  await open("hosts/[0::FFFF:10.8.0.5]");
+  await appears("1 of 6 instances receive traffic.");
+  await press("End host drain");
+  await page.keyboard.press("Enter");
+  await appears("6 of 6 instances receive traffic.");
+});
+
+test("a service without instances is an issue, unless it was drained first", async () => {
+  await call("/v1/registry/set-policy", { service: "absent", policy: { min_available: 2 } });
+  await register("retired", "last");
+  await call("/v1/registry/set-instance", { service: "retired", id: "last", drain: {} });
+  await call("/v1/registry/deregister", { service: "retired", id: "last" });
+  await once(tenure("register", "crashed", "--host", "127.0.0.1", "--port", "1", "--endpoints", TENURE_ENDPOINTS, "--", "false"), "exit");
+  // Later events do not displace the loss.
+  await Promise.all(Array.from({ length: 110 }, (_, number) => register("busy", `busy-${number}`)));
+
+  await open("");
+  await appears("crashed has had no instances since");
+  assert.match(await issues().first().innerText(), /absent has no instances, below its minimum of 2/u);
+  assert.equal(await issues("retired").count(), 0);
+  await register("crashed", "replacement");
+  await issues("crashed").waitFor({ state: "detached" });
+});
+
+test("a protection is shown with its instances and its end, and can be ended", async () => {
+  await addProtectedService();
+  await open("services/feed");
+  await appears("it keeps feed-1, feed-2, feed-3.");
+  await appears("or once 3 instances are alive (now 1).");
+  const { protections } = await call("/v1/registry/lookup", { services: { service: "feed" } });
+  assert.equal(Date.parse(await page.locator(".banner time").last().getAttribute("datetime")), Number(protections.feed.until_unix_ms));
+
+  await press("End protection");
+  await page.keyboard.type("feed\n");
+  await appears("1 of 4 instances receive traffic.");
+});
+
+test("the shares of traffic follow the table of all consumers", async () => {
+  const { services } = JSON.parse(readFileSync(new URL("../../../clients/conformance/traffic.json", import.meta.url)));
+  for (const [service, instances] of Object.entries(services)) {
+    await call("/v1/registry/set-policy", { service, policy: { down: 1 } });
+    for (const { id, weight, health: [first, ...later], changes } of instances) {
+      await register(service, id, { weight, health: first.replace("HEALTH_", "") });
+      for (const health of later) await call("/v1/registry/beat", { heartbeats: [{ service, id, incarnation: 1, health }] });
+      for (const change of changes) await call("/v1/registry/set-instance", { service, id, ...change });
+    }
+
+    await open(`services/${service}`);
+    await page.getByRole("heading", { name: service, exact: true }).waitFor();
+    await appears(`${instances.filter(({ share }) => share > 0).length} of ${instances.length} instance`);
+    const total = instances.reduce((sum, { share }) => sum + share, 0);
+    for (const { id, share } of instances) {
+      const shown = await page.locator(`tr:has(th a:text-is("${id}")) [data-title="Traffic"]`).innerText();
+      assert.ok(share === 0 ? shown === "none" : Math.abs(Number.parseFloat(shown) - (share / total) * 100) < 0.1, `${service} ${id}: ${shown}`);
+    }
+  }
+});
+
+test("filters survive a reload, and the keyboard keeps its place", async () => {
+  await open("services/cart");
+  await press("Host");
+  await page.getByRole("searchbox").pressSequentially("node-7");
+  await page.reload();
+  await page.locator("[aria-sort]", { hasText: "Host" }).waitFor();
+  assert.deepEqual(await rowNames(), ["node-7.example:18080"]);
+
+  await press("Drain");
+  await page.keyboard.press("Escape");
+  assert.deepEqual([await page.locator("form.action").count(), await focused()], [0, "Drain"]);
+
+  // The drained row moves up.
+  await page.getByRole("searchbox").fill("");
+  await press("State");
+  await page.getByRole("row", { name: "node-7" }).getByRole("button", { name: "Drain" }).click();
+  await page.keyboard.press("Enter");
+  await appears(/6 of \d instances receive traffic/u);
+  assert.equal(await focused(), "End drain");
+
+  await open("keys");
+  await press("New key");
+  await page.keyboard.press("Escape");
+  assert.equal(await focused(), "New key");
+});
+
+test("the search suggests, and IDs do not wrap inside their port", async () => {
+  await page.keyboard.type("/node-4");
+  await page.getByRole("option", { name: "node-4 host" }).waitFor();
+  await examine("suggestions");
+  await page.keyboard.press("ArrowDown");
+  await page.keyboard.press("Enter");
+  await appears("shard/4");
+
+  await page.keyboard.type("/10.8.0.4:18081");
+  await page.getByRole("option").click();
+  const heading = page.getByRole("heading", { name: "node-4.example:18081" });
+  const lines = await heading.evaluate((element) => {
+    element.style.width = "2em";
+    const { length } = element.lastElementChild.getClientRects();
+    element.style.width = "";
+    return length;
+  });
+  assert.equal(lines, 1);
 });
 
 test("leadership is transferred, and a backup is downloaded", async () => {
@@ -444,7 +583,7 @@ test("ten thousand locks and instances are rendered", async () => {
   await callAll("/v1/registry/register", registrations.map((registration) => ({ registration })));
   await open("access");
   await appears("Authentication is disabled");
-  for (const [path, text] of [["locks", "Showing 200 of 10,00"], ["services/many", "Showing 200 of 10,000"]]) {
+  for (const [path, text] of [["locks", "Showing 200 of 10,0"], ["services/many", "Showing 200 of 10,000"]]) {
     const began = performance.now();
     await page.evaluate(`location.hash = "#/${path}"`);
     await appears(text);
@@ -480,8 +619,13 @@ test("without a quorum, the console says why and shows what the member knows", a
     await page.reload();
     await appears("No quorum: m0 has had no leader since");
     await appears("Only 1 of 3 voting members can be reached from m0; a quorum needs 2. Unreachable: m1, m2.");
+    await appears("absent has no instances");
+    await page.getByRole("button", { name: /more issues/u }).click();
     await appears("orders is degraded");
     await examine("no quorum");
+    await open("hosts/10.7.0.4");
+    await appears("Locks and terms cannot be shown without a leader.");
+    assert.deepEqual([await rowNames(), await page.getByRole("button", { name: "Drain" }).count()], [["orders-4"], 0]);
     for (const [path, text] of [["services/orders", "10.7.0.4:80"], ["keys/config%2Fcolour", '"door": "blue"'], ["locks", "This page needs a leader"]]) {
       await open(path);
       await appears(text);

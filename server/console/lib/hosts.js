@@ -1,0 +1,111 @@
+/** Groups instances, locks and terms by their host, and judges each host. */
+
+import { countsOf, isSilent } from "./registry.js";
+
+/**
+ * @typedef {object} Host
+ * @property {string} name
+ * @property {boolean} isAlias only the address of instances whose label names their host
+ * @property {any[]} instances
+ * @property {{name: string, holder: any}[]} locks
+ * @property {any[]} terms elections that it leads
+ * @property {any[]} lostTerms elections that have had no leader since its session expired
+ */
+
+/**
+ * Returns the form in which all spellings of a name or address are equal, as in `tenure drain --host`.
+ *
+ * @param {string} host
+ * @returns {string}
+ */
+export function normalizeHost(host) {
+  const bare = host.replace(/^\[([\da-f:.]+)\]$/iu, "$1");
+  const url = `http://[${bare}]`;
+  const isIpv6 = bare.includes(":") && /^[\da-f:.]+$/iu.test(bare) && URL.canParse(url);
+  if (!isIpv6) return bare.replace(/\.+$/u, "").replace(/[A-Z]/gu, (letter) => letter.toLowerCase());
+
+  const ipv6 = new URL(url).hostname.slice(1, -1);
+  const mappedIpv4 = /^::ffff:(\w+):(\w+)$/u.exec(ipv6)?.slice(1).map((group) => Number.parseInt(group, 16));
+  return mappedIpv4?.flatMap((group) => [group >> 8, group & 0xff]).join(".") ?? ipv6;
+}
+
+/**
+ * Returns the names of the host of a registration, holder or candidate: its label `host`, then its first endpoint's.
+ *
+ * @param {any} [subject]
+ * @returns {string[]}
+ */
+export function hostNames({ labels, endpoints } = {}) {
+  return [...new Set([labels?.host ?? "", endpoints?.[0]?.host ?? ""].map(normalizeHost))].filter(Boolean);
+}
+
+/**
+ * @param {{services?: import("./registry.js").Service[], locks?: any[], elections?: any[]}} inventory
+ * @returns {Host[]}
+ */
+export function hostsOf({ services = [], locks = [], elections = [] }) {
+  /** @type {Map<string, Host>} */
+  const hosts = new Map();
+  const locate = (/** @type {any} */ subject) =>
+    hostNames(subject).map((name, index) => {
+      const host = hosts.get(name) ?? { name, isAlias: true, instances: [], locks: [], terms: [], lostTerms: [] };
+      host.isAlias &&= index > 0;
+      hosts.set(name, host);
+      return host;
+    });
+
+  for (const instance of services.flatMap(({ instances }) => instances)) {
+    for (const host of locate(instance.registration)) host.instances.push(instance);
+  }
+  for (const { name, holders = [] } of locks) {
+    for (const holder of holders) locate(holder)[0]?.locks.push({ name, holder });
+  }
+  for (const election of elections) {
+    const { vacant, term } = election;
+    if (!vacant) locate(term?.leader)[0]?.terms.push(election);
+    else if (term?.end === "SESSION_EXPIRED") locate(term.leader)[0]?.lostTerms.push(election);
+  }
+  return [...hosts.values()];
+}
+
+/**
+ * @param {Host} host
+ * @returns {{kind: import("./parts.js").Kind, text: string}}
+ */
+export function hostCondition({ instances, lostTerms }) {
+  if (instances.length === 0) return lostTerms.length > 0 ? { kind: "doubtful", text: "lost a term" } : { kind: "good", text: "active" };
+
+  const { doubtful, bad, idle } = countsOf(instances);
+  if (idle === instances.length) return { kind: "idle", text: instances.every(({ drain }) => drain) ? "drained" : "out of rotation" };
+  if (instances.every(isSilent)) return { kind: "bad", text: "down" };
+  if (instances.every((one) => isSilent(one) || one.health === "HEALTH_CRITICAL")) return { kind: "bad", text: "failing" };
+  if (bad > 0) return { kind: "doubtful", text: "degraded" };
+  return doubtful > 0 ? { kind: "doubtful", text: "warning" } : { kind: "good", text: "healthy" };
+}
+
+/**
+ * @param {Host} host
+ * @returns {string[]}
+ */
+export function serviceNames({ instances }) {
+  return [...new Set(instances.map(({ registration }) => registration.service))];
+}
+
+/**
+ * Returns the hosts that are the likely cause of several failures. Failing checks of one service point to the service.
+ *
+ * @param {Host[]} hosts
+ * @returns {Host[]}
+ */
+export function failedHosts(hosts) {
+  const explainsSeveral = (/** @type {Host} */ host) => serviceNames(host).length + host.lostTerms.length > 1 || host.instances.filter(isSilent).length > 1;
+  const failed = hosts.filter((host) => !host.isAlias && hostCondition(host).kind === "bad" && explainsSeveral(host));
+
+  // A machine can be listed by its name and by its address. Keep the entry that covers more.
+  const covered = new Set();
+  return failed.sort((one, other) => other.instances.length - one.instances.length).filter(({ instances }) => {
+    const before = covered.size;
+    for (const instance of instances) covered.add(instance);
+    return covered.size > before;
+  });
+}

@@ -1,0 +1,34 @@
+/** Loads services, elections and locks together, as far as permissions and the quorum allow. */
+
+import { Failure } from "./cluster.js";
+import { loadElections, loadLocks } from "./lists.js";
+import { loadServices } from "./registry.js";
+
+/** @typedef {{services?: import("./registry.js").Service[], elections?: any[], locks?: any[], isCut?: boolean}} Inventory undefined: not available now */
+
+/**
+ * @param {import("../main.js").Context} context
+ * @param {AbortSignal} signal
+ * @returns {Promise<Inventory>}
+ */
+export async function loadInventory(context, signal) {
+  const isLed = !context.cluster.isLeaderless;
+  const lists = await Promise.all([
+    loadServices(context, signal).catch(unlessDenied),
+    isLed ? loadElections(context, signal).catch(unlessDenied) : undefined,
+    isLed ? loadLocks(context, signal).catch(unlessDenied) : undefined,
+  ]);
+
+  const [services, elections, locks] = lists;
+  return { services: services?.items, elections: elections?.items, locks: locks?.items, isCut: lists.some((list) => list?.isCut) };
+}
+
+/**
+ * Ignores a missing permission. The permissions of a user who is identified by a certificate are not known.
+ *
+ * @param {unknown} error
+ */
+function unlessDenied(error) {
+  if (error instanceof Failure && error.kind === "denied") return undefined;
+  throw error;
+}

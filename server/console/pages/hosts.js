@@ -1,0 +1,199 @@
+/** The list of hosts, and one host with its instances, locks and terms. */
+
+import { REASON } from "../lib/actions.js";
+import { h } from "../lib/dom.js";
+import { reload } from "../lib/follow.js";
+import { hostCondition, hostsOf, normalizeHost, serviceNames } from "../lib/hosts.js";
+import { loadInventory } from "../lib/inventory.js";
+import { below } from "../lib/keys.js";
+import { URGENCY, asCommand, chips, empty, link, section, state, time, unbroken } from "../lib/parts.js";
+import { countsOf, instanceText } from "../lib/registry.js";
+import { Table } from "../lib/table.js";
+import { ago, count, who } from "../lib/text.js";
+import { leaderState } from "./elections.js";
+import { drainChange } from "./instance.js";
+import { instanceSummary, instanceTable } from "./services.js";
+
+/** @typedef {import("../lib/actions.js").Action} Action */
+/** @typedef {import("../lib/dom.js").Child} Child */
+/** @typedef {import("../lib/hosts.js").Host} Host */
+/** @typedef {import("../lib/inventory.js").Inventory} Inventory */
+/** @typedef {import("../main.js").Context} Context */
+/** @typedef {import("../main.js").Page} Page */
+
+/** Refused instances that the outcome of a drain names. */
+const REFUSALS_MAX = 5;
+
+/**
+ * @param {Context} context
+ * @returns {Page}
+ */
+export function hosts(context) {
+  const names = (/** @type {{name: string}[]} */ items) => [...new Set(items.map(({ name }) => name))];
+  const text = (/** @type {Host} */ one) => [one.name, hostCondition(one).text, ...serviceNames(one), ...names([...one.locks, ...one.terms]), ...one.instances.map(instanceText)].join(" ");
+  /** @type {Table<Host>} */
+  const table = new Table(context.redraw, {
+    name: "Hosts",
+    key: ({ name }) => name,
+    sortBy: "State",
+    hidesEmptyColumns: true,
+    filter: { label: "Filter by host, service, lock or state", text },
+    columns: [
+      { title: "Host", class: "name", cell: ({ name }) => link("hosts", name), order: ({ name }) => name },
+      { title: "State", class: "bare tight", cell: hostState, order: (one) => URGENCY[hostCondition(one).kind] },
+      { title: "Instances", class: "bare health", cell: ({ instances }) => instances.length > 0 && instanceSummary(countsOf(instances)), order: ({ instances }) => instances.length },
+      { title: "Services", class: "bare", cell: (one) => chips(serviceNames(one), 3) },
+      { title: "Locks", cell: ({ locks }) => chips(names(locks), 2), order: ({ locks }) => locks.length, isDescending: true },
+      { title: "Terms", cell: ({ terms }) => chips(names(terms), 2), order: ({ terms }) => terms.length, isDescending: true },
+    ],
+  });
+
+  const view = (/** @type {Host[]} */ known) => (known.length > 0 ? table.view(known) : empty("No instance, lock holder or leader names a host."));
+  return hostsPage(context, "Hosts", ({ isAlias }) => !isAlias, view);
+}
+
+/**
+ * @param {Context} context
+ * @param {string} name
+ * @returns {Page}
+ */
+export function host(context, name) {
+  const { actions, redraw } = context;
+  const instanceList = instanceTable(context, "Service");
+  /** @type {Table<Host["locks"][number]>} */
+  const lockList = new Table(redraw, {
+    name: "Locks",
+    key: (one) => `${one.name} ${one.holder.token}`,
+    columns: [
+      { title: "Lock", class: "name", cell: (one) => link("locks", one.name) },
+      { title: "Holder", cell: ({ holder }) => unbroken(who(holder.labels, holder.owner_id)) },
+      { title: "Held for", class: "tight", cell: ({ holder }) => ago(holder.since_unix_ms) },
+    ],
+  });
+  /** @type {Table<any>} */
+  const termList = new Table(redraw, {
+    name: "Terms",
+    key: (one) => one.name,
+    columns: [
+      { title: "Election", class: "name", cell: (one) => link("elections", one.name) },
+      { title: "Leader", class: "bare", cell: leaderState },
+      { title: "Since", class: "tight", cell: ({ term, vacant }) => time(vacant ? term.end_unix_ms : term.start_unix_ms) },
+    ],
+  });
+
+  const normalized = normalizeHost(name);
+  return hostsPage(context, name, (one) => one.name === normalized, ([known], inventory) => {
+    if (!known) return empty(`No instance, lock holder or leader is on ${name}.`);
+
+    const { instances, locks } = known;
+    const terms = [...known.lostTerms, ...known.terms];
+    const serving = instances.filter(({ share }) => share > 0).length;
+    return [
+      h("p", { class: "summary" }, hostState(known), instances.length > 0 && ` ${serving} of ${count(instances.length, "instance")} receive traffic.`),
+      h("div", { key: "buttons" }, hostActions(context, known, inventory).map((action) => actions.button("host", action))),
+      actions.form("host"),
+      instances.length > 0 && section("Instances", instanceList.view(instances)),
+      locks.length > 0 && section("Locks", lockList.view(locks)),
+      terms.length > 0 && section("Terms", termList.view(terms)),
+    ];
+  });
+}
+
+/**
+ * Returns a page that follows some hosts, and says what it cannot show.
+ *
+ * @param {Context} context
+ * @param {string} title
+ * @param {(host: Host) => boolean} isShown
+ * @param {(hosts: Host[], inventory: Inventory) => Child} view
+ * @returns {Page}
+ */
+function hostsPage(context, title, isShown, view) {
+  const { cluster, permissions, changed } = context;
+  /** @type {Inventory} */
+  let inventory = {};
+  /** @type {Host[]} */
+  let known = [];
+  return {
+    title,
+    worksWithoutLeader: true,
+    follow: (signal) =>
+      reload(cluster, signal, permissions.scopes("registry").map((scope) => below("registry", scope)), async () => {
+        inventory = await loadInventory(context, signal);
+        known = hostsOf(inventory).filter(isShown);
+        changed();
+      }),
+    view: () => [
+      view(known, inventory),
+      cluster.isLeaderless && h("p", { class: "quiet" }, "Locks and terms cannot be shown without a leader."),
+      (!permissions.isRoot || !inventory.services) && h("p", { class: "quiet" }, `Only what ${cluster.user || "you"} may read is included.`),
+      inventory.isCut && h("p", { class: "quiet" }, 'There is too much to load all. Run "tenure drain --host" to drain a host.'),
+      asCommand(cluster.address, ["ls"], "/v1/registry/lookup"),
+    ],
+  };
+}
+
+/** @param {Host} host */
+export function hostState(host) {
+  const { kind, text } = hostCondition(host);
+  return state(kind, text);
+}
+
+/**
+ * @param {Context} context
+ * @param {Host} host
+ * @param {Inventory} inventory
+ * @returns {Action[]}
+ */
+function hostActions({ cluster, permissions }, { name, instances }, { services = [], isCut }) {
+  if (cluster.isLeaderless || isCut) return [];
+
+  // A drain that is not persistent ends with the process, so it is replaced.
+  const writable = instances.filter(({ registration }) => permissions.allow("WRITE", below("registry", { name: registration.service })));
+  const undrained = new Set(writable.filter(({ drain }) => !drain?.persistent));
+  const drained = writable.filter(({ drain }) => drain);
+  const emptied = services.filter((service) => service.routable > 0 && service.instances.every((one) => !one.routable || undrained.has(one)));
+  const limited = !permissions.isRoot && ` Only services that ${cluster.user} may write are affected.`;
+
+  return [
+    {
+      label: "Drain host",
+      isPermitted: undrained.size > 0,
+      says: [
+        `${count(undrained.size, "instance")} on ${name} will receive no new traffic, with 5 minutes to finish in-flight work. Locks and terms stay.`,
+        limited,
+        emptied.length > 0 && h("strong", {}, ` No other host serves ${emptied.map((service) => service.name).join(", ")}.`),
+      ],
+      fields: [REASON],
+      run: ({ reason }) => changeAll(cluster, [...undrained], drainChange(reason), "Drained"),
+    },
+    {
+      label: "End host drain",
+      isPermitted: drained.length > 0,
+      says: [`${count(drained.length, "instance")} on ${name} will receive traffic again once healthy.`, limited],
+      run: () => changeAll(cluster, drained, { undrain: true }, "Ended the drain of"),
+    },
+  ];
+}
+
+/**
+ * Changes each instance that is still as the reader saw it. A refusal does not stop the others.
+ *
+ * @param {import("../lib/cluster.js").Cluster} cluster
+ * @param {any[]} instances
+ * @param {object} change
+ * @param {string} verb
+ * @returns {Promise<string>}
+ */
+async function changeAll(cluster, instances, change, verb) {
+  const refusals = [];
+  for (const { registration: { service, id }, mod_revision } of instances) {
+    const { outcome } = await cluster.call("/v1/registry/set-instance", { service, id, if_revision: mod_revision, ...change });
+    if (outcome === "MIN_AVAILABLE") refusals.push(`${service} needs ${id} for its minimum.`);
+    else if (outcome !== "SET") refusals.push(`${id} of ${service} was modified concurrently.`);
+  }
+
+  const result = `${verb} ${instances.length - refusals.length} of ${count(instances.length, "instance")}.`;
+  if (refusals.length > 0) throw new Error([result, ...refusals.slice(0, REFUSALS_MAX)].join(" "));
+  return result;
+}
