@@ -31,12 +31,15 @@ export function normalizeHost(host) {
 
 /**
  * Returns the names of the host of a registration, holder or candidate: its label `host`, then its first endpoint's.
+ * An instance without that label has its machine's name in the default ID, HOST:PORT.
  *
  * @param {any} [subject]
  * @returns {string[]}
  */
-export function hostNames({ labels, endpoints } = {}) {
-  return [...new Set([labels?.host ?? "", endpoints?.[0]?.host ?? ""].map(normalizeHost))].filter(Boolean);
+export function hostNames({ id, labels, endpoints } = {}) {
+  const portSuffix = `:${endpoints?.[0]?.port}`;
+  const nameInId = id?.endsWith(portSuffix) ? id.slice(0, -portSuffix.length) : "";
+  return [...new Set([labels?.host ?? nameInId, endpoints?.[0]?.host ?? ""].map(normalizeHost))].filter(Boolean);
 }
 
 /**
