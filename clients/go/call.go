@@ -184,6 +184,9 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, method string, ki
 		return err
 	}
 	defer giveBack()
+	if slices.Contains(openingMethods, method) {
+		c.pool.resolveAhead(route.member)
+	}
 	if kind == lasting {
 		var cancel context.CancelFunc
 		ctx, cancel = either(ctx, route.active)

@@ -28,6 +28,9 @@ const (
 	fallbackDelay = 300 * time.Millisecond
 )
 
+// openingMethods create something that the client must renew, if necessary at another member.
+var openingMethods = []string{"/tenure.v1.Sessions/Open", "/etcdserverpb.Lease/LeaseGrant", "/tenure.v1.Registry/Register"}
+
 // network is how a client reaches host names. Only tests replace its parts.
 type network struct {
 	resolver *net.Resolver
@@ -85,6 +88,16 @@ func (p *pool) dialName(ctx context.Context, listed *member, host, port string) 
 		p.setOthers(listed, ips, peer.AddrPort().Addr().Unmap())
 	}
 	return connection, nil
+}
+
+// resolveAhead looks up, in the background, the names that have no addresses yet. DNS may be down by the
+// time that a failover needs them.
+func (p *pool) resolveAhead(current *member) {
+	for _, listed := range p.listed {
+		if host, _ := p.network.nameIn(listed.target); host != "" && listed != current && listed.resolved.Load() == nil {
+			go func() { _, _ = p.network.lookUp(context.Background(), listed, host) }()
+		}
+	}
 }
 
 // lookUp resolves a member's name. If that fails or takes long, it returns the last known addresses.

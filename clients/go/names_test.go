@@ -169,3 +169,16 @@ func TestUnservedAddressOfANameIsNoOutage(t *testing.T) {
 	put(t, db, "k", "v")
 	equal(t, next(t, states), tenure.StateConnected)
 }
+
+func TestHolderReachesAnUnusedNameWithoutDNS(t *testing.T) {
+	endpoint, records := tenuretest.New(t).Endpoint(), newZone(1)
+	_, port, _ := net.SplitHostPort(endpoint)
+	db := connect(t, endpoint+",m2.test:"+port, records.option())
+	session, err := db.Session(t.Context())
+	must(t, err)
+	eventually(t, "both IP versions are looked up", func() bool { return records.queries.Load() >= 2 })
+
+	records.hangs.Store(true)
+	tenure.Redial(db)
+	must(t, tenure.Renew(session))
+}

@@ -5,7 +5,7 @@ import contextlib
 import socket
 
 import pytest
-from support import PATIENCE, background, eventually
+from support import PATIENCE, Proxy, background, eventually, run_program
 
 from tenure import Client
 from tenure._host import Host
@@ -72,3 +72,27 @@ def test_an_unserved_ip_version_is_no_outage(dns, port):
         db.on_state(states.append)
         db.kv.get("k")
         assert eventually(lambda: states) == ["connected"]
+
+
+def test_a_holder_reaches_an_unused_name_without_dns(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    records = {"m2.test": [(0, 0, 0, "", ("127.0.0.1", 0))]}
+    monkeypatch.setattr(socket, "getaddrinfo", lambda host, *_, **_options: records.pop(host, []))
+    first = Proxy(f"127.0.0.1:{port}")
+    with Client(f"{first.endpoint},m2.test:{port}", timeout=PATIENCE) as db, db.lock("job") as held:
+        with contextlib.closing(first):
+            eventually(lambda: not records)
+        assert db.lock("job").check_token(held.token)
+
+
+def test_a_hanging_lookup_of_an_unused_name_delays_no_call_and_no_exit(port: int) -> None:
+    source = """
+        import atexit, socket, sys, threading, tenure
+        socket.getaddrinfo = lambda *_, **_options: threading.Event().wait()
+
+        def hold():
+            tenure.Client(sys.argv[1], timeout=30).lock("job").acquire().release()
+
+        hold()
+        atexit.register(hold)
+    """
+    run_program(source, f"127.0.0.1:{port},m2.test:{port}")

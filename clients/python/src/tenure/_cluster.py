@@ -38,6 +38,8 @@ _RELEASES = {
     "/v1/sessions/end-acquisitions",
     "/v3/lease/revoke",
 }
+#: Calls that create something that the client must renew, if necessary at another member.
+_OPENINGS = {"/v1/registry/register", "/v1/sessions/open", "/v3/lease/grant"}
 #: Seconds of silence after which a stream with a heartbeat every 10 s is reopened.
 _SILENCE_MAX = 13.0
 #: Ask the member to end a stream when it has no Raft leader, and to send heartbeats on a watch.
@@ -186,6 +188,9 @@ class Cluster:
 
         If the member does not respond, raise `Fault`, and let later calls go to the next one.
         """
+        if path in _OPENINGS:
+            self._members.resolve_ahead()
+
         member = self._members.current
         give_up = _clock.now() + timeout
         timeline = self.pin.timeline

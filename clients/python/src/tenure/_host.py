@@ -46,15 +46,23 @@ class Host:
         others = [other for other in self.ips if (":" in other) != (":" in ip)]
         return [ip, others[index % len(others)]] if others else [ip]
 
+    def resolve_ahead(self) -> None:
+        """Start a lookup in the background if there are no addresses yet."""
+        if not self.ips:
+            self._shared_lookup(may_block=False)
+
     async def _refresh(self, timeout: float) -> None:
         """Wait for a lookup. Concurrent callers share one, which outlives their time limits."""
-        if self._lookup is None or self._lookup.done():
-            self._lookup = self._spawn(self._look_up())
-        await asyncio.wait([self._lookup], timeout=timeout)
+        await asyncio.wait([self._shared_lookup(may_block=True)], timeout=timeout)
 
-    async def _look_up(self) -> None:
+    def _shared_lookup(self, may_block: bool) -> asyncio.Task[None]:
+        if self._lookup is None or self._lookup.done():
+            self._lookup = self._spawn(self._look_up(may_block))
+        return self._lookup
+
+    async def _look_up(self, may_block: bool) -> None:
         try:
-            found = await resolve(self.address.host)
+            found = await resolve(self.address.host, may_block)
         except NotConnected as error:
             self._failure = str(error)
             return

@@ -94,7 +94,7 @@ def _rejection(error: Exception | None) -> Rejected | None:
     return Rejected(f"the server rejected the TLS handshake: {reason.lower().replace('_', ' ')}; {advice}")
 
 
-async def resolve(host: str) -> list[str]:
+async def resolve(host: str, may_block: bool = True) -> list[str]:
     """Resolve a name without the loop's executor, which may be busy or, at exit, shut down."""
     with contextlib.suppress(ValueError):
         return [str(ipaddress.ip_address(host))]
@@ -107,14 +107,16 @@ async def resolve(host: str) -> list[str]:
         try:
             found.extend(entry[4][0] for entry in getaddrinfo(host, None, type=socket.SOCK_STREAM))
             done.set("it has no address")
-        except OSError as error:
+        except (OSError, UnicodeError) as error:
             done.set(str(error))
 
     try:
         _threads.start_native("tenure-dns", look_up)
     except RuntimeError:
         # Python 3.12 starts no threads during exit.
-        look_up()
+        if may_block:
+            look_up()
+        done.set("no thread can be started")
 
     await done.wait()
     if not found:

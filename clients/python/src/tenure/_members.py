@@ -32,6 +32,12 @@ class Members:
         """Whether there may be another member than the current one."""
         return len(self._pools) > 1 or len(next(iter(self._pools)).ips) != 1
 
+    def resolve_ahead(self) -> None:
+        """Look up the names of the other members, as DNS may be down when a failover needs them."""
+        for host, pools in self._pools.items():
+            if self.current not in pools:
+                host.resolve_ahead()
+
     def advance(self) -> None:
         """Make the next member the current one."""
         members = self.all()
