@@ -355,7 +355,7 @@ func (r *Registered) beatOnce(ctx context.Context, bound time.Duration) (*wire.H
 		return nil, &fault{r.cluster.change.Error(), false}
 	case told.GetOutcome() == wire.RegisterResponse_REGISTERED,
 		told.GetOutcome() == wire.RegisterResponse_SUPERSEDED && ours:
-		return &wire.HeartbeatResult{Outcome: wire.HeartbeatResult_ALIVE}, nil
+		return &wire.HeartbeatResult{Outcome: wire.HeartbeatResult_ALIVE, TtlS: told.GetTtlS()}, nil
 	}
 	return &wire.HeartbeatResult{Outcome: wire.HeartbeatResult_SUPERSEDED}, nil
 }

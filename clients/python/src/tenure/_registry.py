@@ -228,6 +228,7 @@ class Registered:
         self._is_recreated = True
         # A restore can bring back an earlier process with this ID. A later one is never replaced.
         told = await self._register(bool(self._timeline.ended.reason))
+        self._ttl = float(told.get("ttl_s", 0)) or self._ttl
         known = told.get("instance", {}).get("registration", {})
         is_ours = int(known.get("incarnation", 0)) == self._registration["incarnation"]
         return told.get("outcome") == "REGISTERED" or (told.get("outcome") == "SUPERSEDED" and is_ours)
