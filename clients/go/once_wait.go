@@ -5,6 +5,8 @@ package tenure
 import (
 	"context"
 	"errors"
+	"fmt"
+	"time"
 )
 
 // errSlotDone ends a wait for the lock.
@@ -12,43 +14,81 @@ var errSlotDone = errors.New("another caller has started the slot")
 
 // acquire returns either the lock, or the run because of which the slot is skipped.
 func (j *onceJob) acquire(ctx context.Context) (*Locked, *Run, error) {
-	// Waiting for the lock may outlast an outage, and the key is read again then.
-	last, err := j.lock.LastRun(ctx)
-	if err != nil && !isOutage(err) {
+	giveUp := fromNow(j.waitLimit())
+	last, err := j.readUntil(ctx, giveUp, j.lock.LastRun)
+	// After an outage, the key is read again under the lock.
+	if err != nil && (!isOutage(err) || giveUp.until() == 0) {
 		return nil, nil, err
 	}
 	if j.isDone(last) {
 		return nil, last, nil
 	}
 
-	held, last, err := j.acquireUnlessDone(ctx)
+	held, last, err := j.acquireUnlessDone(ctx, giveUp)
 	if !errors.Is(err, ErrBusy) || errors.Is(err, ErrDeadlock) {
 		return held, last, err
 	}
 	busy := err
 
-	last, err = j.lock.LastRun(ctx)
-	if err != nil || j.isDone(last) {
+	if last, err = j.readUntil(ctx, now(), j.doneOrRunning); err != nil || last != nil {
 		return nil, last, err
+	}
+	return nil, nil, busy
+}
+
+// waitLimit returns the lock's limit, or by default the time until the slot ends.
+func (j *onceJob) waitLimit() time.Duration {
+	if j.lock.wait == forever && j.once.Per > 0 {
+		return max(j.slotEnd.Sub(j.once.now()), onceWaitMin)
+	}
+	return max(j.lock.wait, onceWaitMin)
+}
+
+// readUntil treats a read like the request for the lock: it outlasts outages until the limit, and is
+// cut off soon after.
+func (j *onceJob) readUntil(ctx context.Context, giveUp moment, read func(context.Context) (*Run, error)) (*Run, error) {
+	if giveUp == never {
+		return read(ctx)
+	}
+	ctx, cancel := withOverrun(ctx, giveUp)
+	defer cancel()
+
+	pool := j.lock.client.pool
+	earlier := pool.lastFault.Load()
+	last, err := read(ctx)
+	for mayPass(err, nil) && giveUp.until() > 0 {
+		sleep(ctx, outagePause)
+		last, err = read(ctx)
+	}
+	if errors.Is(err, errOverrun) {
+		err = fmt.Errorf("%w: %v: %v", ErrUnavailable, err, pool.faultAfter(earlier))
+	}
+	return last, err
+}
+
+// doneOrRunning returns the run because of which the slot is not due, or nil.
+func (j *onceJob) doneOrRunning(ctx context.Context) (*Run, error) {
+	last, err := j.lock.LastRun(ctx)
+	if err != nil || j.isDone(last) {
+		return last, err
 	}
 
 	// The slot is not due while another caller runs it, even if this one would retry it.
 	if j.isAttemptedBy(last) && last.Token > 0 {
 		if running, err := j.lock.CheckToken(ctx, last.Token); err != nil || running {
-			return nil, last, err
+			return last, err
 		}
 	}
-	return nil, nil, busy
+	return nil, nil
 }
 
 // acquireUnlessDone waits for the lock and polls the record, so that the caller need not wait for the end
 // of another host's job.
-func (j *onceJob) acquireUnlessDone(ctx context.Context) (*Locked, *Run, error) {
+func (j *onceJob) acquireUnlessDone(ctx context.Context, giveUp moment) (*Locked, *Run, error) {
 	limited := *j.lock
-	if limited.wait == forever && j.once.Per > 0 {
-		limited.wait = j.slotEnd.Sub(j.once.now())
+	if giveUp != never {
+		limited.wait = max(giveUp.until(), onceWaitMin)
 	}
-	limited.wait = max(limited.wait, onceWaitMin)
 
 	if ctx.Done() == nil {
 		// A detached context must not count as nested because it becomes cancellable here.

@@ -24,10 +24,9 @@ func obtain[T any](ctx context.Context, c *Client, giveUp moment, try func(conte
 	// A request that does not wait is limited by the client's timeout, like any other call.
 	isLimited := giveUp != never && giveUp.until() > 0
 	if isLimited {
-		var cancel context.CancelCauseFunc
-		ctx, cancel = context.WithCancelCause(ctx)
-		defer cancel(nil)
-		defer time.AfterFunc(max(giveUp.until(), overrun)+overrun, func() { cancel(errOverrun) }).Stop()
+		var cancel context.CancelFunc
+		ctx, cancel = withOverrun(ctx, giveUp)
+		defer cancel()
 	}
 
 	earlier := c.pool.lastFault.Load()
@@ -40,11 +39,7 @@ func obtain[T any](ctx context.Context, c *Client, giveUp moment, try func(conte
 		}
 
 		if err == errOverrun {
-			cause := c.pool.lastFault.Load()
-			if cause == earlier {
-				cause = errSilent
-			}
-			return nil, fmt.Errorf("%w: %v: %v", outcome(session != nil, ErrUnavailable), err, cause)
+			return nil, fmt.Errorf("%w: %v: %v", outcome(session != nil, ErrUnavailable), err, c.pool.faultAfter(earlier))
 		}
 		if !isLimited || giveUp.until() == 0 || ctx.Err() != nil || !mayPass(err, session) {
 			return grant, err
@@ -53,6 +48,24 @@ func obtain[T any](ctx context.Context, c *Client, giveUp moment, try func(conte
 		c.log(slog.LevelWarn, "retrying a request for a lock or term", "error", err)
 		sleep(ctx, min(pauses.pause(), giveUp.until()))
 	}
+}
+
+// withOverrun returns a context that ends with errOverrun soon after the limit of a wait.
+func withOverrun(ctx context.Context, giveUp moment) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	timer := time.AfterFunc(max(giveUp.until(), overrun)+overrun, func() { cancel(errOverrun) })
+	return ctx, func() {
+		timer.Stop()
+		cancel(nil)
+	}
+}
+
+// faultAfter returns the latest fault, or errSilent if that is still the earlier one.
+func (p *pool) faultAfter(earlier *fault) *fault {
+	if latest := p.lastFault.Load(); latest != earlier {
+		return latest
+	}
+	return errSilent
 }
 
 // obtainIn calls try until it has a result other than an acquisition that ended unused.

@@ -100,3 +100,15 @@ func TestHoldersAndWaitersWithALimitOutlastAFullQuota(t *testing.T) {
 		must(t, next(t, result))
 	}
 }
+
+func TestWaitLimitCoversTheRecordOfAJob(t *testing.T) {
+	db := connect(t, tenuretest.New(t).Endpoint(), tenure.Timeout(time.Hour), intercept("", func(exchange) error { return errCut }))
+	err := next(t, background(func() error {
+		work := func(context.Context, *tenure.Locked, tenure.Run) error { return nil }
+		_, _, err := db.Lock("job", tenure.Wait(0)).DoOnce(t.Context(), tenure.Once{Per: time.Hour}, work)
+		return err
+	}))
+
+	is(t, err, tenure.ErrUnavailable)
+	mentions(t, err, "cut by the test")
+}

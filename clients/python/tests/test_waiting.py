@@ -77,3 +77,15 @@ def test_holders_and_waiters_with_a_limit_outlast_a_full_quota(
         post("/v3/kv/compaction", member.endpoint, revision=revision)
         for waiter in waiters:
             waiter.result(PATIENCE).check()
+
+
+@pytest.mark.parametrize("timeout", [0.05, 10 * PATIENCE])
+def test_a_wait_limit_covers_the_record_of_a_job(
+    proxy: Proxy, name: str, timeout: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure._acquisition._OVERRUN", 0.2)
+    monkeypatch.setattr("tenure._once._WAIT_MIN", 0.2)
+    proxy.hold_requests = "/"
+    with Client(proxy.endpoint, timeout=timeout) as db:
+        error = background(lambda: db.lock(name, wait=0).once(print, per=3600)).exception(PATIENCE)
+    assert isinstance(error, (Unavailable, OutcomeUnknown))

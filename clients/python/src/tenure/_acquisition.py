@@ -277,6 +277,11 @@ class Acquisition(abc.ABC):
 _Kind = TypeVar("_Kind", bound=Acquisition)
 
 
+def with_overrun(wait: float) -> float:
+    """Return the seconds after which a wait with this limit is cut off."""
+    return max(wait, _OVERRUN) + _OVERRUN
+
+
 async def acquire(
     scope: Scope,
     create: Callable[[HolderSession], _Kind],
@@ -292,7 +297,7 @@ async def acquire(
     # Without a limit, a wrong address must lead to an error instead of an endless wait.
     outage_limit = -math.inf if wait is None else give_up
     # A request that does not wait is limited by the client's timeout, like any other call.
-    cutoff = _clock.now() + max(wait, _OVERRUN) + _OVERRUN if wait and wait > 0 else math.inf
+    cutoff = _clock.now() + with_overrun(wait) if wait and wait > 0 else math.inf
     await scope.settle(cutoff)
 
     backoff = Backoff()

@@ -207,13 +207,22 @@ class Lock(Holding[Locked]):
         if self._specs[0]["mode"] != "LOCK_MODE_EXCLUSIVE":
             raise ValueError(f"once needs an exclusive lock, but {name} is shared or has permits")
         period = None if per is None else _clock.to_seconds(per)
-        return Job(self._scopes, name, period, slot, retry, time_zone=time_zone, overdue_after=overdue_after)
+        return Job(
+            self._scopes,
+            name,
+            period,
+            slot,
+            retry,
+            wait=self._wait,
+            time_zone=time_zone,
+            overdue_after=overdue_after,
+        )
 
     def _for_job(self, job: Job) -> Lock:
         """Return a copy that waits only while the job's slot is due."""
         limited = copy.copy(self)
         limited._entered = []
-        limited._wait = job.wait_limit(self._wait)
+        limited._wait = job.wait_limit()
         limited._waiting_job = job
         return limited
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import math
 import os
 import socket
 import traceback
@@ -14,7 +15,7 @@ from datetime import datetime
 from typing import Any, Callable, Generic, TypeVar
 
 from . import _clock
-from ._acquisition import Acquisition
+from ._acquisition import Acquisition, with_overrun
 from ._backoff import Backoff
 from ._callbacks import log
 from ._kv import Get, Key, Kv, Pair, Put, txn_result
@@ -25,7 +26,18 @@ from ._once_slot import Slot
 from ._options import ATTEMPT_TIMEOUT
 from ._responses import Message
 from ._scope import Scopes
-from .errors import Busy, Closed, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
+from .errors import (
+    Busy,
+    Closed,
+    ClusterChanged,
+    Error,
+    Lost,
+    OutcomeUnknown,
+    Refused,
+    Stale,
+    Unavailable,
+    Untrusted,
+)
 
 #: The shortest wait for the lock, in seconds. Callers usually arrive in the same second, and the one that
 #: got the lock needs a moment to record its start.
@@ -61,6 +73,7 @@ class Job:
         slot: float | datetime | None,
         retry: bool,
         *,
+        wait: float | None = None,
         time_zone: str | None = None,
         overdue_after: _clock.Duration | None = None,
     ) -> None:
@@ -69,6 +82,9 @@ class Job:
         self._key = _key_of(name)
         self._retry = retry
         self._slot = Slot(_unix_ms(), per, slot, time_zone)
+        if wait is None and self._slot.period:
+            wait = self._slot.end - _clock.wall()
+        self._give_up = None if wait is None else _clock.now() + max(wait, _WAIT_MIN)
         self._overdue_after = None
         if overdue_after is not None:
             self._overdue_after = min(_clock.whole_seconds("overdue_after", overdue_after), INTEGER_MAX)
@@ -80,24 +96,42 @@ class Job:
         #: The wait for the lock has raised `Busy`, but the slot is not due any more.
         self.is_skipped = False
 
-    def wait_limit(self, wait: float | None) -> float | None:
-        """Return the seconds to wait for the lock: `wait`, or by default until the slot ends."""
-        if wait is None and self._slot.period:
-            wait = round(self._slot.end - _clock.wall(), 1)
-        return None if wait is None else max(wait, _WAIT_MIN)
+    def wait_limit(self) -> float | None:
+        """Return the seconds that are left to wait for the lock."""
+        return None if self._give_up is None else max(round(self._give_up - _clock.now(), 1), _WAIT_MIN)
 
     async def is_skipped_early(self) -> bool:
         """Return whether the slot is known to be done, so that the caller need not request the lock."""
+        return self._is_done(await self._within(self.wait_limit(), self._read_early()))
+
+    async def _read_early(self) -> Run | None:
+        """Read the record, through outages until the wait limit. It is read again under the lock."""
         closings = self._scopes.closings
+        backoff = Backoff()
         last = None
-        # Waiting for the lock may outlast an outage, and the key is read again then.
-        with contextlib.suppress(Unavailable, OutcomeUnknown):
-            last = await last_run(self._scopes, self._name)
+        while self._scopes.closings == closings:
+            try:
+                last = await last_run(self._scopes, self._name)
+                break
+            except (Unavailable, OutcomeUnknown) as error:
+                if self._give_up is None or isinstance(error, (Untrusted, ClusterChanged)):
+                    break
+                if _clock.now() >= self._give_up:
+                    raise
+            await asyncio.sleep(backoff.pause())
 
         if self._scopes.closings != closings:
             # The request for the lock would reopen the client.
             raise Closed
-        return self._is_done(last)
+        return last
+
+    async def _within(self, wait: float | None, read: Coroutine[Any, Any, _Value]) -> _Value:
+        """Cut off a read soon after the wait limit, like the request for the lock."""
+        try:
+            return await unless(read, timeout=math.inf if wait is None else with_overrun(wait))
+        except Interrupted:
+            cause = self._scopes.current().cluster.last_failure or "no response"
+            raise Unavailable(f"cannot read {self._key} within the wait limit: {cause}") from None
 
     async def wait(self, waiter: Acquisition, request: Coroutine[Any, Any, _Value]) -> _Value:
         """Await the request for the lock. Set `is_skipped` and raise `Busy` as soon as the slot is done."""
@@ -109,7 +143,7 @@ class Job:
             self.is_skipped = True
             raise Busy(done.reason) from None
         except Busy:
-            self.is_skipped = await self._is_done_or_running(waiter)
+            self.is_skipped = await self._within(0, self._is_done_or_running(waiter))
             raise
         finally:
             poll.cancel()
