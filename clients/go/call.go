@@ -241,6 +241,8 @@ func (c *Client) blame(ctx context.Context, route *route, kind traffic, sent mom
 	rejection := failed.rejectedHandshake()
 	if rejection != "" {
 		failed = &fault{rejection + "; check the CA, the host name and the client certificate", false}
+	} else if !c.wasConnected.Load() && hangUp.MatchString(failed.text) {
+		failed = &fault{failed.text + hangUpAdvice, failed.mayBeDone}
 	}
 	failed = c.note(route, failed)
 

@@ -61,7 +61,16 @@ type RefusedError struct {
 	Text   string
 }
 
-func (e *RefusedError) Error() string { return e.Text }
+// Error returns Text, followed by advice if the client's settings are the likely cause.
+func (e *RefusedError) Error() string {
+	switch {
+	case e.Text == "etcdserver: user name is empty":
+		return e.Text + "; authentication is enabled: set the option User or TENURE_USER, or use a client certificate"
+	case strings.HasPrefix(e.Text, "unknown service "):
+		return e.Text + "; the endpoint may be a peer port: use the client URL of a Tenure member"
+	}
+	return e.Text
+}
 
 // fault is the failure of one attempt, after which another one may succeed.
 type fault struct {
@@ -102,6 +111,12 @@ func (f *fault) rejectedHandshake() string {
 	}
 	return ""
 }
+
+// hangUp matches gRPC's messages for a server that accepted a connection, but did not speak its protocol.
+var hangUp = regexp.MustCompile(`error reading server preface|connection reset by peer|broken pipe`)
+
+// hangUpAdvice is for a client that has never had a response.
+const hangUpAdvice = "; check that this is a client port, and whether it needs TLS (the option TLSFiles or TENURE_CACERT)"
 
 // errorOf converts a status of gRPC to a fault or a final error, by its hint. A request to log in is final
 // here. The errors of stream handlers pass unchanged.

@@ -129,6 +129,7 @@ class Cluster:
         aborted = self._aborted
         backoff = Backoff()
         attempts = 0
+        latest: Fault | None = None
         may_be_done = False
         failure = f"more than {_CALLS_MAX} calls are in progress"
         foreign: dict[Pool, Fault] = {}
@@ -160,7 +161,10 @@ class Cluster:
                 attempts += 1
                 stays = fault.stays
                 may_be_done |= fault.may_be_done
-                cause = [*foreign.values(), *untrusted.values(), fault][0]
+                # An attempt that the time limit cuts short says less than the one before it.
+                if latest is None or _clock.now() < give_up:
+                    latest = fault
+                cause = [*foreign.values(), *untrusted.values(), latest][0]
                 failure = f"{cause} (after {attempts} attempts)"
                 if self._have_all_failed(untrusted):
                     raise (OutcomeUnknown if may_be_done else Untrusted)(str(cause)) from None
@@ -345,6 +349,8 @@ class Cluster:
                 self._leave(member, error)
 
             self.last_failure = f"{member.address.text}: {error}"
+            if type(error) is Broken and not self.pin.has_contact:
+                self.last_failure += _advice(member)
             raise Fault(
                 self.last_failure,
                 fault.may_be_done,
@@ -403,6 +409,12 @@ class Cluster:
                 raise
             response = {"token": _AUTH_DISABLED}
         timeline.token = response.get("token", "")
+
+
+def _advice(member: Pool) -> str:
+    """Return what to check if an endpoint accepts connections, but has never responded in HTTP/1.1."""
+    advice = "; check that this is a client port, not a peer port or a proxy only for gRPC"
+    return advice if member.address.is_tls else f"{advice}, and whether it needs TLS (`ca` or TENURE_CACERT)"
 
 
 def _request(

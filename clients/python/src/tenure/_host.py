@@ -40,7 +40,7 @@ class Host:
         if self._is_name:
             await self._refresh(min(timeout / 4, _REFRESH_TIMEOUT) if self.ips else timeout)
         if not self.ips:
-            raise NotConnected(self._failure or f"cannot resolve {self.address.host} within {timeout:.1f} s")
+            raise NotConnected(self._failure or f"cannot resolve {self.address.host} in time")
 
         ip = self.ips[index % len(self.ips)]
         others = [other for other in self.ips if (":" in other) != (":" in ip)]

@@ -69,7 +69,7 @@ async def connect(address: Address, ips: list[str], tls: ssl.SSLContext | None, 
         try:
             return await attempt(ip, (give_up - _clock.now()) / (len(ips) - tried))
         except Interrupted:
-            failures.append(NotConnected(f"no connection within {timeout:.1f} s"))
+            failures.append(NotConnected("no connection in time"))
         except OSError as error:
             failures.append(_handshake_failure(error))
     raise next((failure for failure in failures if isinstance(failure, Rejected)), failures[-1])

@@ -76,6 +76,12 @@ class Refused(Error):
         #: A machine-readable reason, such as `NAME_INVALID`. Empty if the server gives none.
         self.reason = reason
 
+    def __str__(self) -> str:
+        text = super().__str__()
+        if text == "etcdserver: user name is empty":
+            return f"{text}; authentication is enabled: set `user` or TENURE_USER"
+        return text
+
 
 class Compacted(Refused):
     """The requested revision is no longer available. Read the current state and continue from there."""
