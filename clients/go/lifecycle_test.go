@@ -14,6 +14,7 @@ import (
 	"time"
 
 	tenure "example.org/tenure.git/clients/go"
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 	"example.org/tenure.git/clients/go/tenuretest"
 )
 
@@ -214,4 +215,25 @@ func TestHealthCheckSurvivesAPanic(t *testing.T) {
 	instances, err := db.Resolve(ctx, t.Name())
 	must(t, err)
 	eventually(t, "the instance passes", func() bool { return len(instances.All()) == 1 })
+}
+
+func TestRepeatedRegistrationSetsTheHeartbeatInterval(t *testing.T) {
+	var registrations atomic.Int32
+	shorten := intercept("Registry/Register", func(call exchange) error {
+		err := call.pass()
+		if registrations.Add(1) > 1 {
+			call.out.(*wire.RegisterResponse).TtlS = 1
+		}
+		return err
+	})
+	forget := intercept("Registry/Beat", func(call exchange) error {
+		call.out.(*wire.HeartbeatResponse).Results = []*wire.HeartbeatResult{{Outcome: wire.HeartbeatResult_NOT_REGISTERED}}
+		return nil
+	})
+	db := connect(t, start(t).endpoint, shorten, forget)
+	instance, err := db.Register(t.Context(), tenure.Instance{Service: "web", TTL: 5 * time.Minute})
+	must(t, err)
+
+	instance.SetHealth(tenure.Passing, "causes a heartbeat")
+	eventually(t, "more heartbeats follow", func() bool { return registrations.Load() > 3 })
 }

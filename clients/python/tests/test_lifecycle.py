@@ -254,3 +254,18 @@ def test_a_replaced_instance_cannot_drain_its_successor(db, name):
         with pytest.raises(Refused, match="taken over"):
             first.drain()
         assert db.resolve(name).all
+
+
+def test_a_repeated_registration_sets_the_heartbeat_interval(
+    db: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = []
+
+    async def respond(_cluster: object, path: str, *_arguments: object) -> object:
+        calls.append(path)
+        return {"results": [{"outcome": "NOT_REGISTERED"}], "outcome": "REGISTERED", "ttl_s": 1}
+
+    with db.register(name, ttl=300) as instance, monkeypatch.context() as patch:
+        patch.setattr("tenure._cluster.Cluster.once", respond)
+        instance.health("warning", "causes a heartbeat")
+        eventually(lambda: calls.count("/v1/registry/beat") > 2)
