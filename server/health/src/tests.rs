@@ -162,7 +162,8 @@ async fn serve_https(certificate: &CertificateDer<'static>, key: &KeyPair) -> u1
     tokio::spawn(async move {
         while let Ok((connection, _)) = listener.accept().await {
             let Ok(mut stream) = acceptor.accept(connection).await else { continue };
-            assert_ne!(stream.read(&mut [0; 1_024]).await.unwrap(), 0);
+            // A check that refuses the certificate hangs up without a request.
+            let Ok(1..) = stream.read(&mut [0; 1_024]).await else { continue };
             stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
         }
     });
