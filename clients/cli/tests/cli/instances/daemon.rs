@@ -36,7 +36,7 @@ impl Daemon {
     }
 
     /// Replaces the file, sends SIGHUP, and waits for a new log line with `text`.
-    fn reload(&self, list: &str, text: &str) {
+    pub fn reload(&self, list: &str, text: &str) {
         let start = self.read("log").len();
         fs::write(self.home.path().join("list"), list).unwrap();
         self.process.signal(Signal::HUP);

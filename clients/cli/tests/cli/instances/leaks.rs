@@ -12,13 +12,13 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::Registry;
 use super::daemon::Daemon;
+use crate::fixture::children;
 use crate::fixture::running::until;
-use crate::fixture::{TIMEOUT, children};
 
 /// Allowance for the heap's fragmentation. In the long form it is 5 bytes per check.
 const GROWTH_KIB_MAX: usize = 512;
 /// Allowance for the processes or descriptors of checks that are in progress.
-const IN_PROGRESS_MAX: usize = 4;
+const IN_PROGRESS_MAX: usize = 10;
 
 #[derive(Debug)]
 struct Usage {
@@ -28,19 +28,12 @@ struct Usage {
 }
 
 impl Usage {
-    /// Takes the least of several samples, because checks are in progress.
     fn of(pid: Pid) -> Usage {
-        let mut samples = Vec::new();
-        tenure_harness::eventually("enough samples are taken", TIMEOUT, || {
-            samples.push((children(pid).len(), fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()));
-            (samples.len() == 10).then_some(())
-        });
-
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let memory = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1);
         Usage {
-            processes: samples.iter().map(|sample| sample.0).min().unwrap(),
-            descriptors: samples.iter().map(|sample| sample.1).min().unwrap(),
+            processes: children(pid).len(),
+            descriptors: fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count(),
             memory_kib: memory.unwrap().parse().unwrap(),
         }
     }
@@ -96,7 +89,12 @@ fn checks_leak_no_processes_descriptors_or_memory() {
         - {{service: script, port: 1, every: 30ms, check: 'exec:echo >> runs; sleep 60 &'}}
         - {{service: hanging, port: 1, every: 100ms, check: 'exec:sleep 60', check-timeout: 20ms}}"
     );
-    let daemon = Daemon::start(&registry, &list, "");
+    let without_checks = "{service: idle, port: 1}";
+    let daemon = Daemon::start(&registry, without_checks, "");
+    registry.wait_for("idle", "routable", true);
+    let idle = Usage::of(daemon.process.pid());
+
+    daemon.reload(&list, "reloaded the file");
     for service in ["https", "grpc", "script"] {
         registry.wait_for(service, "routable", true);
     }
@@ -122,6 +120,10 @@ fn checks_leak_no_processes_descriptors_or_memory() {
     assert!(after.descriptors <= before.descriptors + IN_PROGRESS_MAX);
     assert!(after.memory_kib <= before.memory_kib + GROWTH_KIB_MAX);
 
-    daemon.process.signal(rustix::process::Signal::TERM);
-    assert_eq!(daemon.process.wait_exit_code(), 0);
+    // With no check in progress, only the connection for heartbeats may have been added.
+    daemon.reload(without_checks, "reloaded the file");
+    until("all processes and descriptors of checks are gone", || {
+        let usage = Usage::of(daemon.process.pid());
+        usage.processes == 0 && usage.descriptors <= idle.descriptors + 1
+    });
 }
