@@ -1,6 +1,8 @@
 //! Operations for operators: drain, maintenance and weight of an instance; policy and mass-loss
 //! protection of a service.
 
+use std::collections::BTreeSet;
+
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::set_instance_request::Change;
@@ -235,6 +237,9 @@ impl<P: Primitives> Registry<P> {
 
     /// Counts the routable instances of the service at the revision of `state`, except the one that
     /// `state` describes. May stop as soon as it has found the policy's minimum.
+    ///
+    /// The silent instances that a protection keeps may be dead, so they cannot stand in for one
+    /// that is alive.
     async fn count_other_routable(&self, service: &str, state: &InstanceState) -> Result<u32, Failure> {
         let is_other_routable = |stored: &StoredInstance| {
             stored.kv.key != state.stored.kv.key && instance::is_routable(&stored.record)
@@ -256,13 +261,43 @@ impl<P: Primitives> Registry<P> {
             // Appending a zero byte gives the next possible key.
             from = kvs.last().map(|last| [&last.key[..], &[0]].concat()).unwrap_or_default();
 
-            routable +=
-                kvs.into_iter().filter_map(StoredInstance::decode).filter(is_other_routable).count() as u32;
+            let others: Vec<_> =
+                kvs.into_iter().filter_map(StoredInstance::decode).filter(is_other_routable).collect();
+            let count = if state.alive {
+                self.count_alive(service, &others, state.revision).await?
+            } else {
+                others.len()
+            };
+            routable += count as u32;
             if !more || routable >= state.policy.min_available {
                 return Ok(routable);
             }
             limit *= 2;
         }
+    }
+
+    /// Counts those of `instances` that have an `alive` key at `revision`.
+    async fn count_alive(
+        &self,
+        service: &str,
+        instances: &[StoredInstance],
+        revision: i64,
+    ) -> Result<usize, Failure> {
+        let alive_key = |stored: &StoredInstance| {
+            self.keys.instance_key(InstanceKey::Alive, service, &stored.registration().id)
+        };
+        let keys: BTreeSet<Vec<u8>> = instances.iter().map(alive_key).collect();
+        let Some((first, last)) = keys.first().zip(keys.last()) else { return Ok(0) };
+
+        let range = RangeRequest {
+            key: first.clone().into(),
+            range_end: [&last[..], &[0]].concat().into(),
+            keys_only: true,
+            revision,
+            ..RangeRequest::default()
+        };
+        let found = self.primitives.range(range).await?.kvs;
+        Ok(found.iter().filter(|kv| keys.contains(&kv.key[..])).count())
     }
 
     /// Replaces a service's policy, and applies changed projections to its instances.

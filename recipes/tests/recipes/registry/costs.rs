@@ -70,3 +70,15 @@ fn minimum_is_counted_beyond_instances_that_are_out() {
     let refused = fixture.set(&ids[38], Change::Maintenance(true), false);
     assert_eq!((refused.outcome(), refused.routable), (Outcome::MinAvailable, 1));
 }
+
+#[test]
+fn minimum_does_not_count_protected_instances_for_a_live_one() {
+    let mut fixture = with_instances(5, 2);
+    fixture.advance_with_heartbeats(0..2, 30);
+    let (silent, alive): (Vec<_>, Vec<_>) = fixture.lookup().into_iter().partition(|(_, one)| one.stale);
+    assert_eq!((silent.len(), fixture.routable()), (3, 5));
+
+    let refused = fixture.set(&alive[0].0, Change::Maintenance(true), false);
+    assert_eq!((refused.outcome(), refused.routable), (Outcome::MinAvailable, 1));
+    assert_eq!(fixture.set(&silent[0].0, Change::Maintenance(true), false).outcome(), Outcome::Set);
+}

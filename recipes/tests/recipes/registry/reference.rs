@@ -231,8 +231,11 @@ impl Reference {
     }
 
     pub fn set(&mut self, id: &str, change: &Change, force: bool) -> set_instance_response::Outcome {
-        let others = self.instances.iter().filter(|(other, entry)| *other != id && entry.routable()).count();
         let now = self.now_ms;
+        let is_alive = |entry: &Entry| now < entry.alive_until;
+        let needs_alive = self.instances.get(id).is_some_and(is_alive);
+        let counts = |entry: &Entry| entry.routable() && (is_alive(entry) || !needs_alive);
+        let others = self.instances.iter().filter(|(other, entry)| *other != id && counts(entry)).count();
         let Some(entry) = self.instances.get_mut(id) else {
             match (self.saved.get_mut(id), change) {
                 (Some(saved), Change::Undrain(_)) => saved.drain = None,
