@@ -84,6 +84,7 @@ async function told(cluster, events, signal) {
   const wanted = [...deletions.slice(-DECODED_MAX), ...telling.slice(-DECODED_MAX)];
   if (wanted.length === 0) return [];
 
+  const written = new Set(events.filter(({ type }) => type !== "DELETE").map(({ kv }) => `${kv.mod_revision} ${text(bytes(kv.key))}`));
   const records = wanted.flatMap(({ event: { kv, prev_kv } }) => [kv, prev_kv ?? { key: kv.key }]);
   const { records: values } = await cluster.call("/ui/decode", { records: records.map(({ key, value }) => ({ key, value })) }, signal);
   return wanted.flatMap(({ event, kind, name, role }, place) => {
@@ -93,7 +94,9 @@ async function told(cluster, events, signal) {
 
     const after = isDeleted ? undefined : values[place * 2].value;
     const before = event.prev_kv ? values[place * 2 + 1].value : undefined;
-    const said = kind === "registry" ? instance(decodeURIComponent(role[1] ?? ""), after, before) : term(role[1] === "now", after, before);
+    const aliveKey = text(bytes(event.kv.key))?.replace(/instance(\/[^/]*)$/u, "alive$1");
+    const isHeard = written.has(`${event.kv.mod_revision} ${aliveKey}`);
+    const said = kind === "registry" ? instance(decodeURIComponent(role[1] ?? ""), after, before, isHeard) : term(role[1] === "now", after, before);
     const revision = Number(event.kv.mod_revision);
     const page = kind === "registry" ? "services" : "elections";
     return said ? [{ ...said, id: `${revision} ${event.kv.key}`, revision, at: Number(said.at ?? 0), page, name }] : [];
@@ -136,12 +139,14 @@ function term(isLatest, after, before) {
  * @param {string} id
  * @param {any} after undefined if the key was deleted
  * @param {any} before
+ * @param {boolean} isHeard the change came with a sign of life
  * @returns {Description | undefined}
  */
-function instance(id, after, before) {
+function instance(id, after, before, isHeard) {
   if (!after) return { kind: "idle", text: `deregistered instance ${id}`, isLoss: before && !before.drain && !before.maintenance };
   const at = after.health_since_unix_ms;
   if (!before) return { kind: "good", text: `registered instance ${id}`, at };
+  if (before.lost && !after.lost && !isHeard) return { kind: "doubtful", text: `keeps silent instance ${id} by mass-loss protection` };
   if (after.lost !== before.lost) return after.lost ? { kind: "bad", text: `lost instance ${id}`, at } : { kind: "good", text: `regained instance ${id}`, at };
   if (after.drain && !before.drain) return { kind: "idle", text: `is draining instance ${id}`, at: after.drain.since_unix_ms };
   if (before.drain && !after.drain) return { kind: "good", text: `ended the drain of instance ${id}` };

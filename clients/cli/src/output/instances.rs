@@ -175,6 +175,10 @@ pub fn explain(name: &str, instances: &[Instance], protection: Option<&Protectio
     if let Some(protection) = protection {
         text += &format!(" {}", explain_protection(name, instances, protection));
     }
+    let warning = || routable.iter().copied().filter(|instance| instance.health() == Health::Warning);
+    if warning().next().is_some() {
+        text += &format!(" In rotation despite a warning: {}.", format_ids(warning()));
+    }
     if traffic_shares(&routable, |instance| instance.weight).len() < routable.len() {
         let standby = format_ids(routable.into_iter().filter(|instance| instance.weight == 0));
         text += &format!(" Weight 0 keeps traffic away from {standby}.");

@@ -35,7 +35,7 @@ impl EndProtection {
         if response.ended {
             print_line(&format!("ended the protection of service {name}; its silent instances are lost"))
         } else {
-            print_line(&format!("nothing was changed: service {name} is not protected"))
+            print_line(&format!("nothing was changed: service {name} is not protected, or does not exist"))
         }
     }
 }
