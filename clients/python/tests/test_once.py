@@ -633,3 +633,13 @@ def test_an_unknown_time_zone_is_refused(fake: Client) -> None:
     for name in ("", "London", "Europe", "localtime"):
         with pytest.raises(ValueError, match="Europe/London"):
             fake.lock("job").once(nothing, per=HOUR, time_zone=name)
+
+
+def test_wrong_units_and_types_are_explained(fake: Client, caplog: pytest.LogCaptureFixture) -> None:
+    fake.lock("job").once(nothing, per=86_400_000)
+    assert "1000 days" in caplog.text
+
+    mistakes: list[Any] = [{"per": "1h"}, {"slot": "2026-12-01"}, {"per": HOUR, "overdue_after": "never"}]
+    for settings in mistakes:
+        with pytest.raises(TypeError, match="seconds"):
+            fake.lock("job").once(nothing, **settings)

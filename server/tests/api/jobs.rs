@@ -73,6 +73,8 @@ fn job_is_followed_from_its_first_check_to_an_interruption() {
 
     let grant = hold(&caller);
     assert_refused(&caller, START, &grant, "the trigger needs");
+    let in_milliseconds = json!({"name": "job", "trigger": {"slot": SLOT, "period_s": 86_400_000}});
+    assert_refused(&caller, CHECK, &in_milliseconds, "366 days");
     assert_refused(&caller, START, &on_day(100_000, &grant), "SLOT_IN_FUTURE");
     assert_eq!(caller.call(START, &on_day(0, &grant))["started"], true);
     assert_eq!(caller.call(CHECK, &on_day(0, &job))["outcome"], "RUNNING");

@@ -87,6 +87,8 @@ async def sleep_until(moment: float) -> None:
 
 def to_seconds(duration: Duration) -> float:
     """Convert a duration argument."""
+    if isinstance(duration, str):
+        raise TypeError(f"a duration must be a number of seconds or a timedelta, got {duration!r}")
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 

@@ -5,9 +5,10 @@ They repeat those of the server's recipe; clients/conformance/once.json keeps th
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta, timezone, tzinfo
+from datetime import date, datetime, timedelta, timezone, tzinfo
 from zoneinfo import ZoneInfo
 
+from ._callbacks import log
 from ._once_record import FAILED_PRECONDITION, SLOT_MAX, Run
 from .errors import Refused
 
@@ -21,6 +22,7 @@ _NAMED_LAG_MAX = 3650 * 86400
 #: A smaller slot is more likely part of a date than a time before 1974.
 _PLAUSIBLE_MIN = 100_000_000
 _HOUR = 3600
+_DAY = 86400
 
 
 class Slot:
@@ -33,6 +35,8 @@ class Slot:
             raise ValueError("once needs a period (per), a slot, or both")
         if per is not None and not (1 <= per <= SLOT_MAX and per == int(per)):
             raise ValueError(f"per must be a whole number of seconds, at least 1, got {per!r}")
+        if per is not None and per > 366 * _DAY:
+            log.warning("the job's period is %d days; per is in seconds, not milliseconds", per // _DAY)
 
         self.trigger_unix_ms = trigger_unix_ms
         self.period = int(per or 0)
@@ -126,6 +130,8 @@ def _seconds(slot: float | datetime) -> int:
         if slot.utcoffset() is None:
             raise ValueError(f"the slot {slot} needs a time zone, so that it means the same on all hosts")
         slot = slot.timestamp()
+    if isinstance(slot, (str, date)):
+        raise TypeError(f"the slot must be Unix seconds or a datetime with a time zone, got {slot!r}")
 
     if not 0 <= slot <= SLOT_MAX:
         raise ValueError(f"the slot must be between 0 and {SLOT_MAX} Unix seconds, got {slot!r}")

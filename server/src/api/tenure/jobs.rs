@@ -17,6 +17,9 @@ use crate::api::middleware::authorization::claims;
 use crate::api::reason;
 use crate::node::LocalStore;
 
+/// The longest period, as on the command line. A longer one is probably given in milliseconds.
+const PERIOD_MAX_S: i64 = 366 * 86_400;
+
 pub struct JobsService {
     headers: Headers,
     store: LocalStore,
@@ -30,7 +33,7 @@ impl Jobs for JobsService {
         let CheckJobRequest { name, trigger } = request.into_inner();
         let latest = self.read(&author, &name).await?;
 
-        let slot = Slot::of(&trigger.unwrap_or_default()).map_err(reason::from_refusal)?;
+        let slot = slot_of(&trigger.unwrap_or_default())?;
         let (outcome, warning) = job::check(&name, &slot, latest.as_ref()).map_err(reason::from_refusal)?;
         Ok(Response::new(CheckJobResponse {
             header: self.header(),
@@ -47,7 +50,7 @@ impl Jobs for JobsService {
         let StartJobRequest { name, trigger, token, host, pid } = request.into_inner();
         let store = self.store_for_holder(&author, &name, token).await?;
 
-        let slot = Slot::of(&trigger.unwrap_or_default()).map_err(reason::from_refusal)?;
+        let slot = slot_of(&trigger.unwrap_or_default())?;
         let runner = Runner { host, pid, token, unix_ms: self.store.unix_ms() };
         let start = job::start(&*store, &self.root, &name, &slot, &runner).await;
 
@@ -112,6 +115,16 @@ impl JobsService {
     fn header(&self) -> Option<ResponseHeader> {
         Some(self.headers.at(self.store.revision()))
     }
+}
+
+fn slot_of(trigger: &JobTrigger) -> Result<Slot, Status> {
+    let period_s = trigger.period_s;
+    if period_s > PERIOD_MAX_S {
+        return Err(reason::invalid(format!(
+            "period_s must be at most {PERIOD_MAX_S} seconds (366 days), got {period_s}"
+        )));
+    }
+    Slot::of(trigger).map_err(reason::from_refusal)
 }
 
 fn run_message(Latest { run, is_interrupted }: Latest) -> JobRun {
