@@ -116,7 +116,8 @@ func (f *fault) rejectedHandshake() string {
 var hangUp = regexp.MustCompile(`error reading server preface|connection reset by peer|broken pipe`)
 
 // hangUpAdvice is for a client that has never had a response.
-const hangUpAdvice = "; check that this is a client port, and whether it needs TLS (the option TLSFiles or TENURE_CACERT)"
+const hangUpAdvice = "; check that this is a client port or a proxy that passes gRPC, " +
+	"and whether it needs TLS (the option TLSFiles or TENURE_CACERT)"
 
 // errorOf converts a status of gRPC to a fault or a final error, by its hint. A request to log in is final
 // here. The errors of stream handlers pass unchanged.

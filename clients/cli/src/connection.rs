@@ -39,7 +39,7 @@ const UNREACHABLE: &str = "no member is reachable";
 /// Connection flags.
 #[derive(Args)]
 pub struct Endpoints {
-    /// Comma-separated client addresses of members; the first reachable one is used. The default
+    /// Comma-separated client addresses of members; any reachable one is used. The default
     /// port is 2379
     #[arg(
         long,

@@ -112,7 +112,7 @@ enum PublicCommand {
     Maintenance(maintenance::Maintenance),
     /// Remove an instance from the registry
     Deregister(deregister::Deregister),
-    /// End a service's mass-loss protection, and mark its silent instances as lost
+    /// End a service's mass-loss protection
     EndProtection(end_protection::EndProtection),
     /// Show or change the policy of a lock, election or service
     #[command(subcommand)]
@@ -180,7 +180,7 @@ enum PublicCommand {
     Grant(grant::Grant),
     /// Show the current user and its permissions
     Whoami(whoami::Whoami),
-    /// Generate certificates and configuration for a cluster with mTLS
+    /// Generate a cluster's certificates and configuration for mTLS
     Secure(secure::Secure),
     /// Run a local test cluster until Ctrl-C
     Cluster(local_cluster::Cluster),

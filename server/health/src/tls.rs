@@ -34,7 +34,14 @@ pub(crate) async fn connect(
         .with_no_client_auth();
     let name = ServerName::try_from(name.to_owned())?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name.clone(), stream).await;
-    let stream = stream.map_err(|error| format!("TLS handshake failed: {}", explain_io(error)))?;
+    let stream = stream.map_err(|error| {
+        let is_clear_text = matches!(
+            error.get_ref().and_then(|cause| cause.downcast_ref()),
+            Some(rustls::Error::InvalidMessage(_))
+        );
+        let advice = if is_clear_text { "; the port may serve plain HTTP" } else { "" };
+        format!("TLS handshake failed: {}{advice}", explain_io(error))
+    })?;
 
     // The handshake has proved that the server has the certificate's key. No request is sent yet.
     if !tls.skip_verify {

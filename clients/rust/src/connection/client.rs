@@ -410,7 +410,7 @@ impl Client {
                     | Fault::Busy { text, may_be_executed: true }
                     | Fault::WrongCluster { text, was_executed: true },
                 ) if retry == Retry::IfNotExecuted => {
-                    return Err(Error::Unknown(text));
+                    return Err(Error::Unknown(format!("{text}; the request may have been executed")));
                 }
                 Err(fault) => fault,
             };

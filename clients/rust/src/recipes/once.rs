@@ -59,6 +59,7 @@ pub struct Once {
 /// The result of [`Once::run`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the job may have failed"]
+#[allow(clippy::large_enum_variant, reason = "a box would change the released type")]
 pub enum OnceOutcome<T> {
     /// This caller ran the job, with this result.
     Ran(T),

@@ -55,7 +55,8 @@ pub async fn apply_change(
         Outcome::MinAvailable => {
             let remaining = response.routable;
             Err(Failure::failed(format!(
-                "only {remaining} routable instances would remain; use --force to proceed anyway"
+                "only {remaining} routable instances would remain, which is below --min-available \
+                 (stale ones cannot replace a live one); use --force to proceed anyway"
             )))
         }
         Outcome::Changed => {
