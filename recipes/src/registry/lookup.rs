@@ -5,7 +5,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::service_range::Which;
 use tenure_proto::tenure::v1::{
     Health, Instance, InstancePlace, ListServicesRequest, ListServicesResponse, LookupRequest,
-    LookupResponse, Service, ServiceRange,
+    LookupResponse, ProtectedService, Service, ServiceRange,
 };
 
 use super::keys::Range;
@@ -64,7 +64,10 @@ impl<P: Primitives> Registry<P> {
 
         let mut services: Vec<&str> = selected.iter().map(|instance| sort_key(instance).0).collect();
         services.dedup();
-        let protection_of = |service: &str| Some((service.to_owned(), mirror.protection_status(service)?));
+        let protection_of = |service: &str| {
+            let protection = mirror.protection_status(service)?;
+            Some(ProtectedService { service: service.to_owned(), protection: Some(protection) })
+        };
         let protections = services.into_iter().filter_map(protection_of).collect();
         Ok(LookupResponse { header: response_header(revision), instances: selected, next, protections })
     }

@@ -53,7 +53,7 @@ export async function loadServices({ cluster, permissions }, signal, scopes = pe
     for (let page = 0; page === 0 || (request.after && page < PAGES_MAX); page++) {
       const told = await cluster.call("/v1/registry/lookup", request, signal);
       found = found.concat(told.instances ?? []);
-      for (const [service, protection] of Object.entries(told.protections ?? {})) listed.set(service, { ...listed.get(service), protection });
+      for (const { service, protection } of told.protections ?? []) listed.set(service, { ...listed.get(service), protection });
       request.after = told.next;
     }
     isCut ||= request.after !== undefined;

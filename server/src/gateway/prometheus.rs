@@ -110,7 +110,9 @@ impl Discovery {
                 let not_lost =
                     page.instances.into_iter().filter(|instance| instance.health() != Health::Lost);
                 selection.instances.extend(not_lost);
-                selection.protections.extend(page.protections);
+                let protections =
+                    page.protections.into_iter().filter_map(|entry| Some((entry.service, entry.protection?)));
+                selection.protections.extend(protections);
                 request.after = page.next;
                 if request.after.is_none() {
                     break;

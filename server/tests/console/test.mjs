@@ -348,7 +348,7 @@ test("a protection is shown with its instances and its end, and can be ended", a
   await appears("it keeps feed-1, feed-2, feed-3.");
   await appears("or once 3 instances are alive (now 1).");
   const { protections } = await call("/v1/registry/lookup", { services: { service: "feed" } });
-  assert.equal(Date.parse(await page.locator(".banner time").last().getAttribute("datetime")), Number(protections.feed.until_unix_ms));
+  assert.equal(Date.parse(await page.locator(".banner time").last().getAttribute("datetime")), Number(protections[0].protection.until_unix_ms));
 
   await press("End protection");
   await page.keyboard.type("feed\n");

@@ -44,7 +44,7 @@ pub async fn lookup(client: &Client, service: &str) -> Result<(Vec<Instance>, Op
         instances.extend(page.instances);
         match page.next {
             Some(next) => request.after = Some(next),
-            None => return Ok((instances, page.protections.get(service).copied())),
+            None => return Ok((instances, page.protections.first().and_then(|entry| entry.protection))),
         }
     }
 }

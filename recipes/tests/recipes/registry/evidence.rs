@@ -28,7 +28,11 @@ fn start(fixture: &mut Fixture, ids: Range<usize>, health: Health) {
 
 fn protection(fixture: &Fixture) -> Option<Protection> {
     let registry = fixture.registry.clone();
-    run(async move { registry.lookup(LookupRequest::default()).await.unwrap() }).protections.remove(SERVICE)
+    run(async move { registry.lookup(LookupRequest::default()).await.unwrap() })
+        .protections
+        .into_iter()
+        .find(|entry| entry.service == SERVICE)?
+        .protection
 }
 
 #[test]

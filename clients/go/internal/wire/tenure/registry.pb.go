@@ -412,7 +412,7 @@ func (x WatchInstancesResponse_Removal_Reason) Number() protoreflect.EnumNumber 
 
 // Deprecated: Use WatchInstancesResponse_Removal_Reason.Descriptor instead.
 func (WatchInstancesResponse_Removal_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20, 5, 0}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 5, 0}
 }
 
 type SetServicePolicyResponse_Outcome int32
@@ -462,7 +462,7 @@ func (x SetServicePolicyResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SetServicePolicyResponse_Outcome.Descriptor instead.
 func (SetServicePolicyResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{32, 0}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{33, 0}
 }
 
 type Endpoint struct {
@@ -1942,8 +1942,8 @@ type LookupResponse struct {
 	Instances []*Instance `protobuf:"bytes,2,rep,name=instances,proto3" json:"instances,omitempty"`
 	// Present if there are more: pass it as `after`.
 	Next *InstancePlace `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
-	// The active mass-loss protections of the services in `instances`, by service.
-	Protections   map[string]*Protection `protobuf:"bytes,4,rep,name=protections,proto3" json:"protections,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The active mass-loss protections of the services in `instances`.
+	Protections   []*ProtectedService `protobuf:"bytes,4,rep,name=protections,proto3" json:"protections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1999,9 +1999,61 @@ func (x *LookupResponse) GetNext() *InstancePlace {
 	return nil
 }
 
-func (x *LookupResponse) GetProtections() map[string]*Protection {
+func (x *LookupResponse) GetProtections() []*ProtectedService {
 	if x != nil {
 		return x.Protections
+	}
+	return nil
+}
+
+type ProtectedService struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Service       string                 `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
+	Protection    *Protection            `protobuf:"bytes,2,opt,name=protection,proto3" json:"protection,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProtectedService) Reset() {
+	*x = ProtectedService{}
+	mi := &file_tenure_v1_registry_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProtectedService) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProtectedService) ProtoMessage() {}
+
+func (x *ProtectedService) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_registry_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProtectedService.ProtoReflect.Descriptor instead.
+func (*ProtectedService) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ProtectedService) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *ProtectedService) GetProtection() *Protection {
+	if x != nil {
+		return x.Protection
 	}
 	return nil
 }
@@ -2022,7 +2074,7 @@ type WatchInstancesRequest struct {
 
 func (x *WatchInstancesRequest) Reset() {
 	*x = WatchInstancesRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[19]
+	mi := &file_tenure_v1_registry_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2034,7 +2086,7 @@ func (x *WatchInstancesRequest) String() string {
 func (*WatchInstancesRequest) ProtoMessage() {}
 
 func (x *WatchInstancesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[19]
+	mi := &file_tenure_v1_registry_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2047,7 +2099,7 @@ func (x *WatchInstancesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesRequest.ProtoReflect.Descriptor instead.
 func (*WatchInstancesRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{19}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WatchInstancesRequest) GetServices() *ServiceRange {
@@ -2098,7 +2150,7 @@ type WatchInstancesResponse struct {
 
 func (x *WatchInstancesResponse) Reset() {
 	*x = WatchInstancesResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[20]
+	mi := &file_tenure_v1_registry_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2110,7 +2162,7 @@ func (x *WatchInstancesResponse) String() string {
 func (*WatchInstancesResponse) ProtoMessage() {}
 
 func (x *WatchInstancesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[20]
+	mi := &file_tenure_v1_registry_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2123,7 +2175,7 @@ func (x *WatchInstancesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesResponse.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WatchInstancesResponse) GetHeader() *etcd.ResponseHeader {
@@ -2252,7 +2304,7 @@ type ServicePolicy struct {
 
 func (x *ServicePolicy) Reset() {
 	*x = ServicePolicy{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[21]
+	mi := &file_tenure_v1_registry_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2264,7 +2316,7 @@ func (x *ServicePolicy) String() string {
 func (*ServicePolicy) ProtoMessage() {}
 
 func (x *ServicePolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[21]
+	mi := &file_tenure_v1_registry_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2277,7 +2329,7 @@ func (x *ServicePolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServicePolicy.ProtoReflect.Descriptor instead.
 func (*ServicePolicy) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ServicePolicy) GetTtlS() int64 {
@@ -2392,7 +2444,7 @@ type HealthCheck struct {
 
 func (x *HealthCheck) Reset() {
 	*x = HealthCheck{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[22]
+	mi := &file_tenure_v1_registry_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2404,7 +2456,7 @@ func (x *HealthCheck) String() string {
 func (*HealthCheck) ProtoMessage() {}
 
 func (x *HealthCheck) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[22]
+	mi := &file_tenure_v1_registry_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2417,7 +2469,7 @@ func (x *HealthCheck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCheck.ProtoReflect.Descriptor instead.
 func (*HealthCheck) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{22}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *HealthCheck) GetQuestion() isHealthCheck_Question {
@@ -2539,7 +2591,7 @@ type InspectChecksRequest struct {
 
 func (x *InspectChecksRequest) Reset() {
 	*x = InspectChecksRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[23]
+	mi := &file_tenure_v1_registry_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2551,7 +2603,7 @@ func (x *InspectChecksRequest) String() string {
 func (*InspectChecksRequest) ProtoMessage() {}
 
 func (x *InspectChecksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[23]
+	mi := &file_tenure_v1_registry_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2564,7 +2616,7 @@ func (x *InspectChecksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InspectChecksRequest.ProtoReflect.Descriptor instead.
 func (*InspectChecksRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{23}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *InspectChecksRequest) GetService() string {
@@ -2593,7 +2645,7 @@ type InspectChecksResponse struct {
 
 func (x *InspectChecksResponse) Reset() {
 	*x = InspectChecksResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[24]
+	mi := &file_tenure_v1_registry_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2605,7 +2657,7 @@ func (x *InspectChecksResponse) String() string {
 func (*InspectChecksResponse) ProtoMessage() {}
 
 func (x *InspectChecksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[24]
+	mi := &file_tenure_v1_registry_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2618,7 +2670,7 @@ func (x *InspectChecksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InspectChecksResponse.ProtoReflect.Descriptor instead.
 func (*InspectChecksResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{24}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *InspectChecksResponse) GetHeader() *etcd.ResponseHeader {
@@ -2656,7 +2708,7 @@ type LatestCheck struct {
 
 func (x *LatestCheck) Reset() {
 	*x = LatestCheck{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[25]
+	mi := &file_tenure_v1_registry_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2668,7 +2720,7 @@ func (x *LatestCheck) String() string {
 func (*LatestCheck) ProtoMessage() {}
 
 func (x *LatestCheck) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[25]
+	mi := &file_tenure_v1_registry_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2681,7 +2733,7 @@ func (x *LatestCheck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatestCheck.ProtoReflect.Descriptor instead.
 func (*LatestCheck) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{25}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *LatestCheck) GetId() string {
@@ -2748,7 +2800,7 @@ type Projection struct {
 
 func (x *Projection) Reset() {
 	*x = Projection{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[26]
+	mi := &file_tenure_v1_registry_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2760,7 +2812,7 @@ func (x *Projection) String() string {
 func (*Projection) ProtoMessage() {}
 
 func (x *Projection) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[26]
+	mi := &file_tenure_v1_registry_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2773,7 +2825,7 @@ func (x *Projection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Projection.ProtoReflect.Descriptor instead.
 func (*Projection) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Projection) GetInto() isProjection_Into {
@@ -2849,7 +2901,7 @@ type Protection struct {
 
 func (x *Protection) Reset() {
 	*x = Protection{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[27]
+	mi := &file_tenure_v1_registry_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2861,7 +2913,7 @@ func (x *Protection) String() string {
 func (*Protection) ProtoMessage() {}
 
 func (x *Protection) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[27]
+	mi := &file_tenure_v1_registry_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2874,7 +2926,7 @@ func (x *Protection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Protection.ProtoReflect.Descriptor instead.
 func (*Protection) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{27}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Protection) GetLost() uint32 {
@@ -2938,7 +2990,7 @@ type Service struct {
 
 func (x *Service) Reset() {
 	*x = Service{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[28]
+	mi := &file_tenure_v1_registry_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2950,7 +3002,7 @@ func (x *Service) String() string {
 func (*Service) ProtoMessage() {}
 
 func (x *Service) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[28]
+	mi := &file_tenure_v1_registry_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2963,7 +3015,7 @@ func (x *Service) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Service.ProtoReflect.Descriptor instead.
 func (*Service) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{28}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Service) GetName() string {
@@ -3036,7 +3088,7 @@ type ListServicesRequest struct {
 
 func (x *ListServicesRequest) Reset() {
 	*x = ListServicesRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[29]
+	mi := &file_tenure_v1_registry_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3048,7 +3100,7 @@ func (x *ListServicesRequest) String() string {
 func (*ListServicesRequest) ProtoMessage() {}
 
 func (x *ListServicesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[29]
+	mi := &file_tenure_v1_registry_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3061,7 +3113,7 @@ func (x *ListServicesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServicesRequest.ProtoReflect.Descriptor instead.
 func (*ListServicesRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{29}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListServicesRequest) GetPrefix() string {
@@ -3096,7 +3148,7 @@ type ListServicesResponse struct {
 
 func (x *ListServicesResponse) Reset() {
 	*x = ListServicesResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[30]
+	mi := &file_tenure_v1_registry_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3108,7 +3160,7 @@ func (x *ListServicesResponse) String() string {
 func (*ListServicesResponse) ProtoMessage() {}
 
 func (x *ListServicesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[30]
+	mi := &file_tenure_v1_registry_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3121,7 +3173,7 @@ func (x *ListServicesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServicesResponse.ProtoReflect.Descriptor instead.
 func (*ListServicesResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{30}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListServicesResponse) GetHeader() *etcd.ResponseHeader {
@@ -3157,7 +3209,7 @@ type SetServicePolicyRequest struct {
 
 func (x *SetServicePolicyRequest) Reset() {
 	*x = SetServicePolicyRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[31]
+	mi := &file_tenure_v1_registry_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3169,7 +3221,7 @@ func (x *SetServicePolicyRequest) String() string {
 func (*SetServicePolicyRequest) ProtoMessage() {}
 
 func (x *SetServicePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[31]
+	mi := &file_tenure_v1_registry_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3182,7 +3234,7 @@ func (x *SetServicePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServicePolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetServicePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{31}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SetServicePolicyRequest) GetService() string {
@@ -3218,7 +3270,7 @@ type SetServicePolicyResponse struct {
 
 func (x *SetServicePolicyResponse) Reset() {
 	*x = SetServicePolicyResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[32]
+	mi := &file_tenure_v1_registry_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3230,7 +3282,7 @@ func (x *SetServicePolicyResponse) String() string {
 func (*SetServicePolicyResponse) ProtoMessage() {}
 
 func (x *SetServicePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[32]
+	mi := &file_tenure_v1_registry_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3243,7 +3295,7 @@ func (x *SetServicePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServicePolicyResponse.ProtoReflect.Descriptor instead.
 func (*SetServicePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{32}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SetServicePolicyResponse) GetHeader() *etcd.ResponseHeader {
@@ -3283,7 +3335,7 @@ type EndProtectionRequest struct {
 
 func (x *EndProtectionRequest) Reset() {
 	*x = EndProtectionRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[33]
+	mi := &file_tenure_v1_registry_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3295,7 +3347,7 @@ func (x *EndProtectionRequest) String() string {
 func (*EndProtectionRequest) ProtoMessage() {}
 
 func (x *EndProtectionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[33]
+	mi := &file_tenure_v1_registry_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3308,7 +3360,7 @@ func (x *EndProtectionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndProtectionRequest.ProtoReflect.Descriptor instead.
 func (*EndProtectionRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{33}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *EndProtectionRequest) GetService() string {
@@ -3329,7 +3381,7 @@ type EndProtectionResponse struct {
 
 func (x *EndProtectionResponse) Reset() {
 	*x = EndProtectionResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[34]
+	mi := &file_tenure_v1_registry_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3341,7 +3393,7 @@ func (x *EndProtectionResponse) String() string {
 func (*EndProtectionResponse) ProtoMessage() {}
 
 func (x *EndProtectionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[34]
+	mi := &file_tenure_v1_registry_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3354,7 +3406,7 @@ func (x *EndProtectionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndProtectionResponse.ProtoReflect.Descriptor instead.
 func (*EndProtectionResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{34}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *EndProtectionResponse) GetHeader() *etcd.ResponseHeader {
@@ -3400,7 +3452,7 @@ type InstanceRecord struct {
 
 func (x *InstanceRecord) Reset() {
 	*x = InstanceRecord{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[35]
+	mi := &file_tenure_v1_registry_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3412,7 +3464,7 @@ func (x *InstanceRecord) String() string {
 func (*InstanceRecord) ProtoMessage() {}
 
 func (x *InstanceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[35]
+	mi := &file_tenure_v1_registry_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3425,7 +3477,7 @@ func (x *InstanceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InstanceRecord.ProtoReflect.Descriptor instead.
 func (*InstanceRecord) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{35}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *InstanceRecord) GetRegistration() *Registration {
@@ -3524,7 +3576,7 @@ type InstanceOverrides struct {
 
 func (x *InstanceOverrides) Reset() {
 	*x = InstanceOverrides{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[36]
+	mi := &file_tenure_v1_registry_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3536,7 +3588,7 @@ func (x *InstanceOverrides) String() string {
 func (*InstanceOverrides) ProtoMessage() {}
 
 func (x *InstanceOverrides) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[36]
+	mi := &file_tenure_v1_registry_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3549,7 +3601,7 @@ func (x *InstanceOverrides) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InstanceOverrides.ProtoReflect.Descriptor instead.
 func (*InstanceOverrides) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{36}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *InstanceOverrides) GetDrain() *Drain {
@@ -3583,7 +3635,7 @@ type Tombstone struct {
 
 func (x *Tombstone) Reset() {
 	*x = Tombstone{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[37]
+	mi := &file_tenure_v1_registry_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3595,7 +3647,7 @@ func (x *Tombstone) String() string {
 func (*Tombstone) ProtoMessage() {}
 
 func (x *Tombstone) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[37]
+	mi := &file_tenure_v1_registry_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3608,7 +3660,7 @@ func (x *Tombstone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tombstone.ProtoReflect.Descriptor instead.
 func (*Tombstone) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{37}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Tombstone) GetIncarnation() int64 {
@@ -3652,7 +3704,7 @@ func (x *WatchInstancesResponse_SnapshotPart) ProtoReflect() protoreflect.Messag
 
 // Deprecated: Use WatchInstancesResponse_SnapshotPart.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_SnapshotPart) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20, 0}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 0}
 }
 
 func (x *WatchInstancesResponse_SnapshotPart) GetInstances() []*Instance {
@@ -3697,7 +3749,7 @@ func (x *WatchInstancesResponse_SnapshotEnd) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use WatchInstancesResponse_SnapshotEnd.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_SnapshotEnd) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20, 1}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 1}
 }
 
 func (x *WatchInstancesResponse_SnapshotEnd) GetRevision() int64 {
@@ -3745,7 +3797,7 @@ func (x *WatchInstancesResponse_Delta) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesResponse_Delta.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_Delta) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20, 2}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 2}
 }
 
 func (x *WatchInstancesResponse_Delta) GetRevision() int64 {
@@ -3804,7 +3856,7 @@ func (x *WatchInstancesResponse_Bookmark) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesResponse_Bookmark.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_Bookmark) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20, 3}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 3}
 }
 
 func (x *WatchInstancesResponse_Bookmark) GetRevision() int64 {
@@ -3849,7 +3901,7 @@ func (x *WatchInstancesResponse_Reset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesResponse_Reset.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_Reset) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20, 4}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 4}
 }
 
 func (x *WatchInstancesResponse_Reset) GetCompactRevision() int64 {
@@ -3895,7 +3947,7 @@ func (x *WatchInstancesResponse_Removal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesResponse_Removal.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_Removal) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20, 5}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 5}
 }
 
 func (x *WatchInstancesResponse_Removal) GetService() string {
@@ -3956,7 +4008,7 @@ func (x *HealthCheck_Tls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCheck_Tls.ProtoReflect.Descriptor instead.
 func (*HealthCheck_Tls) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{22, 1}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{23, 1}
 }
 
 func (x *HealthCheck_Tls) GetCaPem() string {
@@ -4010,7 +4062,7 @@ func (x *Projection_Naming) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Projection_Naming.ProtoReflect.Descriptor instead.
 func (*Projection_Naming) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26, 0}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{27, 0}
 }
 
 func (x *Projection_Naming) GetTarget() string {
@@ -4063,7 +4115,7 @@ func (x *Projection_SkyDns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Projection_SkyDns.ProtoReflect.Descriptor instead.
 func (*Projection_SkyDns) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26, 1}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{27, 1}
 }
 
 func (x *Projection_SkyDns) GetDomain() string {
@@ -4242,15 +4294,17 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\rInstancePlace\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\x03R\brevision\"\x92\x03\n" +
+	"\brevision\x18\x03 \x01(\x03R\brevision\"\x9e\x02\n" +
 	"\x0eLookupResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12?\n" +
 	"\tinstances\x18\x02 \x03(\v2!.tenure.client.tenure.v1.InstanceR\tinstances\x12:\n" +
-	"\x04next\x18\x03 \x01(\v2&.tenure.client.tenure.v1.InstancePlaceR\x04next\x12Z\n" +
-	"\vprotections\x18\x04 \x03(\v28.tenure.client.tenure.v1.LookupResponse.ProtectionsEntryR\vprotections\x1ac\n" +
-	"\x10ProtectionsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x129\n" +
-	"\x05value\x18\x02 \x01(\v2#.tenure.client.tenure.v1.ProtectionR\x05value:\x028\x01\"\xe9\x01\n" +
+	"\x04next\x18\x03 \x01(\v2&.tenure.client.tenure.v1.InstancePlaceR\x04next\x12K\n" +
+	"\vprotections\x18\x04 \x03(\v2).tenure.client.tenure.v1.ProtectedServiceR\vprotections\"q\n" +
+	"\x10ProtectedService\x12\x18\n" +
+	"\aservice\x18\x01 \x01(\tR\aservice\x12C\n" +
+	"\n" +
+	"protection\x18\x02 \x01(\v2#.tenure.client.tenure.v1.ProtectionR\n" +
+	"protection\"\xe9\x01\n" +
 	"\x15WatchInstancesRequest\x12A\n" +
 	"\bservices\x18\x01 \x01(\v2%.tenure.client.tenure.v1.ServiceRangeR\bservices\x12E\n" +
 	"\bselector\x18\x02 \x01(\v2).tenure.client.tenure.v1.InstanceSelectorR\bselector\x12%\n" +
@@ -4467,28 +4521,28 @@ var file_tenure_v1_registry_proto_goTypes = []any{
 	(*LookupRequest)(nil),                       // 24: tenure.client.tenure.v1.LookupRequest
 	(*InstancePlace)(nil),                       // 25: tenure.client.tenure.v1.InstancePlace
 	(*LookupResponse)(nil),                      // 26: tenure.client.tenure.v1.LookupResponse
-	(*WatchInstancesRequest)(nil),               // 27: tenure.client.tenure.v1.WatchInstancesRequest
-	(*WatchInstancesResponse)(nil),              // 28: tenure.client.tenure.v1.WatchInstancesResponse
-	(*ServicePolicy)(nil),                       // 29: tenure.client.tenure.v1.ServicePolicy
-	(*HealthCheck)(nil),                         // 30: tenure.client.tenure.v1.HealthCheck
-	(*InspectChecksRequest)(nil),                // 31: tenure.client.tenure.v1.InspectChecksRequest
-	(*InspectChecksResponse)(nil),               // 32: tenure.client.tenure.v1.InspectChecksResponse
-	(*LatestCheck)(nil),                         // 33: tenure.client.tenure.v1.LatestCheck
-	(*Projection)(nil),                          // 34: tenure.client.tenure.v1.Projection
-	(*Protection)(nil),                          // 35: tenure.client.tenure.v1.Protection
-	(*Service)(nil),                             // 36: tenure.client.tenure.v1.Service
-	(*ListServicesRequest)(nil),                 // 37: tenure.client.tenure.v1.ListServicesRequest
-	(*ListServicesResponse)(nil),                // 38: tenure.client.tenure.v1.ListServicesResponse
-	(*SetServicePolicyRequest)(nil),             // 39: tenure.client.tenure.v1.SetServicePolicyRequest
-	(*SetServicePolicyResponse)(nil),            // 40: tenure.client.tenure.v1.SetServicePolicyResponse
-	(*EndProtectionRequest)(nil),                // 41: tenure.client.tenure.v1.EndProtectionRequest
-	(*EndProtectionResponse)(nil),               // 42: tenure.client.tenure.v1.EndProtectionResponse
-	(*InstanceRecord)(nil),                      // 43: tenure.client.tenure.v1.InstanceRecord
-	(*InstanceOverrides)(nil),                   // 44: tenure.client.tenure.v1.InstanceOverrides
-	(*Tombstone)(nil),                           // 45: tenure.client.tenure.v1.Tombstone
-	nil,                                         // 46: tenure.client.tenure.v1.Registration.LabelsEntry
-	nil,                                         // 47: tenure.client.tenure.v1.InstanceSelector.LabelsEntry
-	nil,                                         // 48: tenure.client.tenure.v1.LookupResponse.ProtectionsEntry
+	(*ProtectedService)(nil),                    // 27: tenure.client.tenure.v1.ProtectedService
+	(*WatchInstancesRequest)(nil),               // 28: tenure.client.tenure.v1.WatchInstancesRequest
+	(*WatchInstancesResponse)(nil),              // 29: tenure.client.tenure.v1.WatchInstancesResponse
+	(*ServicePolicy)(nil),                       // 30: tenure.client.tenure.v1.ServicePolicy
+	(*HealthCheck)(nil),                         // 31: tenure.client.tenure.v1.HealthCheck
+	(*InspectChecksRequest)(nil),                // 32: tenure.client.tenure.v1.InspectChecksRequest
+	(*InspectChecksResponse)(nil),               // 33: tenure.client.tenure.v1.InspectChecksResponse
+	(*LatestCheck)(nil),                         // 34: tenure.client.tenure.v1.LatestCheck
+	(*Projection)(nil),                          // 35: tenure.client.tenure.v1.Projection
+	(*Protection)(nil),                          // 36: tenure.client.tenure.v1.Protection
+	(*Service)(nil),                             // 37: tenure.client.tenure.v1.Service
+	(*ListServicesRequest)(nil),                 // 38: tenure.client.tenure.v1.ListServicesRequest
+	(*ListServicesResponse)(nil),                // 39: tenure.client.tenure.v1.ListServicesResponse
+	(*SetServicePolicyRequest)(nil),             // 40: tenure.client.tenure.v1.SetServicePolicyRequest
+	(*SetServicePolicyResponse)(nil),            // 41: tenure.client.tenure.v1.SetServicePolicyResponse
+	(*EndProtectionRequest)(nil),                // 42: tenure.client.tenure.v1.EndProtectionRequest
+	(*EndProtectionResponse)(nil),               // 43: tenure.client.tenure.v1.EndProtectionResponse
+	(*InstanceRecord)(nil),                      // 44: tenure.client.tenure.v1.InstanceRecord
+	(*InstanceOverrides)(nil),                   // 45: tenure.client.tenure.v1.InstanceOverrides
+	(*Tombstone)(nil),                           // 46: tenure.client.tenure.v1.Tombstone
+	nil,                                         // 47: tenure.client.tenure.v1.Registration.LabelsEntry
+	nil,                                         // 48: tenure.client.tenure.v1.InstanceSelector.LabelsEntry
 	(*WatchInstancesResponse_SnapshotPart)(nil), // 49: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
 	(*WatchInstancesResponse_SnapshotEnd)(nil),  // 50: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
 	(*WatchInstancesResponse_Delta)(nil),        // 51: tenure.client.tenure.v1.WatchInstancesResponse.Delta
@@ -4503,7 +4557,7 @@ var file_tenure_v1_registry_proto_goTypes = []any{
 }
 var file_tenure_v1_registry_proto_depIdxs = []int32{
 	8,  // 0: tenure.client.tenure.v1.Registration.endpoints:type_name -> tenure.client.tenure.v1.Endpoint
-	46, // 1: tenure.client.tenure.v1.Registration.labels:type_name -> tenure.client.tenure.v1.Registration.LabelsEntry
+	47, // 1: tenure.client.tenure.v1.Registration.labels:type_name -> tenure.client.tenure.v1.Registration.LabelsEntry
 	9,  // 2: tenure.client.tenure.v1.Instance.registration:type_name -> tenure.client.tenure.v1.Registration
 	0,  // 3: tenure.client.tenure.v1.Instance.health:type_name -> tenure.client.tenure.v1.Health
 	11, // 4: tenure.client.tenure.v1.Instance.drain:type_name -> tenure.client.tenure.v1.Drain
@@ -4525,7 +4579,7 @@ var file_tenure_v1_registry_proto_depIdxs = []int32{
 	59, // 20: tenure.client.tenure.v1.SetInstanceResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	5,  // 21: tenure.client.tenure.v1.SetInstanceResponse.outcome:type_name -> tenure.client.tenure.v1.SetInstanceResponse.Outcome
 	10, // 22: tenure.client.tenure.v1.SetInstanceResponse.instance:type_name -> tenure.client.tenure.v1.Instance
-	47, // 23: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
+	48, // 23: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
 	0,  // 24: tenure.client.tenure.v1.InstanceSelector.healths:type_name -> tenure.client.tenure.v1.Health
 	23, // 25: tenure.client.tenure.v1.LookupRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
 	22, // 26: tenure.client.tenure.v1.LookupRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
@@ -4533,39 +4587,39 @@ var file_tenure_v1_registry_proto_depIdxs = []int32{
 	59, // 28: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	10, // 29: tenure.client.tenure.v1.LookupResponse.instances:type_name -> tenure.client.tenure.v1.Instance
 	25, // 30: tenure.client.tenure.v1.LookupResponse.next:type_name -> tenure.client.tenure.v1.InstancePlace
-	48, // 31: tenure.client.tenure.v1.LookupResponse.protections:type_name -> tenure.client.tenure.v1.LookupResponse.ProtectionsEntry
-	23, // 32: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
-	22, // 33: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
-	59, // 34: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	49, // 35: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
-	50, // 36: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
-	51, // 37: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
-	52, // 38: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
-	53, // 39: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
-	34, // 40: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
-	30, // 41: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
-	55, // 42: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
-	56, // 43: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
-	59, // 44: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	33, // 45: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
-	0,  // 46: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
-	57, // 47: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
-	58, // 48: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
-	29, // 49: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	35, // 50: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
-	59, // 51: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	36, // 52: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
-	29, // 53: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	59, // 54: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	7,  // 55: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
-	29, // 56: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	59, // 57: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	9,  // 58: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
-	0,  // 59: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
-	11, // 60: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
-	34, // 61: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
-	11, // 62: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
-	35, // 63: tenure.client.tenure.v1.LookupResponse.ProtectionsEntry.value:type_name -> tenure.client.tenure.v1.Protection
+	27, // 31: tenure.client.tenure.v1.LookupResponse.protections:type_name -> tenure.client.tenure.v1.ProtectedService
+	36, // 32: tenure.client.tenure.v1.ProtectedService.protection:type_name -> tenure.client.tenure.v1.Protection
+	23, // 33: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
+	22, // 34: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
+	59, // 35: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	49, // 36: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
+	50, // 37: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
+	51, // 38: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
+	52, // 39: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
+	53, // 40: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
+	35, // 41: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
+	31, // 42: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
+	55, // 43: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
+	56, // 44: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
+	59, // 45: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	34, // 46: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
+	0,  // 47: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
+	57, // 48: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
+	58, // 49: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
+	30, // 50: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	36, // 51: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
+	59, // 52: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	37, // 53: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
+	30, // 54: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	59, // 55: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	7,  // 56: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
+	30, // 57: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	59, // 58: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	9,  // 59: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
+	0,  // 60: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
+	11, // 61: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
+	35, // 62: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
+	11, // 63: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
 	10, // 64: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
 	10, // 65: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
 	54, // 66: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
@@ -4593,24 +4647,24 @@ func file_tenure_v1_registry_proto_init() {
 		(*ServiceRange_Service)(nil),
 		(*ServiceRange_Prefix)(nil),
 	}
-	file_tenure_v1_registry_proto_msgTypes[20].OneofWrappers = []any{
+	file_tenure_v1_registry_proto_msgTypes[21].OneofWrappers = []any{
 		(*WatchInstancesResponse_SnapshotPart_)(nil),
 		(*WatchInstancesResponse_SnapshotEnd_)(nil),
 		(*WatchInstancesResponse_Delta_)(nil),
 		(*WatchInstancesResponse_Bookmark_)(nil),
 		(*WatchInstancesResponse_Reset_)(nil),
 	}
-	file_tenure_v1_registry_proto_msgTypes[22].OneofWrappers = []any{
+	file_tenure_v1_registry_proto_msgTypes[23].OneofWrappers = []any{
 		(*HealthCheck_Http)(nil),
 		(*HealthCheck_Tcp)(nil),
 		(*HealthCheck_Grpc)(nil),
 	}
-	file_tenure_v1_registry_proto_msgTypes[26].OneofWrappers = []any{
+	file_tenure_v1_registry_proto_msgTypes[27].OneofWrappers = []any{
 		(*Projection_Naming_)(nil),
 		(*Projection_Skydns)(nil),
 	}
-	file_tenure_v1_registry_proto_msgTypes[35].OneofWrappers = []any{}
 	file_tenure_v1_registry_proto_msgTypes[36].OneofWrappers = []any{}
+	file_tenure_v1_registry_proto_msgTypes[37].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
