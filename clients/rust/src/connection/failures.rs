@@ -42,13 +42,12 @@ impl Failures {
         if let Fault::WrongCluster { text, .. } | Fault::Untrusted(text) = fault {
             *self.rejections.entry(pool.member(route).address.clone()).or_default() += 1;
             self.last_rejection = Some(text.clone());
-            if self.is_rejected_everywhere(pool) {
-                return Err(match fault {
-                    Fault::WrongCluster { .. } => Error::cluster_changed(text.clone()),
-                    // Certificates that have worked may be in the middle of a renewal.
-                    _ if pool.was_served() => self.error(fault.clone()),
-                    _ => Error::Unavailable(format!("{TLS_FAILED}: {text}")),
-                });
+            match fault {
+                _ if !self.is_rejected_everywhere(pool) => {}
+                Fault::WrongCluster { .. } => return Err(Error::cluster_changed(text.clone())),
+                // Certificates that have worked may be in the middle of a rotation.
+                _ if pool.was_served() => {}
+                _ => return Err(Error::Unavailable(format!("{TLS_FAILED}: {text}"))),
             }
         }
 
