@@ -115,8 +115,18 @@ async fn rolling_restart_fails_no_request() {
     let mut cluster = Cluster::start_with(3, &TIMING);
     let endpoints = cluster.endpoints();
     let stop = Arc::new(AtomicBool::new(false));
-    let clients: Vec<_> =
-        (0..CLIENTS).map(|number| tokio::spawn(Client::new(number, &endpoints).run(stop.clone()))).collect();
+
+    // The kernel resets connections that a stopping member has not accepted yet, so each client first
+    // reaches all members.
+    let connecting = (0..CLIENTS).map(async |number| {
+        let mut client = Client::new(number, &endpoints);
+        for _ in &endpoints {
+            client.write_and_read(0).await.unwrap();
+        }
+        client
+    });
+    let clients = futures::future::join_all(connecting).await;
+    let clients: Vec<_> = clients.into_iter().map(|client| tokio::spawn(client.run(stop.clone()))).collect();
 
     let mut remaining = vec![0, 1, 2];
     while !remaining.is_empty() {
