@@ -241,9 +241,14 @@ const NOISY_TARGETS: [&str; 5] = [
 fn target_filter(level: LevelFilter) -> Targets {
     Targets::new()
         .with_default(level.min(LevelFilter::WARN))
-        // This module logs an error for each call that arrives while a member stops. `serve.rs`
+        // These modules log an error for each call that arrives while a member stops. `serve.rs`
         // reports all other reasons for stopping.
         .with_target("openraft::raft::raft_inner", LevelFilter::OFF)
+        .with_target("openraft::raft", LevelFilter::OFF)
+        // Targets are prefixes, so restore the default for the other modules that this one matches.
+        .with_targets(
+            ["openraft::raft::", "openraft::raft_"].map(|target| (target, level.min(LevelFilter::WARN))),
+        )
         .with_targets(NOISY_TARGETS.map(|target| (target, level.min(LevelFilter::ERROR))))
         .with_target("tenure", level)
 }
@@ -466,6 +471,7 @@ mod tests {
             tracing::debug!(target: "hyper::proto", "connection");
             tracing::info!(target: "openraft", "library info");
             tracing::warn!(target: "openraft::replication", "peer is down");
+            tracing::error!(target: "openraft::raft", "call during shutdown");
             tracing::warn!(target: "openraft", "library warning");
         };
         let messages =
