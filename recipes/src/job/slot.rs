@@ -42,7 +42,7 @@ pub struct Runner {
     pub unix_ms: i64,
 }
 
-/// What a holder has to do about its slot.
+/// A holder's next step for its slot.
 #[derive(Debug)]
 pub enum Claim {
     /// Write this record, and then run the job.
