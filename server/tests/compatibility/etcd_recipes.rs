@@ -150,7 +150,7 @@ async fn etcdctl_and_election_service_share_one_queue() {
     let elected = client.campaign(lease, "ours").await.unwrap();
     let leader = elected.leader.unwrap();
     assert_eq!((leader.key.clone(), leader.lease), (format!("e/{lease:x}").into(), lease));
-    let candidate = etcdctl(&server, &["elect", "e", "theirs"]);
+    let mut candidate = etcdctl(&server, &["elect", "e", "theirs"]);
     let queue = client.wait_for_queue("e", 2).await;
     assert_eq!((leader.rev, queue[0].key.clone()), (queue[0].create_revision, leader.key.clone()));
 
@@ -177,6 +177,8 @@ async fn etcdctl_and_election_service_share_one_queue() {
     };
     client.wait_for_queue("e", 2).await;
     assert!(!next.is_finished());
+    // If it is stopped before it has printed its key, etcdctl exits without resigning.
+    assert!(candidate.wait_for_lines(2, TIMEOUT), "etcdctl knows that it leads");
     candidate.terminate(TIMEOUT);
     with_timeout(next).await.unwrap().unwrap();
     drop(listener);
