@@ -94,12 +94,12 @@ func (c *cluster) probe(ctx context.Context, self *servers.Member, lock string) 
 	}
 	connection.Close()
 
-	client, err := c.connect(ctx, self.Address(), lock)
+	client, err := c.connect(ctx, self.Address(), []string{lock})
 	if err != nil {
 		return err
 	}
 	defer client.close()
-	return client.do(func() {})
+	return client.do(0, func() {})
 }
 
 // addresses returns the client addresses, the leader's first.

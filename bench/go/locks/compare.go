@@ -92,7 +92,7 @@ func runRounds(ctx context.Context, s *settings, clusters []*cluster, progress i
 
 				key := series{workload: workload.name, system: c.name}
 				samples[key] = append(samples[key], result)
-				fmt.Fprintf(progress, "round %d/%d  %-6s  %-9s %7.0f locks/s\n", round+1, s.rounds, workload, c.name, result.Rate)
+				fmt.Fprintf(progress, "round %d/%d  %-10s  %-9s %7.0f locks/s\n", round+1, s.rounds, workload, c.name, result.Rate)
 			}
 		}
 	}

@@ -40,8 +40,8 @@ func fakeCluster(size int, do func(address string, work func()) error) *cluster 
 	}
 
 	c.isLeader = func(_ context.Context, address string) (bool, error) { return address == servers.Loopback(size), nil }
-	c.connect = func(_ context.Context, address, _ string) (*client, error) {
-		return &client{do: func(work func()) error { return do(address, work) }, close: func() {}}, nil
+	c.connect = func(_ context.Context, address string, _ []string) (*client, error) {
+		return &client{do: func(_ int, work func()) error { return do(address, work) }, close: func() {}}, nil
 	}
 	return c
 }
@@ -54,6 +54,7 @@ func TestAllWorkloadsRunOnTenure(t *testing.T) {
 		for i := range s.workloads {
 			// Few clients keep the test cheap with a debug build on a busy machine.
 			s.workloads[i].clients = min(s.workloads[i].clients, 3)
+			s.workloads[i].goroutines = min(s.workloads[i].goroutines, 3)
 		}
 
 		report, err := compare(t.Context(), s, io.Discard)
@@ -77,7 +78,7 @@ func TestSecondHolderFailsTheMeasurement(t *testing.T) {
 		return nil
 	})
 
-	_, err := workload{clients: 16, locks: 1}.measure(t.Context(), c, 0, time.Minute)
+	_, err := workload{clients: 16, goroutines: 1, locks: 1}.measure(t.Context(), c, 0, time.Minute)
 	if !errors.Is(err, errOverlap) {
 		t.Errorf("got %v, want %v", err, errOverlap)
 	}
@@ -93,7 +94,7 @@ func TestClientErrorFailsTheMeasurement(t *testing.T) {
 		return nil
 	})
 
-	_, err := workload{clients: 1, locks: 1}.measure(t.Context(), c, 0, time.Minute)
+	_, err := workload{clients: 1, goroutines: 1, locks: 1}.measure(t.Context(), c, 0, time.Minute)
 	if !errors.Is(err, refused) {
 		t.Errorf("got %v, want %v", err, refused)
 	}
@@ -110,7 +111,7 @@ func TestClientsAreSpreadStartingAtTheLeader(t *testing.T) {
 	})
 
 	// With a duration in the past, each client locks once to connect and once in the measurement.
-	if _, err := (workload{clients: 4, locks: 4}).measure(t.Context(), c, 0, -time.Second); err != nil {
+	if _, err := (workload{clients: 4, goroutines: 1, locks: 4}).measure(t.Context(), c, 0, -time.Second); err != nil {
 		t.Fatal(err)
 	}
 	if want := map[string]int{servers.Loopback(1): 2, servers.Loopback(2): 2, servers.Loopback(3): 4}; !maps.Equal(calls, want) {

@@ -45,7 +45,7 @@ func isEtcdLeader(ctx context.Context, address string) (bool, error) {
 	return status.Leader == status.Header.MemberId, nil
 }
 
-func connectEtcd(ctx context.Context, address, name string) (*client, error) {
+func connectEtcd(ctx context.Context, address string, names []string) (*client, error) {
 	connection, err := dialEtcd(ctx, address)
 	if err != nil {
 		return nil, err
@@ -56,13 +56,16 @@ func connectEtcd(ctx context.Context, address, name string) (*client, error) {
 		return nil, err
 	}
 
-	mutex := concurrency.NewMutex(session, name)
-	do := func(work func()) error {
-		if err := mutex.Lock(ctx); err != nil {
+	var mutexes []*concurrency.Mutex
+	for _, name := range names {
+		mutexes = append(mutexes, concurrency.NewMutex(session, name))
+	}
+	do := func(lock int, work func()) error {
+		if err := mutexes[lock].Lock(ctx); err != nil {
 			return err
 		}
 		work()
-		return mutex.Unlock(ctx)
+		return mutexes[lock].Unlock(ctx)
 	}
 	closeAll := func() {
 		session.Close()

@@ -41,7 +41,8 @@ func parseFlags(arguments []string, output io.Writer) (*settings, error) {
 	flags.SetOutput(io.Discard)
 
 	systemNames := flags.String("systems", "tenure,etcd,zookeeper,redis", "systems to compare; redis is skipped with three members")
-	workloadNames := flags.String("workloads", "own,single,shared", "own: 64 clients, a lock each; single: one client; shared: 16 clients, one lock")
+	workloadNames := flags.String("workloads", "own,goroutines,single,shared",
+		"own: 64 clients, a lock each; goroutines: the same through one client; single: one client; shared: 16 clients, one lock")
 	flags.IntVar(&s.members, "members", 1, "members per cluster: 1 or 3")
 	flags.IntVar(&s.rounds, "rounds", 6, "measurements per system and workload")
 	flags.DurationVar(&s.duration, "duration", 2*time.Second, "length of one measurement")

@@ -35,14 +35,14 @@ func redisSystem(s *settings) system {
 				"--save", "",
 			}, nil
 		},
-		connect: func(ctx context.Context, address, name string) (*client, error) {
-			return connectRedis(ctx, address, name, s.redisRetry), nil
+		connect: func(ctx context.Context, address string, names []string) (*client, error) {
+			return connectRedis(ctx, address, names, s.redisRetry), nil
 		},
 	}
 }
 
-func connectRedis(ctx context.Context, address, name string, retry time.Duration) *client {
-	connection := redis.NewClient(&redis.Options{Addr: address, Protocol: 2, PoolSize: 1, ReadTimeout: sessionTTL})
+func connectRedis(ctx context.Context, address string, names []string, retry time.Duration) *client {
+	connection := redis.NewClient(&redis.Options{Addr: address, Protocol: 2, PoolSize: len(names), ReadTimeout: sessionTTL})
 	locks := redislock.New(connection)
 	options := &redislock.Options{RetryStrategy: redislock.LinearBackoff(retry)}
 
@@ -50,13 +50,13 @@ func connectRedis(ctx context.Context, address, name string, retry time.Duration
 	// for a whole measurement.
 	ctx, cancel := context.WithTimeout(ctx, 24*time.Hour)
 
-	do := func(work func()) error {
-		lock, err := locks.Obtain(ctx, name, sessionTTL, options)
+	do := func(lock int, work func()) error {
+		held, err := locks.Obtain(ctx, names[lock], sessionTTL, options)
 		if err != nil {
 			return err
 		}
 		work()
-		return lock.Release(ctx)
+		return held.Release(ctx)
 	}
 	closeAll := func() {
 		cancel()

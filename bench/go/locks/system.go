@@ -24,16 +24,17 @@ type system struct {
 	command func(self *servers.Member, all []*servers.Member) ([]string, error)
 	// isLeader asks a member for its role. It is nil for a system without replication.
 	isLeader func(ctx context.Context, address string) (bool, error)
-	// connect opens a connection and a session for the named lock. Calls fail once ctx has ended.
-	connect func(ctx context.Context, address, lock string) (*client, error)
+	// connect opens a connection and a session for the named locks. Calls fail once ctx has ended.
+	connect func(ctx context.Context, address string, locks []string) (*client, error)
 }
 
 func (s system) String() string { return s.name }
 
-// client is one application's handle of one lock.
+// client is one application's handle of its locks.
 type client struct {
-	// do acquires the lock, runs work and releases the lock.
-	do    func(work func()) error
+	// do acquires the lock with this index, runs work and releases the lock. Calls for different locks
+	// may be concurrent.
+	do    func(lock int, work func()) error
 	close func()
 }
 

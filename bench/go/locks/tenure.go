@@ -30,7 +30,7 @@ func tenureSystem(s *settings) system {
 	}
 }
 
-func connectTenure(ctx context.Context, address, name string) (*client, error) {
+func connectTenure(ctx context.Context, address string, names []string) (*client, error) {
 	// Do only logs a failed release, whereas the other libraries return it.
 	warnings := make(warningWriter, 1)
 	logger := slog.New(slog.NewTextHandler(warnings, &slog.HandlerOptions{Level: slog.LevelWarn}))
@@ -40,9 +40,12 @@ func connectTenure(ctx context.Context, address, name string) (*client, error) {
 		return nil, err
 	}
 
-	lock := db.Lock(name)
-	do := func(work func()) error {
-		err := lock.Do(ctx, func(context.Context, *tenure.Locked) error {
+	var locks []*tenure.Lock
+	for _, name := range names {
+		locks = append(locks, db.Lock(name))
+	}
+	do := func(lock int, work func()) error {
+		err := locks[lock].Do(ctx, func(context.Context, *tenure.Locked) error {
 			work()
 			return nil
 		})

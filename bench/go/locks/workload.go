@@ -22,15 +22,18 @@ type workload struct {
 	name    string
 	title   string
 	clients int
-	locks   int
+	// goroutines is the number of concurrent callers of each client.
+	goroutines int
+	locks      int
 }
 
 func (w workload) String() string { return w.name }
 
 var allWorkloads = []workload{
-	{name: "own", title: "64 clients, a lock each", clients: 64, locks: 64},
-	{name: "single", title: "one client", clients: 1, locks: 1},
-	{name: "shared", title: "16 clients, one lock", clients: 16, locks: 1},
+	{name: "own", title: "64 clients, a lock each", clients: 64, goroutines: 1, locks: 64},
+	{name: "goroutines", title: "64 goroutines of one client, a lock each", clients: 1, goroutines: 64, locks: 64},
+	{name: "single", title: "one client", clients: 1, goroutines: 1, locks: 1},
+	{name: "shared", title: "16 clients, one lock", clients: 16, goroutines: 1, locks: 1},
 }
 
 // measure runs the workload with new clients. The first error of any client ends it.
@@ -50,7 +53,7 @@ func (w workload) measure(ctx context.Context, c *cluster, round int, duration t
 	}
 
 	clients := make([]*client, w.clients)
-	defer w.eachClient(fail, func(i int) error {
+	defer concurrently(w.clients, fail, func(i int) error {
 		if clients[i] != nil {
 			clients[i].close()
 		}
@@ -58,16 +61,21 @@ func (w workload) measure(ctx context.Context, c *cluster, round int, duration t
 	})
 
 	// The first lock establishes the connection and the session, and is not measured.
-	w.eachClient(fail, func(i int) (err error) {
+	concurrently(w.clients, fail, func(i int) (err error) {
 		// Libraries derive contexts, so a common one would be a point of contention.
 		own, cancel := context.WithCancel(ctx)
 		context.AfterFunc(ctx, cancel)
 
-		address := addresses[(i+round)%len(addresses)]
-		if clients[i], err = c.connect(own, address, fmt.Sprintf("%s-%d", w.name, i%w.locks)); err != nil {
+		var names []string
+		for lock := range w.goroutines {
+			names = append(names, fmt.Sprintf("%s-%d", w.name, (i*w.goroutines+lock)%w.locks))
+		}
+		if clients[i], err = c.connect(own, addresses[(i+round)%len(addresses)], names); err != nil {
 			return err
 		}
-		return clients[i].do(func() {})
+
+		concurrently(w.goroutines, fail, func(lock int) error { return clients[i].do(lock, func() {}) })
+		return nil
 	})
 	if ctx.Err() != nil {
 		return sample{}, context.Cause(ctx)
@@ -88,12 +96,12 @@ func (w workload) measure(ctx context.Context, c *cluster, round int, duration t
 	return newSample(slices.Concat(latencies...), elapsed, used), nil
 }
 
-// load makes each client lock at least once, and then until end. It returns the latencies by client.
+// load makes each goroutine lock at least once, and then until end. It returns their latencies.
 func (w workload) load(ctx context.Context, fail func(error), clients []*client, end time.Time) [][]time.Duration {
 	holders := make([]atomic.Int32, w.locks)
-	latencies := make([][]time.Duration, w.clients)
+	latencies := make([][]time.Duration, w.clients*w.goroutines)
 
-	w.eachClient(fail, func(i int) error {
+	concurrently(len(latencies), fail, func(i int) error {
 		count := &holders[i%w.locks]
 		work := func() {
 			if count.Add(1) != 1 {
@@ -107,7 +115,7 @@ func (w workload) load(ctx context.Context, fail func(error), clients []*client,
 		}
 
 		for began := time.Now(); ctx.Err() == nil; {
-			if err := clients[i].do(work); err != nil {
+			if err := clients[i/w.goroutines].do(i%w.goroutines, work); err != nil {
 				return err
 			}
 
@@ -123,10 +131,10 @@ func (w workload) load(ctx context.Context, fail func(error), clients []*client,
 	return latencies
 }
 
-// eachClient runs step for all clients concurrently and waits for them. It passes errors to fail.
-func (w workload) eachClient(fail func(error), step func(i int) error) {
+// concurrently runs count steps and waits for them. It passes errors to fail.
+func concurrently(count int, fail func(error), step func(i int) error) {
 	var group sync.WaitGroup
-	for i := range w.clients {
+	for i := range count {
 		group.Go(func() {
 			if err := step(i); err != nil {
 				fail(err)

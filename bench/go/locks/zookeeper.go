@@ -92,7 +92,7 @@ func isZookeeperLeader(ctx context.Context, address string) (bool, error) {
 	return bytes.Contains(status, []byte("Mode: leader")), err
 }
 
-func connectZookeeper(ctx context.Context, address, name string) (*client, error) {
+func connectZookeeper(ctx context.Context, address string, names []string) (*client, error) {
 	connection, _, err := zk.Connect([]string{address}, sessionTTL, zk.WithLogger(log.New(io.Discard, "", 0)))
 	if err != nil {
 		return nil, err
@@ -106,13 +106,16 @@ func connectZookeeper(ctx context.Context, address, name string) (*client, error
 		}
 	}
 
-	lock := zk.NewLock(connection, "/"+name, zk.WorldACL(zk.PermAll))
-	do := func(work func()) error {
-		if err := lock.Lock(); err != nil {
+	var locks []*zk.Lock
+	for _, name := range names {
+		locks = append(locks, zk.NewLock(connection, "/"+name, zk.WorldACL(zk.PermAll)))
+	}
+	do := func(lock int, work func()) error {
+		if err := locks[lock].Lock(); err != nil {
 			return err
 		}
 		work()
-		return lock.Unlock()
+		return locks[lock].Unlock()
 	}
 	return &client{do: do, close: closeOnce}, nil
 }
