@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -29,6 +30,8 @@ type acquisition struct {
 	// id is 0 if the acquisition is untracked.
 	id     int64
 	claims []claim
+	// owner is the owner ID of a lock.
+	owner string
 	// life ends with a LostError, at the latest with the session's.
 	life     context.Context
 	endLife  context.CancelCauseFunc
@@ -40,56 +43,73 @@ type acquisition struct {
 	used bool
 	// limit is when the grant ends even if the session is renewed. It is set before the grant is used.
 	limit moment
-	// stoppedWaiting signals a report that does not list the acquisition as waiting.
+	// stoppedWaiting signals a report that does not list a candidacy as waiting.
 	stoppedWaiting chan struct{}
-	// asked delivers requests to release or hand over; lastAsked filters their repetitions.
+	// For a lock, such a report sets isOverdue after a grace period, which doubles each time. The
+	// session's lock guards grace and isInGrace.
+	isOverdue atomic.Bool
+	grace     time.Duration
+	isInGrace bool
+	// asked delivers requests to release or hand over; lastAsked filters their repetitions. The
+	// channel is created on first use.
 	asked     chan string
 	lastAsked proto.Message
 
 	// release gives a valid grant back, and returns true if that has ended the acquisition.
-	release func() (bool, error)
-	// leave ends the acquisition in any state.
-	leave func() error
+	release func(context.Context) (bool, error)
 	// streams counts the streams of an untracked acquisition, which could revive it after its end.
 	streams sync.WaitGroup
 
-	ending sync.Once
+	// isEnding is guarded by the session's lock.
+	isEnding bool
 	// tried is closed after the first try to end the acquisition, whose result is endErr.
 	tried  chan struct{}
 	endErr error
-	// finished is closed once nothing more is sent for this acquisition.
+	// finished is closed once nothing more is sent for a candidacy.
 	finished chan struct{}
 }
 
-// begin starts an acquisition, which the caller must end. The call leave ends it if it is untracked.
-// The session's lock must be held.
-func (s *Session) begin(claims []claim, leave call) *acquisition {
-	a := &acquisition{
-		session: s, claims: claims, limit: never,
-		stoppedWaiting: make(chan struct{}, 1), asked: make(chan string, 1),
-		tried: make(chan struct{}), finished: make(chan struct{}),
-	}
+// begin starts an acquisition, which the caller must end. The session's lock must be held.
+func (s *Session) begin(claims []claim) *acquisition {
+	a := &acquisition{session: s, claims: claims, limit: never, tried: make(chan struct{})}
 	a.life, a.endLife = context.WithCancelCause(s.life)
-
 	if s.tracks {
 		s.track(a)
-		a.leave = func() error { return s.endTracked(a.id) }
-	} else {
-		leave.cleanup = true
-		a.leave = func() error { return s.do(context.Background(), leave) }
 	}
 	return a
 }
 
-func (a *acquisition) name() string {
-	var names []string
+func (a *acquisition) names() (names []string) {
 	for _, claim := range a.claims {
 		names = append(names, claim.name)
 	}
-	return strings.Join(names, ", ")
+	return names
 }
 
+func (a *acquisition) name() string { return strings.Join(a.names(), ", ") }
+
 func (a *acquisition) isCandidacy() bool { return len(a.claims) > 0 && a.claims[0].candidate != "" }
+
+// expectResponse acts on a report that does not list the acquisition as waiting, although it has no
+// grant yet. The session's lock must be held.
+func (a *acquisition) expectResponse() {
+	if a.isCandidacy() {
+		offer(a.stoppedWaiting, struct{}{})
+		return
+	}
+	if a.isInGrace {
+		return
+	}
+
+	a.isInGrace, a.grace = true, max(2*a.grace, overdueAfter)
+	time.AfterFunc(a.grace, func() {
+		a.session.lock.Lock()
+		defer a.session.lock.Unlock()
+		a.isInGrace = false
+		a.isOverdue.Store(true)
+		a.session.client.pool.watchdog.wake()
+	})
+}
 
 // accept records a grant. It fails if the grant is already invalid, as the response may be old.
 func (a *acquisition) accept(token int64) error {
@@ -111,7 +131,9 @@ func (a *acquisition) accept(token int64) error {
 	}
 
 	a.used = true
-	s.client.log(slog.LevelDebug, "granted", "name", a.name(), "token", token)
+	if s.client.debugs() {
+		s.client.log(slog.LevelDebug, "granted", "name", a.name(), "token", token)
+	}
 	return nil
 }
 
@@ -128,8 +150,22 @@ func (a *acquisition) ask(request proto.Message, text string) {
 	if !proto.Equal(a.lastAsked, request) {
 		a.retract()
 		a.lastAsked = request
-		offer(a.asked, text)
+		offer(a.askedChannel(), text)
 	}
+}
+
+// requests returns the channel of requests to release or hand over.
+func (a *acquisition) requests() <-chan string {
+	a.session.lock.Lock()
+	defer a.session.lock.Unlock()
+	return a.askedChannel()
+}
+
+func (a *acquisition) askedChannel() chan string {
+	if a.asked == nil {
+		a.asked = make(chan string, 1)
+	}
+	return a.asked
 }
 
 // retract removes a request that the holder has not read. The session's lock must be held.
@@ -144,31 +180,54 @@ func (a *acquisition) retract() {
 // end gives the grant or the place in the queue back, in the background. This acknowledges a
 // revocation, so the work under the grant must have stopped.
 func (a *acquisition) end() {
-	a.ending.Do(func() {
-		s := a.session
-		s.lock.Lock()
-		defer s.lock.Unlock()
-
-		valid := s.remaining() > 0 && a.life.Err() == nil
-		if a.isCandidacy() {
-			a.endLife(errResigned)
-		} else {
-			a.endLife(errReleased)
-		}
-		for _, claim := range a.claims {
-			s.claims[claim] = a
-		}
-		if !a.used {
-			s.countAbandoned(1)
-		}
-		s.releases.run(s.life, func() { a.giveBack(valid) })
-	})
+	if isFirst, release := a.startEnding(); isFirst {
+		go a.giveBack(release, nil)
+	}
 }
 
-// endAndWait calls end, and returns the result of its first try. After a lost session, no failure is
+// startEnding ends the acquisition in this process. The first caller must end it at the server, and
+// learns whether to try a release for that.
+func (a *acquisition) startEnding() (isFirst, release bool) {
+	s := a.session
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	if a.isEnding {
+		return false, false
+	}
+
+	a.isEnding = true
+	release = s.remaining() > 0 && a.life.Err() == nil && a.release != nil
+	if a.isCandidacy() {
+		a.endLife(errResigned)
+	} else {
+		a.endLife(errReleased)
+	}
+	for _, claim := range a.claims {
+		s.claims[claim] = a
+	}
+	if !a.used {
+		s.countAbandoned(1)
+	}
+	return true, release
+}
+
+// endAndWait is like end, but returns the result of the first try. After a lost session, no failure is
 // reported.
 func (a *acquisition) endAndWait() error {
-	a.end()
+	switch isFirst, release := a.startEnding(); {
+	case release && a.id != 0:
+		// The usual release needs no other goroutine.
+		done, err := a.release(a.session.life)
+		if done && err == nil {
+			a.finish()
+			close(a.tried)
+			return nil
+		}
+		wasInterrupted := err != nil && a.session.life.Err() != nil
+		go a.giveBack(wasInterrupted, err)
+	case isFirst:
+		go a.giveBack(release, nil)
+	}
 
 	if !await(a.session.life, a.tried, forever) || a.session.life.Err() != nil {
 		await(context.Background(), a.tried, lostWait)
@@ -178,15 +237,15 @@ func (a *acquisition) endAndWait() error {
 }
 
 // giveBack ends the acquisition at the server. It retries for as long as the session may exist there.
-func (a *acquisition) giveBack(valid bool) {
+// The error is that of a release that the caller has tried.
+func (a *acquisition) giveBack(release bool, err error) {
 	defer a.finish()
 	client := a.session.client
 	a.streams.Wait()
 
 	done := a.used && a.session.missedDeadline()
-	var err error
-	if !done && valid && a.release != nil {
-		done, err = a.release()
+	if !done && release {
+		done, err = a.release(context.Background())
 	}
 	if !done && !isOutage(err) {
 		err = a.leave()
@@ -215,6 +274,14 @@ func (a *acquisition) giveBack(valid bool) {
 	}
 }
 
+// leave ends the acquisition in any state.
+func (a *acquisition) leave() error {
+	if a.id == 0 {
+		return a.leaveUntracked()
+	}
+	return a.session.endTracked(a.id)
+}
+
 // finish frees the ID and the claims of an acquisition.
 func (a *acquisition) finish() {
 	s := a.session
@@ -230,5 +297,7 @@ func (a *acquisition) finish() {
 			delete(s.claims, claim)
 		}
 	}
-	close(a.finished)
+	if a.finished != nil {
+		close(a.finished)
+	}
 }

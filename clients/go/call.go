@@ -49,8 +49,9 @@ type call struct {
 	// cleanup: the call gives something back, and is allowed while the client closes.
 	cleanup bool
 	// cluster is set if the request has a meaning only there, as it names a session or a grant.
-	cluster *cluster
-	trace   *trace
+	cluster    *cluster
+	trace      *trace
+	interrupts interrupts
 }
 
 // trace records the attempts of one or more calls.
@@ -83,9 +84,7 @@ func (c call) traffic() traffic {
 // do sends a request until a member answers it.
 func (c *Client) do(ctx context.Context, call call) error {
 	if !call.cleanup {
-		var cancel context.CancelFunc
-		ctx, cancel = either(ctx, c.life)
-		defer cancel()
+		call.interrupts.client = c.life
 	}
 	record := cmp.Or(call.trace, &trace{})
 	attemptStart := now()
@@ -99,7 +98,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 		call.cluster, unsent = c.pin.get(), ErrUnavailable
 	}
 
-	for attempt := 1; ctx.Err() == nil; attempt++ {
+	for attempt := 1; call.interrupts.cause(ctx) == nil; attempt++ {
 		record.sent, record.cluster = attemptStart, call.cluster
 		bound := max(time.Duration(giveUp-attemptStart), 0)
 		if !call.once {
@@ -113,7 +112,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 		}
 
 		record.uncertain = record.uncertain || failed.mayBeDone
-		if ctx.Err() != nil {
+		if call.interrupts.cause(ctx) != nil {
 			break
 		}
 		if change := call.cluster.left(); change != nil {
@@ -140,20 +139,15 @@ func (c *Client) do(ctx context.Context, call call) error {
 		if pause >= giveUp.until() {
 			return cmp.Or(skipped.last, failed).final(record.uncertain, attempt)
 		}
-		sleep(ctx, pause)
+		c.pool.watchdog.await(ctx, call.interrupts, nil, pause)
 		attemptStart = now()
 	}
-	return context.Cause(ctx)
+	return call.interrupts.cause(ctx)
 }
 
 // try sends a request to the current member once. The call must name its cluster.
 func (c *Client) try(ctx context.Context, call call, bound time.Duration) error {
-	// Not a deadline: gRPC would pass that on, and the server's timer would race with this one.
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	defer time.AfterFunc(bound, func() { cancel(errSilent) }).Stop()
-
-	return c.attempt(ctx, call.cluster, call.method, call.traffic(), call.invoke)
+	return c.attempt(ctx, call, call.traffic(), bound, call.invoke)
 }
 
 // invoke sends the request over a connection, and discards a response of another cluster.
@@ -173,33 +167,34 @@ type exchange func(context.Context, *grpc.ClientConn) error
 
 // attempt runs an exchange with the current member. If the member fails, it returns a fault, and later
 // attempts go to the next one. A lasting exchange is interrupted when the client leaves its member.
-func (c *Client) attempt(ctx context.Context, pinned *cluster, method string, kind traffic, run exchange) error {
+func (c *Client) attempt(ctx context.Context, call call, kind traffic, bound time.Duration, run exchange) error {
+	pinned := call.cluster
 	if change := pinned.left(); change != nil {
 		return &fault{change.Error(), false}
 	}
 
 	route := c.pool.route()
-	connection, giveBack, err := c.pool.borrow(route.member, method, kind)
+	connection, err := c.pool.borrow(route.member, call.method, kind)
 	if err != nil {
 		return err
 	}
-	defer giveBack()
-	if slices.Contains(openingMethods, method) {
+	defer c.pool.giveBack(connection, kind)
+	if slices.Contains(openingMethods, call.method) {
 		c.pool.resolveAhead(route.member)
 	}
 	if kind == lasting {
-		var cancel context.CancelFunc
-		ctx, cancel = either(ctx, route.active)
-		defer cancel()
+		call.interrupts.route = route.active
 	}
+	ctx, entry := c.pool.watchdog.watch(ctx, call.interrupts, bound, errSilent)
+	defer c.pool.watchdog.release(entry)
 
-	sent := now()
-	err = c.authenticated(pinned.demand(ctx), pinned, route.loginTurn(kind), connection, run)
+	sent := uptime()
+	err = c.authenticated(pinned.demand(ctx), pinned, route.loginTurn(kind), connection.ClientConn, run)
 	if other, isMismatch := err.(*mismatch); isMismatch {
 		return c.resolveMismatch(pinned, route, other)
 	}
 	if err == nil && kind != lasting {
-		c.pool.roundTrip.Store(int64(sent.elapsed()))
+		c.pool.roundTrip.Store(int64(uptime() - sent))
 	}
 	if err == errStop || isOutage(err) {
 		// These come from a stream's own code, and are no response of the member.
@@ -221,7 +216,7 @@ func (c *Client) attempt(ctx context.Context, pinned *cluster, method string, ki
 
 // blame leaves the member of a failed attempt, unless the caller only gave up early. It returns the
 // fault to report.
-func (c *Client) blame(ctx context.Context, route *route, kind traffic, sent moment, failed *fault) error {
+func (c *Client) blame(ctx context.Context, route *route, kind traffic, sent time.Duration, failed *fault) error {
 	silent := failed == errSilent || context.Cause(ctx) == errSilent
 	if !silent && expired(ctx) {
 		// The member is not to blame for an impatient caller, unless it never responds.
@@ -229,8 +224,8 @@ func (c *Client) blame(ctx context.Context, route *route, kind traffic, sent mom
 			return failed
 		}
 		route.unansweredSince.CompareAndSwap(0, int64(sent))
-		since := moment(route.unansweredSince.Load())
-		if silent = since != 0 && since.elapsed() >= unansweredMax; !silent {
+		since := time.Duration(route.unansweredSince.Load())
+		if silent = since != 0 && uptime()-since >= unansweredMax; !silent {
 			return failed
 		}
 	}

@@ -145,6 +145,7 @@ func Open(endpoints string, options ...Option) (*Client, error) {
 
 	c := &Client{settings: s, pool: pool, shutDown: make(chan struct{}), owned: map[context.Context]func(context.Context) error{}}
 	c.life, c.endLife = context.WithCancelCause(context.Background())
+	context.AfterFunc(c.life, pool.watchdog.wake)
 	c.pin.set(0, 0)
 	return c, nil
 }

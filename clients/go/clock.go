@@ -47,6 +47,10 @@ func sinceStart() moment {
 	return moment(combined.advance(current.Sub(start), current.Round(0).Sub(start)) + skip.Total())
 }
 
+// uptime reads the clock of Go's timers. It needs no system call, but may stop during suspend, so no
+// grant may depend on it.
+func uptime() time.Duration { return time.Since(start) }
+
 // forever stands for no time limit. Unlike the greatest Duration, it can be added to without overflow.
 const forever = 100 * 365 * 24 * time.Hour
 

@@ -134,6 +134,9 @@ func (e *Election) win(ctx context.Context, candidate Candidate, giveUp moment) 
 	}
 
 	return obtain(ctx, e.client, giveUp, func(ctx context.Context, session *Session) (*Term, error) {
+		ctx, cancel := either(ctx, session.life)
+		defer cancel()
+
 		a, err := e.begin(ctx, session, candidate.ID, giveUp)
 		if err != nil {
 			return nil, err
@@ -167,14 +170,12 @@ func (e *Election) win(ctx context.Context, candidate Candidate, giveUp moment) 
 // begin starts a candidacy, once the session's previous one with this ID is finished.
 func (e *Election) begin(ctx context.Context, session *Session, id string, giveUp moment) (*acquisition, error) {
 	identity := claim{e.name, id}
-	in := &wire.WithdrawRequest{Name: e.name, SessionId: session.id, CandidateId: id}
-	withdraw := call{method: "/tenure.v1.Elections/Withdraw", in: in, out: &wire.WithdrawResponse{}}
-
 	for {
 		session.lock.Lock()
 		previous := session.claims[identity]
 		if previous == nil {
-			a := session.begin([]claim{identity}, withdraw)
+			a := session.begin([]claim{identity})
+			a.stoppedWaiting, a.finished = make(chan struct{}, 1), make(chan struct{})
 			session.claims[identity] = a
 			session.lock.Unlock()
 			return a, nil
@@ -228,7 +229,7 @@ func (t *Term) Epoch() int64 { return t.epoch }
 
 // Handover receives the successor's ID when a planned switchover asks this leader to return. If it
 // does so in time, the successor leads in the same revision.
-func (t *Term) Handover() <-chan string { return t.acquisition.asked }
+func (t *Term) Handover() <-chan string { return t.acquisition.requests() }
 
 // Proclaim publishes a new value for this leader. It returns ErrStale if the term has ended.
 func (t *Term) Proclaim(ctx context.Context, value string) error {
@@ -243,9 +244,9 @@ func (t *Term) Proclaim(ctx context.Context, value string) error {
 	return err
 }
 
-func (t *Term) resign() (bool, error) {
+func (t *Term) resign(ctx context.Context) (bool, error) {
 	in, out := &wire.ElectionResignRequest{Name: t.election.name, Token: t.Token()}, &wire.ElectionResignResponse{}
-	err := t.acquisition.session.do(context.Background(), call{method: "/tenure.v1.Elections/Resign", in: in, out: out, cleanup: true})
+	err := t.acquisition.session.do(ctx, call{method: "/tenure.v1.Elections/Resign", in: in, out: out, cleanup: true})
 	return out.GetOutcome() == wire.ElectionResignResponse_RESIGNED, err
 }
 

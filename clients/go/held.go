@@ -73,21 +73,27 @@ func (h *Held) Check() error {
 // run calls work with a context that ends when the grant is lost. It gives the grant back once work has
 // ended, also by a panic or runtime.Goexit.
 func (h *Held) run(ctx context.Context, work func(context.Context) error) error {
-	grants, exit := h.client.running.enter(h)
-	if exit == nil {
+	id := takeMark()
+	err := h.runMarked(ctx, id, work)
+	id.free()
+	return err
+}
+
+func (h *Held) runMarked(ctx context.Context, id mark, work func(context.Context) error) (err error) {
+	if !h.client.running.enter(id, h) {
 		return &LostError{clientClosed}
 	}
-	defer exit()
+	defer h.client.running.exit(id)
 	// A failed release does not undo the work. It is logged, and retried in the background.
 	defer func() { _ = h.acquisition.endAndWait() }()
 
-	ctx = context.WithValue(ctx, enclosingKey{h.client}, h.client.withInherited(ctx, grants))
+	ctx = context.WithValue(ctx, enclosingKey{h.client}, append(h.client.enclosing(ctx), h))
 	ctx, cancel := either(ctx, h.acquisition.life)
 	defer cancel()
 	if err := cmp.Or(h.Check(), context.Cause(ctx)); err != nil {
 		return err
 	}
-	err := work(ctx)
+	h.client.running.call(id, func() { err = work(ctx) })
 
 	// A result after the loss must not be taken for a whole one.
 	lost := h.Check()

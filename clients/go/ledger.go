@@ -71,8 +71,8 @@ func (s *Session) admit(ctx context.Context, giveUp moment) error {
 	room := s.room
 	s.lock.Unlock()
 
-	if room == nil || await(ctx, room, max(giveUp.until(), s.client.timeout)) || ctx.Err() != nil {
-		return context.Cause(ctx)
+	if room == nil || s.await(ctx, room, max(giveUp.until(), s.client.timeout)) || s.interrupted(ctx) != nil {
+		return s.interrupted(ctx)
 	}
 	return fmt.Errorf("%w: the cluster has not yet ended the cancelled requests of this client", ErrUnavailable)
 }
@@ -157,7 +157,7 @@ func (s *Session) verify(a *acquisition) {
 	switch {
 	case a.token == 0:
 		if entry.GetState() != wire.Acquisition_WAITING {
-			offer(a.stoppedWaiting, struct{}{})
+			a.expectResponse()
 		}
 	case a.token > s.revision:
 		// The grant is newer than the report.
@@ -248,6 +248,7 @@ func (s *Session) followReports() {
 
 // request sends a request for a grant. If the server no longer knows the session, the session is lost.
 func (s *Session) request(ctx context.Context, request call) error {
+	request.interrupts.session = s.life
 	return s.loseIfGone(ctx, s.do(ctx, request))
 }
 

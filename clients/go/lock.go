@@ -24,6 +24,7 @@ var errOverdue = errors.New("the response is overdue")
 type Lock struct {
 	client *Client
 	specs  []*wire.LockSpec
+	claims []claim
 	wait   time.Duration
 	delay  *int64
 	labels map[string]string
@@ -77,6 +78,7 @@ func (c *Client) LockAll(names []string, options ...LockOption) *Lock {
 	lock := &Lock{client: c, wait: forever, holdLimit: forever, labels: map[string]string{}}
 	for _, name := range names {
 		lock.specs = append(lock.specs, &wire.LockSpec{Name: name})
+		lock.claims = append(lock.claims, claim{name: name})
 	}
 	for _, option := range options {
 		option(lock)
@@ -180,7 +182,7 @@ func (l *Lock) acquireBy(ctx context.Context, giveUp moment) (*Locked, error) {
 		case errors.Is(err, ErrBusy):
 			// The caller may exit next, and must not stay in the queue.
 			a.end()
-			await(ctx, a.tried, attemptTimeout)
+			session.await(ctx, a.tried, attemptTimeout)
 		case errors.Is(err, errSlotDone):
 			// The same holds after a skip, which has cancelled the context.
 			a.end()
@@ -194,25 +196,21 @@ func (l *Lock) acquireBy(ctx context.Context, giveUp moment) (*Locked, error) {
 
 // begin starts an acquisition, and returns it with its request.
 func (l *Lock) begin(ctx context.Context, session *Session) (*acquisition, *wire.AcquireLockRequest) {
-	var claims []claim
 	var previous *acquisition
-
 	session.lock.Lock()
-	leave := &wire.LeaveLockRequest{SessionId: session.id, OwnerId: session.takeOwner()}
-	for _, spec := range l.specs {
-		leave.Names = append(leave.Names, spec.GetName())
-		claims = append(claims, claim{name: spec.GetName()})
-		previous = cmp.Or(previous, session.claims[claim{name: spec.GetName()}])
+	for _, claim := range l.claims {
+		previous = cmp.Or(previous, session.claims[claim])
 	}
-	a := session.begin(claims, call{method: "/tenure.v1.Locks/Leave", in: leave, out: &wire.LeaveLockResponse{}})
+	a := session.begin(l.claims)
+	a.owner = session.takeOwner()
 	session.lock.Unlock()
 
 	// A cancelled request of this client must not make the lock look busy.
 	if previous != nil && l.wait < attemptTimeout {
-		await(ctx, previous.tried, attemptTimeout)
+		session.await(ctx, previous.tried, attemptTimeout)
 	}
 	return a, &wire.AcquireLockRequest{
-		Locks: l.specs, SessionId: session.id, OwnerId: leave.OwnerId, AcquisitionId: a.id,
+		Locks: l.specs, SessionId: session.id, OwnerId: a.owner, AcquisitionId: a.id,
 		DelayS: l.delay, Labels: withProcessLabels(l.labels),
 	}
 }
@@ -224,23 +222,26 @@ func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockReques
 	in.WaitMs = proto.Int64(0)
 	// A broken connection must not cost the place in the queue.
 	if in.KeepPlace = giveUp.until() > 0; in.KeepPlace {
+		request.interrupts.waiter = a
 		request.wait = func() time.Duration {
 			span := min(max(giveUp.until(), time.Millisecond), waitAtOnce)
-			in.WaitMs = proto.Int64(roundUp(span, time.Millisecond))
+			if millis := roundUp(span, time.Millisecond); millis != in.GetWaitMs() {
+				in.WaitMs = proto.Int64(millis)
+			}
 			return span
 		}
 	}
 
-	for grace := overdueAfter; ; {
-		err := requestUnlessOverdue(ctx, a, request, grace)
-		switch {
-		case ctx.Err() != nil:
-			return nil, context.Cause(ctx)
+	for {
+		err := a.session.request(ctx, request)
+		switch cause := a.session.interrupted(ctx); {
+		case cause != nil:
+			return nil, cause
 		case err == errOverdue:
-			grace *= 2
+			a.isOverdue.Store(false)
 			continue
 		case isPassingOutage(err) && giveUp.until() > 0:
-			sleep(ctx, min(giveUp.until(), outagePause))
+			a.session.await(ctx, nil, min(giveUp.until(), outagePause))
 			continue
 		case err != nil:
 			return nil, err
@@ -250,26 +251,10 @@ func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockReques
 			continue
 		case !in.KeepPlace && !a.attempts.uncertain:
 			// The only attempt was refused, so there is nothing to give back.
-			a.release = func() (bool, error) { return true, nil }
+			a.release = func(context.Context) (bool, error) { return true, nil }
 		}
 		return nil, &busyError{a.name(), out.GetObstacle()}
 	}
-}
-
-// requestUnlessOverdue sends a request, and abandons it if it waits although the acquisition does not.
-func requestUnlessOverdue(ctx context.Context, a *acquisition, request call, grace time.Duration) error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	if request.wait != nil {
-		// Most requests are answered before this goroutine would start.
-		watcher := time.AfterFunc(overdueAfter/10, func() {
-			if await(ctx, a.stoppedWaiting, forever) && sleep(ctx, grace) {
-				cancel(errOverdue)
-			}
-		})
-		defer watcher.Stop()
-	}
-	return a.session.request(ctx, request)
 }
 
 // Locked is a lock that is held.
@@ -283,23 +268,23 @@ func newLocked(a *acquisition, request *wire.AcquireLockRequest, grants []*wire.
 	for _, grant := range grants {
 		guards = append(guards, grant.GetGuard())
 		if a.id == 0 {
-			go a.followLock(grant.GetName(), request.GetOwnerId())
+			go a.followLock(grant.GetName(), a.owner)
 		}
 	}
 
 	if len(grants) == 1 {
-		a.release = func() (bool, error) {
+		a.release = func(ctx context.Context) (bool, error) {
 			in := &wire.ReleaseLockRequest{
 				Name: grants[0].GetName(), Token: a.token,
-				SessionId: a.session.id, OwnerId: request.GetOwnerId(), AcquisitionId: a.id,
+				SessionId: a.session.id, OwnerId: a.owner, AcquisitionId: a.id,
 			}
 			out := &wire.ReleaseLockResponse{}
-			err := a.session.do(context.Background(), call{method: "/tenure.v1.Locks/Release", in: in, out: out, cleanup: true})
+			err := a.session.do(ctx, call{method: "/tenure.v1.Locks/Release", in: in, out: out, cleanup: true})
 			released := out.GetOutcome() == wire.ReleaseLockResponse_RELEASED
 
 			// No delayed request may still name the owner.
 			if released && a.id != 0 && !a.attempts.uncertain {
-				a.session.spareOwner(request.GetOwnerId())
+				a.session.spareOwner(a.owner)
 			}
 			return released, err
 		}
@@ -317,7 +302,7 @@ func (l *Locked) Tokens() map[string]int64 {
 }
 
 // ReleaseRequested receives a reason when another client asks for the lock. The holder decides.
-func (l *Locked) ReleaseRequested() <-chan string { return l.acquisition.asked }
+func (l *Locked) ReleaseRequested() <-chan string { return l.acquisition.requests() }
 
 // Release releases this grant, and never a later one. After a revocation it lets successors start
 // without waiting for the rest of the TTL. It may be called twice. If no member answers, it returns the

@@ -50,8 +50,8 @@ func (j *onceJob) readUntil(ctx context.Context, giveUp moment, read func(contex
 	if giveUp == never {
 		return read(ctx)
 	}
-	ctx, cancel := withOverrun(ctx, giveUp)
-	defer cancel()
+	ctx, entry := j.lock.client.withOverrun(ctx, giveUp)
+	defer j.lock.client.pool.watchdog.release(entry)
 
 	pool := j.lock.client.pool
 	earlier := pool.lastFault.Load()

@@ -50,6 +50,7 @@ type pool struct {
 	roundTrip atomic.Int64
 	// lastFault is the latest fault of any call.
 	lastFault atomic.Pointer[fault]
+	watchdog  watchdog
 
 	lock    sync.Mutex
 	current *route
@@ -111,8 +112,8 @@ type route struct {
 	end    context.CancelCauseFunc
 	// Each of these admits one login at a time.
 	login, urgentLogin chan struct{}
-	// unansweredSince is when the first call since the last response was sent that its caller gave
-	// up on, or 0.
+	// unansweredSince is the uptime at which the first call since the last response was sent that its
+	// caller gave up on, or 0.
 	unansweredSince atomic.Int64
 }
 
@@ -203,19 +204,19 @@ func (p *pool) patience(least, most time.Duration) time.Duration {
 	return min(max(least, 2*time.Duration(p.roundTrip.Load())), most)
 }
 
-// borrow returns a connection to a member, and the function that gives it back.
-func (p *pool) borrow(member *member, method string, kind traffic) (*grpc.ClientConn, func(), error) {
+// borrow returns a connection to a member, which the caller must give back.
+func (p *pool) borrow(member *member, method string, kind traffic) (*connection, error) {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	if p.open == nil {
-		return nil, nil, ErrClosed
+		return nil, ErrClosed
 	}
 
 	var borrowed *connection
 	for index := 0; borrowed == nil; index++ {
 		if index == len(member.connections) {
 			if err := p.add(member); err != nil {
-				return nil, nil, err
+				return nil, err
 			}
 		}
 		if member.connections[index].admits(method, kind, index == 0) {
@@ -224,12 +225,14 @@ func (p *pool) borrow(member *member, method string, kind traffic) (*grpc.Client
 	}
 
 	borrowed.users[kind]++
-	return borrowed.ClientConn, func() {
-		p.lock.Lock()
-		defer p.lock.Unlock()
-		borrowed.users[kind]--
-		p.closeIfUnused(borrowed)
-	}, nil
+	return borrowed, nil
+}
+
+func (p *pool) giveBack(borrowed *connection, kind traffic) {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	borrowed.users[kind]--
+	p.closeIfUnused(borrowed)
 }
 
 // leave switches to the next member, unless another caller has done so. With redial, the member's
@@ -247,6 +250,7 @@ func (p *pool) leave(from *route, redial bool) {
 	if members := p.members(); redial || len(members) > 1 {
 		p.routeTo(members[(slices.Index(members, from.member)+1)%len(members)])
 		from.end(errMoved)
+		p.watchdog.wake()
 	}
 }
 

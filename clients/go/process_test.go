@@ -19,7 +19,7 @@ import (
 )
 
 // program returns the path of a program, or skips the test.
-func program(t *testing.T, name string) string {
+func program(t testing.TB, name string) string {
 	t.Helper()
 	directories := append([]string{cmp.Or(os.Getenv("TENURE_BIN"), "../../target/debug")}, filepath.SplitList(os.Getenv("PATH"))...)
 	for _, directory := range append(directories, "/usr/sbin") {
@@ -36,7 +36,7 @@ func program(t *testing.T, name string) string {
 var portsTried atomic.Int32
 
 // freeAddress avoids ephemeral ports, which an outgoing connection can take while a server restarts.
-func freeAddress(t *testing.T) (address string) {
+func freeAddress(t testing.TB) (address string) {
 	eventually(t, "a port is free", func() bool {
 		address = fmt.Sprint("127.0.0.1:", 14400+(os.Getpid()*50+int(portsTried.Add(1)))%600)
 		listener, err := net.Listen("tcp", address)
@@ -71,13 +71,13 @@ func (s *server) spawn(address, name string, arguments ...string) func() {
 
 // server is a cluster of one real member.
 type server struct {
-	t                         *testing.T
+	t                         testing.TB
 	endpoint, peer, directory string
 	kill                      func()
 	processes                 []func()
 }
 
-func newServer(t *testing.T) *server {
+func newServer(t testing.TB) *server {
 	s := &server{t: t, endpoint: freeAddress(t), peer: "http://" + freeAddress(t), directory: t.TempDir()}
 	// Registered first, so that the clients are closed before.
 	t.Cleanup(func() {
@@ -88,7 +88,7 @@ func newServer(t *testing.T) *server {
 	return s
 }
 
-func start(t *testing.T, flags ...string) *server {
+func start(t testing.TB, flags ...string) *server {
 	s := newServer(t)
 	s.run("http", flags...)
 	_, err := connect(t, s.endpoint).KV().Get(t.Context(), "ready")

@@ -6,10 +6,9 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"runtime"
 	"slices"
-	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
@@ -18,43 +17,49 @@ import (
 // running is the set of a client's grants whose function has not returned.
 type running struct {
 	lock sync.Mutex
-	// grants has the grants of each goroutine, the outermost first.
-	grants map[string][]*Held
+	// grants has each grant by the mark on the stack of its function.
+	grants map[mark]*Held
 	// locks counts the grants by the names of their locks.
 	locks map[string]int
 	// idle is created by close, and closed once no function runs.
 	idle chan struct{}
+	// working counts the marks on stacks. Unlike grants, it omits those that are being released.
+	working atomic.Int64
 }
 
-// enter adds a grant. It returns all grants of this goroutine, and the function that removes the new
-// one, which is nil after close.
-func (r *running) enter(held *Held) (grants []*Held, exit func()) {
-	id := goroutineID()
+// enter adds a grant. It returns false after close.
+func (r *running) enter(id mark, held *Held) bool {
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	if r.idle != nil {
-		return nil, nil
+		return false
 	}
 
 	if r.grants == nil {
-		r.grants = map[string][]*Held{}
+		r.grants = map[mark]*Held{}
 		r.locks = map[string]int{}
 	}
-	outer := r.grants[id]
-	r.grants[id] = append(slices.Clip(outer), held)
+	r.grants[id] = held
 	r.countLocks(held, 1)
+	return true
+}
 
-	return slices.Clone(r.grants[id]), func() {
-		r.lock.Lock()
-		defer r.lock.Unlock()
-		r.countLocks(held, -1)
-		if r.grants[id] = outer; len(outer) == 0 {
-			delete(r.grants, id)
-		}
-		if r.idle != nil && len(r.grants) == 0 {
-			close(r.idle)
-		}
+func (r *running) exit(id mark) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+
+	r.countLocks(r.grants[id], -1)
+	delete(r.grants, id)
+	if r.idle != nil && len(r.grants) == 0 {
+		close(r.idle)
 	}
+}
+
+// call runs the function of a grant that has entered.
+func (r *running) call(id mark, function func()) {
+	r.working.Add(1)
+	defer r.working.Add(-1)
+	id.under(function)
 }
 
 func (r *running) countLocks(held *Held, change int) {
@@ -85,18 +90,21 @@ func (r *running) close() <-chan struct{} {
 	return r.idle
 }
 
-func (r *running) onThisGoroutine() []*Held {
-	id := goroutineID()
+// onThisGoroutine returns the grants whose functions enclose the caller, the outermost first.
+func (r *running) onThisGoroutine() (grants []*Held) {
+	if r.working.Load() == 0 {
+		return nil
+	}
+
+	found := marksOnStack()
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	return slices.Clone(r.grants[id])
-}
-
-// goroutineID returns the number in the first line of a stack trace. A context cannot replace it:
-// Close takes none, and nested code may use an unrelated one. The trace is slow, so callers avoid it.
-func goroutineID() string {
-	var buffer [40]byte
-	return strings.Fields(string(buffer[:runtime.Stack(buffer[:], false)]))[1]
+	for _, id := range slices.Backward(found) {
+		if held := r.grants[id]; held != nil {
+			grants = append(grants, held)
+		}
+	}
+	return grants
 }
 
 // enclosingKey is the context key for the grants of a client under which a function runs.
@@ -105,11 +113,7 @@ type enclosingKey struct{ client *Client }
 // enclosing returns the valid grants that cannot be released while the caller waits: those of its
 // goroutine, and those whose release would cancel its context.
 func (c *Client) enclosing(ctx context.Context) []*Held {
-	return c.withInherited(ctx, c.running.onThisGoroutine())
-}
-
-// withInherited adds the grants of a context to those of a goroutine, and removes the invalid ones.
-func (c *Client) withInherited(ctx context.Context, grants []*Held) []*Held {
+	grants := c.running.onThisGoroutine()
 	if inherited, ok := ctx.Value(enclosingKey{c}).([]*Held); ok && ctx.Done() != nil {
 		for _, held := range inherited {
 			if !slices.Contains(grants, held) {

@@ -48,8 +48,6 @@ type Session struct {
 	times deadline
 	// refusal is the text of the last refusal since a renewal was confirmed.
 	refusal string
-	// releases runs the calls that end acquisitions.
-	releases workers
 	ledger
 }
 
@@ -98,7 +96,19 @@ func (c *Client) openSession() (*Session, error) {
 func (c *Client) newSession(id, ttl int64, opened trace) *Session {
 	s := &Session{client: c, cluster: opened.cluster, id: id, times: confirmed(time.Duration(ttl)*time.Second, opened.sent, now())}
 	s.life, s.endLife = context.WithCancelCause(s.cluster.life)
+	context.AfterFunc(s.life, c.pool.watchdog.wake)
 	return s
+}
+
+// await waits for a signal, which may be nil. It returns false if the context, the session or the time
+// ends before.
+func (s *Session) await(ctx context.Context, signal <-chan struct{}, limit time.Duration) bool {
+	return s.client.pool.watchdog.await(ctx, interrupts{session: s.life}, signal, limit)
+}
+
+// interrupted returns the cause if the context or the session has ended.
+func (s *Session) interrupted(ctx context.Context) error {
+	return interrupts{session: s.life}.cause(ctx)
 }
 
 // do sends a request that names the session. It fails with a LostError if the cluster has changed.

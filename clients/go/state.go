@@ -79,6 +79,11 @@ func (c *Client) announce(state State) {
 	}
 }
 
+// debugs reports whether debug records are wanted. Their attributes cost allocations even if not.
+func (c *Client) debugs() bool {
+	return cmp.Or(c.logger, slog.Default()).Enabled(context.Background(), slog.LevelDebug)
+}
+
 // log writes a record in the background, so that a blocked handler delays no renewal.
 func (c *Client) log(level slog.Level, message string, attributes ...any) {
 	ctx := context.Background()

@@ -47,7 +47,7 @@ func (s stream[T]) follow(ctx context.Context, c *Client) error {
 	for ctx.Err() == nil {
 		opened := now()
 		reading, stop := either(ctx, s.cluster.life)
-		err := c.attempt(reading, s.cluster, s.method, lasting, func(ctx context.Context, connection *grpc.ClientConn) error {
+		err := c.attempt(reading, call{method: s.method, cluster: s.cluster}, lasting, forever, func(ctx context.Context, connection *grpc.ClientConn) error {
 			return s.read(ctx, c, connection)
 		})
 		stop()

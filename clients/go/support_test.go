@@ -28,7 +28,7 @@ const patience = 40 * time.Second
 var errCut = status.Error(codes.Unavailable, "cut by the test")
 
 // skip skips a test that lacks a prerequisite. In CI, that is a failure.
-func skip(t *testing.T, reason string) {
+func skip(t testing.TB, reason string) {
 	t.Helper()
 	if os.Getenv("CI") == "true" {
 		t.Fatal(reason)
@@ -37,7 +37,7 @@ func skip(t *testing.T, reason string) {
 }
 
 // connect returns a client whose session outlasts the test, unless the options say otherwise.
-func connect(t *testing.T, endpoints string, options ...tenure.Option) *tenure.Client {
+func connect(t testing.TB, endpoints string, options ...tenure.Option) *tenure.Client {
 	t.Helper()
 	defaults := []tenure.Option{tenure.TTL(10 * time.Minute), tenure.Logger(slog.New(slog.DiscardHandler))}
 	db, err := tenure.Open(endpoints, append(defaults, options...)...)
@@ -54,7 +54,7 @@ func cluster(t *testing.T) string {
 	return tenuretest.New(t).Endpoint()
 }
 
-func eventually(t *testing.T, what string, holds func() bool) {
+func eventually(t testing.TB, what string, holds func() bool) {
 	t.Helper()
 	for end := time.Now().Add(patience); !holds(); time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(end) {
@@ -93,7 +93,7 @@ func collect[T any](sequence iter.Seq2[T, error]) (<-chan T, <-chan error) {
 	})
 }
 
-func equal[T comparable](t *testing.T, got, want T) {
+func equal[T comparable](t testing.TB, got, want T) {
 	t.Helper()
 	if got != want {
 		t.Fatalf("got %v, want %v", got, want)

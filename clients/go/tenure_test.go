@@ -20,7 +20,7 @@ func open(t *testing.T, options ...tenure.Option) (context.Context, *tenure.Clie
 	return ctx, db
 }
 
-func must(t *testing.T, err error) {
+func must(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)

@@ -131,6 +131,19 @@ func (a *acquisition) campaign(ctx context.Context, request *wire.CampaignReques
 	}
 }
 
+// leaveUntracked ends an untracked acquisition in any state.
+func (a *acquisition) leaveUntracked() error {
+	request := call{cleanup: true}
+	if a.isCandidacy() {
+		request.method, request.out = "/tenure.v1.Elections/Withdraw", &wire.WithdrawResponse{}
+		request.in = &wire.WithdrawRequest{Name: a.name(), SessionId: a.session.id, CandidateId: a.claims[0].candidate}
+	} else {
+		request.method, request.out = "/tenure.v1.Locks/Leave", &wire.LeaveLockResponse{}
+		request.in = &wire.LeaveLockRequest{Names: a.names(), SessionId: a.session.id, OwnerId: a.owner}
+	}
+	return a.session.do(context.Background(), request)
+}
+
 // leaveAgain ends what a request may have started that arrived after the first end.
 func (a *acquisition) leaveAgain() {
 	pauses := []time.Duration{time.Second}

@@ -16,7 +16,7 @@ const overrun = 2 * time.Second
 
 var errOverrun = errors.New("the cluster has not served the request within its wait limit")
 
-// obtain calls try until it has a final result. The context of try also ends with the session.
+// obtain calls try until it has a final result. That function must return when the session ends.
 //
 // A wait with a limit outlasts outages, the expiry of its session and a full quota. One without a limit
 // does not, so that a wrong address cannot block its caller forever.
@@ -24,9 +24,9 @@ func obtain[T any](ctx context.Context, c *Client, giveUp moment, try func(conte
 	// A request that does not wait is limited by the client's timeout, like any other call.
 	isLimited := giveUp != never && giveUp.until() > 0
 	if isLimited {
-		var cancel context.CancelFunc
-		ctx, cancel = withOverrun(ctx, giveUp)
-		defer cancel()
+		var entry *watched
+		ctx, entry = c.withOverrun(ctx, giveUp)
+		defer c.pool.watchdog.release(entry)
 	}
 
 	earlier := c.pool.lastFault.Load()
@@ -51,13 +51,8 @@ func obtain[T any](ctx context.Context, c *Client, giveUp moment, try func(conte
 }
 
 // withOverrun returns a context that ends with errOverrun soon after the limit of a wait.
-func withOverrun(ctx context.Context, giveUp moment) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	timer := time.AfterFunc(max(giveUp.until(), overrun)+overrun, func() { cancel(errOverrun) })
-	return ctx, func() {
-		timer.Stop()
-		cancel(nil)
-	}
+func (c *Client) withOverrun(ctx context.Context, giveUp moment) (context.Context, *watched) {
+	return c.pool.watchdog.watch(ctx, interrupts{}, max(giveUp.until(), overrun)+overrun, errOverrun)
 }
 
 // faultAfter returns the latest fault, or errSilent if that is still the earlier one.
@@ -70,24 +65,21 @@ func (p *pool) faultAfter(earlier *fault) *fault {
 
 // obtainIn calls try until it has a result other than an acquisition that ended unused.
 func obtainIn[T any](ctx context.Context, session *Session, giveUp moment, try func(context.Context, *Session) (*T, error)) (*T, error) {
-	waiting, cancel := either(ctx, session.life)
-	defer cancel()
-
 	var pauses backoff
-	for waiting.Err() == nil {
-		if err := session.admit(waiting, giveUp); err != nil {
+	for session.interrupted(ctx) == nil {
+		if err := session.admit(ctx, giveUp); err != nil {
 			return nil, err
 		}
-		grant, err := try(waiting, session)
+		grant, err := try(ctx, session)
 		if err == ErrClosed {
 			return nil, &LostError{clientClosed}
 		}
 		if err != errRestart && !refusedFor(err, "ACQUISITION_ENDED") {
 			return grant, err
 		}
-		sleep(waiting, pauses.pause())
+		session.await(ctx, nil, pauses.pause())
 	}
-	return nil, context.Cause(waiting)
+	return nil, session.interrupted(ctx)
 }
 
 // mayPass reports whether a wait with a limit goes on after an error. The session is nil if none is open.

@@ -1,0 +1,130 @@
+// Ends the attempts of calls. Nearly all are answered first, so they share one timer, and do not
+// subscribe to each event that could interrupt them.
+
+package tenure
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// reviewPause is the least time between two reviews, so that a burst of events causes only one.
+const reviewPause = time.Millisecond
+
+// interrupts are the events that end a call early. Each is optional, and must wake the watchdog.
+type interrupts struct {
+	session, client, route context.Context
+	// waiter interrupts the call when its response is overdue.
+	waiter *acquisition
+}
+
+// cause returns why a call with this context has to end, or nil.
+func (i interrupts) cause(ctx context.Context) error {
+	for _, life := range [...]context.Context{ctx, i.session, i.client, i.route} {
+		if life != nil && life.Err() != nil {
+			return context.Cause(life)
+		}
+	}
+	if i.waiter != nil && i.waiter.isOverdue.Load() {
+		return errOverdue
+	}
+	return nil
+}
+
+// watchdog cancels contexts at their time limits, and after their interrupts.
+type watchdog struct {
+	lock    sync.Mutex
+	watched []*watched
+	// timer starts a review at reviewAt, or is nil.
+	timer    *time.Timer
+	reviewAt time.Duration
+}
+
+// watched is a context under a watchdog.
+type watched struct {
+	interrupts
+	cancel context.CancelCauseFunc
+	// due is the uptime at which the context ends with the cause late.
+	due   time.Duration
+	late  error
+	index int
+}
+
+// watch returns a child of ctx that ends after an interrupt, or at the limit with the cause late. The
+// caller must call release.
+//
+// The limit is no deadline: gRPC would pass that on, and the server's timer would race with this one.
+func (w *watchdog) watch(ctx context.Context, events interrupts, limit time.Duration, late error) (context.Context, *watched) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	entry := &watched{interrupts: events, cancel: cancel, due: uptime() + min(limit, forever), late: late}
+
+	w.lock.Lock()
+	entry.index = len(w.watched)
+	w.watched = append(w.watched, entry)
+	w.reviewBy(entry.due)
+	w.lock.Unlock()
+
+	// The review for an earlier interrupt may be over.
+	if cause := events.cause(ctx); cause != nil {
+		cancel(cause)
+	}
+	return ctx, entry
+}
+
+// release cancels a context and forgets it.
+func (w *watchdog) release(entry *watched) {
+	entry.cancel(nil)
+	w.lock.Lock()
+	defer w.lock.Unlock()
+
+	last := len(w.watched) - 1
+	moved := w.watched[last]
+	moved.index = entry.index
+	w.watched[entry.index] = moved
+	w.watched[last] = nil
+	w.watched = w.watched[:last]
+}
+
+// await waits for a signal, which may be nil. It returns false after the limit or an interrupt.
+func (w *watchdog) await(ctx context.Context, events interrupts, signal <-chan struct{}, limit time.Duration) bool {
+	ctx, entry := w.watch(ctx, events, forever, nil)
+	defer w.release(entry)
+	return await(ctx, signal, limit)
+}
+
+// wake makes the watchdog look for interrupts.
+func (w *watchdog) wake() {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+	w.reviewBy(uptime())
+}
+
+// reviewBy schedules a review, unless an earlier one is pending. The lock must be held.
+func (w *watchdog) reviewBy(due time.Duration) {
+	// A timer that cannot be stopped is about to review.
+	if due >= forever || w.timer != nil && (w.reviewAt <= due || !w.timer.Stop()) {
+		return
+	}
+	w.timer, w.reviewAt = time.AfterFunc(max(due-uptime(), reviewPause), w.review), due
+}
+
+func (w *watchdog) review() {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+
+	current, next := uptime(), forever
+	for _, entry := range w.watched {
+		switch cause := entry.cause(context.Background()); {
+		case cause != nil:
+			entry.cancel(cause)
+		case entry.due <= current:
+			entry.cancel(entry.late)
+		default:
+			next = min(next, entry.due)
+		}
+	}
+
+	w.timer = nil
+	w.reviewBy(next)
+}
