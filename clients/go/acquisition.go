@@ -62,6 +62,8 @@ type acquisition struct {
 
 	// isEnding is guarded by the session's lock.
 	isEnding bool
+	// stopWatching, under the same lock, cancels what would end a grant that the application has dropped.
+	stopWatching func() bool
 	// tried is closed after the first try to end the acquisition, whose result is endErr.
 	tried  chan struct{}
 	endErr error
@@ -196,6 +198,9 @@ func (a *acquisition) startEnding() (isFirst, release bool) {
 	}
 
 	a.isEnding = true
+	if a.stopWatching != nil {
+		a.stopWatching()
+	}
 	release = s.remaining() > 0 && a.life.Err() == nil && a.release != nil
 	if a.isCandidacy() {
 		a.endLife(errResigned)

@@ -12,8 +12,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
@@ -151,8 +149,8 @@ func (c *Client) try(ctx context.Context, call call, bound time.Duration) error 
 }
 
 // invoke sends the request over a connection, and discards a response of another cluster.
-func (c call) invoke(ctx context.Context, connection *grpc.ClientConn) error {
-	err := connection.Invoke(ctx, c.method, c.in, c.out)
+func (c call) invoke(ctx context.Context, via link) error {
+	err := via.invoke(ctx, c.method, c.in, c.out)
 	if err != nil {
 		return err
 	}
@@ -163,7 +161,7 @@ func (c call) invoke(ctx context.Context, connection *grpc.ClientConn) error {
 }
 
 // exchange is one call or stream.
-type exchange func(context.Context, *grpc.ClientConn) error
+type exchange func(context.Context, link) error
 
 // attempt runs an exchange with the current member. If the member fails, it returns a fault, and later
 // attempts go to the next one. A lasting exchange is interrupted when the client leaves its member.
@@ -189,7 +187,7 @@ func (c *Client) attempt(ctx context.Context, call call, kind traffic, bound tim
 	defer c.pool.watchdog.release(entry)
 
 	sent := uptime()
-	err = c.authenticated(pinned.demand(ctx), pinned, route.loginTurn(kind), connection.ClientConn, run)
+	err = c.authenticated(ctx, pinned, route.loginTurn(kind), link{connection: connection, clusterID: pinned.demand()}, run)
 	if other, isMismatch := err.(*mismatch); isMismatch {
 		return c.resolveMismatch(pinned, route, other)
 	}
@@ -273,27 +271,19 @@ func expired(ctx context.Context) bool {
 }
 
 // authenticated runs an exchange with the user's token, and once more if that had expired.
-func (c *Client) authenticated(ctx context.Context, pinned *cluster, turn chan struct{}, connection *grpc.ClientConn, run exchange) error {
+func (c *Client) authenticated(ctx context.Context, pinned *cluster, turn chan struct{}, via link, run exchange) error {
 	if c.name == "" {
-		return errorOf(run(ctx, connection))
+		return errorOf(run(ctx, via))
 	}
 
 	var token *string
 	var err error
 	for range 2 {
-		if token, err = c.logIn(ctx, pinned, turn, connection, token); err != nil {
+		if token, err = c.logIn(ctx, pinned, turn, via, token); err != nil {
 			return loginFailure(err)
 		}
 
-		authorized := ctx
-		if token == authDisabled {
-			// Once authentication is enabled, the server asks for a login instead of taking the
-			// client's certificate for its user.
-			authorized = metadata.AppendToOutgoingContext(ctx, "tenure-has-password", "true")
-		} else if *token != "" {
-			authorized = metadata.AppendToOutgoingContext(ctx, "authorization", *token)
-		}
-		if err = run(authorized, connection); !needsLogin(err) {
+		if err = run(ctx, link{via.connection, via.clusterID, token}); !needsLogin(err) {
 			return errorOf(err)
 		}
 		if hintOf(err).mayBeDone {
@@ -319,7 +309,7 @@ func loginFailure(err error) error {
 }
 
 // logIn returns a token other than the refused one. Callers that wait for one turn share a login.
-func (c *Client) logIn(ctx context.Context, pinned *cluster, turn chan struct{}, connection *grpc.ClientConn, refused *string) (*string, error) {
+func (c *Client) logIn(ctx context.Context, pinned *cluster, turn chan struct{}, via link, refused *string) (*string, error) {
 	if token := pinned.token.Load(); token != nil && token != refused {
 		return token, nil
 	}
@@ -337,7 +327,7 @@ func (c *Client) logIn(ctx context.Context, pinned *cluster, turn chan struct{},
 
 	in := &etcd.AuthenticateRequest{Name: c.name, Password: c.password}
 	out := &etcd.AuthenticateResponse{}
-	err := call{method: "/etcdserverpb.Auth/Authenticate", in: in, out: out, cluster: pinned}.invoke(ctx, connection)
+	err := call{method: "/etcdserverpb.Auth/Authenticate", in: in, out: out, cluster: pinned}.invoke(ctx, via)
 	token := &out.Token
 	if err != nil {
 		if !strings.Contains(err.Error(), "authentication is not enabled") {

@@ -12,8 +12,6 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"google.golang.org/grpc/metadata"
-
 	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
 )
 
@@ -43,6 +41,8 @@ type cluster struct {
 	// id is 0 until the first response; revision is the highest one seen. The pin's lock guards both.
 	id       uint64
 	revision int64
+	// text caches the ID for demand, under the same lock.
+	text string
 	// token is nil while a login is due, and authDisabled if the cluster has no authentication.
 	token atomic.Pointer[string]
 	// life is the parent of all sessions. It ends with a LostError after change has been set.
@@ -81,16 +81,15 @@ func (k *cluster) left() error {
 	return k.change
 }
 
-// demand adds the metadata that makes members of other clusters refuse a request.
-func (k *cluster) demand(ctx context.Context) context.Context {
+// demand returns the ID as the value of clusterIDKey, or "" if it is unknown.
+func (k *cluster) demand() string {
 	k.pin.lock.Lock()
-	id := k.id
-	k.pin.lock.Unlock()
+	defer k.pin.lock.Unlock()
 
-	if id == 0 {
-		return ctx
+	if k.text == "" && k.id != 0 {
+		k.text = strconv.FormatUint(k.id, 16)
 	}
-	return metadata.AppendToOutgoingContext(ctx, clusterIDKey, strconv.FormatUint(id, 16))
+	return k.text
 }
 
 // accept records the header of a response, or returns a mismatch if the response must be discarded.

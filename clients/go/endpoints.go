@@ -40,6 +40,9 @@ const (
 // silently, which some do after four minutes.
 const idleTimeout = 3 * time.Minute
 
+// isDirect reports whether calls are multiplexed, and no code of the application can observe them.
+func (s *settings) isDirect() bool { return !s.unaryCalls && len(s.dialing) == 0 }
+
 // members parses a list of endpoints.
 func (s *settings) members(endpoints string) ([]*member, error) {
 	configured := s.tls != nil || s.files != tlsFiles{}
@@ -73,7 +76,8 @@ func (s *settings) members(endpoints string) ([]*member, error) {
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 		}
 		members = append(members, &member{
-			address: address, target: target, options: append(options, s.dialing...), multiplexes: !s.unaryCalls,
+			address: address, target: target, options: append(options, s.dialing...),
+			multiplexes: !s.unaryCalls, isDirect: s.isDirect(),
 		})
 	}
 

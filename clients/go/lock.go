@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -110,7 +111,9 @@ func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
 
 	// If the application drops a lost grant, its other locks are freed as if the session had expired.
 	a := held.acquisition
-	context.AfterFunc(a.life, func() {
+	a.session.lock.Lock()
+	defer a.session.lock.Unlock()
+	a.stopWatching = context.AfterFunc(a.life, func() {
 		if a.limit.until() == 0 {
 			// enforceLimit frees them.
 			return
@@ -209,11 +212,23 @@ func (l *Lock) begin(ctx context.Context, session *Session) (*acquisition, *wire
 	if previous != nil && l.wait < attemptTimeout {
 		session.await(ctx, previous.tried, attemptTimeout)
 	}
-	return a, &wire.AcquireLockRequest{
-		Locks: l.specs, SessionId: session.id, OwnerId: a.owner, AcquisitionId: a.id,
-		DelayS: l.delay, Labels: withProcessLabels(l.labels),
+
+	in := &wire.AcquireLockRequest{Locks: l.specs, SessionId: session.id, OwnerId: a.owner, AcquisitionId: a.id, DelayS: l.delay}
+	if len(l.labels) == 0 && l.client.isDirect() {
+		in.ProtoReflect().SetUnknown(encodedProcessLabels())
+	} else {
+		in.Labels = withProcessLabels(l.labels)
 	}
+	return a, in
 }
+
+// encodedProcessLabels returns the usual labels as a field of a request. Encoding a map costs more than
+// all other fields together.
+var encodedProcessLabels = sync.OnceValue(func() []byte {
+	// Only invalid UTF-8 could fail, which these labels do not contain.
+	encoded, _ := proto.Marshal(&wire.AcquireLockRequest{Labels: processLabels()})
+	return encoded
+})
 
 // awaitGrants repeats a request until the locks are granted or the time is up.
 func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockRequest, giveUp moment) ([]*wire.LockGrant, error) {

@@ -5,9 +5,10 @@ package tenure
 
 import (
 	"context"
-	"slices"
+	"maps"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	statuspb "google.golang.org/genproto/googleapis/rpc/status"
@@ -26,6 +27,11 @@ const (
 	// streamBytesMax is the number of bytes after which a stream is replaced. Proxies limit the body
 	// of a request, nginx to 1 MiB by default.
 	streamBytesMax = 512 << 10
+	// successorBytes is the number after which the next stream is opened, so that it is ready in time.
+	successorBytes = streamBytesMax * 3 / 4
+	// directBytesMax is the size of the unanswered calls up to which sending cannot block. gRPC buffers
+	// 64 KiB per stream, whatever the peer's flow control allows.
+	directBytesMax = 32 << 10
 	// streamMessageMax is the size above which a request is sent as a unary call.
 	streamMessageMax = 16 << 10
 	// streamMetadataMax is the server's limit for the metadata entries of a call.
@@ -44,6 +50,9 @@ var multiplexedMethods = map[string]wire.MultiplexedRequest_Method{
 // multiplexer is an interceptor of a connection. It follows those of the application, so they still
 // see every call. No call waits for the stream: until that is known to work, calls are unary.
 type multiplexer struct {
+	// isDirect: the application has no interceptors.
+	isDirect bool
+
 	lock sync.Mutex
 	// stream accepts calls, or is nil.
 	stream  *callStream
@@ -51,33 +60,68 @@ type multiplexer struct {
 	retryAt moment
 }
 
+// multiplexedCall is a call that a stream may carry.
+type multiplexedCall struct {
+	method    wire.MultiplexedRequest_Method
+	in, out   proto.Message
+	clusterID string
+	// metadata has the other entries.
+	metadata map[string]string
+}
+
 // intercept sends a call over the stream if possible, and otherwise as a unary call.
 func (m *multiplexer) intercept(
 	ctx context.Context, method string, in, out any,
 	connection *grpc.ClientConn, unary grpc.UnaryInvoker, options ...grpc.CallOption,
 ) error {
-	if kind, found := multiplexedMethods[method]; found && ctx.Err() == nil && !needsOwnCall(options) {
-		// Only servers that track acquisitions have the service.
-		request, hasID := in.(interface{ GetAcquisitionId() int64 })
-		mayOpen := hasID && request.GetAcquisitionId() != 0
-
-		if stream := m.current(ctx, connection, mayOpen); stream != nil {
-			if pending := stream.start(ctx, kind, in); pending != nil {
-				err := stream.await(ctx, pending, out.(proto.Message))
-				if !needsLogin(err) {
-					return err
-				}
-				// gRPC asks for per-RPC credentials once per stream, so they may have expired since. The
-				// unary call and the next stream get fresh ones.
-				stream.retire()
-				if hintOf(err).mayBeDone {
-					// The caller must learn of the unknown outcome before it repeats the call.
-					return &hinted{err, hint{retryHere, true}}
-				}
+	if kind, found := multiplexedMethods[method]; found && !needsOwnCall(options) {
+		if entries, ok := textMetadata(ctx); ok {
+			request := multiplexedCall{kind, in.(proto.Message), out.(proto.Message), entries[clusterIDKey], entries}
+			delete(entries, clusterIDKey)
+			if done, err := m.carry(ctx, connection, request); done {
+				return err
 			}
 		}
 	}
 	return unary(ctx, method, in, out, connection, options...)
+}
+
+// carry sends a call over the stream. It returns false if a unary call is needed.
+func (m *multiplexer) carry(ctx context.Context, connection *grpc.ClientConn, call multiplexedCall) (bool, error) {
+	stream := m.current(connection, call)
+	if stream == nil || ctx.Err() != nil {
+		return false, nil
+	}
+	pending := stream.start(call)
+	if pending == nil {
+		return false, nil
+	}
+	err := stream.await(ctx, pending, call.out)
+	if !needsLogin(err) {
+		return true, err
+	}
+
+	// gRPC asks for per-RPC credentials once per stream, so they may have expired since. The unary call
+	// and the next stream get fresh ones.
+	stream.retire()
+	if hintOf(err).mayBeDone {
+		// The caller must learn of the unknown outcome before it repeats the call.
+		return true, &hinted{err, hint{retryHere, true}}
+	}
+	return false, nil
+}
+
+// textMetadata returns the metadata of a context, or false if only a unary call can carry it.
+func textMetadata(ctx context.Context) (map[string]string, bool) {
+	entries, _ := metadata.FromOutgoingContext(ctx)
+	texts := make(map[string]string, len(entries))
+	for name, values := range entries {
+		if len(values) != 1 || !isPrintable(name) || !isPrintable(values[0]) || strings.HasSuffix(name, "-bin") {
+			return nil, false
+		}
+		texts[name] = values[0]
+	}
+	return texts, len(texts) <= streamMetadataMax
 }
 
 // needsOwnCall reports whether the application has set an option, such as credentials or a receiver of
@@ -98,27 +142,33 @@ func (m *multiplexer) isOpen() bool {
 	return m.stream != nil && !m.stream.isRetired()
 }
 
-// current returns the stream that accepts calls. If there is none, it may open one in the background.
-func (m *multiplexer) current(ctx context.Context, connection *grpc.ClientConn, mayOpen bool) *callStream {
+// current returns the stream for a call, or nil. It may open the next one in the background.
+func (m *multiplexer) current(connection *grpc.ClientConn, call multiplexedCall) *callStream {
 	m.lock.Lock()
 	defer m.lock.Unlock()
 
 	if m.stream != nil && m.stream.isRetired() {
 		m.stream = nil
 	}
-	if m.stream == nil && mayOpen && !m.opening && m.retryAt.until() == 0 {
-		m.opening = true
-		entries, _ := metadata.FromOutgoingContext(ctx)
-		go m.serve(connection, entries[clusterIDKey])
+	if !m.opening && (m.stream == nil || m.stream.sentBytes.Load() >= successorBytes) {
+		// Only servers that track acquisitions have the service.
+		request, hasID := call.in.(interface{ GetAcquisitionId() int64 })
+		if hasID && request.GetAcquisitionId() != 0 && m.retryAt.until() == 0 {
+			m.opening = true
+			go m.serve(connection, call.clusterID)
+		}
 	}
 	return m.stream
 }
 
 // serve opens a stream, and delivers its responses until it ends.
-func (m *multiplexer) serve(connection *grpc.ClientConn, clusterID []string) {
-	stream, err := openCallStream(connection, clusterID)
+func (m *multiplexer) serve(connection *grpc.ClientConn, clusterID string) {
+	stream, err := openCallStream(connection, clusterID, m.isDirect)
 
 	m.lock.Lock()
+	if m.stream != nil {
+		m.stream.retire()
+	}
 	m.stream, m.opening = stream, false
 	if err != nil {
 		m.retryAt = now().after(reopenAfter)
@@ -136,30 +186,39 @@ func (m *multiplexer) serve(connection *grpc.ClientConn, clusterID []string) {
 type callStream struct {
 	grpc grpc.ClientStream
 	// clusterID is in the metadata of the stream, so its calls need not repeat it.
-	clusterID []string
+	clusterID string
+	// isDirect lets callers send for themselves while that cannot block.
+	isDirect bool
 	// close cancels the stream.
 	close context.CancelFunc
 	// outgoing keeps flow control from blocking callers beyond their deadlines.
 	outgoing chan *wire.MultiplexedRequest
+	// queued counts the requests in outgoing, and the one being sent. It grows only under the lock.
+	queued    atomic.Int64
+	sentBytes atomic.Int64
 
 	lock   sync.Mutex
 	lastID uint64
 	// unanswered includes cancelled calls, since they count against the server's limit.
-	unanswered map[uint64]*pendingCall
-	callers    int
-	sentBytes  int
+	unanswered      map[uint64]*pendingCall
+	callers         int
+	unansweredBytes int
 	// retired makes the stream refuse calls. Its last caller closes it.
 	retired bool
 }
 
 type pendingCall struct {
 	id       uint64
+	size     int
 	response chan *wire.MultiplexedResponse
 }
 
+// spareCalls has pending calls whose response has been taken.
+var spareCalls = sync.Pool{New: func() any { return &pendingCall{response: make(chan *wire.MultiplexedResponse, 1)} }}
+
 // openCallStream returns a stream once the server's first message has passed any proxies.
-func openCallStream(connection *grpc.ClientConn, clusterID []string) (*callStream, error) {
-	ctx, cancel := context.WithCancel(metadata.NewOutgoingContext(context.Background(), metadata.MD{clusterIDKey: clusterID}))
+func openCallStream(connection *grpc.ClientConn, clusterID string, isDirect bool) (*callStream, error) {
+	ctx, cancel := context.WithCancel(link{clusterID: clusterID}.outgoing(context.Background()))
 	timeout := time.AfterFunc(attemptTimeout, cancel)
 
 	description := &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}
@@ -176,7 +235,7 @@ func openCallStream(connection *grpc.ClientConn, clusterID []string) (*callStrea
 	}
 
 	stream := &callStream{
-		grpc: opened, clusterID: clusterID, close: cancel,
+		grpc: opened, clusterID: clusterID, isDirect: isDirect, close: cancel,
 		outgoing:   make(chan *wire.MultiplexedRequest, streamCallsMax),
 		unanswered: map[uint64]*pendingCall{},
 	}
@@ -202,8 +261,13 @@ func (s *callStream) retire() {
 }
 
 // start queues a call, whose caller must then await it. It returns nil if the stream cannot take it.
-func (s *callStream) start(ctx context.Context, method wire.MultiplexedRequest_Method, in any) *pendingCall {
-	request, size := s.encodeCall(ctx, method, in)
+func (s *callStream) start(call multiplexedCall) *pendingCall {
+	if call.clusterID != "" && call.clusterID != s.clusterID {
+		entries := map[string]string{clusterIDKey: call.clusterID}
+		maps.Copy(entries, call.metadata)
+		call.metadata = entries
+	}
+	request, size := call.encode()
 	if request == nil {
 		return nil
 	}
@@ -216,50 +280,49 @@ func (s *callStream) start(ctx context.Context, method wire.MultiplexedRequest_M
 
 	s.lastID++
 	request.Id = s.lastID
-	select {
-	case s.outgoing <- request:
-	default:
+	if !s.submit(request) {
 		return nil
 	}
 
-	pending := &pendingCall{id: request.GetId(), response: make(chan *wire.MultiplexedResponse, 1)}
+	pending := spareCalls.Get().(*pendingCall)
+	pending.id, pending.size = s.lastID, size
 	s.unanswered[pending.id] = pending
+	s.unansweredBytes += size
 	s.callers++
-	s.sentBytes += size
-	s.retired = s.sentBytes >= streamBytesMax
+	s.retired = s.sentBytes.Add(int64(size)) >= streamBytesMax
 	return pending
 }
 
-// encodeCall returns the message for a call, and an upper bound of its size together with that of its
-// cancellation. It returns nil if only a unary call can carry the request or its metadata.
-func (s *callStream) encodeCall(ctx context.Context, method wire.MultiplexedRequest_Method, in any) (*wire.MultiplexedRequest, int) {
-	const framingBytes = 40
+// submit sends or queues a request, and never blocks. It returns false if the queue is full. The lock
+// must be held.
+func (s *callStream) submit(request *wire.MultiplexedRequest) bool {
+	switch queued := s.queued.Load(); {
+	case queued == 0 && s.isDirect && s.unansweredBytes <= directBytesMax:
+		// Receiving returns the actual error.
+		_ = s.grpc.SendMsg(request)
+	case queued < streamCallsMax:
+		s.queued.Add(1)
+		s.outgoing <- request
+	default:
+		return false
+	}
+	return true
+}
 
-	message, err := proto.Marshal(in.(proto.Message))
-	entries, _ := metadata.FromOutgoingContext(ctx)
-	if err != nil || len(entries) > streamMetadataMax {
+// encode returns the message for a call, and an upper bound of its size together with that of its
+// cancellation. It returns nil if only a unary call can carry the request.
+func (c multiplexedCall) encode() (*wire.MultiplexedRequest, int) {
+	const framingBytes, entryBytes = 48, 12
+
+	message, err := proto.Marshal(c.in)
+	size := len(message) + framingBytes
+	for name, value := range c.metadata {
+		size += len(name) + len(value) + entryBytes
+	}
+	if err != nil || size > streamMessageMax {
 		return nil, 0
 	}
-	if slices.Equal(entries[clusterIDKey], s.clusterID) {
-		delete(entries, clusterIDKey)
-	}
-
-	request := &wire.MultiplexedRequest{Method: method, Message: message}
-	if len(entries) > 0 {
-		request.Metadata = make(map[string]string, len(entries))
-	}
-	for name, values := range entries {
-		if len(values) != 1 || !isPrintable(name) || !isPrintable(values[0]) || strings.HasSuffix(name, "-bin") {
-			return nil, 0
-		}
-		request.Metadata[name] = values[0]
-	}
-
-	size := proto.Size(request) + framingBytes
-	if size > streamMessageMax {
-		return nil, 0
-	}
-	return request, size
+	return &wire.MultiplexedRequest{Method: c.method, Message: message, Metadata: c.metadata}, size
 }
 
 // isPrintable reports whether text consists of printable ASCII characters, as gRPC's metadata must.
@@ -273,10 +336,13 @@ func (s *callStream) await(ctx context.Context, pending *pendingCall, out proto.
 
 	select {
 	case response := <-pending.response:
+		spareCalls.Put(pending)
 		return decodeResult(response, out)
 	case <-ctx.Done():
+		s.lock.Lock()
+		defer s.lock.Unlock()
 		// If the queue is full, the call runs to its end, as after a cancellation that comes too late.
-		offer(s.outgoing, &wire.MultiplexedRequest{Id: pending.id, Method: wire.MultiplexedRequest_CANCEL})
+		s.submit(&wire.MultiplexedRequest{Id: pending.id, Method: wire.MultiplexedRequest_CANCEL})
 		return status.FromContextError(ctx.Err()).Err()
 	}
 }
@@ -316,6 +382,7 @@ func (s *callStream) send(ctx context.Context) {
 				// Receiving returns the actual error.
 				return
 			}
+			s.queued.Add(-1)
 		case <-ctx.Done():
 			return
 		}
@@ -334,7 +401,10 @@ func (s *callStream) receive() bool {
 
 		s.lock.Lock()
 		pending := s.unanswered[response.GetId()]
-		delete(s.unanswered, response.GetId())
+		if pending != nil {
+			delete(s.unanswered, pending.id)
+			s.unansweredBytes -= pending.size
+		}
 		s.lock.Unlock()
 
 		if pending != nil {

@@ -193,7 +193,7 @@ func (p *pool) setOthers(listed *member, ips []netip.Addr, own netip.Addr) {
 		if ip != own && !slices.ContainsFunc(listed.others, func(other *member) bool { return other.ip == ip }) {
 			listed.others = append(listed.others, &member{
 				address: listed.address + " (" + ip.String() + ")", target: listed.target,
-				options: listed.options, multiplexes: listed.multiplexes, ip: ip, dialed: now(),
+				options: listed.options, multiplexes: listed.multiplexes, isDirect: listed.isDirect, ip: ip, dialed: now(),
 			})
 		}
 	}

@@ -63,6 +63,7 @@ type member struct {
 	target      string
 	options     []grpc.DialOption
 	multiplexes bool
+	isDirect    bool
 	// ip is set if the member stands for one address of a listed name.
 	ip netip.Addr
 	// resolved has the addresses of a listed name from its last successful lookup.
@@ -97,7 +98,7 @@ func (c *connection) admits(method string, kind traffic, isFirst bool) bool {
 	case kind == urgent:
 		return true
 	case method == acquireMethod && c.multiplexer.isOpen():
-		return others < requestsMax
+		return others < requestsMax+besideUrgentMax
 	}
 	return others < besideUrgentMax && slices.Contains(holderMethods, method)
 }
@@ -177,7 +178,7 @@ func (p *pool) routeTo(member *member) {
 // add creates a connection, which connects when it is first used.
 func (p *pool) add(member *member) error {
 	options := p.dialOptions(member)
-	calls := new(multiplexer)
+	calls := &multiplexer{isDirect: member.isDirect}
 	if member.multiplexes {
 		options = append(options, grpc.WithChainUnaryInterceptor(calls.intercept))
 	}

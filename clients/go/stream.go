@@ -47,8 +47,8 @@ func (s stream[T]) follow(ctx context.Context, c *Client) error {
 	for ctx.Err() == nil {
 		opened := now()
 		reading, stop := either(ctx, s.cluster.life)
-		err := c.attempt(reading, call{method: s.method, cluster: s.cluster}, lasting, forever, func(ctx context.Context, connection *grpc.ClientConn) error {
-			return s.read(ctx, c, connection)
+		err := c.attempt(reading, call{method: s.method, cluster: s.cluster}, lasting, forever, func(ctx context.Context, via link) error {
+			return s.read(via.outgoing(ctx), c, via.ClientConn)
 		})
 		stop()
 		if err == errStop {
