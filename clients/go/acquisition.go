@@ -56,7 +56,7 @@ type acquisition struct {
 	lastAsked proto.Message
 
 	// release gives a valid grant back, and returns true if that has ended the acquisition.
-	release func(context.Context) (bool, error)
+	release func(interrupts) (bool, error)
 	// streams counts the streams of an untracked acquisition, which could revive it after its end.
 	streams sync.WaitGroup
 
@@ -222,7 +222,7 @@ func (a *acquisition) endAndWait() error {
 	switch isFirst, release := a.startEnding(); {
 	case release && a.id != 0:
 		// The usual release needs no other goroutine.
-		done, err := a.release(a.session.life)
+		done, err := a.release(interrupts{session: a.session.life})
 		if done && err == nil {
 			a.finish()
 			close(a.tried)
@@ -250,7 +250,7 @@ func (a *acquisition) giveBack(release bool, err error) {
 
 	done := a.used && a.session.missedDeadline()
 	if !done && release {
-		done, err = a.release(context.Background())
+		done, err = a.release(interrupts{})
 	}
 	if !done && !isOutage(err) {
 		err = a.leave()

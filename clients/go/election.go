@@ -244,9 +244,10 @@ func (t *Term) Proclaim(ctx context.Context, value string) error {
 	return err
 }
 
-func (t *Term) resign(ctx context.Context) (bool, error) {
+func (t *Term) resign(events interrupts) (bool, error) {
 	in, out := &wire.ElectionResignRequest{Name: t.election.name, Token: t.Token()}, &wire.ElectionResignResponse{}
-	err := t.acquisition.session.do(ctx, call{method: "/tenure.v1.Elections/Resign", in: in, out: out, cleanup: true})
+	request := call{method: "/tenure.v1.Elections/Resign", in: in, out: out, cleanup: true, interrupts: events}
+	err := t.acquisition.session.do(context.Background(), request)
 	return out.GetOutcome() == wire.ElectionResignResponse_RESIGNED, err
 }
 

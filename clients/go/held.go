@@ -16,18 +16,19 @@ type Held struct {
 	client      *Client
 	acquisition *acquisition
 	// specs is empty for a term.
-	specs    []*wire.LockSpec
-	guards   []string
-	compares []*etcd.Compare
+	specs  []*wire.LockSpec
+	guards []*wire.Guard
 }
 
 func hold(a *acquisition, specs []*wire.LockSpec, guards ...*wire.Guard) *Held {
-	h := &Held{client: a.session.client, acquisition: a, specs: specs}
-	for _, guard := range guards {
-		h.guards = append(h.guards, guard.GetText())
-		h.compares = append(h.compares, guard.GetCompare())
+	return &Held{client: a.session.client, acquisition: a, specs: specs, guards: guards}
+}
+
+func (h *Held) compares() (compares []*etcd.Compare) {
+	for _, guard := range h.guards {
+		compares = append(compares, guard.GetCompare())
 	}
-	return h
+	return compares
 }
 
 // Token returns the fencing token. Later grants of the same name have greater tokens. A service that
@@ -35,17 +36,24 @@ func hold(a *acquisition, specs []*wire.LockSpec, guards ...*wire.Guard) *Held {
 func (h *Held) Token() int64 { return h.acquisition.token }
 
 // Guard proves the grant in the metadata tenure-guard of a write. It covers all locks of the grant.
-func (h *Held) Guard() string { return strings.Join(h.guards, ",") }
+func (h *Held) Guard() string {
+	var texts []string
+	for _, guard := range h.guards {
+		texts = append(texts, guard.GetText())
+	}
+	return strings.Join(texts, ",")
+}
 
 // GuardKey returns the key that exists while the grant lasts, and the revision at which it was
 // created, for transactions of etcd's own client.
 func (h *Held) GuardKey() (key string, createRevision int64) {
-	return string(h.compares[0].GetKey()), h.compares[0].GetCreateRevision()
+	compare := h.guards[0].GetCompare()
+	return string(compare.GetKey()), compare.GetCreateRevision()
 }
 
 // KV returns keys and values whose writes fail with ErrStale once the grant has ended.
 func (h *Held) KV() *KV {
-	return &KV{client: h.client, compares: h.compares, cluster: h.acquisition.session.cluster}
+	return &KV{client: h.client, compares: h.compares(), cluster: h.acquisition.session.cluster}
 }
 
 // Lost is closed once the grant has ended.

@@ -266,7 +266,7 @@ func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockReques
 			continue
 		case !in.KeepPlace && !a.attempts.uncertain:
 			// The only attempt was refused, so there is nothing to give back.
-			a.release = func(context.Context) (bool, error) { return true, nil }
+			a.release = func(interrupts) (bool, error) { return true, nil }
 		}
 		return nil, &busyError{a.name(), out.GetObstacle()}
 	}
@@ -288,13 +288,14 @@ func newLocked(a *acquisition, request *wire.AcquireLockRequest, grants []*wire.
 	}
 
 	if len(grants) == 1 {
-		a.release = func(ctx context.Context) (bool, error) {
+		a.release = func(events interrupts) (bool, error) {
 			in := &wire.ReleaseLockRequest{
 				Name: grants[0].GetName(), Token: a.token,
 				SessionId: a.session.id, OwnerId: a.owner, AcquisitionId: a.id,
 			}
 			out := &wire.ReleaseLockResponse{}
-			err := a.session.do(ctx, call{method: "/tenure.v1.Locks/Release", in: in, out: out, cleanup: true})
+			release := call{method: "/tenure.v1.Locks/Release", in: in, out: out, cleanup: true, interrupts: events}
+			err := a.session.do(context.Background(), release)
 			released := out.GetOutcome() == wire.ReleaseLockResponse_RELEASED
 
 			// No delayed request may still name the owner.

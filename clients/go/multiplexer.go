@@ -216,6 +216,9 @@ type pendingCall struct {
 // spareCalls has pending calls whose response has been taken.
 var spareCalls = sync.Pool{New: func() any { return &pendingCall{response: make(chan *wire.MultiplexedResponse, 1)} }}
 
+// spareResponses has decoded responses that no interceptor can have kept.
+var spareResponses = sync.Pool{New: func() any { return new(wire.MultiplexedResponse) }}
+
 // openCallStream returns a stream once the server's first message has passed any proxies.
 func openCallStream(connection *grpc.ClientConn, clusterID string, isDirect bool) (*callStream, error) {
 	ctx, cancel := context.WithCancel(link{clusterID: clusterID}.outgoing(context.Background()))
@@ -337,6 +340,9 @@ func (s *callStream) await(ctx context.Context, pending *pendingCall, out proto.
 	select {
 	case response := <-pending.response:
 		spareCalls.Put(pending)
+		if s.isDirect {
+			defer spareResponses.Put(response)
+		}
 		return decodeResult(response, out)
 	case <-ctx.Done():
 		s.lock.Lock()
@@ -394,7 +400,7 @@ func (s *callStream) receive() bool {
 	defer s.close()
 
 	for {
-		response := &wire.MultiplexedResponse{}
+		response := spareResponses.Get().(*wire.MultiplexedResponse)
 		if err := s.grpc.RecvMsg(response); err != nil {
 			return s.fail(withHint(err, s.grpc.Trailer()))
 		}

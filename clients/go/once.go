@@ -290,7 +290,7 @@ func (j *onceJob) replace(ctx context.Context, held *Locked, previous *Pair, run
 	if err != nil {
 		return nil, err
 	}
-	in := &etcd.TxnRequest{Compare: held.compares, Success: []*etcd.RequestOp{{Request: &etcd.RequestOp_RequestTxn{RequestTxn: inner}}}}
+	in := &etcd.TxnRequest{Compare: held.compares(), Success: []*etcd.RequestOp{{Request: &etcd.RequestOp_RequestTxn{RequestTxn: inner}}}}
 	out := &etcd.TxnResponse{}
 
 	// Close waits for the job, so its result can still be written.
