@@ -194,6 +194,9 @@ func (c *Client) attempt(ctx context.Context, call call, kind traffic, bound tim
 	if err == nil && kind != lasting {
 		c.pool.roundTrip.Store(int64(uptime() - sent))
 	}
+	if err == nil && slices.Contains(renewalMethods, call.method) {
+		c.pool.renewedOver(route, connection)
+	}
 	if err == errStop || isOutage(err) {
 		// These come from a stream's own code, and are no response of the member.
 		return err

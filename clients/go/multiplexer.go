@@ -50,7 +50,7 @@ var multiplexedMethods = map[string]wire.MultiplexedRequest_Method{
 // multiplexer is an interceptor of a connection. It follows those of the application, so they still
 // see every call. No call waits for the stream: until that is known to work, calls are unary.
 type multiplexer struct {
-	// isDirect: the application has no interceptors.
+	// isDirect: the application has no interceptors and no per-RPC credentials.
 	isDirect bool
 
 	lock sync.Mutex
@@ -97,7 +97,7 @@ func (m *multiplexer) carry(ctx context.Context, connection *grpc.ClientConn, ca
 		return false, nil
 	}
 	err := stream.await(ctx, pending, call.out)
-	if !needsLogin(err) {
+	if m.isDirect || !needsLogin(err) {
 		return true, err
 	}
 

@@ -116,6 +116,8 @@ type route struct {
 	// unansweredSince is the uptime at which the first call since the last response was sent that its
 	// caller gave up on, or 0.
 	unansweredSince atomic.Int64
+	// hasRenewed is set by the first response to a renewal. The pool's lock guards it.
+	hasRenewed bool
 }
 
 // loginTurn keeps an urgent request from waiting for a login on a congested connection.
@@ -253,6 +255,27 @@ func (p *pool) leave(from *route, redial bool) {
 		from.end(errMoved)
 		p.watchdog.wake()
 	}
+}
+
+// renewedOver records a response to a renewal. If the client has given that connection up for one that
+// has answered none yet, it goes back: the member was only slow, and the next one may be frozen. The
+// connection must still be borrowed.
+func (p *pool) renewedOver(used *route, answered *connection) {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+
+	used.hasRenewed = true
+	unproven := p.current
+	if !answered.retired || unproven.hasRenewed || !slices.Contains(p.members(), used.member) {
+		return
+	}
+
+	p.retire(used.member)
+	answered.retired, used.connections = false, []*connection{answered}
+	p.routeTo(used.member)
+	p.current.hasRenewed = true
+	unproven.end(errMoved)
+	p.watchdog.wake()
 }
 
 // avoid switches to the next member that is not one of these.

@@ -100,3 +100,40 @@ func TestRenewalDoesNotWaitForTheLoginOfAnotherCall(t *testing.T) {
 	eventually(t, "the login hangs", hangs.Load)
 	must(t, next(t, background(func() error { return tenure.Renew(session) })))
 }
+
+func TestLateRenewalLeadsBackToItsConnectionUnlessTheNextOneWorks(t *testing.T) {
+	endpoint := tenuretest.New(t).Endpoint()
+	for _, endpoints := range []string{endpoint, endpoint + "," + endpoint} {
+		for _, nextWorks := range []bool{false, true} {
+			var isSlow atomic.Bool
+			used, respond := make(chan *grpc.ClientConn, 10), make(chan struct{})
+			db := connect(t, endpoints, tenure.Dialing(grpc.WithChainUnaryInterceptor(func(
+				ctx context.Context, method string, in, out any, connection *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+			) error {
+				if path.Base(method) == "Beat" {
+					waits := isSlow.Swap(false)
+					if used <- connection; waits {
+						<-respond
+					}
+				}
+				return invoke(ctx, method, in, out, connection, options...)
+			})))
+			session, err := db.Session(t.Context())
+			must(t, err)
+
+			isSlow.Store(true)
+			late := background(func() error { return tenure.Renew(session) })
+			want := next(t, used)
+			tenure.Redial(db)
+			if nextWorks {
+				must(t, tenure.Renew(session))
+				want = next(t, used)
+			}
+			close(respond)
+			must(t, next(t, late))
+
+			must(t, tenure.Renew(session))
+			equal(t, next(t, used) == want, true)
+		}
+	}
+}

@@ -199,7 +199,8 @@ func (s *Session) renew() {
 
 	var pauses backoff
 	for sleepUntil(s.life, s.deadline().beatAt(mathrand.Float64())) && s.Remaining() > 0 {
-		patience := s.deadline().attempt(now())
+		before := s.deadline()
+		patience := before.attempt(now())
 		route := s.client.pool.route()
 		result := make(chan error, 1)
 		go func() { result <- s.beat() }()
@@ -210,12 +211,12 @@ func (s *Session) renew() {
 				pauses.reset()
 				continue
 			}
-			s.client.setState(s, StateSuspended, err)
+			s.suspend(before, err)
 			sleep(s.life, min(pauses.pause(), patience/4))
 		case <-time.After(patience):
 			// The request stays open: on a slow link, its response is the first to arrive.
 			s.client.pool.leave(route, true)
-			s.client.setState(s, StateSuspended, errSilent)
+			s.suspend(before, errSilent)
 		}
 	}
 
@@ -223,6 +224,13 @@ func (s *Session) renew() {
 	s.client.setState(s, StateLost, cause)
 	if s.isLease && cause != errSessionClosed {
 		s.client.log(slog.LevelWarn, "lease lost", "lease", strconv.FormatInt(s.id, 16), "error", cause)
+	}
+}
+
+// suspend announces a failed renewal, unless an earlier one has been confirmed since it was sent.
+func (s *Session) suspend(before deadline, cause error) {
+	if s.deadline() == before {
+		s.client.setState(s, StateSuspended, cause)
 	}
 }
 
