@@ -3,6 +3,8 @@
 package tenure_test
 
 import (
+	"os"
+	"strconv"
 	"testing"
 	"time"
 
@@ -33,4 +35,16 @@ func BenchmarkFreeLock(b *testing.B) {
 		}
 		return held.Release()
 	})
+}
+
+func TestFreeLockNeedsFewAllocationsAndStillNamesItsProcess(t *testing.T) {
+	lock := connect(t, start(t).endpoint).Lock("job")
+
+	// The first calls are unary, and the race detector adds allocations.
+	eventually(t, "a lock takes at most 100 allocations", func() bool {
+		return testing.AllocsPerRun(10, func() { must(t, lock.Do(t.Context(), nothing)) }) <= 100
+	})
+
+	acquire(t, lock)
+	equal(t, inspect(t, lock).Holders[0].Labels["pid"], strconv.Itoa(os.Getpid()))
 }

@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"context"
 	"net"
 	"net/http"
 	"net/url"
@@ -40,3 +41,9 @@ func MultiplexedHint(response *wire.MultiplexedResponse) (retry string, mayBeDon
 
 // Redial replaces the connections to the current member.
 func Redial(c *Client) { c.pool.leave(c.pool.route(), true) }
+
+// SendWaiting makes one attempt of a request that may wait at the server.
+func SendWaiting(ctx context.Context, c *Client, in *wire.AcquireLockRequest) error {
+	request := call{method: acquireMethod, in: in, out: &wire.AcquireLockResponse{}, cluster: c.pin.get()}
+	return c.attempt(ctx, request, lasting, forever, request.invoke)
+}
