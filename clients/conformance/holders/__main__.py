@@ -98,6 +98,11 @@ def prepare_driver(kind: str, arguments: argparse.Namespace, home: Path) -> list
     if kind in ("cli", "rust"):
         return [str(shutil.copy(getattr(arguments, kind), home))]
 
+    if kind in ("node", "java"):
+        folder = home / kind
+        folder.mkdir()
+        return subprocess.check_output([CLIENTS / kind / "driver", folder], text=True).splitlines()
+
     if kind == "go":
         # The overlay puts the current driver into any version of the library.
         source = "internal/driver/main.go"

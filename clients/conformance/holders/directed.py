@@ -307,7 +307,7 @@ def scripts(kind: str) -> dict[str, Script]:
 
     for script in (asked_then_broken, expired_with_delay, reconnect_waiter, reconnect_holder, same_candidate):
         table[script.__name__] = partial(script)
-    if kind == "asyncio":
+    if kind in ("asyncio", "node"):
         table["blocked-loop"] = partial(blocked_loop)
     if kind in MULTI_LOCK_DRIVERS:
         table["partial-loss"] = partial(partial_loss)

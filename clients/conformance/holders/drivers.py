@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 import weakref
 from abc import ABC, abstractmethod
 from pathlib import Path
@@ -20,12 +21,14 @@ from .members import Access, environment
 from .proxy import Link
 from .waiting import until
 
-DRIVERS = ("rust", "blocking", "asyncio", "go", "cli")
+DRIVERS = ("rust", "blocking", "asyncio", "go", "node", "java", "cli")
 MULTI_LOCK_DRIVERS = ("blocking", "asyncio", "go")
 HERE = Path(__file__).resolve().parent
 #: The CLI's command has no handle to check. Near its deadline it is killed by a process that a loaded
 #: machine may schedule late, so this many seconds at its end do not count.
 KILL_LATENCY = 1.5
+#: `CLOCK_BOOTTIME` minus `CLOCK_MONOTONIC`. A delay between the two readings only lowers a sample.
+CLOCK_OFFSET = max(now() - time.monotonic() for _ in range(100))
 
 
 class Process:
@@ -193,7 +196,7 @@ class LibraryClient(Client):
         super().__init__(name, history, link, access, ttl)
         self.driver = driver
         self.is_open = True
-        driver.send("open", client=name, ttl=ttl, timeout=timeout, **access.settings())
+        driver.send("open", client=name, ttl=ttl, timeout=timeout, offset=CLOCK_OFFSET, **access.settings())
 
     def launch(self, job: Job) -> None:
         job.label = ("job", job.id)

@@ -50,7 +50,7 @@ class Request:
     scoped: bool = False
     #: Blocking Python: run in the main thread, which a cancellation can interrupt.
     foreground: bool = False
-    #: Python: the first such job to start its code pauses the whole process.
+    #: Python and Node: the first such job to start its code pauses the whole process.
     freeze: bool = False
     #: Libraries: read the set in the key `names[0]`, and so many seconds later write it back with the
     #: job's id added, under the guard.
