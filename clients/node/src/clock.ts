@@ -1,0 +1,61 @@
+// Time in milliseconds. No timer of the library keeps the process alive, except that of `keepAlive`.
+
+/** Node fires longer timers at once. */
+const TIMER_MAX_MS = 2 ** 31 - 1;
+/** The least jump of the wall clock that counts as a suspend. */
+const SUSPEND_MIN_MS = 100;
+
+let lastOffset = Infinity;
+let suspended = 0;
+
+/**
+ * Reads the monotonic clock, plus the time of suspends, during which only the wall clock runs.
+ * Setting the wall clock forward looks the same, and only ends grants early.
+ */
+export function now(): number {
+  for (;;) {
+    const monotonic = performance.now();
+    const offset = Date.now() - monotonic;
+    // A pause between the readings must not count twice.
+    if (performance.now() - monotonic > SUSPEND_MIN_MS / 4) continue;
+
+    if (offset - lastOffset >= SUSPEND_MIN_MS) suspended += offset - lastOffset;
+    lastOffset = offset;
+    return monotonic + suspended;
+  }
+}
+
+/** Calls `action` after a delay of any length, never early. Returns a function that cancels it. */
+export function after(delayMs: number, action: () => void): () => void {
+  if (delayMs === Infinity) return () => {};
+
+  const due = now() + delayMs;
+  let timer: NodeJS.Timeout;
+  const arm = (ms: number): void => {
+    const fire = (): void => (now() >= due ? action() : arm(due - now()));
+    timer = setTimeout(fire, Math.min(Math.max(Math.ceil(ms), 1), TIMER_MAX_MS)).unref();
+  };
+
+  arm(delayMs);
+  return () => clearTimeout(timer);
+}
+
+/** Keeps the process alive while the application waits for `work`. */
+export async function keepAlive<T>(work: Promise<T>): Promise<T> {
+  const timer = setInterval(() => {}, TIMER_MAX_MS);
+  try {
+    return await work;
+  } finally {
+    clearInterval(timer);
+  }
+}
+
+/** Returns a random delay that grows with the failures, so that clients do not return together. */
+export function backoff(failures: number): number {
+  return Math.min(50 * 2 ** failures, 1000) * (0.25 + 0.75 * Math.random());
+}
+
+/** Returns about a third of a TTL, varied so that clients do not renew in step. */
+export function renewalInterval(ttlMs: number): number {
+  return (ttlMs / 3) * (0.9 + 0.2 * Math.random());
+}

@@ -1,0 +1,278 @@
+// Calls to a cluster: finds a member that serves, logs in, and retries what may be retried.
+
+import { setImmediate } from "node:timers/promises";
+
+import { backoff, now } from "../clock.js";
+import {
+  ClusterChangedError,
+  OutcomeUnknownError,
+  RefusedError,
+  UnavailableError,
+  UntrustedError,
+} from "../errors.js";
+import { isStopped, join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import type { Limits, Member } from "./member.js";
+import { Members } from "./members.js";
+import { decode, Fault, type Message, type Reply, UNAUTHENTICATED } from "./response.js";
+import type { Settings } from "./settings.js";
+import { Slots } from "./slots.js";
+import { Pin, type Timeline } from "./timeline.js";
+
+/** Time after which a request that may be repeated goes to the next member. */
+export const ATTEMPT_MS = 3000;
+
+export interface CallOptions {
+  stops?: Stops;
+  /** The only timeline in which the request may be sent. Without one, it follows a restore. */
+  timeline?: Timeline;
+  /** The request is not sent again if it may have been executed. */
+  atMostOnce?: boolean;
+  /** The request gives something up, so no other kind of call may delay it. */
+  isRelease?: boolean;
+  /** Called before each attempt. */
+  onAttempt?: () => void;
+}
+
+interface Stream<T> {
+  /** Time without a heartbeat after which the stream is opened again. */
+  silenceMs: number;
+  stops: Stops;
+  onMessage(message: T): void;
+  /** Called before each reopening, with the error if it is more than a failure of one member. */
+  onBreak?(error: unknown): void;
+}
+
+interface Attempt extends Limits {
+  stream?: Stream<Message>;
+  /** Collects the latest fault of each member. */
+  faults?: Map<Member, Fault>;
+}
+
+export class Cluster {
+  readonly members: Members;
+  /** The application has called `close`: waiters and background work end. */
+  readonly closing = new Latch();
+  /** Holders have had their time to stop: all calls but releases end. */
+  readonly closed = new Latch();
+  lastFailure = "no response";
+  readonly #pin = new Pin();
+  readonly #slots = new Slots();
+  readonly #releaseSlots = new Slots();
+
+  constructor(readonly settings: Settings) {
+    this.members = new Members(settings);
+    this.closed.onSet(() => this.members.close());
+  }
+
+  get timeline(): Timeline {
+    return this.#pin.timeline;
+  }
+
+  /** Sends a request until a member serves it or the client's timeout has passed. */
+  async call<T = object>(path: string, request: object, options: CallOptions = {}): Promise<T & Message> {
+    const giveUp = now() + this.settings.timeoutMs;
+    const slots = options.isRelease ? this.#releaseSlots : this.#slots;
+    const stops = [...(options.stops ?? [])];
+    if (options.timeline) stops.push(options.timeline.ended);
+    if (!options.isRelease) stops.push(this.closed);
+
+    if (!(await slots.take(stops, giveUp))) {
+      throwIfStopped(stops);
+      throw new UnavailableError("timed out behind other calls of this client");
+    }
+    try {
+      return await this.#retry<T>(path, request, options, stops, giveUp);
+    } finally {
+      slots.giveBack();
+    }
+  }
+
+  /** Sends a request once, outside all queues. After a `Fault`, the next call goes where it should. */
+  async attempt<T>(path: string, request: object, attempt: Attempt): Promise<T & Message> {
+    const timeline = this.timeline;
+    const member = await this.members.pick(attempt);
+    let login = timeline.login;
+
+    try {
+      if (this.settings.credentials) login ??= await this.#awaitLogin(member, timeline, attempt);
+      const response = await this.#exchange(member, timeline, path, request, { ...login }, attempt);
+      this.lastFailure = "no response";
+      return response as T & Message;
+    } catch (error) {
+      if (!(error instanceof Fault)) throw error;
+
+      if (error.kind === "login") {
+        if (!login) throw new RefusedError(error.message, "", UNAUTHENTICATED);
+        if (timeline.login === login) timeline.login = undefined;
+      } else if (error.kind !== "here" && !timeline.ended.isSet) {
+        this.members.leave(member);
+      }
+
+      const fault = new Fault(`${member.name}: ${error.message}`, error.mayBeDone, error.kind);
+      attempt.faults?.set(member, fault);
+      throw fault;
+    }
+  }
+
+  /** Keeps a stream open until one of its stops is set. Never throws. */
+  async follow<T>(path: string, request: object, stream: Stream<T & Message>): Promise<void> {
+    const faults = new Map<Member, Fault>();
+
+    for (let failures = 0; !isStopped(stream.stops); failures++) {
+      const opened = now();
+      const ended = this.timeline.ended;
+      const limits = {
+        giveUp: Infinity,
+        patienceMs: this.#patience(failures),
+        stops: [...stream.stops, ended],
+      };
+      const error: unknown = await this.attempt(path, request, { ...limits, stream, faults }).catch(
+        (thrown: unknown) => thrown,
+      );
+      if (isStopped(stream.stops)) return;
+
+      if (now() - opened > stream.silenceMs) failures = 0;
+      if (error instanceof Fault) this.lastFailure = error.message;
+      const refusal = error instanceof Fault || ended.isSet ? this.#commonFailure(faults, false) : error;
+      stream.onBreak?.(refusal);
+      await waitAny(stream.stops, refusal ? ATTEMPT_MS : backoff(failures));
+    }
+  }
+
+  async #retry<T>(
+    path: string,
+    request: object,
+    options: CallOptions,
+    stops: Stops,
+    giveUp: number,
+  ): Promise<T & Message> {
+    const faults = new Map<Member, Fault>();
+    let mayBeDone = false;
+    let failure = "";
+    let rounds = 0;
+
+    for (let attempts = 1; now() < giveUp; attempts++) {
+      // A full turn of the event loop notices closed connections, on which the outcome would be unknown.
+      if (options.atMostOnce) await setImmediate().then(() => setImmediate());
+      throwIfStopped(stops);
+
+      try {
+        options.onAttempt?.();
+        const patienceMs = options.atMostOnce ? Infinity : this.#patience(rounds);
+        return await this.attempt<T>(path, request, { giveUp, patienceMs, stops, faults });
+      } catch (error) {
+        if (!(error instanceof Fault)) throw error;
+        throwIfStopped(stops);
+        mayBeDone ||= error.mayBeDone;
+        // An attempt that the time limit cuts short says less than the one before it.
+        if (!failure || now() < giveUp) failure = this.lastFailure = error.message;
+
+        const common = this.#commonFailure(faults, mayBeDone);
+        if (common) throw common;
+        if (mayBeDone && options.atMostOnce) break;
+        if (error.kind === "here" || attempts % this.members.all.length === 0) {
+          await waitAny(stops, Math.min(backoff(rounds++), giveUp - now()));
+        }
+      }
+    }
+
+    const cause = [...faults.values()].find(({ kind }) => kind === "untrusted" || kind === "foreign");
+    throw new (mayBeDone ? OutcomeUnknownError : UnavailableError)(
+      cause?.message ?? (failure || "timed out"),
+    );
+  }
+
+  /** One frozen member must not use up a short timeout, and a slow cluster gets more time later. */
+  #patience(rounds: number): number {
+    return Math.min(ATTEMPT_MS, this.settings.timeoutMs / 2) * (rounds > 1 ? 2 : 1);
+  }
+
+  /** Returns an error if all members have failed in a way that retries do not cure. */
+  #commonFailure(faults: Map<Member, Fault>, mayBeDone: boolean): Error | undefined {
+    const { all } = this.members;
+    const find = (kind: Fault["kind"]): Fault | undefined => {
+      // A name such as localhost may have addresses at which nothing listens.
+      const failed = all.filter((member) => faults.get(member)?.kind === kind);
+      const isHopeless = (member: Member): boolean =>
+        failed.includes(member) ||
+        (!this.timeline.clusterId &&
+          faults.has(member) &&
+          failed.some((one) => one.endpoint === member.endpoint));
+      return all.every(isHopeless) ? faults.get(failed[0]!) : undefined;
+    };
+
+    const foreign = find("foreign");
+    if (foreign) return new ClusterChangedError(foreign.message);
+    const untrusted = find("untrusted");
+    return untrusted && new (mayBeDone ? OutcomeUnknownError : UntrustedError)(untrusted.message);
+  }
+
+  async #exchange(
+    member: Member,
+    timeline: Timeline,
+    path: string,
+    request: object,
+    headers: Record<string, string>,
+    attempt: Attempt,
+  ): Promise<Message> {
+    if (timeline.clusterId) headers["grpc-metadata-tenure-cluster-id"] = timeline.clusterId.toString(16);
+    const { giveUp, patienceMs, stops, stream } = attempt;
+    const exchange = { path, headers, body: JSON.stringify(request), giveUp, patienceMs, stops };
+    if (!stream) return this.#accept(timeline, await member.send(exchange));
+
+    // Makes a member without a Raft leader end the stream.
+    headers["grpc-metadata-hasleader"] = "true";
+    const onLine = (body: string): void => {
+      stream.onMessage(this.#accept(timeline, { status: 200, headers: {}, body }));
+      attempt.faults?.clear();
+    };
+    const reply = await member.send({
+      ...exchange,
+      stops: [...stops, member.left],
+      stream: { silenceMs: stream.silenceMs, onLine },
+    });
+    if (reply.status !== 200 || reply.body.trim()) this.#accept(timeline, reply);
+    throw new Fault("the stream has ended", true);
+  }
+
+  /** Returns a reply's message if it belongs to `timeline`, and throws its error otherwise. */
+  #accept(timeline: Timeline, reply: Reply): Message {
+    const decoded = decode(reply);
+    this.#pin.observe(decoded);
+
+    if (decoded.result instanceof Error) throw decoded.result;
+    if (timeline.ended.isSet) throw new Fault("the cluster ID has changed", true);
+    return decoded.result;
+  }
+
+  /** Concurrent calls share one login, which outlives their limits, as hashing a password is slow. */
+  async #awaitLogin(member: Member, timeline: Timeline, limits: Limits): Promise<Record<string, string>> {
+    let pending = timeline.pendingLogins.get(member);
+    if (!pending) {
+      pending = this.#logIn(member, timeline).finally(() => timeline.pendingLogins.delete(member));
+      timeline.pendingLogins.set(member, pending);
+    }
+
+    const waitMs = Math.min(limits.giveUp - now(), limits.patienceMs, ATTEMPT_MS);
+    const login = (await join(pending, limits.stops, waitMs)) ?? timeline.login;
+    if (!login) throw new Fault("no response to the login", false);
+    return login;
+  }
+
+  async #logIn(member: Member, timeline: Timeline): Promise<Record<string, string>> {
+    const limits = { giveUp: Infinity, patienceMs: 2 * ATTEMPT_MS, stops: [] };
+    const request = { ...this.settings.credentials };
+    try {
+      const response = await this.#exchange(member, timeline, "/v3/auth/authenticate", request, {}, limits);
+      timeline.login = { authorization: (response as { token?: string }).token ?? "" };
+    } catch (error) {
+      // The calls that wait for this login were not sent.
+      if (error instanceof Fault) throw new Fault(error.message, false, error.kind);
+      if (!(error instanceof RefusedError && error.message.includes("authentication is not enabled")))
+        throw error;
+      // Once it is enabled, the server then asks for a login instead of using the client's certificate.
+      timeline.login = { "grpc-metadata-tenure-has-password": "true" };
+    }
+    return timeline.login;
+  }
+}

@@ -1,0 +1,177 @@
+// HTTP/1.1 to one address. Each request has a connection to itself, so none delays a renewal.
+
+import http from "node:http";
+import net from "node:net";
+import tls from "node:tls";
+
+import { after, now } from "../clock.js";
+import { Latch, onAny, type Stops, throwIfStopped } from "../latch.js";
+import { authority, type Endpoint } from "./endpoint.js";
+import { Fault, type Reply } from "./response.js";
+import type { Settings } from "./settings.js";
+
+const IDLE_MS = 20_000;
+const CONNECT_MS = 3000;
+/** Below the greatest length of a string. */
+const BODY_MAX = 256 << 20;
+
+export interface Limits {
+  /** The time at which the attempt fails. */
+  giveUp: number;
+  /** The longest time without data. */
+  patienceMs: number;
+  stops: Stops;
+}
+
+export interface Exchange extends Limits {
+  path: string;
+  headers: Record<string, string>;
+  body: string;
+  stream?: { silenceMs: number; onLine: (line: string) => void };
+}
+
+export class Member {
+  readonly name: string;
+  /** Ends the streams when the client moves to another member. */
+  left = new Latch();
+  readonly #agent = new http.Agent({ keepAlive: true, maxFreeSockets: 32, timeout: IDLE_MS });
+
+  constructor(
+    readonly endpoint: Endpoint,
+    /** The IP address; empty while the name is not resolved. */
+    readonly address: string,
+    settings: Settings,
+  ) {
+    this.name = authority(endpoint.host, endpoint.port);
+    Object.assign(this.#agent, { createConnection: () => this.#connect(settings).setNoDelay() });
+  }
+
+  /** Sends a request once. Throws a `Fault`, the reason of a stop, or the error of `onLine`. */
+  async send(exchange: Exchange): Promise<Reply> {
+    const { path, giveUp, stops, stream } = exchange;
+    throwIfStopped(stops);
+    const headers = { ...exchange.headers, host: this.name, "content-type": "application/json" };
+    const request = http.request({ agent: this.#agent, method: "POST", path, headers });
+    let isSent = false;
+    let cancelTimer = (): void => {};
+    let unsubscribe = (): void => {};
+
+    try {
+      return await new Promise<Reply>((resolve, reject) => {
+        const expectData = (ms: number): void => {
+          cancelTimer();
+          cancelTimer = after(Math.min(ms, giveUp - now()), () => reject(new Fault("no response", isSent)));
+        };
+        const onConnected = (): void => {
+          isSent = true;
+          expectData(exchange.patienceMs);
+        };
+        const onError = (error: Error): void => reject(faultOf(error, request.socket, isSent));
+
+        unsubscribe = onAny(stops, reject);
+        request.on("error", onError);
+        request.on(
+          "close",
+          () => request.socket?.destroyed && setImmediate(onError, new Error("connection closed")),
+        );
+        request.on("socket", (socket) => {
+          socket.unref();
+          if (!socket.connecting) return onConnected();
+          expectData(Math.min(exchange.patienceMs, CONNECT_MS));
+          socket.once(this.endpoint.tlsName ? "secureConnect" : "connect", onConnected);
+        });
+        request.on("response", (response) => {
+          response.on("error", onError);
+          response.on(
+            "data",
+            () => request.destroyed || expectData(stream?.silenceMs ?? exchange.patienceMs),
+          );
+          read(response, response.statusCode === 200 ? stream?.onLine : undefined).then(resolve, reject);
+        });
+        request.end(exchange.body);
+      });
+    } catch (error) {
+      request.destroy();
+      throw error;
+    } finally {
+      cancelTimer();
+      unsubscribe();
+    }
+  }
+
+  closeIdle(): void {
+    for (const socket of Object.values(this.#agent.freeSockets).flat()) socket?.destroy();
+  }
+
+  endStreams(): void {
+    this.left.set(new Fault("the client moved to another member", true, "here"));
+    this.left = new Latch();
+  }
+
+  /** Stops keeping connections. Requests still work, so that a grant can be released late. */
+  retire(): void {
+    this.#agent.maxFreeSockets = 0;
+    this.closeIdle();
+  }
+
+  #connect(settings: Settings): net.Socket {
+    const { port, tlsName } = this.endpoint;
+    if (!tlsName) return net.connect(port, this.address);
+
+    return tls.connect({
+      host: this.address,
+      port,
+      // Node verifies this name or, without one, the address.
+      servername: net.isIP(tlsName) ? undefined : tlsName,
+      secureContext: settings.tls(),
+      ALPNProtocols: ["http/1.1"],
+      rejectUnauthorized: true,
+    });
+  }
+}
+
+function read(response: http.IncomingMessage, onLine?: (line: string) => void): Promise<Reply> {
+  return new Promise((resolve, reject) => {
+    let body = "";
+    const onData = (chunk: string): void => {
+      body += chunk;
+      try {
+        if (body.length > BODY_MAX) throw new Fault("the response is too large", true);
+        if (!onLine || !chunk.includes("\n")) return;
+
+        const lines = body.split("\n");
+        body = lines.pop() ?? "";
+        for (const line of lines) if (line.trim()) onLine(line);
+      } catch (error) {
+        response.off("data", onData);
+        reject(error);
+      }
+    };
+
+    response.setEncoding("utf8").on("data", onData);
+    response.on("end", () => resolve({ status: response.statusCode ?? 0, headers: response.headers, body }));
+  });
+}
+
+function faultOf(error: NodeJS.ErrnoException, socket: net.Socket | null, isSent: boolean): Fault {
+  if (socket instanceof tls.TLSSocket) {
+    // In TLS 1.3, a server rejects the client's certificate after the client has sent its request.
+    const isRejected = /alert.*(certificate|unknown ca|decrypt error|access denied|handshake)/.test(
+      error.message,
+    );
+    const isHandshake = !isSent && /^(ERR_SSL_|EPROTO)/.test(error.code ?? "");
+    if (socket.authorizationError || isRejected || isHandshake) {
+      const text = /SSL routines:[^:]*:([^:]+)/.exec(error.message)?.[1] ?? error.message;
+      return new Fault(
+        `TLS failed: ${text}; check the certificates, and that the port has TLS`,
+        false,
+        "untrusted",
+      );
+    }
+  }
+
+  const advice = error.code?.startsWith("HPE_")
+    ? "; check that this is a client port, and whether it needs TLS"
+    : "";
+  return new Fault(error.message + advice, isSent);
+}

@@ -1,0 +1,92 @@
+// The addresses of all endpoints, and the one that receives calls.
+
+import dns from "node:dns/promises";
+import { isIP } from "node:net";
+
+import { now } from "../clock.js";
+import { join } from "../latch.js";
+import { describe } from "../text.js";
+import type { Endpoint } from "./endpoint.js";
+import { type Limits, Member } from "./member.js";
+import { Fault } from "./response.js";
+import type { Settings } from "./settings.js";
+
+const LOOKUP_INTERVAL_MS = 1000;
+const LOOKUP_WAIT_MS = 3000;
+
+export class Members {
+  all: Member[];
+  current: Member;
+  readonly #settings: Settings;
+  /** The latest lookup of each name, which yields its failure, and the earliest time for the next. */
+  readonly #lookups = new Map<Endpoint, { failure: Promise<string>; next: number }>();
+  #isClosed = false;
+
+  constructor(settings: Settings) {
+    this.#settings = settings;
+    this.all = settings.endpoints.map((one) => new Member(one, isIP(one.host) ? one.host : "", settings));
+    this.current = this.all[0]!;
+  }
+
+  /** Returns the current member, after waiting for the first lookup of its name. */
+  async pick({ giveUp, patienceMs, stops }: Limits): Promise<Member> {
+    if (this.#lookups.size === 0) this.#resolveAll();
+    const member = this.current;
+    if (member.address) return member;
+
+    const waitMs = Math.min(giveUp - now(), patienceMs, LOOKUP_WAIT_MS);
+    const failure = await join(this.#lookups.get(member.endpoint)!.failure, stops, waitMs);
+    if (this.current.address) return this.current;
+
+    this.leave(member);
+    throw new Fault(`cannot resolve ${member.endpoint.host}: ${failure ?? "no response"}`, false);
+  }
+
+  /** Sends later calls, and the streams of `member`, to the next address. */
+  leave(member: Member): void {
+    // Behind a load balancer, only a new connection reaches another member.
+    member.closeIdle();
+    if (member !== this.current) return;
+
+    this.current = this.all[(this.all.indexOf(member) + 1) % this.all.length]!;
+    if (this.current !== member) member.endStreams();
+    this.#resolveAll();
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    for (const member of this.all) member.retire();
+  }
+
+  #resolveAll(): void {
+    for (const endpoint of this.#settings.endpoints) {
+      if (now() < (this.#lookups.get(endpoint)?.next ?? 0)) continue;
+
+      const lookup = { failure: Promise.resolve(""), next: Infinity };
+      this.#lookups.set(endpoint, lookup);
+      if (isIP(endpoint.host)) continue;
+
+      lookup.failure = this.#resolve(endpoint)
+        .then(() => "", describe)
+        .finally(() => (lookup.next = now() + LOOKUP_INTERVAL_MS));
+    }
+  }
+
+  async #resolve(endpoint: Endpoint): Promise<void> {
+    const found = await dns.lookup(endpoint.host, { all: true });
+    if (found.length === 0 || this.#isClosed) return;
+
+    // Known addresses keep their order, so that a rotating answer makes no round skip one.
+    const addresses = new Set(found.map((one) => one.address));
+    const before = this.all.filter((member) => member.endpoint === endpoint);
+    const members = before.filter((member) => addresses.delete(member.address));
+    for (const address of addresses) members.push(new Member(endpoint, address, this.#settings));
+
+    this.all.splice(this.all.indexOf(before[0]!), before.length, ...members);
+    if (!this.all.includes(this.current)) this.current = members[0]!;
+    for (const removed of before.filter((member) => !members.includes(member))) {
+      removed.retire();
+      removed.endStreams();
+    }
+  }
+}

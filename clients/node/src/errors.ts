@@ -1,0 +1,73 @@
+/** The base of the library's errors. Invalid arguments cause a `TypeError` or `RangeError` instead. */
+export class TenureError extends Error {
+  override name = "TenureError";
+}
+
+/** The lock or term was not granted within the wait limit. */
+export class BusyError extends TenureError {
+  override name = "BusyError";
+}
+
+/** The grant or its session has ended. Work under it must stop. */
+export class LostError extends TenureError {
+  override name = "LostError";
+}
+
+/** The client was closed. */
+export class ClosedError extends TenureError {
+  override name = "ClosedError";
+}
+
+/** The cluster has refused the call. */
+export class RefusedError extends TenureError {
+  override name = "RefusedError";
+
+  constructor(
+    message: string,
+    /** The server's reason, such as `QUOTA`. May be empty. */
+    readonly reason = "",
+    /** The gRPC status code, or 0. */
+    readonly code = 0,
+  ) {
+    super(message);
+  }
+}
+
+/** A write was refused because the grant of its guard has ended. */
+export class StaleError extends RefusedError {
+  override name = "StaleError";
+
+  constructor(message: string) {
+    super(message, "STALE_TOKEN", 9);
+  }
+}
+
+/** No member served the call in time. It had no effect. */
+export class UnavailableError extends TenureError {
+  override name = "UnavailableError";
+}
+
+/** The TLS handshake failed at every endpoint. */
+export class UntrustedError extends UnavailableError {
+  override name = "UntrustedError";
+}
+
+/** The call failed, but may have been executed. */
+export class OutcomeUnknownError extends TenureError {
+  override name = "OutcomeUnknownError";
+}
+
+/** The endpoints lead to another cluster than before, for example after a restore. */
+export class ClusterChangedError extends OutcomeUnknownError {
+  override name = "ClusterChangedError";
+}
+
+/** Returns whether an error may pass without a change of settings. */
+export function isOutage(error: unknown): boolean {
+  if (error instanceof UntrustedError || error instanceof ClusterChangedError) return false;
+  return error instanceof UnavailableError || error instanceof OutcomeUnknownError;
+}
+
+export function isRefusal(error: unknown, ...reasons: string[]): boolean {
+  return error instanceof RefusedError && reasons.includes(error.reason);
+}

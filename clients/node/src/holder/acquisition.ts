@@ -1,0 +1,184 @@
+// One request for a lock or term, from its first attempt until the server confirms its end.
+
+import { now } from "../clock.js";
+import { ATTEMPT_MS } from "../connection/cluster.js";
+import { type Message, revisionOf } from "../connection/response.js";
+import { BusyError, isOutage, isRefusal, LostError } from "../errors.js";
+import { Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import { describe } from "../text.js";
+import { describeEnd, type Session, type Tracked } from "./session.js";
+
+/** Time for which an error waits for the confirmation of the end. */
+export const BRIEFLY_MS = 1000;
+
+interface Guard {
+  token: string;
+  text: string;
+}
+
+/** The response to Acquire or Stand. */
+interface Response extends Message {
+  outcome?: string;
+  grants?: { guard?: Guard }[];
+  guard?: Guard;
+}
+
+/** What differs between locks and terms. */
+export type Claim =
+  | { kind: "lock"; name: string; fields: object }
+  | { kind: "term"; name: string; fields: object; candidate: string };
+
+export class Acquisition implements Tracked {
+  readonly subject: string;
+  /** The grant may no longer be relied on. */
+  readonly loss = new Latch();
+  readonly stopped = new Latch();
+  readonly ended = new Latch();
+  /** 0 until it is granted. */
+  token = 0n;
+  guard = "";
+  /** The pending request to release or hand over, with its reason or successor. */
+  asked: { key: string; text: string } | undefined;
+  readonly listeners = new Set<(text: string) => void>();
+  readonly #id: string;
+  readonly #identity: object;
+  /** The attempts that may have left a trace at the server. */
+  #attempts = 0;
+  #queued: { revision: bigint; changed: Latch } | undefined;
+
+  constructor(
+    readonly session: Session,
+    readonly claim: Claim,
+  ) {
+    const isLock = claim.kind === "lock";
+    this.subject = isLock ? `lock ${claim.name}` : `the term of ${claim.candidate} in ${claim.name}`;
+    this.#id = session.add(this);
+    const owner = isLock ? { owner_id: this.#id } : { candidate_id: claim.candidate };
+    this.#identity = { session_id: session.id, acquisition_id: this.#id, ...owner };
+    this.stopped.onSet(session.loss.onSet((reason) => this.lose(describe(reason))));
+  }
+
+  remainingMs(): number {
+    const left = this.session.remainingMs();
+    return this.loss.isSet ? 0 : left;
+  }
+
+  lose(reason: string): void {
+    if (!this.loss.isSet) this.loss.set(new LostError(`${this.subject} is lost: ${reason}`));
+  }
+
+  /** Waits for the grant, which may be invalid on arrival. Throws `BusyError` at the time `giveUp`. */
+  async request(giveUp: number, callerStops: Stops): Promise<void> {
+    const stops = [...callerStops, this.loss];
+    await this.#awaitPredecessors(giveUp, stops);
+    const queues = now() < giveUp;
+
+    for (;;) {
+      const response = await this.#send(queues, giveUp, stops);
+      const guard = response.grants?.[0]?.guard ?? response.guard;
+      if (guard && (response.outcome === "GRANTED" || response.outcome === "LEADING")) {
+        this.token = BigInt(guard.token);
+        this.guard = guard.text;
+        this.session.observe(this.token);
+        return this.applyReport();
+      }
+
+      if (response.outcome === "BUSY") this.#attempts--;
+      if (now() >= giveUp) throw new BusyError(`${this.subject} was not granted in time`);
+
+      this.#queued = { revision: revisionOf(response), changed: new Latch() };
+      this.applyReport();
+      await waitAny([this.#queued.changed, ...stops], giveUp - now());
+    }
+  }
+
+  applyReport(): void {
+    const { revision, entries } = this.session.report;
+    const entry = entries.get(this.#id);
+    if (!this.token) {
+      const isRecent = entry !== undefined || revision >= (this.#queued?.revision ?? 0n);
+      if (isRecent && entry?.state !== "WAITING") this.#queued?.changed.set();
+      return;
+    }
+
+    if (this.token > revision || this.loss.isSet) return;
+    if (entry?.state !== "GRANTED" || BigInt(entry.token ?? 0) !== this.token) {
+      return this.lose(describeEnd("it was revoked", entry?.revocation));
+    }
+
+    const request = entry.handover ?? entry.release_requested;
+    const key = JSON.stringify(request);
+    const text = entry.handover?.to_candidate_id ?? entry.release_requested?.reason ?? "";
+    if (request && key !== this.asked?.key) for (const listener of this.listeners) listener(text);
+    this.asked = request && { key, text };
+  }
+
+  /** Ends the acquisition, and waits a moment for the confirmation. No code may run under it any more. */
+  async finish(patienceMs = ATTEMPT_MS + BRIEFLY_MS): Promise<void> {
+    if (!this.stopped.isSet) void this.#end();
+    const limitMs = this.session.loss.isSet ? BRIEFLY_MS : this.session.cluster.settings.timeoutMs;
+    await waitAny([this.ended], Math.min(patienceMs, limitMs));
+  }
+
+  async #end(): Promise<void> {
+    const { session, claim, token } = this;
+    this.stopped.set();
+    const isHeld = token > 0n && this.remainingMs() > 0;
+    if (!this.loss.isSet) this.loss.set(new LostError(`${this.subject} was released`));
+    if (this.#attempts === 0 || (token && session.isOverdue)) return this.ended.set();
+
+    // Unlike EndAcquisitions, releases run concurrently.
+    if (isHeld && claim.kind === "lock") {
+      const request = { ...this.#identity, name: claim.name, token: String(token) };
+      const response = await session.release<Response>("/v1/locks/release", request).catch(() => undefined);
+      if (response?.outcome === "RELEASED") return this.ended.set();
+    }
+    session.end(this.#id);
+  }
+
+  /**
+   * A session has only one candidate with each id, so candidacies take turns. Nor may an unconfirmed
+   * release make a lock look busy to a caller who does not wait long.
+   */
+  async #awaitPredecessors(giveUp: number, stops: Stops): Promise<void> {
+    const isTerm = this.claim.kind === "term";
+    const soon = now() + ATTEMPT_MS;
+    if (!isTerm && giveUp > soon) return;
+
+    for (const other of this.session.acquisitions.values()) {
+      if (other === this) return;
+      if (other.subject !== this.subject || !(isTerm || other.stopped.isSet)) continue;
+
+      const limit = other.stopped.isSet ? Math.max(giveUp, soon) : giveUp;
+      if (!(await waitAny([other.ended, ...stops], limit - now())) && isTerm) {
+        throw new BusyError(
+          `${this.subject} was not granted in time: this client has another candidate with that id`,
+        );
+      }
+      throwIfStopped(stops);
+    }
+  }
+
+  /** Sends the request, and repeats it during an outage, so that a waiter keeps its place. */
+  async #send(queues: boolean, giveUp: number, stops: Stops): Promise<Response> {
+    const { cluster, timeline } = this.session;
+    const isLock = this.claim.kind === "lock";
+    const path = isLock ? "/v1/locks/acquire" : "/v1/elections/stand";
+    const waiting = isLock ? { wait_ms: queues ? 1 : 0, keep_place: queues, notify: queues } : {};
+    const request = { ...this.claim.fields, ...this.#identity, ...waiting };
+
+    for (;;) {
+      try {
+        return await cluster.call<Response>(path, request, {
+          stops,
+          timeline,
+          onAttempt: () => void this.#attempts++,
+        });
+      } catch (error) {
+        if (isRefusal(error, "SESSION_GONE")) this.session.lose(describe(error));
+        throwIfStopped(stops);
+        if (!isOutage(error) || now() >= giveUp) throw error;
+      }
+    }
+  }
+}

@@ -1,0 +1,107 @@
+// A client's sessions, and the wait for a grant across outages and expired sessions.
+
+import { after, backoff, now } from "../clock.js";
+import { ATTEMPT_MS, type Cluster } from "../connection/cluster.js";
+import { isOutage, isRefusal, LostError, UnavailableError } from "../errors.js";
+import { join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import { Acquisition, BRIEFLY_MS, type Claim } from "./acquisition.js";
+import { Session } from "./session.js";
+
+/** Time that the cluster gets after a wait limit. Shorter limits count as this long, to pass a frozen member. */
+const OVERRUN_MS = 2000;
+
+export class Holder {
+  /** The current session, followed by lost ones that still have acquisitions. */
+  #sessions: Session[] = [];
+  #opening: Promise<Session> | undefined;
+
+  constructor(readonly cluster: Cluster) {}
+
+  /**
+   * Waits for a grant, and calls `enter` in the same tick as the check of its validity. `enter` must
+   * finish the acquisition. After any earlier failure, nothing stays held or queued.
+   */
+  async acquire<T>(
+    claim: Claim,
+    waitMs: number | undefined,
+    callerStops: Stops,
+    enter: (granted: Acquisition) => T | Promise<T>,
+  ): Promise<T> {
+    const giveUp = now() + (waitMs ?? Infinity);
+    const cutoff = new Latch();
+    const stops = [...callerStops, this.cluster.closing, cutoff];
+    const cancelCutoff = after(waitMs ? Math.max(waitMs, OVERRUN_MS) + OVERRUN_MS : Infinity, () => {
+      cutoff.set(new UnavailableError(`cannot request ${claim.name} in time: ${this.cluster.lastFailure}`));
+    });
+    // Without a limit, wrong endpoints must lead to an error instead of an endless wait.
+    let outlastsOutages = waitMs !== undefined;
+    let acquisition: Acquisition | undefined;
+
+    try {
+      for (let failures = 0; ; failures++) {
+        acquisition = undefined;
+        throwIfStopped(stops);
+        try {
+          acquisition = new Acquisition(await this.#session(stops), claim);
+          outlastsOutages = true;
+          await acquisition.request(giveUp, stops);
+          throwIfStopped(stops);
+          if (acquisition.remainingMs()) break;
+          throw acquisition.loss.reason;
+        } catch (error) {
+          const isTemporary = isOutage(error) ? outlastsOutages : mayPass(error, acquisition?.session);
+          await acquisition?.finish(BRIEFLY_MS);
+          throwIfStopped(stops);
+          if (!isTemporary || now() >= giveUp) throw error;
+          if (failures === 0) this.cluster.settings.warn(`requesting ${claim.name} again`, error);
+        }
+        await waitAny(stops, Math.min(backoff(failures), giveUp - now()));
+      }
+    } finally {
+      cancelCutoff();
+    }
+    return enter(acquisition);
+  }
+
+  /** Ends the sessions, which `closing` has marked as lost, unless code still runs after `graceMs`. */
+  async close(graceMs: number): Promise<void> {
+    const giveUp = now() + graceMs;
+    const closings = this.#sessions.map(async (session) => {
+      const acquisitions = [...session.acquisitions.values()];
+      const stopped = await Promise.all(acquisitions.map((one) => waitAny([one.stopped], giveUp - now())));
+      if (session.isOverdue || session.timeline.ended.isSet) return;
+
+      const running = acquisitions[stopped.indexOf(false)];
+      if (running) throw new Error(`${running.subject} has not been released`);
+      await join(session.release("/v1/sessions/close", { session: session.id }), [], ATTEMPT_MS + BRIEFLY_MS);
+    });
+
+    for (const result of await Promise.allSettled(closings)) {
+      if (result.status === "rejected")
+        this.cluster.settings.warn("the session is left to expire", result.reason);
+    }
+  }
+
+  async #session(stops: Stops): Promise<Session> {
+    const [current] = this.#sessions;
+    if (current?.remainingMs()) return current;
+
+    this.#opening ??= this.#open().finally(() => (this.#opening = undefined));
+    return (await join(this.#opening, stops))!;
+  }
+
+  async #open(): Promise<Session> {
+    const session = await Session.open(this.cluster);
+    this.#sessions = [
+      session,
+      ...this.#sessions.filter((old) => old.acquisitions.size > 0 && !old.isOverdue),
+    ];
+    return session;
+  }
+}
+
+/** A waiter outlasts a full quota, an expiry and an early revocation, but not a killed session. */
+function mayPass(error: unknown, session: Session | undefined): boolean {
+  if (error instanceof LostError && session) return session.isOverdue || !session.loss.isSet;
+  return isRefusal(error, "QUOTA", "ACQUISITION_ENDED");
+}

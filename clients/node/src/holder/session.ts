@@ -1,0 +1,241 @@
+// A session: renews itself, assigns acquisition ids, applies reports and ends acquisitions.
+// docs/internals/holder-protocol.md specifies what this folder implements.
+
+import { randomUUID } from "node:crypto";
+
+import { backoff, now, renewalInterval } from "../clock.js";
+import type { Cluster } from "../connection/cluster.js";
+import type { Timeline } from "../connection/timeline.js";
+import { isOutage, LostError, RefusedError } from "../errors.js";
+import { Latch, onAny, waitAny } from "../latch.js";
+import { describe } from "../text.js";
+import { Deadline } from "./deadline.js";
+import { IDENTITY } from "./identity.js";
+
+/** Longest sleep before the clock is read again, because timers stop during a suspend. */
+const TICK_MS = 500;
+/** The stream of reports has a heartbeat every 5 s. */
+const SILENCE_MS = 8000;
+const ENDS_PER_CALL = 100;
+
+interface End {
+  how?: string;
+  cause?: string;
+  reason?: string;
+}
+
+interface Entry {
+  id: string;
+  state?: "WAITING" | "GRANTED" | "REVOKED";
+  token?: string;
+  release_requested?: { reason?: string };
+  handover?: { to_candidate_id?: string };
+  revocation?: End;
+}
+
+interface News {
+  ttl?: string;
+  report?: { revision?: string; acquisitions?: Entry[] };
+  ended?: End;
+}
+
+/** An acquisition, as its session sees it. */
+export interface Tracked {
+  /** Equal for requests that would get in each other's way. */
+  readonly subject: string;
+  /** No code runs under it any more. */
+  readonly stopped: Latch;
+  /** Nothing is left to send. */
+  readonly ended: Latch;
+  applyReport(): void;
+}
+
+export class Session {
+  readonly timeline: Timeline;
+  readonly loss = new Latch();
+  /** By id, in the order of their creation, until they have ended. */
+  readonly acquisitions = new Map<string, Tracked>();
+  /** The newest report. */
+  report = { revision: 0n, entries: new Map<string, Entry>() };
+  #knownRevision = 1n;
+  #deadline: Deadline;
+  #renewalFailure = "";
+  #slots = 0n;
+  readonly #finishedIds: string[] = [];
+  readonly #idsToEnd = new Set<string>();
+
+  static async open(cluster: Cluster): Promise<Session> {
+    type Opened = { session?: { id: string; ttl: string }; tracks_acquisitions?: boolean };
+    const request = { ttl: cluster.settings.ttlSeconds, labels: IDENTITY, client_key: randomUUID() };
+    // A repeated request renews the session, so the last attempt counts.
+    let sent = 0;
+    const options = { stops: [cluster.closing], onAttempt: () => void (sent = now()) };
+    const { session, tracks_acquisitions } = await cluster.call<Opened>(
+      "/v1/sessions/open",
+      request,
+      options,
+    );
+
+    if (!session || !tracks_acquisitions) {
+      throw new RefusedError(
+        "the cluster does not track acquisitions; all members need Tenure 0.2.0 or later",
+        "UNTRACKED",
+      );
+    }
+    return new Session(cluster, session.id, new Deadline(Number(session.ttl) * 1000, sent));
+  }
+
+  private constructor(
+    readonly cluster: Cluster,
+    readonly id: string,
+    deadline: Deadline,
+  ) {
+    this.#deadline = deadline;
+    this.timeline = cluster.timeline;
+    this.loss.onSet(onAny([this.timeline.ended, cluster.closing], (reason) => this.lose(describe(reason))));
+
+    void this.#watchDeadline();
+    void this.#renew();
+    void cluster.follow<News>(
+      "/v1/sessions/follow",
+      { session: id },
+      {
+        silenceMs: SILENCE_MS,
+        stops: [this.loss],
+        onMessage: (news) => this.#apply(news),
+      },
+    );
+  }
+
+  /** Returns the time for which the session may be relied on. Once it is 0, it stays 0. */
+  remainingMs(): number {
+    if (this.loss.isSet) return 0;
+    const left = this.#deadline.stopAt - now();
+    if (left > 0) return left;
+
+    this.lose(
+      `no renewal was confirmed in time: ${this.#renewalFailure || "the process was paused, or its event loop was blocked"}`,
+    );
+    return 0;
+  }
+
+  /** Whether the deadline has passed. Grants must then expire, so that lock delays apply. */
+  get isOverdue(): boolean {
+    return now() >= this.#deadline.stopAt;
+  }
+
+  lose(reason: string): void {
+    this.loss.set(new LostError(reason));
+  }
+
+  observe(revision: bigint): void {
+    if (revision > this.#knownRevision) this.#knownRevision = revision;
+  }
+
+  /** Returns the id for a new acquisition. */
+  add(acquisition: Tracked): string {
+    const id = String(BigInt(this.#finishedIds.pop() ?? this.#slots++ << 40n) + 1n);
+    this.acquisitions.set(id, acquisition);
+    acquisition.ended.onSet(() => {
+      this.acquisitions.delete(id);
+      this.#finishedIds.push(id);
+    });
+    return id;
+  }
+
+  /** Ends an acquisition in any state, in the background. */
+  end(id: string): void {
+    const isIdle = this.#idsToEnd.size === 0;
+    this.#idsToEnd.add(id);
+    if (isIdle) void this.#endBatches();
+  }
+
+  /** Sends a request that gives up something of this session. */
+  release<T>(path: string, request: object): Promise<T> {
+    return this.cluster.call<T>(path, request, { timeline: this.timeline, isRelease: true });
+  }
+
+  async #endBatches(): Promise<void> {
+    let failures = 0;
+    while (this.#idsToEnd.size > 0) {
+      const ids = [...this.#idsToEnd].slice(0, ENDS_PER_CALL);
+      try {
+        await this.release("/v1/sessions/end-acquisitions", { session: this.id, acquisition_ids: ids });
+      } catch (error) {
+        if (!this.loss.isSet) this.cluster.settings.warn("cannot release a lock or term yet", error);
+        // After any other error, the next report that lists these ids causes a retry.
+        if (isOutage(error) && now() < this.#deadline.endAt) {
+          await waitAny([], backoff(failures++));
+          continue;
+        }
+      }
+
+      for (const id of ids) {
+        this.#idsToEnd.delete(id);
+        this.acquisitions.get(id)?.ended.set();
+      }
+    }
+  }
+
+  async #watchDeadline(): Promise<void> {
+    while (!this.loss.isSet) await waitAny([this.loss], Math.min(this.remainingMs(), TICK_MS));
+  }
+
+  async #renew(): Promise<void> {
+    while (this.remainingMs()) {
+      const due = this.#deadline.sent + renewalInterval(this.#deadline.ttlMs);
+      while (this.remainingMs() && now() < due) await waitAny([this.loss], Math.min(due - now(), TICK_MS));
+
+      this.#renewalFailure = "no response";
+      for (let failures = 0; this.remainingMs(); failures++) {
+        try {
+          await this.#beat();
+          break;
+        } catch (error) {
+          this.#renewalFailure = describe(error);
+          await waitAny([this.loss], Math.min(backoff(failures), Math.max(this.remainingMs() / 8, 20)));
+        }
+      }
+      this.#renewalFailure = "";
+    }
+  }
+
+  async #beat(): Promise<void> {
+    const sent = now();
+    const known = this.#knownRevision;
+    const request = { sessions: [this.id], report: true, known_revision: String(known) };
+    const limits = { giveUp: sent + this.#deadline.attemptMs, patienceMs: Infinity, stops: [this.loss] };
+    const beat = (await this.cluster.attempt<{ beats?: News[] }>("/v1/sessions/beat", request, limits))
+      .beats?.[0];
+    if (!beat) throw new Error("the response contains no renewal");
+
+    const ttlMs = Number(beat.ttl) * 1000;
+    if (!(ttlMs > 0)) return this.#apply({ ended: beat.ended ?? {} });
+    if (!beat.report) throw new Error("the renewal contains no report");
+    if (BigInt(beat.report.revision ?? 0) < known)
+      return this.lose("the cluster has lost history, for example in a restore");
+
+    // The report comes first, so that a revoked grant never gets the new deadline.
+    this.#apply(beat);
+    if (!this.remainingMs()) return;
+    this.#deadline = new Deadline(ttlMs, sent, this.#deadline);
+
+    for (const id of this.report.entries.keys()) if (!this.acquisitions.has(id)) this.end(id);
+  }
+
+  #apply({ report, ended }: News): void {
+    const revision = BigInt(report?.revision ?? 0);
+    if (report && revision >= this.report.revision) {
+      this.observe(revision);
+      this.report = { revision, entries: new Map(report.acquisitions?.map((entry) => [entry.id, entry])) };
+      for (const acquisition of this.acquisitions.values()) acquisition.applyReport();
+    }
+
+    if (ended) this.lose(describeEnd("the server ended the session", ended));
+  }
+}
+
+/** Returns `what` with the cause and the operator's reason, as far as they are known. */
+export function describeEnd(what: string, end: End = {}): string {
+  return [what, (end.how ?? end.cause)?.toLowerCase(), end.reason].filter(Boolean).join(": ");
+}

@@ -1,0 +1,24 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+// The public API. Imports go down: recipes/, holder/, connection/, and then the small modules here.
+
+export { Tenure } from "./client.js";
+export type { TenureOptions } from "./connection/settings.js";
+export {
+  BusyError,
+  ClosedError,
+  ClusterChangedError,
+  LostError,
+  OutcomeUnknownError,
+  RefusedError,
+  StaleError,
+  TenureError,
+  UnavailableError,
+  UntrustedError,
+} from "./errors.js";
+export type { CandidateOptions, Election, Leader } from "./recipes/election.js";
+export type { Held } from "./recipes/held.js";
+export type { OnceResult, Run } from "./recipes/job.js";
+export type { AbortOptions, Keys, KeyValue } from "./recipes/keys.js";
+export type { LockOptions, Locks, OnceOptions } from "./recipes/locks.js";
+export type { Health, RegisterOptions, Registration } from "./recipes/registration.js";
+export type { Instance, Resolver } from "./recipes/resolver.js";

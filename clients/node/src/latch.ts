@@ -1,0 +1,90 @@
+// Waiting and cancellation. An AbortSignal is slow to create, and warns about an eleventh listener.
+
+import { after } from "./clock.js";
+
+/** An event that happens at most once. */
+export class Latch {
+  isSet = false;
+  /** What an operation throws if this latch stops it. */
+  reason: unknown;
+  readonly #listeners = new Set<(reason: unknown) => void>();
+
+  set(reason?: unknown): void {
+    if (this.isSet) return;
+    this.isSet = true;
+    this.reason = reason;
+
+    for (const listener of this.#listeners) listener(reason);
+    this.#listeners.clear();
+  }
+
+  /** Calls `listener` when the latch is set, or now if it is. Returns a function that unsubscribes. */
+  onSet(listener: (reason: unknown) => void): () => void {
+    if (this.isSet) listener(this.reason);
+    else this.#listeners.add(listener);
+    return () => void this.#listeners.delete(listener);
+  }
+}
+
+/** Latches of which any one ends an operation. */
+export type Stops = readonly Latch[];
+
+const latchesOfSignals = new WeakMap<AbortSignal, Latch>();
+
+/** Converts a signal. All operations share one listener on it. */
+export function stopsOf(signal: AbortSignal | undefined): Stops {
+  if (!signal) return [];
+  const known = latchesOfSignals.get(signal);
+  if (known) return [known];
+
+  const latch = new Latch();
+  latchesOfSignals.set(signal, latch);
+  if (signal.aborted) latch.set(signal.reason);
+  else signal.addEventListener("abort", () => latch.set(signal.reason), { once: true });
+  return [latch];
+}
+
+export function signalOf(latch: Latch): AbortSignal {
+  const controller = new AbortController();
+  latch.onSet((reason) => controller.abort(reason));
+  return controller.signal;
+}
+
+export function isStopped(stops: Stops): boolean {
+  return stops.some((stop) => stop.isSet);
+}
+
+export function throwIfStopped(stops: Stops): void {
+  for (const stop of stops) if (stop.isSet) throw stop.reason;
+}
+
+export function onAny(stops: Stops, listener: (reason: unknown) => void): () => void {
+  const subscriptions = stops.map((stop) => stop.onSet(listener));
+  return () => subscriptions.forEach((unsubscribe) => unsubscribe());
+}
+
+/** Waits until a latch is set or the time is over. Returns whether one is set. */
+export async function waitAny(latches: Stops, timeoutMs = Infinity): Promise<boolean> {
+  if (isStopped(latches)) return true;
+
+  const cleanups: (() => void)[] = [];
+  await new Promise<unknown>((resolve) => {
+    cleanups.push(
+      onAny(latches, resolve),
+      after(timeoutMs, () => resolve(undefined)),
+    );
+  });
+  for (const cleanup of cleanups) cleanup();
+  return isStopped(latches);
+}
+
+/** Waits for work that continues in any case. Throws at a stop; returns nothing at the timeout. */
+export async function join<T>(work: Promise<T>, stops: Stops, timeoutMs = Infinity): Promise<T | undefined> {
+  const settled = new Latch();
+  const settle = (): void => settled.set();
+  work.then(settle, settle);
+
+  await waitAny([settled, ...stops], timeoutMs);
+  throwIfStopped(stops);
+  return settled.isSet ? work : undefined;
+}

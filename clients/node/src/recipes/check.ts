@@ -1,0 +1,60 @@
+// Health checks of an instance by its own process.
+
+import { now } from "../clock.js";
+import { join, type Latch, waitAny } from "../latch.js";
+import { describe } from "../text.js";
+import * as validate from "../validate.js";
+
+export interface CheckOptions {
+  /** Fails if it throws, returns `false` or times out. The instance gets no traffic before it passes. */
+  check?: (signal: AbortSignal) => unknown;
+  /** Default: 5 s. */
+  checkEveryMs?: number;
+  /** Default: 2 s. */
+  checkTimeoutMs?: number;
+  /** Failures in a row after which the instance is critical. Default: 3. */
+  checkFailures?: number;
+}
+
+/** @internal */
+export class Check {
+  readonly #check: (signal: AbortSignal) => unknown;
+  readonly #everyMs: number;
+  readonly #timeoutMs: number;
+  readonly #failuresMax: number;
+
+  constructor(options: CheckOptions) {
+    this.#check = validate.callback("check", options.check);
+    this.#everyMs = validate.number("checkEveryMs", options.checkEveryMs ?? 5000, 10);
+    this.#timeoutMs = validate.number("checkTimeoutMs", options.checkTimeoutMs ?? 2000, 1);
+    this.#failuresMax = validate.integer("checkFailures", options.checkFailures ?? 3, 1);
+  }
+
+  /** Checks until `ended`, and reports each change: the reason of a failure, or an empty text. */
+  async run(ended: Latch, report: (failure: string) => void): Promise<void> {
+    let failures = 0;
+    let reported: string | undefined;
+
+    while (!ended.isSet) {
+      const began = now();
+      const failure = await this.#ask(ended);
+      failures = failure ? failures + 1 : 0;
+      if (failure !== reported && (!failure || failures >= this.#failuresMax)) {
+        reported = failure;
+        report(failure);
+      }
+      await waitAny([ended], began + this.#everyMs - now());
+    }
+  }
+
+  async #ask(ended: Latch): Promise<string> {
+    const controller = new AbortController();
+    const result = Promise.resolve(controller.signal)
+      .then(this.#check)
+      .then((value) => (value === false ? "the check returned false" : ""), describe);
+
+    const failure = await join(result, [ended], this.#timeoutMs).catch(() => undefined);
+    if (failure === undefined) controller.abort();
+    return failure ?? `no response in ${this.#timeoutMs} ms`;
+  }
+}

@@ -1,0 +1,136 @@
+import { backoff, keepAlive, now } from "../clock.js";
+import { isOutage, isRefusal, LostError, OutcomeUnknownError, UnavailableError } from "../errors.js";
+import type { Claim } from "../holder/acquisition.js";
+import type { Holder } from "../holder/holder.js";
+import { IDENTITY, withIdentity } from "../holder/identity.js";
+import { isStopped, onAny, type Stops, stopsOf, throwIfStopped, waitAny } from "../latch.js";
+import * as validate from "../validate.js";
+import { Held, runUnder } from "./held.js";
+import { type AbortOptions, stopsIn } from "./keys.js";
+
+/** After a shorter term, the pause before the next campaign grows. */
+const STABLE_TERM_MS = 1000;
+const CANDIDATE_OPTIONS = ["id", "priority", "labels", "signal"] as const;
+
+export interface CandidateOptions {
+  /** Names the candidate, for example in a transfer. Default: the host name and process ID. */
+  id?: string;
+  /** The greatest wins a vacant election. Default: 0. */
+  priority?: number;
+  labels?: Readonly<Record<string, string>>;
+  /** Withdraws the candidate. */
+  signal?: AbortSignal;
+}
+
+export interface Leader {
+  readonly id: string;
+  readonly value: string;
+  readonly token: bigint;
+}
+
+type Work = (term: Held) => unknown;
+
+/** An election, which has at most one leader at a time. */
+export class Election {
+  readonly name: string;
+  readonly #holder: Holder;
+
+  /** @internal */
+  constructor(holder: Holder, name: string) {
+    this.#holder = holder;
+    this.name = validate.text("name", name);
+  }
+
+  /**
+   * Calls `work` for each term, with `value` published; returning resigns. Campaigns again after a
+   * term or an outage. The signal and the client's `close` abort the term's signal, and this call
+   * resolves once `work` has settled. Any other error of `work` during a valid term rejects it.
+   */
+  run(value: string, work: Work): Promise<void>;
+  run(value: string, options: CandidateOptions, work: Work): Promise<void>;
+  async run(value: string, second: CandidateOptions | Work, third?: Work): Promise<void> {
+    if (typeof second === "function" && third !== undefined)
+      throw new TypeError("options must precede the callback");
+    const options = typeof second === "function" ? {} : second;
+    const work = validate.callback("the callback", typeof second === "function" ? second : third);
+    validate.options(options, CANDIDATE_OPTIONS);
+
+    const { closing } = this.#holder.cluster;
+    throwIfStopped([closing]);
+    await keepAlive(this.#campaign(this.#claim(value, options), [...stopsOf(options.signal), closing], work));
+  }
+
+  /** Waits for one term, which the caller must release. Fails with `BusyError` after `waitMs`. */
+  async lead(value: string, options: CandidateOptions & { waitMs?: number } = {}): Promise<Held> {
+    validate.options(options, [...CANDIDATE_OPTIONS, "waitMs"]);
+    const claim = this.#claim(value, options);
+    const waitMs = validate.wait(options.waitMs);
+
+    return keepAlive(
+      this.#holder.acquire(claim, waitMs, stopsOf(options.signal), (granted) => new Held(granted)),
+    );
+  }
+
+  /** Returns the current leader, if there is one. */
+  async leader(options: AbortOptions = {}): Promise<Leader | undefined> {
+    type Response = { vacant?: boolean; term?: { token: string; value?: string; leader: { id: string } } };
+    const call = this.#holder.cluster.call<Response>(
+      "/v1/elections/leader",
+      { name: this.name },
+      { stops: stopsIn(options) },
+    );
+    const { vacant, term } = await keepAlive(call);
+
+    return vacant || !term
+      ? undefined
+      : { id: term.leader.id, value: term.value ?? "", token: BigInt(term.token) };
+  }
+
+  async #campaign(claim: Claim, stops: Stops, work: Work): Promise<void> {
+    for (let failures = 0; !isStopped(stops); failures++) {
+      let wasElected = false;
+      let wasLost = false;
+      const serve = async (term: Held): Promise<void> => {
+        const elected = now();
+        wasElected = true;
+        try {
+          await work(term);
+        } finally {
+          wasLost = !term.remainingMs;
+          if (now() - elected > STABLE_TERM_MS) failures = 0;
+        }
+      };
+
+      try {
+        await this.#holder.acquire(claim, undefined, stops, (granted) => {
+          granted.stopped.onSet(onAny(stops, () => granted.lose("the campaign was stopped")));
+          return runUnder(granted, serve);
+        });
+      } catch (error) {
+        if (isStopped(stops) && (!wasElected || error instanceof LostError)) return;
+        if (!wasLost && !this.#isTemporary(error)) throw error;
+        this.#holder.cluster.settings.warn(`a campaign or term in ${this.name} has ended`, error);
+      }
+      await waitAny(stops, backoff(failures));
+    }
+  }
+
+  #isTemporary(error: unknown): boolean {
+    if (error instanceof UnavailableError || error instanceof OutcomeUnknownError) {
+      // Settings that have worked may work again, for example after a rotation of certificates.
+      return isOutage(error) || this.#holder.cluster.timeline.clusterId > 0n;
+    }
+    return error instanceof LostError || isRefusal(error, "STALE_TOKEN", "QUEUE_FULL");
+  }
+
+  #claim(value: string, options: CandidateOptions): Claim {
+    const candidate = validate.text("id", options.id ?? `${IDENTITY.host}-${IDENTITY.pid}`, 1, 128);
+    const fields = {
+      name: this.name,
+      value: validate.text("value", value, 0, Infinity),
+      priority: validate.integer("priority", options.priority ?? 0, -(2 ** 31), 2 ** 31 - 1),
+      labels: withIdentity(validate.labels(options.labels)),
+    };
+    return { kind: "term", name: this.name, candidate, fields };
+  }
+}

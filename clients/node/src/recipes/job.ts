@@ -1,0 +1,211 @@
+// Jobs that start at most once per slot. The server's Jobs service decides what is due.
+
+import { types } from "node:util";
+
+import { backoff, now } from "../clock.js";
+import { ATTEMPT_MS } from "../connection/cluster.js";
+import { BusyError, isOutage, RefusedError } from "../errors.js";
+import type { Acquisition, Claim } from "../holder/acquisition.js";
+import type { Holder } from "../holder/holder.js";
+import { IDENTITY } from "../holder/identity.js";
+import { join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import { describe, shorten } from "../text.js";
+import * as validate from "../validate.js";
+import { type Held, runUnder } from "./held.js";
+
+/** Lets a simultaneous caller record its start, so that this one skips instead of failing. */
+const WAIT_MIN_MS = 3000;
+/** Time for which recording a result is retried. */
+const RECORD_MS = 30_000;
+
+/** Needs `perMs` or `slot`. */
+export interface Schedule {
+  /** The period: a whole number of seconds. */
+  perMs?: number;
+  /** The scheduled time, in whole seconds. Default: the start of the current period. */
+  slot?: Date;
+  /** The IANA time zone to which periods are aligned. Default: UTC. */
+  timeZone?: string;
+  /** Start the slot again unless it has succeeded. The job must tolerate repetition. */
+  retry?: boolean;
+  /** Time after a start from which the job is reported as overdue; 0 for never. */
+  overdueAfterMs?: number;
+}
+
+/** @internal */
+export const SCHEDULE_OPTIONS = ["perMs", "slot", "timeZone", "retry", "overdueAfterMs"] as const;
+
+/** The start of a job. */
+export interface Run {
+  readonly slot: Date;
+  /** 1, plus the retries in this slot. */
+  readonly attempt: number;
+  readonly host: string;
+  readonly pid: number;
+  readonly startedAt: Date;
+}
+
+/** Has this caller's run, or the one that made it skip. */
+export type OnceResult<T> = { ran: true; run: Run; value: T } | { ran: false; run: Run };
+
+/** The response to Check or Start. */
+interface Decision {
+  outcome?: "DUE" | "RUNNING" | "DONE";
+  started?: boolean;
+  slot_end?: string;
+  warning?: string;
+  run?: { slot?: string; attempt?: string; host?: string; pid?: string; started_unix_ms?: string };
+}
+
+type Work<T> = (lock: Held, run: Run) => T | PromiseLike<T>;
+
+/** @internal One occasion to run a job. */
+export class Job {
+  readonly #holder: Holder;
+  readonly #claim: Claim;
+  readonly #periodMs: number | undefined;
+  readonly #request: object;
+
+  constructor(holder: Holder, claim: Claim, schedule: Schedule) {
+    this.#holder = holder;
+    this.#claim = claim;
+    this.#periodMs = schedule.perMs;
+    this.#request = { name: claim.name, trigger: triggerOf(schedule) };
+  }
+
+  async run<T>(waitMs: number | undefined, stops: Stops, work: Work<T>): Promise<OnceResult<T>> {
+    const began = now();
+    // The wait for the lock outlasts an outage, and Start decides in any case.
+    const first = await join(this.#check(stops), stops, ATTEMPT_MS).catch((error: unknown) => {
+      if (!isOutage(error)) throw error;
+      return undefined;
+    });
+    if (first?.outcome === "DONE") return this.#skip(first);
+
+    const slotLeftMs = Number(first?.slot_end) ? Number(first?.slot_end) * 1000 - Date.now() : this.#periodMs;
+    const leftMs = waitMs === undefined ? slotLeftMs : began + waitMs - now();
+    const limitMs = leftMs === undefined ? undefined : Math.max(leftMs, WAIT_MIN_MS);
+    const waitEnded = new Latch();
+    const done = new Latch();
+    void this.#pollUntilDone(done, waitEnded);
+
+    try {
+      return await this.#holder.acquire(this.#claim, limitMs, [...stops, done], (granted) => {
+        waitEnded.set();
+        return runUnder(granted, (held) => this.#start(granted, held, work));
+      });
+    } catch (error) {
+      if (waitEnded.isSet) throw error;
+      if (done.isSet) return this.#skip(done.reason as Decision);
+      if (!(error instanceof BusyError)) throw error;
+
+      const last = await this.#check(stops);
+      if (last.outcome === "DUE") throw error;
+      return this.#skip(last);
+    } finally {
+      waitEnded.set();
+    }
+  }
+
+  async #check(stops: Stops): Promise<Decision> {
+    try {
+      return await this.#holder.cluster.call<Decision>("/v1/jobs/check", this.#request, { stops });
+    } catch (error) {
+      if (!(error instanceof RefusedError && !error.reason && /not found|404/i.test(error.message)))
+        throw error;
+      throw new RefusedError(`once needs members newer than Tenure 0.2.0: ${error.message}`, "", error.code);
+    }
+  }
+
+  /** Spares this caller the wait for the end of another's run. Errors are left to Start. */
+  async #pollUntilDone(done: Latch, waitEnded: Latch): Promise<void> {
+    for (let polls = 0; !(await waitAny([done, waitEnded], backoff(polls))); polls++) {
+      const decision = await this.#check([waitEnded]).catch(() => undefined);
+      if (decision?.outcome === "DONE") done.set(decision);
+    }
+  }
+
+  async #start<T>(granted: Acquisition, held: Held, work: Work<T>): Promise<OnceResult<T>> {
+    const request = { ...this.#request, host: IDENTITY.host, pid: IDENTITY.pid };
+    const decision = await callWhileHeld(granted, "/v1/jobs/start", request, Infinity);
+    if (!decision.started) return this.#skip(decision);
+
+    const run = runOf(decision);
+    let failure: string | undefined;
+    held.check();
+    try {
+      return { ran: true, run, value: await work(held, run) };
+    } catch (error) {
+      failure = shorten(describe(error));
+      throw error;
+    } finally {
+      await callWhileHeld(
+        granted,
+        "/v1/jobs/finish",
+        { name: held.name, error: failure },
+        now() + RECORD_MS,
+      ).catch((error: unknown) =>
+        this.#holder.cluster.settings.warn(`cannot record the result of ${held.name}`, error),
+      );
+    }
+  }
+
+  #skip(decision: Decision): OnceResult<never> {
+    if (decision.warning)
+      this.#holder.cluster.settings.warn(`skipping ${this.#claim.name}`, new Error(decision.warning));
+    return { ran: false, run: runOf(decision) };
+  }
+}
+
+async function callWhileHeld(
+  granted: Acquisition,
+  path: string,
+  request: object,
+  giveUp: number,
+): Promise<Decision> {
+  const { cluster, timeline } = granted.session;
+  const stops = [granted.loss];
+
+  for (;;) {
+    if (!granted.remainingMs()) throwIfStopped(stops);
+    try {
+      return await cluster.call<Decision>(
+        path,
+        { ...request, token: String(granted.token) },
+        { stops, timeline },
+      );
+    } catch (error) {
+      if (!isOutage(error) || now() >= giveUp) throw error;
+    }
+  }
+}
+
+function triggerOf({ perMs, slot, timeZone, retry, overdueAfterMs }: Schedule): object {
+  if (perMs === undefined && slot === undefined) throw new TypeError("once needs perMs or slot");
+  if (slot !== undefined && !types.isDate(slot)) throw new TypeError("slot must be a Date");
+
+  return {
+    unix_ms: Date.now(),
+    period_s: perMs === undefined ? 0 : exactSeconds("perMs", perMs, 1000),
+    slot: slot && exactSeconds("slot", slot.getTime(), 0),
+    time_zone: validate.text("timeZone", timeZone ?? "", 0),
+    retry: validate.flag("retry", retry),
+    overdue_after_s: validate.seconds("overdueAfterMs", overdueAfterMs, 0),
+  };
+}
+
+function exactSeconds(name: string, ms: number, minMs: number): number {
+  if (validate.number(name, ms, minMs) % 1000 !== 0)
+    throw new RangeError(`${name} must be a whole number of seconds, got ${ms} ms`);
+  return ms / 1000;
+}
+
+function runOf({ run = {} }: Decision): Run {
+  return {
+    slot: new Date(Number(run.slot ?? 0) * 1000),
+    attempt: Number(run.attempt ?? 1),
+    host: run.host ?? "",
+    pid: Number(run.pid ?? 0),
+    startedAt: new Date(Number(run.started_unix_ms ?? 0)),
+  };
+}

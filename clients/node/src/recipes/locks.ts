@@ -1,0 +1,139 @@
+import { keepAlive } from "../clock.js";
+import { BusyError } from "../errors.js";
+import type { Acquisition, Claim } from "../holder/acquisition.js";
+import type { Holder } from "../holder/holder.js";
+import { withIdentity } from "../holder/identity.js";
+import { stopsOf } from "../latch.js";
+import * as validate from "../validate.js";
+import { Held, runUnder } from "./held.js";
+import { Job, type OnceResult, type Run, type Schedule, SCHEDULE_OPTIONS } from "./job.js";
+
+interface CommonOptions {
+  /** Ends the wait with the signal's reason. As in Web Locks, it has no effect after the grant. */
+  signal?: AbortSignal;
+  /** Limits the wait, which then fails with `BusyError`. */
+  waitMs?: number;
+  /** Time for which the lock stays free after a loss, rounded up to seconds. Default: its policy's. */
+  lockDelayMs?: number;
+  /** Text for operators. */
+  labels?: Readonly<Record<string, string>>;
+}
+
+export interface LockOptions extends CommonOptions {
+  /** Default: `exclusive`. */
+  mode?: "exclusive" | "shared";
+  /** Do not wait: the lock is `null` unless it is free. */
+  ifAvailable?: boolean;
+  /** The number of permits to take from a semaphore. Default with `of`: 1. */
+  permits?: number;
+  /** The semaphore's capacity. Default with `permits`: its policy's. */
+  of?: number;
+}
+
+export interface OnceOptions extends CommonOptions, Schedule {}
+
+type Waiting = LockOptions & { ifAvailable?: false };
+type Work<Lock, T> = (lock: Lock) => T | PromiseLike<T>;
+
+const COMMON_OPTIONS = ["signal", "waitMs", "lockDelayMs", "labels"] as const;
+const PERMITS_MAX = 1_000_000;
+
+/** Locks and semaphores, in the style of the Web Locks API. They are fair, and not reentrant. */
+export class Locks {
+  readonly #holder: Holder;
+
+  /** @internal */
+  constructor(holder: Holder) {
+    this.#holder = holder;
+  }
+
+  /**
+   * Runs `work` under a lock, and releases it when `work` has settled. Rejects with `LostError` if the
+   * lock was lost meanwhile, even if `work` succeeded.
+   */
+  request<T>(name: string, work: Work<Held, T>): Promise<T>;
+  request<T>(name: string, options: Waiting, work: Work<Held, T>): Promise<T>;
+  request<T>(name: string, options: LockOptions, work: Work<Held | null, T>): Promise<T>;
+  async request<T>(name: string, second: LockOptions | Work<Held, T>, third?: Work<Held, T>): Promise<T> {
+    if (typeof second === "function" && third !== undefined)
+      throw new TypeError("options must precede the callback");
+    const [options, given] = typeof second === "function" ? [{}, second] : [second, third];
+    const work = validate.callback("the callback", given) as Work<Held | null, T>;
+
+    return this.#acquire(name, options, async (granted) => (granted ? runUnder(granted, work) : work(null)));
+  }
+
+  /** Returns a lock that the caller must release, for example with `await using`. */
+  acquire(name: string, options?: Waiting): Promise<Held>;
+  acquire(name: string, options: LockOptions): Promise<Held | null>;
+  acquire(name: string, options: LockOptions = {}): Promise<Held | null> {
+    return this.#acquire(name, options, (granted) => granted && new Held(granted));
+  }
+
+  /**
+   * Runs `work` like `request`, unless a process has already started it in this period, and records its
+   * result. The wait for the lock ends with the period by default, and lasts at least 3 s.
+   */
+  async once<T>(
+    name: string,
+    options: OnceOptions,
+    work: (lock: Held, run: Run) => T | PromiseLike<T>,
+  ): Promise<OnceResult<T>> {
+    validate.options(options, [...SCHEDULE_OPTIONS, ...COMMON_OPTIONS]);
+    validate.callback("the callback", work);
+
+    const job = new Job(this.#holder, claimOf(name, options), options);
+    return keepAlive(job.run(validate.wait(options.waitMs), stopsOf(options.signal), work));
+  }
+
+  async #acquire<T>(
+    name: string,
+    options: LockOptions,
+    enter: (granted: Acquisition | null) => T | Promise<T>,
+  ): Promise<T> {
+    validate.options(options, ["mode", "ifAvailable", "permits", "of", ...COMMON_OPTIONS]);
+    const ifAvailable = validate.flag("ifAvailable", options.ifAvailable);
+    if (ifAvailable && options.waitMs !== undefined)
+      throw new TypeError("ifAvailable cannot be combined with waitMs");
+    const waitMs = ifAvailable ? 0 : validate.wait(options.waitMs);
+
+    let wasGranted = false;
+    const onGranted = (granted: Acquisition): T | Promise<T> => {
+      wasGranted = true;
+      return enter(granted);
+    };
+    try {
+      return await keepAlive(
+        this.#holder.acquire(claimOf(name, options), waitMs, stopsOf(options.signal), onGranted),
+      );
+    } catch (error) {
+      if (ifAvailable && !wasGranted && error instanceof BusyError) return enter(null);
+      throw error;
+    }
+  }
+}
+
+function claimOf(name: string, options: LockOptions): Claim {
+  const fields = {
+    locks: [{ name: validate.text("name", name), ...modeOf(options) }],
+    delay_s: validate.seconds("lockDelayMs", options.lockDelayMs, 0, 3_600_000),
+    labels: withIdentity(validate.labels(options.labels)),
+  };
+  return { kind: "lock", name, fields };
+}
+
+function modeOf({ mode, permits, of }: LockOptions): object {
+  if (permits === undefined && of === undefined) {
+    return {
+      mode: `LOCK_MODE_${validate.choice("mode", mode ?? "exclusive", ["exclusive", "shared"]).toUpperCase()}`,
+    };
+  }
+  if (mode !== undefined) throw new TypeError("mode cannot be combined with permits or of");
+
+  const capacity = of === undefined ? undefined : validate.integer("of", of, 1, PERMITS_MAX);
+  return {
+    mode: "LOCK_MODE_PERMITS",
+    capacity,
+    permits: validate.integer("permits", permits ?? 1, 1, capacity ?? PERMITS_MAX),
+  };
+}

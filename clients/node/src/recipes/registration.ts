@@ -1,0 +1,238 @@
+import { randomBytes } from "node:crypto";
+
+import { backoff, keepAlive, now, renewalInterval } from "../clock.js";
+import { ATTEMPT_MS, type Cluster } from "../connection/cluster.js";
+import { Fault } from "../connection/response.js";
+import type { Timeline } from "../connection/timeline.js";
+import { LostError, RefusedError, UnavailableError } from "../errors.js";
+import { BRIEFLY_MS } from "../holder/acquisition.js";
+import { IDENTITY } from "../holder/identity.js";
+import { join, Latch, signalOf, type Stops, stopsOf, throwIfStopped, waitAny } from "../latch.js";
+import { shorten } from "../text.js";
+import * as validate from "../validate.js";
+import { defaultHost } from "./advertise.js";
+import { Check, type CheckOptions } from "./check.js";
+
+export type Health = "starting" | "passing" | "warning" | "critical";
+
+export interface RegisterOptions extends CheckOptions {
+  port: number;
+  /** Default: this machine's address on the route to the cluster. */
+  host?: string;
+  /** Such as `http` or `grpc`. */
+  protocol?: string;
+  /** Unique within the service. Default: the host name with a random suffix. */
+  id?: string;
+  /** Replace an earlier process with this id, even if it seems alive. */
+  takeover?: boolean;
+  labels?: Readonly<Record<string, string>>;
+  version?: string;
+  zone?: string;
+  /** The relative share of the traffic, from 0 to 65,535. Default: 100. */
+  weight?: number;
+  /** Time after which a silent instance is lost. Default: that of the service's policy, or 15 s. */
+  ttlMs?: number;
+  /** Aborts the call. It has no effect once the instance is registered. */
+  signal?: AbortSignal;
+}
+
+interface Result {
+  outcome?: string;
+  ttl_s?: string;
+  instance?: { registration?: { incarnation?: string } };
+}
+
+const OPTIONS = [
+  "port",
+  "host",
+  "protocol",
+  "id",
+  "takeover",
+  "labels",
+  "version",
+  "zone",
+  "weight",
+] as const;
+const CHECK_OPTIONS = ["check", "checkEveryMs", "checkTimeoutMs", "checkFailures"] as const;
+
+let lastIncarnation = 0;
+
+/** An instance that stays registered until it is deregistered or the process ends. */
+export class Registration implements AsyncDisposable {
+  readonly id: string;
+  /** Aborts when the registration ends, for example because another process has taken its id. */
+  readonly signal: AbortSignal;
+  readonly #cluster: Cluster;
+  readonly #identity: { service: string; id: string; incarnation: string };
+  readonly #endpoint: { host: string; port: number; protocol: string };
+  readonly #description: object;
+  readonly #check: Check | undefined;
+  readonly #ended = new Latch();
+  #changed = new Latch();
+  #status = { health: "HEALTH_PASSING", note: "" };
+  #ttlMs = 15_000;
+  #timeline: Timeline;
+  #mayExist = false;
+  #removal: Promise<void> | undefined;
+
+  /** @internal */
+  constructor(cluster: Cluster, service: string, options: RegisterOptions) {
+    validate.options(options, [...OPTIONS, ...CHECK_OPTIONS, "ttlMs", "signal"]);
+    this.#cluster = cluster;
+    this.#timeline = cluster.timeline;
+    this.signal = signalOf(this.#ended);
+
+    lastIncarnation = Math.max(Date.now(), lastIncarnation + 1);
+    this.id = validate.text("id", options.id ?? `${IDENTITY.host}-${randomBytes(4).toString("hex")}`, 1, 128);
+    this.#identity = {
+      service: validate.text("service", service),
+      id: this.id,
+      incarnation: String(lastIncarnation),
+    };
+    this.#endpoint = {
+      host: validate.text("host", options.host ?? "", 0),
+      port: validate.integer("port", options.port, 1, 65_535),
+      protocol: validate.text("protocol", options.protocol ?? "", 0),
+    };
+    this.#description = {
+      labels: validate.labels(options.labels),
+      version: validate.text("version", options.version ?? "", 0),
+      zone: validate.text("zone", options.zone ?? "", 0),
+      weight: validate.integer("weight", options.weight ?? 100, 0, 65_535),
+      ttl_s: validate.ttl(options.ttlMs),
+    };
+
+    this.#check = CHECK_OPTIONS.some((name) => options[name] !== undefined) ? new Check(options) : undefined;
+    if (this.#check) this.setHealth("starting");
+  }
+
+  /** @internal */
+  async start(options: RegisterOptions): Promise<void> {
+    const stops = [...stopsOf(options.signal), this.#cluster.closing];
+    try {
+      const takeover = validate.flag("takeover", options.takeover);
+      this.#endpoint.host ||= await defaultHost(this.#cluster.settings.endpoints, stops);
+      throwIfStopped(stops);
+
+      this.#mayExist = true;
+      const { outcome } = await this.#register(takeover, stops);
+      if (outcome === "ALREADY_REGISTERED") {
+        throw new RefusedError(
+          `another process is registered as ${this.id}; if this is its restart, set takeover`,
+          outcome,
+        );
+      }
+      if (outcome !== "REGISTERED") {
+        throw new RefusedError(
+          `${this.id} was registered with a later time; check the system clock`,
+          outcome,
+        );
+      }
+    } catch (error) {
+      // Deregistering also removes earlier incarnations, so another process's instance is at risk.
+      const mayBeAnothers = options.id !== undefined && !options.takeover;
+      if (mayBeAnothers || error instanceof RefusedError || error instanceof UnavailableError)
+        this.#mayExist = false;
+      await join(this.#remove(), [], BRIEFLY_MS);
+      throw error;
+    }
+
+    void this.#keepRegistered();
+    void this.#check?.run(this.#ended, (failure) =>
+      this.setHealth(failure ? "critical" : "passing", failure),
+    );
+  }
+
+  /** Reports the health in the background. Only `passing` and `warning` instances get traffic. */
+  setHealth(health: Health, note = ""): void {
+    validate.choice("health", health, ["starting", "passing", "warning", "critical"]);
+    this.#status = { health: `HEALTH_${health.toUpperCase()}`, note: shorten(note) };
+    this.#changed.set();
+  }
+
+  /** Removes the instance. It never rejects: during an outage, the instance expires instead. */
+  async deregister(): Promise<void> {
+    await keepAlive(join(this.#remove(), [], ATTEMPT_MS + BRIEFLY_MS));
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.deregister();
+  }
+
+  async #remove(): Promise<void> {
+    this.#ended.set(new LostError(`instance ${this.id} was deregistered`));
+    if (!this.#mayExist) return;
+
+    this.#removal ??= this.#cluster.call("/v1/registry/deregister", this.#identity, { isRelease: true }).then(
+      () => {},
+      (error: unknown) => this.#cluster.settings.warn(`instance ${this.id} is left to expire`, error),
+    );
+    await this.#removal;
+  }
+
+  async #register(takeover: boolean, stops: Stops): Promise<Result> {
+    const registration = { ...this.#identity, ...this.#description, endpoints: [this.#endpoint] };
+    const request = { registration, ...this.#status, takeover };
+    const result = await this.#cluster.call<Result>("/v1/registry/register", request, { stops });
+
+    this.#timeline = this.#cluster.timeline;
+    this.#ttlMs = Number(result.ttl_s) * 1000 || this.#ttlMs;
+    return result;
+  }
+
+  async #keepRegistered(): Promise<void> {
+    let sent = now();
+    let roundTripMs = 0;
+
+    while (!this.#ended.isSet) {
+      await waitAny(
+        [this.#ended, this.#changed, this.#timeline.ended],
+        sent + renewalInterval(this.#ttlMs) - now(),
+      );
+
+      for (let failures = 0; !this.#ended.isSet; failures++) {
+        this.#changed = new Latch();
+        sent = now();
+        try {
+          // The link may be slow rather than dead.
+          await this.#beat(sent + Math.min(Math.max(this.#ttlMs / 6, 2 * roundTripMs), this.#ttlMs / 2));
+          break;
+        } catch (error) {
+          if (!(error instanceof Fault) && !this.#ended.isSet) {
+            this.#cluster.settings.warn(`cannot keep instance ${this.id} registered`, error);
+          }
+        } finally {
+          roundTripMs = now() - sent;
+        }
+        await waitAny([this.#ended], Math.min(backoff(failures), this.#ttlMs / 6));
+      }
+    }
+  }
+
+  async #beat(giveUp: number): Promise<void> {
+    const stops = [this.#ended];
+    const request = { heartbeats: [{ ...this.#identity, ...this.#status }] };
+    const limits = { giveUp, patienceMs: Infinity, stops };
+    let [result] = (await this.#cluster.attempt<{ results: [Result] }>("/v1/registry/beat", request, limits))
+      .results;
+
+    // A restore can bring back an earlier process with this id. A later one is never replaced.
+    const wasRestored = this.#timeline.ended.isSet;
+    if (result.outcome === "NOT_REGISTERED" || wasRestored) result = await this.#register(wasRestored, stops);
+    this.#ttlMs = Number(result.ttl_s) * 1000 || this.#ttlMs;
+
+    const isOwn = result.instance?.registration?.incarnation === this.#identity.incarnation;
+    if (
+      result.outcome === "ALIVE" ||
+      result.outcome === "REGISTERED" ||
+      (result.outcome === "SUPERSEDED" && isOwn)
+    )
+      return;
+    const error = new LostError(
+      result.outcome === "DEREGISTERED" ? "an operator has removed it" : "another process has taken its id",
+    );
+    this.#mayExist = false;
+    this.#cluster.settings.warn(`instance ${this.id} is no longer registered`, error);
+    this.#ended.set(error);
+  }
+}

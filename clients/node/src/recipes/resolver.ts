@@ -1,0 +1,121 @@
+import { now } from "../clock.js";
+import type { Cluster } from "../connection/cluster.js";
+import { UnavailableError } from "../errors.js";
+import { Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
+
+/** The stream has a heartbeat every 10 s. */
+const SILENCE_MS = 13_000;
+
+export interface Instance {
+  readonly id: string;
+  /** `host`, `port` and `protocol` are those of the first endpoint. */
+  readonly host: string;
+  readonly port: number;
+  readonly protocol: string;
+  readonly labels: Readonly<Record<string, string>>;
+  readonly version: string;
+  readonly zone: string;
+  readonly weight: number;
+}
+
+interface Stored {
+  registration: Partial<Instance> & { id: string; endpoints?: Partial<Instance>[] };
+  weight?: number;
+}
+
+interface Event {
+  reset?: object;
+  snapshot_part?: { instances?: Stored[] };
+  snapshot_end?: object;
+  delta?: { upserts?: Stored[]; removals?: { id: string }[] };
+}
+
+/** The instances of a service, kept up to date. During an outage, the last known ones remain. */
+export class Resolver {
+  /** @internal */
+  readonly closed = new Latch();
+  readonly #cluster: Cluster;
+  readonly #service: string;
+  readonly #known = new Latch();
+  #instances = new Map<string, Instance>();
+  #snapshot: Instance[] = [];
+  #receivers: readonly Instance[] | undefined;
+  #heard = now();
+  #waiters = 0;
+
+  /** @internal */
+  constructor(cluster: Cluster, service: string) {
+    this.#cluster = cluster;
+    this.#service = service;
+
+    // Every opening starts with a snapshot, which is also correct after a restore.
+    const request = { services: { service }, selector: { routable: true } };
+    void cluster.follow<Event>("/v1/registry/watch", request, {
+      silenceMs: SILENCE_MS,
+      stops: [this.closed, cluster.closing],
+      onMessage: (event) => this.#apply(event),
+      onBreak: (error) => {
+        this.#snapshot = [];
+        if (error && this.#known.isSet) cluster.settings.warn(`cannot watch service ${service}`, error);
+        else if (error) this.closed.set(error);
+      },
+    });
+  }
+
+  /** @internal Waits for the first state. The stream ends if all callers give up before it. */
+  async ready(callerStops: Stops): Promise<void> {
+    const stops = [...callerStops, this.#cluster.closing, this.closed];
+    this.#waiters++;
+    try {
+      await waitAny([this.#known, ...stops], this.#cluster.settings.timeoutMs);
+      throwIfStopped(stops);
+      if (!this.#known.isSet)
+        throw new UnavailableError(`cannot resolve ${this.#service}: ${this.#cluster.lastFailure}`);
+    } finally {
+      if (--this.#waiters === 0 && !this.#known.isSet) this.closed.set();
+    }
+  }
+
+  /** The instances that receive traffic, ordered by id. Weight 0 counts only if all have it. */
+  get all(): readonly Instance[] {
+    if (!this.#receivers) {
+      const routable = [...this.#instances.values()].sort((a, b) => (a.id < b.id ? -1 : 1));
+      const weighted = routable.filter((instance) => instance.weight > 0);
+      this.#receivers = Object.freeze(weighted.length > 0 ? weighted : routable);
+    }
+    return this.#receivers;
+  }
+
+  /** The time since the registry's last message. It sends one at least every 10 s. */
+  get ageMs(): number {
+    return now() - this.#heard;
+  }
+
+  /** Returns a random instance by weight, if there is one. */
+  pick(): Instance | undefined {
+    let rest = Math.random() * this.all.reduce((sum, { weight }) => sum + (weight || 1), 0);
+    return this.all.find(({ weight }) => (rest -= weight || 1) < 0);
+  }
+
+  #apply({ reset, snapshot_part, snapshot_end, delta }: Event): void {
+    this.#heard = now();
+    this.#receivers = undefined;
+
+    for (const stored of snapshot_part?.instances ?? []) this.#snapshot.push(instanceOf(stored));
+    if (snapshot_end) {
+      this.#instances = new Map(this.#snapshot.map((instance) => [instance.id, instance]));
+      this.#known.set();
+    }
+    if (snapshot_end || reset) this.#snapshot = [];
+
+    for (const stored of delta?.upserts ?? [])
+      this.#instances.set(stored.registration.id, instanceOf(stored));
+    for (const { id } of delta?.removals ?? []) this.#instances.delete(id);
+  }
+}
+
+function instanceOf({ registration, weight = 0 }: Stored): Instance {
+  const { id, labels = {}, version = "", zone = "", endpoints } = registration;
+  const { host = "", port = 0, protocol = "" } = endpoints?.[0] ?? {};
+  return { id, host, port, protocol, labels, version, zone, weight };
+}

@@ -1,0 +1,14 @@
+// Text for logs and for the server's records.
+
+import { inspect } from "node:util";
+
+/** Returns the message of any thrown value. */
+export function describe(error: unknown): string {
+  return error instanceof Error ? error.message || error.name : inspect(error);
+}
+
+/** Returns valid Unicode of at most 256 bytes, the server's limit for labels and notes. */
+export function shorten(text: string): string {
+  const bytes = Buffer.alloc(256);
+  return bytes.toString("utf8", 0, bytes.write(text));
+}

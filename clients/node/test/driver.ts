@@ -1,0 +1,162 @@
+// Runs the jobs of the holder test; see clients/conformance/README.md. Uses only the public API.
+
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { type Held, StaleError, Tenure, TenureError } from "../src/index.js";
+
+const TICK_S = 0.1;
+
+interface Open {
+  op: "open";
+  client: string;
+  endpoints: string;
+  ttl: number;
+  timeout: number;
+  offset: number;
+  cacert?: string;
+  user?: string;
+  password?: string;
+}
+
+interface Start {
+  op: "start";
+  client: string;
+  job: string;
+  names: [string];
+  mode: "exclusive" | "shared" | "permits" | "term";
+  permits: number;
+  delay: number;
+  candidate: string;
+  priority: number;
+  linger: number;
+  freeze: boolean;
+  write_after: number | null;
+}
+
+type Command = Open | Start | { op: "close"; client: string } | { op: "finish" | "cancel"; job: string };
+
+let clockOffset = 0;
+let hasFrozen = false;
+
+function now(): number {
+  return Number(process.hrtime.bigint()) / 1e9 + clockOffset;
+}
+
+class Job {
+  readonly #cancellation = new AbortController();
+  #stopAt = Infinity;
+  #reported = 0;
+  #isLost = false;
+
+  constructor(readonly command: Start) {}
+
+  async run(db: Tenure): Promise<void> {
+    const { names, mode, job, candidate, priority, permits, delay } = this.command;
+    const common = { signal: this.#cancellation.signal, labels: { job } };
+
+    try {
+      if (mode === "term") {
+        await using term = await db.election(names[0]).lead("", { ...common, id: candidate, priority });
+        await this.#work(term);
+      } else {
+        const options = {
+          ...common,
+          lockDelayMs: delay * 1000,
+          ...(mode === "permits" ? { of: permits } : { mode }),
+        };
+        await db.locks.request(names[0], options, (lock) => this.#work(lock));
+      }
+    } catch (error) {
+      const isDocumented =
+        error instanceof TenureError || (common.signal.aborted && error === common.signal.reason);
+      this.#emit(isDocumented ? "log" : "crash", { text: String(error) });
+    }
+    this.#emit("done");
+  }
+
+  finish(): void {
+    this.#stopAt = 0;
+  }
+
+  cancel(): void {
+    this.#cancellation.abort();
+    this.#stopSlowly();
+  }
+
+  async #work(held: Held): Promise<void> {
+    this.#emit("enter", { token: held.token });
+    held.onReleaseRequested(() => this.#emit("asked"));
+    if (this.command.freeze && !hasFrozen) {
+      hasFrozen = true;
+      process.kill(process.pid, "SIGSTOP");
+    }
+
+    if (this.command.write_after !== null) void this.#addToSet(held, this.command.write_after);
+    while (this.#tick(held)) await sleep(TICK_S * 1000);
+    this.#emit("exit");
+  }
+
+  /** Checks the handle, and returns whether the work continues. */
+  #tick(held: Held): boolean {
+    // The clock is read first, so that a pause can only make the deadline earlier.
+    const until = now() + held.remainingMs / 1000;
+    try {
+      held.check();
+      if (this.#isLost || until > this.#reported + TICK_S) {
+        this.#reported = until;
+        this.#emit("tick", { until });
+      }
+    } catch (error) {
+      if (!this.#isLost) this.#emit("lost", { text: String(error) });
+      this.#isLost = true;
+      this.#stopSlowly();
+    }
+    return now() < this.#stopAt;
+  }
+
+  async #addToSet({ kv, name }: Held, pauseSeconds: number): Promise<void> {
+    try {
+      const found = await kv.get(name);
+      this.#emit("read");
+      await sleep(pauseSeconds * 1000);
+      this.#emit("wrote", { token: await kv.put(name, `${found?.value ?? ""} ${this.command.job}`) });
+    } catch (error) {
+      if (error instanceof StaleError) this.#emit("refused");
+      else this.#emit(error instanceof TenureError ? "unsure" : "crash", { text: String(error) });
+    }
+  }
+
+  #stopSlowly(): void {
+    this.#stopAt = Math.min(this.#stopAt, now() + this.command.linger);
+  }
+
+  #emit(kind: string, { token = 0n, until = 0, text = "" } = {}): void {
+    // JSON.stringify cannot write a 64-bit number.
+    const event = JSON.stringify({ time: now(), job: this.command.job, kind, until, text });
+    process.stdout.write(`{"token":${token},${event.slice(1)}\n`);
+  }
+}
+
+const clients = new Map<string, Tenure>();
+const jobs = new Map<string, Job>();
+
+for await (const line of createInterface(process.stdin)) {
+  const command = JSON.parse(line) as Command;
+  if (command.op === "open") {
+    const { endpoints, ttl, timeout, cacert, user, password } = command;
+    clockOffset = command.offset;
+    const options = { ttlMs: ttl * 1000, timeoutMs: timeout * 1000, caFile: cacert, user, password };
+    clients.set(command.client, new Tenure(endpoints, options));
+  } else if (command.op === "close") {
+    void clients.get(command.client)?.close();
+    clients.delete(command.client);
+  } else if (command.op === "start") {
+    const job = new Job(command);
+    jobs.set(command.job, job);
+    void job.run(clients.get(command.client)!).then(() => jobs.delete(command.job));
+  } else {
+    jobs.get(command.job)?.[command.op]();
+  }
+}
+process.exit(0);
