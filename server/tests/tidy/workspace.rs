@@ -71,7 +71,7 @@ pub fn entries(folder: &str) -> Vec<String> {
     for entry in fs::read_dir(root().join(folder)).unwrap() {
         let entry = entry.unwrap();
         let name = entry.file_name().into_string().unwrap();
-        let is_artifact = ["target", "tenure-cluster"].contains(&name.as_str())
+        let is_artifact = ["node_modules", "target", "tenure-cluster"].contains(&name.as_str())
             || name.ends_with(".etcd")
             || name.ends_with(".log");
         if !name.starts_with('.') && !is_artifact {

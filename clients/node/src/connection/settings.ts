@@ -81,7 +81,7 @@ export class Settings {
       const content = [ca, cert, key].join();
       if (this.#tls?.content !== content) {
         // Node would ignore a CA that it cannot parse.
-        if (ca) void new X509Certificate(ca);
+        if (ca) new X509Certificate(ca);
         const options = { ca, cert, key, allowPartialTrustChain: true };
         this.#tls = { content, context: createSecureContext(options) };
       }

@@ -37,6 +37,8 @@ export class Acquisition implements Tracked {
   /** 0 until it is granted. */
   token = 0n;
   guard = "";
+  /** The application has received the grant. */
+  isEntered = false;
   /** The pending request to release or hand over, with its reason or successor. */
   asked: { key: string; text: string } | undefined;
   readonly listeners = new Set<(text: string) => void>();
@@ -60,6 +62,8 @@ export class Acquisition implements Tracked {
 
   remainingMs(): number {
     const left = this.session.remainingMs();
+    // A listener of another grant may ask before the session's loss has reached this one.
+    if (!left) this.lose(describe(this.session.loss.reason));
     return this.loss.isSet ? 0 : left;
   }
 
@@ -125,7 +129,7 @@ export class Acquisition implements Tracked {
     this.stopped.set();
     const isHeld = token > 0n && this.remainingMs() > 0;
     if (!this.loss.isSet) this.loss.set(new LostError(`${this.subject} was released`));
-    if (this.#attempts === 0 || (token && session.isOverdue)) return this.ended.set();
+    if (this.#attempts === 0 || (this.isEntered && session.isOverdue)) return this.ended.set();
 
     // Unlike EndAcquisitions, releases run concurrently.
     if (isHeld && claim.kind === "lock") {
@@ -172,7 +176,7 @@ export class Acquisition implements Tracked {
         return await cluster.call<Response>(path, request, {
           stops,
           timeline,
-          onAttempt: () => void this.#attempts++,
+          onAttempt: () => this.#attempts++,
         });
       } catch (error) {
         if (isRefusal(error, "SESSION_GONE")) this.session.lose(describe(error));

@@ -60,6 +60,8 @@ export class Holder {
     } finally {
       cancelCutoff();
     }
+
+    acquisition.isEntered = true;
     return enter(acquisition);
   }
 

@@ -1,0 +1,132 @@
+// The connection contract of docs/internals/holder-protocol.md, except for TLS and users.
+
+import assert from "node:assert/strict";
+import dns from "node:dns/promises";
+import type { ServerResponse } from "node:http";
+import { test } from "node:test";
+
+import {
+  ClusterChangedError,
+  LostError,
+  OutcomeUnknownError,
+  StaleError,
+  UnavailableError,
+} from "../src/index.js";
+import { connect, ENDPOINTS, fault, FIRST, proxy, refuse, suspend, unique, until } from "./fixture.js";
+
+test("every address of a name is tried, and stays in use while lookups hang", async (t) => {
+  let refusals = 0;
+  const endpoint = await proxy(t, (_, response) => refusals-- > 0 && refuse(response, "elsewhere"));
+  const lookup = t.mock.method(dns, "lookup", () =>
+    Promise.resolve([{ address: "127.0.0.2" }, { address: "127.0.0.1" }]),
+  );
+  const db = connect(t, endpoint.replace("127.0.0.1", "members.invalid"));
+  await db.kv.put(unique(), "");
+
+  lookup.mock.mockImplementation(() => new Promise<never>(() => {}));
+  suspend(t, 2000);
+  refusals = 2;
+  await db.kv.put(unique(), "");
+  assert.ok(lookup.mock.callCount() > 1);
+});
+
+test("only the hint 'elsewhere' takes a new connection", async (t) => {
+  const hints = ["here", "elsewhere"];
+  const sockets: unknown[] = [];
+  const endpoint = await proxy(t, (_, response) => {
+    const hint = hints[sockets.push(response.socket) - 1];
+    return hint && refuse(response, hint);
+  });
+
+  await connect(t, endpoint).kv.put(unique(), "");
+  assert.deepEqual(
+    sockets.map((socket) => sockets.indexOf(socket)),
+    [0, 0, 2],
+  );
+});
+
+test("after an unknown outcome, a read is repeated but a write is not", async (t) => {
+  const failures: ((response: ServerResponse) => unknown)[] = [
+    (response) => response.destroy(),
+    (response) => response.writeHead(502).end("Bad Gateway"),
+    (response) => response.end("<h1>Welcome</h1>"),
+    (response) => response.end('{"status":"ok"}'),
+    (response) => response.write("{", () => response.destroy()),
+    (response) => refuse(response, "elsewhere", "", "unknown"),
+  ];
+
+  for (const fail of failures) {
+    const endpoints = `${await proxy(t, (_, response) => fail(response))},${FIRST}`;
+    const key = unique();
+    await connect(t).kv.put(key, "old");
+    await assert.rejects(connect(t, endpoints).kv.put(key, "new"), OutcomeUnknownError);
+    assert.equal((await connect(t, endpoints).kv.get(key))?.value, "old");
+  }
+});
+
+test("a wait limit covers opening the session; without one, the timeout does", async (t) => {
+  const endpoint = await proxy(t, () => true);
+  await Promise.all([
+    assert.rejects(
+      connect(t, endpoint, { timeoutMs: 3_600_000 }).locks.acquire("a", { waitMs: 1 }),
+      UnavailableError,
+    ),
+    assert.rejects(connect(t, endpoint, { timeoutMs: 200 }).locks.acquire("a"), /no response|timed out/),
+  ]);
+});
+
+test("a waiter outlasts a full quota and the expiry of its session", async (t) => {
+  let refusals = 2;
+  const endpoint = await proxy(t, (_, response) => refusals-- > 0 && refuse(response, "never", "QUOTA"));
+  const blocker = await connect(t, ENDPOINTS, { ttlMs: 600_000 }).locks.acquire(unique());
+  const waiting = connect(t, endpoint, { ttlMs: 120_000 }).locks.acquire(blocker.name, { waitMs: 180_000 });
+  await fault("queued", blocker.name, "1");
+
+  suspend(t, 120_000);
+  await blocker.release();
+  (await waiting).check();
+});
+
+test("a cluster that is behind is refused, and one that is ahead ends all grants", async (t) => {
+  let revision = "";
+  const endpoint = await proxy(
+    t,
+    (_, response) => revision && response.end(JSON.stringify({ header: { cluster_id: "171", revision } })),
+  );
+  const db = connect(t, endpoint, { ttlMs: 600_000 });
+  const lock = await db.locks.acquire(unique());
+
+  revision = "1";
+  await assert.rejects(db.kv.get("a"), /ClusterChangedError.* from \w+ to ab/);
+  lock.check();
+
+  revision = "9007199254740993";
+  await db.kv.get("a");
+  assert.throws(() => lock.check(), LostError);
+  await assert.rejects(lock.kv.put("a", ""), StaleError);
+
+  revision = "";
+  await assert.rejects(db.kv.get("a"), ClusterChangedError);
+});
+
+test("a cluster without tracked acquisitions is refused", async (t) => {
+  const endpoint = await proxy(t, (_, response) =>
+    response.end('{"header":{},"session":{"id":"1","ttl":"15"}}'),
+  );
+  await assert.rejects(connect(t, endpoint).locks.acquire("a"), { reason: "UNTRACKED" });
+});
+
+test("a resolver keeps its instances after a refusal, and retries", async (t) => {
+  const streams: ServerResponse[] = [];
+  const endpoint = await proxy(t, (_, response) => streams.push(response) === 2 && refuse(response, "never"));
+  const service = unique();
+  const instance = await connect(t).register(service, { port: 80 });
+  const warnings: string[] = [];
+  const resolver = await connect(t, endpoint, { onWarning: (text) => warnings.push(text) }).resolve(service);
+
+  streams[0]!.destroy();
+  await until(() => warnings[0]);
+  assert.equal(resolver.pick()?.id, instance.id);
+  await instance.deregister();
+  await until(() => !resolver.pick());
+});

@@ -1,0 +1,125 @@
+// TLS and users, each with a member of its own.
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import dns from "node:dns/promises";
+import { once } from "node:events";
+import { copyFileSync } from "node:fs";
+import { createInterface } from "node:readline";
+import { test, type TestContext } from "node:test";
+
+import { RefusedError, type TenureOptions, UntrustedError } from "../src/index.js";
+import { connect, execute, FIRST, folder, post, ROOT, until } from "./fixture.js";
+
+/** Starts a member. Returns its port, and a function that kills and restarts it. */
+async function startMember(
+  t: TestContext,
+  scheme: string,
+  flags: string[],
+): Promise<[string, () => Promise<void>]> {
+  // The ports are reserved while this process runs.
+  const script = "import launcher, sys; print(*launcher.free_ports(2), flush=True); sys.stdin.read()";
+  const reservation = spawn("python3", ["-c", script], { cwd: `${ROOT}/../conformance` });
+  t.after(() => reservation.kill());
+  const [port, peerPort] = String(await once(createInterface(reservation.stdout), "line")).split(" ");
+
+  const words = [
+    `--data-dir=${folder(t)}`,
+    ...["listen", "advertise"].map((kind) => `--${kind}-client-urls=${scheme}://127.0.0.1:${port}`),
+    ...["listen", "initial-advertise"].map((kind) => `--${kind}-peer-urls=http://127.0.0.1:${peerPort}`),
+    ...flags,
+  ];
+  let kill = async (): Promise<void> => {};
+  t.signal.addEventListener("abort", () => void kill());
+  const restart = async (): Promise<void> => {
+    await kill();
+    const member = spawn(`${process.env.TENURE_BIN}/tenured`, words, { env: {} });
+    kill = async () => {
+      if (member.kill("SIGKILL")) await once(member, "exit");
+    };
+
+    let log = "";
+    member.stderr.on("data", (data) => (log += String(data)));
+    await until(() => log.includes("ready to serve") || assert.equal(member.exitCode, null, log));
+  };
+
+  await restart();
+  return [port!, restart];
+}
+
+/** Writes PATH.pem and PATH.key: a CA, or a certificate for members.invalid that `issuer` signs. */
+async function certify(path: string, issuer?: string): Promise<void> {
+  const words = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes".split(" ");
+  words.push("-subj", `/CN=${path.split("/").at(-1)}`, "-out", `${path}.pem`, "-keyout", `${path}.key`);
+  if (issuer) {
+    words.push("-CA", `${issuer}.pem`, "-CAkey", `${issuer}.key`, "-addext", "basicConstraints=CA:FALSE");
+    words.push("-addext", "subjectAltName=DNS:members.invalid");
+  }
+  await execute("openssl", words);
+}
+
+test("TLS verifies the endpoint's name, fails at once, and reloads changed files", async (t) => {
+  const home = folder(t);
+  for (const name of ["good", "bad"]) {
+    await certify(`${home}/${name}-ca`);
+    await certify(`${home}/${name}`, `${home}/${name}-ca`);
+  }
+  const good = { caFile: `${home}/good-ca.pem`, certFile: `${home}/good.pem`, keyFile: `${home}/good.key` };
+  const bad = { ...good, certFile: `${home}/bad.pem`, keyFile: `${home}/bad.key` };
+  const [port] = await startMember(t, "https", [
+    `--cert-file=${good.certFile}`,
+    `--key-file=${good.keyFile}`,
+    `--trusted-ca-file=${good.caFile}`,
+    "--client-cert-auth",
+  ]);
+  t.mock.method(dns, "lookup", () => Promise.resolve([{ address: "127.0.0.1" }]));
+  const endpoint = `members.invalid:${port}`;
+
+  const mistakes: [string, TenureOptions][] = [
+    [endpoint, { ...good, caFile: `${home}/bad-ca.pem` }],
+    [endpoint, { caFile: good.caFile }],
+    [endpoint, bad],
+    [`other.invalid:${port}`, good],
+    [`127.0.0.1:${port}`, good],
+    [FIRST, good],
+  ];
+  for (const mistake of mistakes) {
+    const db = connect(t, ...mistake);
+    await assert.rejects(db.locks.acquire("a", { waitMs: 60_000 }), UntrustedError, JSON.stringify(mistake));
+    await assert.rejects(db.resolve("a"), UntrustedError);
+  }
+
+  const db = connect(t, endpoint, bad);
+  await assert.rejects(
+    db.election("a").run("", () => {}),
+    UntrustedError,
+  );
+  copyFileSync(good.certFile, bad.certFile);
+  copyFileSync(good.keyFile, bad.keyFile);
+  await db.locks.request("a", (lock) => lock.kv.put("a", ""));
+});
+
+test("renewals and streams log in again when their token is no longer valid", async (t) => {
+  const [port, restart] = await startMember(t, "http", ["--bcrypt-cost=4", "--auth-token-ttl=1"]);
+  const endpoint = `127.0.0.1:${port}`;
+  const root = { user: "root", password: "a:ä" };
+  const early = connect(t, endpoint, root);
+  await early.kv.put("a", "without authentication");
+
+  await post("/v3/auth/user/add", { name: "root", password: root.password }, endpoint);
+  await post("/v3/auth/user/grant", { user: "root", role: "root" }, endpoint);
+  await post("/v3/auth/enable", {}, endpoint);
+  for (const options of [{}, { user: "root:wrong" }]) {
+    await assert.rejects(connect(t, endpoint, options).locks.acquire("a", { waitMs: 60_000 }), RefusedError);
+  }
+
+  const resolver = await connect(t, endpoint, root).resolve("web");
+  const lock = await connect(t, endpoint, root).locks.acquire("a");
+  const deadline = performance.now() + lock.remainingMs;
+  await until(() => lock.remainingMs > Math.max(deadline + 2000 - performance.now(), 0));
+  assert.ok(await lock.release());
+
+  await restart();
+  await early.register("web", { port: 80 });
+  await until(() => resolver.pick());
+});
