@@ -293,6 +293,32 @@ async def contention(mode: str, kind: str, episode: Episode) -> None:
         await asyncio.sleep(0.2)
 
 
+async def all_compete(mode: str, episode: Episode) -> None:
+    """All drivers queue for one name. Each holder finishes, is revoked or is cut off."""
+    resource = episode.resource(mode)
+    kinds = episode.random.sample(list(episode.setup.commands), len(episode.setup.commands))
+    clients = [await episode.client(kind, ttl=6 * episode.attempt) for kind in kinds]
+    write_after = None if mode == "permits" else 0
+    jobs = [await episode.enqueue(resource, client, write_after=write_after) for client in clients]
+    victim = episode.random.choice(jobs)
+
+    while jobs:
+        await until(lambda: any(job.saw("tick", "done") for job in jobs), "stuck", "no waiter took over")
+        job = await next(job for job in jobs if job.saw("tick", "done")).running()
+        jobs.remove(job)
+
+        if job is victim:
+            await job.client.inject("discard")
+        elif episode.random.random() < 0.5:
+            await take_away(episode, resource, "kill", job)
+        else:
+            job.order("finish")
+
+
+def common_scripts() -> dict[str, Script]:
+    return {f"all/compete-{mode}": partial(all_compete, mode) for mode in ("exclusive", "permits", "term")}
+
+
 def scripts(kind: str) -> dict[str, Script]:
     table = {f"cut-off-{name}": partial(cut_off, *how) for name, how in REVOCATIONS.items()}
     for noun, mode, revocation in (("lock", "exclusive", "break"), ("term", "term", "depose")):

@@ -108,6 +108,8 @@ class Round:
         ]
         scripts = [item for item in scripts if item[0] in self.runner.selected]
         self.random.shuffle(scripts)
+        # Those with all drivers come first, so that every environment gets them.
+        scripts.sort(key=lambda item: not item[0].startswith("all/"))
         schedules = {
             name: Schedule(
                 self.random.getrandbits(32), self.setup.commands, tuple(filter(self.applies, faults))

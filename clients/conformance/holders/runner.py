@@ -39,7 +39,8 @@ def directed_scripts(drivers: list[str]) -> dict[str, Script]:
     tables = [module.scripts(kind) for kind in drivers for module in (directed, fencing)]
     scripts = {name: script for table in tables for name, script in table.items()}
     # Alternating the drivers spreads the load.
-    return {**wire.scripts(), **dict(sorted(scripts.items(), key=lambda item: item[0].split("/")[1]))}
+    alternating = dict(sorted(scripts.items(), key=lambda item: item[0].split("/")[1]))
+    return {**wire.scripts(), **directed.common_scripts(), **alternating}
 
 
 def select(drivers: list[str], patterns: list[str]) -> list[str]:
