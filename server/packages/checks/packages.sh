@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Installs the packages as users do: in a fresh Debian, an upgrade from the former version with its
 # data, purge; name lookups with the libraries of another distribution; the image unpacked and run;
-# the chart rendered and checked, and its backup and restore run as processes.
+# the chart rendered and checked, and its backup and restore run as processes; the libraries for
+# Node and Java with their examples.
 #
 #   packages.sh          packs debug binaries, which it links statically like those for users
 #   packages.sh FOLDER   packs the static binaries in that folder
@@ -16,6 +17,7 @@ port=23890
 say() { echo "packages.sh: $*"; }
 
 .ci/fetch/install.sh debootstrap rpm umoci
+.ci/fetch/java.sh
 if [ "${1:-}" != dist ]; then
   programs="${1:-$(server/packages/checks/link-static.sh)}"
   server/packages/release "$programs" > /dev/null
@@ -127,3 +129,6 @@ python="$(kubernetes_tools)/python"
 "$python" .ci/steps/deploy.py "$server" "$home/restore.yaml"
 python3 server/packages/checks/chart.py "$helm" "dist/tenure-$version.tgz"
 "$python" server/packages/checks/chart-restore.py "$helm" "dist/tenure-$version.tgz" "$home/current/usr/bin"
+
+say "the libraries for Node and Java"
+server/packages/checks/libraries.sh dist "$version" "$server"

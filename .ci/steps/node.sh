@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Checks the TypeScript library and its benchmark: types, format, linters, and tests against three
+# members with faults. Needs Node.js 20.19 or later.
+#
+#   node.sh [--long] [SERVER]    --long adds a failover of workers that use the installed tarball
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+source .ci/lib.sh
+
+long=false
+if [ "${1:-}" = --long ]; then
+  long=true
+  shift
+fi
+server="$(realpath "${1:-$binaries/tenured}")"
+export TENURE_BIN="${server%/*}"
+require_binary "$server"
+require_binary "$TENURE_BIN/tenure"
+.ci/fetch/install.sh openssl
+
+rm -rf clients/node/dist
+bench/node/run --check
+
+cd clients/node
+npm run --silent lint
+../conformance/cluster.py run "$server" npm test --silent
+if $long; then ../conformance/cluster.py run "$server" node dist/test/acceptance/failover.js; fi
