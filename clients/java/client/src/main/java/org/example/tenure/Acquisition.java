@@ -1,0 +1,274 @@
+package org.example.tenure;
+
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Semaphore;
+import java.util.function.Consumer;
+import org.jspecify.annotations.Nullable;
+
+/** One request for a lock or term, from its first attempt until the server confirms its end. */
+final class Acquisition {
+  private static final double SERVER_WAIT_SECONDS = 0.5;
+
+  final Session session;
+  final Claim claim;
+  final Session.Ticket ticket;
+  final CountDownLatch ended = new CountDownLatch(1);
+
+  /** Has a permit when a waiter should repeat its request. */
+  final Semaphore news = new Semaphore(0);
+
+  // Only the requesting thread writes these, before it hands out the grant.
+  private boolean isInDoubt;
+  private boolean hasLeftNothing = true;
+
+  // The session's monitor guards these.
+  private final List<Consumer<String>> lossListeners = new ArrayList<>();
+  private final List<Consumer<String>> requestListeners = new ArrayList<>();
+
+  /** The revision from which reports must list this acquisition. */
+  private long listedFrom = Long.MAX_VALUE;
+
+  private long token;
+  private String loss = "";
+  private @Nullable String releaseRequest;
+  private boolean isRunning;
+  private @Nullable Thread runner;
+  private boolean hasInterrupted;
+
+  Acquisition(Session session, Claim claim, Session.Ticket ticket) {
+    this.session = session;
+    this.claim = claim;
+    this.ticket = ticket;
+  }
+
+  /** Sends the request. Returns a valid grant, or null if it is queued or, without a wait, busy. */
+  @Nullable Held request(double waitSeconds, Limit limit) {
+    Json request =
+        claim.request().copy().with("session_id", session.id).with("acquisition_id", ticket.id());
+    boolean queues = waitSeconds > 0;
+    boolean waitsAtServer = queues && hasLeftNothing && session.waitingCalls.tryAcquire();
+    if (!claim.isTerm()) {
+      double seconds =
+          waitsAtServer
+              ? Math.min(Math.min(waitSeconds, SERVER_WAIT_SECONDS), session.cluster.timeout / 4)
+              : 0;
+      request.with("owner_id", ticket.owner()).with("keep_place", queues).with("notify", queues);
+      request.with("wait_ms", queues ? Math.max((long) (seconds * 1000), 1) : 0);
+    }
+
+    Call call = new Call(claim.isTerm() ? "/v1/elections/stand" : "/v1/locks/acquire", request);
+    boolean isFirst = hasLeftNothing;
+    hasLeftNothing = false;
+    Json response;
+    try {
+      response = session.cluster.send(call.within(session.timeline), limit);
+    } finally {
+      isInDoubt |= call.isInDoubt;
+      if (waitsAtServer) {
+        session.waitingCalls.release();
+      }
+    }
+
+    hasLeftNothing = isFirst && !isInDoubt && response.text("outcome").equals("BUSY");
+    return accept(response);
+  }
+
+  private @Nullable Held accept(Json response) {
+    boolean isGranted = response.text("outcome").equals(claim.isTerm() ? "LEADING" : "GRANTED");
+    Json guard = (claim.isTerm() ? response : response.first("grants")).object("guard");
+    synchronized (session) {
+      news.drainPermits();
+      token = isGranted ? guard.number("token") : 0;
+      listedFrom = isGranted ? token : response.object("header").number("revision");
+      session.reconcile(this, token);
+      check();
+
+      isRunning = token != 0;
+      return isRunning ? new Held(this, token, guard.text("text")) : null;
+    }
+  }
+
+  /** Applies this acquisition's entry of a report. The caller holds the session's monitor. */
+  void apply(long revision, Json entry) {
+    if (revision < listedFrom || !loss.isEmpty()) {
+      return;
+    }
+
+    if (token == 0) {
+      if (!entry.text("state").equals("WAITING")) {
+        news.release();
+      }
+    } else if (!entry.text("state").equals("GRANTED") || entry.number("token") != token) {
+      String reason = entry.object("revocation").text("reason");
+      lose("the grant was revoked" + (reason.isEmpty() ? "" : ": " + reason));
+    } else if (entry.has("handover")) {
+      announce(entry.object("handover").text("to_candidate_id"));
+    } else if (entry.has("release_requested")) {
+      announce(entry.object("release_requested").text("reason"));
+    } else {
+      releaseRequest = null;
+    }
+  }
+
+  /** Marks the grant as lost for good. The caller holds the session's monitor. */
+  void lose(String reason) {
+    if (!loss.isEmpty()) {
+      return;
+    }
+    loss = reason;
+    news.release();
+
+    // Interrupting can block, as it closes the channel that the thread is using.
+    if (runner != null) {
+      Threads.start(this::interruptRunner);
+    }
+    lossListeners.forEach(listener -> tell(listener, reason));
+  }
+
+  double remaining() {
+    synchronized (session) {
+      double left = session.remaining();
+      return loss.isEmpty() ? left : 0;
+    }
+  }
+
+  boolean isRunning() {
+    synchronized (session) {
+      return isRunning;
+    }
+  }
+
+  void check() {
+    if (remaining() == 0) {
+      throw lost();
+    }
+  }
+
+  LostException lost() {
+    synchronized (session) {
+      return new LostException(claim.subject() + " is lost: " + loss);
+    }
+  }
+
+  void onLost(Consumer<String> listener) {
+    synchronized (session) {
+      if (remaining() > 0) {
+        lossListeners.add(listener);
+      } else if (isRunning) {
+        tell(listener, loss);
+      }
+    }
+  }
+
+  void onReleaseRequested(Consumer<String> listener) {
+    synchronized (session) {
+      requestListeners.add(listener);
+      if (releaseRequest != null) {
+        tell(listener, releaseRequest);
+      }
+    }
+  }
+
+  boolean isReleaseRequested() {
+    synchronized (session) {
+      return releaseRequest != null;
+    }
+  }
+
+  /** Lets a loss interrupt the current thread, until {@link #detach}. */
+  synchronized void attach() {
+    synchronized (session) {
+      runner = Thread.currentThread();
+    }
+  }
+
+  /**
+   * Ends {@link #attach}, and clears an interrupt that a loss has caused. Returns whether there was
+   * one.
+   */
+  synchronized boolean detach() {
+    synchronized (session) {
+      runner = null;
+    }
+    if (hasInterrupted) {
+      Thread.interrupted();
+    }
+    return hasInterrupted;
+  }
+
+  /**
+   * Ends the acquisition, under which no code may run any more, and waits up to the limit for the
+   * confirmation. Returns whether it was valid until now. Must be called once.
+   */
+  boolean end(Limit limit) {
+    boolean wasValid;
+    boolean mustExpire;
+    synchronized (session) {
+      wasValid = remaining() > 0;
+      mustExpire = isRunning && !wasValid && session.isOverdue();
+      isRunning = false;
+      if (wasValid) {
+        loss = "it was released";
+      }
+    }
+
+    if (hasLeftNothing || mustExpire) {
+      session.forget(ticket.id(), false);
+    } else if (!wasValid || !releaseDirectly(limit)) {
+      session.end(ticket.id());
+      limit.await(ended::await);
+    }
+    return wasValid;
+  }
+
+  private boolean releaseDirectly(Limit limit) {
+    if (token == 0 || claim.isTerm() || isInDoubt || !session.directReleases.tryAcquire()) {
+      return false;
+    }
+
+    Json request =
+        Json.of("name", claim.name())
+            .with("token", token)
+            .with("session_id", session.id)
+            .with("owner_id", ticket.owner())
+            .with("acquisition_id", ticket.id());
+    try {
+      boolean isReleased =
+          session
+              .cluster
+              .send(session.call("/v1/locks/release", request), limit)
+              .text("outcome")
+              .equals("RELEASED");
+      if (isReleased) {
+        session.forget(ticket.id(), true);
+      }
+      return isReleased;
+    } catch (TenureException e) {
+      Log.warning("cannot release " + claim.subject() + " yet: " + e.getMessage());
+      return false;
+    } finally {
+      session.directReleases.release();
+    }
+  }
+
+  private synchronized void interruptRunner() {
+    // A pending interrupt is the application's, and must not be cleared later.
+    if (runner != null && !runner.isInterrupted()) {
+      hasInterrupted = true;
+      runner.interrupt();
+    }
+  }
+
+  private void announce(String request) {
+    if (!request.equals(releaseRequest)) {
+      releaseRequest = request;
+      requestListeners.forEach(listener -> tell(listener, request));
+    }
+  }
+
+  private static void tell(Consumer<String> listener, String text) {
+    Threads.start(() -> listener.accept(text));
+  }
+}

@@ -1,0 +1,162 @@
+package org.example.tenure;
+
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.Semaphore;
+import org.jspecify.annotations.Nullable;
+
+/** Sends calls with retries and failover, as the holder protocol's connection contract requires. */
+final class Cluster {
+  /** Seconds after which an idempotent call first tries another member. */
+  static final double ATTEMPT_SECONDS = 3;
+
+  static final String CLOSED = "the client was closed";
+  private static final int CALLS_MAX = 64;
+
+  final Members members;
+
+  /** Seconds for an ordinary call with all its attempts. */
+  final double timeout;
+
+  private final Transport transport;
+  private final Semaphore calls = new Semaphore(CALLS_MAX);
+  private volatile boolean isClosed;
+
+  Cluster(Members members, Transport transport, double timeout) {
+    this.members = members;
+    this.transport = transport;
+    this.timeout = timeout;
+  }
+
+  Timeline timeline() {
+    return transport.pin.timeline();
+  }
+
+  boolean isClosed() {
+    return isClosed;
+  }
+
+  void checkOpen() {
+    if (isClosed) {
+      throw new IllegalStateException(CLOSED);
+    }
+  }
+
+  void close() {
+    isClosed = true;
+    members.close();
+  }
+
+  Json send(Call call) {
+    return send(call, Limit.after(timeout));
+  }
+
+  Json send(Call call, Limit limit) {
+    if (call.isUrgent) {
+      return retry(call, limit);
+    }
+
+    checkOpen();
+    if (!calls.tryAcquire() && !limit.await(calls::tryAcquire)) {
+      throw new UnavailableException(
+          "the call timed out behind " + CALLS_MAX + " others of this client");
+    }
+    try {
+      return retry(call, limit.or(this::isClosed));
+    } finally {
+      calls.release();
+    }
+  }
+
+  /** Returns whether an error may pass without a change of the client's configuration. */
+  boolean isOutage(TenureException error) {
+    if (error instanceof UntrustedException) {
+      return timeline().id != 0;
+    }
+    return error instanceof UnavailableException
+        || (error instanceof OutcomeUnknownException
+            && !(error instanceof ClusterChangedException));
+  }
+
+  private Json retry(Call call, Limit limit) {
+    Round round = new Round(limit);
+    String failure = "no response in time";
+    while (!limit.isReached()) {
+      Timeline timeline = call.isStateless || call.timeline == null ? timeline() : call.timeline;
+      call.timeline = timeline;
+      if (timeline.hasEnded() && !call.isStateless) {
+        throw new ClusterChangedException(timeline.end);
+      }
+
+      Member member = null;
+      try {
+        member = members.current(limit);
+        return transport.attempt(member, timeline, call, limit.atMost(round.patience), limit);
+      } catch (Fault fault) {
+        if (fault.kind == Fault.Kind.NEVER) {
+          throw fault.refusal();
+        }
+        failure = fault.text;
+        call.isInDoubt |= fault.mayBeExecuted;
+        boolean stays = fault.kind == Fault.Kind.HERE || fault.kind == Fault.Kind.LOGIN;
+        if (member != null && !stays && !limit.isCancelled()) {
+          members.leave(member);
+        }
+
+        // The owner of a broken stream decides where it resumes.
+        if (call.isInDoubt && (!call.isIdempotent || call.listener != null)) {
+          throw timeline.hasEnded() || fault.kind == Fault.Kind.FOREIGN
+              ? new ClusterChangedException(failure)
+              : new OutcomeUnknownException(failure);
+        }
+        round.record(stays ? null : member, fault, call);
+      }
+    }
+    throw call.isInDoubt ? new OutcomeUnknownException(failure) : new UnavailableException(failure);
+  }
+
+  /** The failures of a call since it last tried every member. */
+  private final class Round {
+    private final Limit limit;
+    private final Backoff backoff = new Backoff();
+    private final Set<Member> failed = new HashSet<>();
+    private final Map<Endpoint, Fault> rejections = new HashMap<>();
+    private double patience = ATTEMPT_SECONDS;
+
+    Round(Limit limit) {
+      this.limit = limit;
+    }
+
+    /** Pauses unless another member is left to try. Throws if no endpoint is usable. */
+    void record(@Nullable Member left, Fault fault, Call call) {
+      if (left == null || !failed.add(left)) {
+        backoff.pause(limit);
+        return;
+      }
+      if (fault.kind == Fault.Kind.UNTRUSTED || fault.kind == Fault.Kind.FOREIGN) {
+        rejections.put(left.endpoint, fault);
+      }
+      if (!failed.containsAll(members.all())) {
+        return;
+      }
+
+      Fault rejection = rejections.get(left.endpoint);
+      if (rejection != null && rejections.size() == members.endpointCount()) {
+        if (rejection.kind == Fault.Kind.FOREIGN) {
+          throw new ClusterChangedException(rejection.text);
+        }
+        throw new UntrustedException(rejection.text);
+      }
+
+      // The call may be slow rather than the members.
+      if (call.isInDoubt && Clock.now() - call.sentAt >= patience * 0.9) {
+        patience *= 2;
+      }
+      failed.clear();
+      rejections.clear();
+      backoff.pause(limit);
+    }
+  }
+}

@@ -1,0 +1,130 @@
+package org.example.tenure;
+
+import java.time.Duration;
+import java.util.Objects;
+import java.util.Optional;
+import org.jspecify.annotations.Nullable;
+
+/** An election of one leader at a time. It is immutable: options return a copy. */
+public final class Election {
+  private static final int VALUE_BYTES_MAX = 8 << 10;
+
+  /** A term that is shorter than so many seconds is followed by a pause. */
+  private static final double SHORT_TERM_SECONDS = 1;
+
+  private final Holder holder;
+  private final Json request;
+
+  Election(Holder holder, Json request) {
+    this.holder = holder;
+    this.request = request;
+  }
+
+  /**
+   * Names the candidate, for {@code tenure transfer}. The default is the host with a random suffix.
+   */
+  public Election id(String id) {
+    return new Election(
+        holder,
+        request
+            .copy()
+            .with(
+                "candidate_id", Arguments.text("the candidate id", id, 1, Arguments.ID_BYTES_MAX)));
+  }
+
+  /** Sets the candidate's priority, by default 0. The greatest wins. */
+  public Election priority(int priority) {
+    return new Election(holder, request.copy().with("priority", priority));
+  }
+
+  /** Adds a label that operators see, beside {@code host} and {@code pid}. */
+  public Election label(String key, String value) {
+    return new Election(holder, Arguments.withLabel(request, key, value));
+  }
+
+  /** Waits for one term, in which the value is published. Closing the handle resigns. */
+  public Held lead(String value) throws InterruptedException {
+    return new Waiter(holder, claim(value), Clock.NEVER).acquire();
+  }
+
+  /** Waits for one term, and throws {@link BusyException} at the limit. */
+  public Held lead(String value, Duration wait) throws InterruptedException {
+    return new Waiter(holder, claim(value), Arguments.seconds("the wait limit", wait)).acquire();
+  }
+
+  /**
+   * Runs a task in term after term, on this thread and through outages. The loss of a term
+   * interrupts the task. Ends when the client is closed, the application interrupts the thread, or
+   * the task fails during a valid term.
+   */
+  public <E extends Exception> void run(String value, Task<E> task) throws E, InterruptedException {
+    Objects.requireNonNull(task, "task");
+    Claim claim = claim(value);
+    holder.cluster.checkOpen();
+
+    Backoff backoff = new Backoff();
+    while (!holder.isClosed()) {
+      Held term = campaign(claim);
+      double start = Clock.now();
+      if (term != null) {
+        serve(term, task);
+      }
+
+      if (Clock.now() - start < SHORT_TERM_SECONDS) {
+        backoff.pause(Limit.until(holder::isClosed).interruptibly());
+      } else {
+        backoff = new Backoff();
+      }
+    }
+  }
+
+  /** Returns the leader's value, unless the election is vacant. */
+  public Optional<String> leader() {
+    Json response =
+        holder.cluster.send(
+            new Call("/v1/elections/leader", Json.of("name", request.text("name"))).stateless());
+    return response.flag("vacant")
+        ? Optional.empty()
+        : Optional.of(response.object("term").text("value"));
+  }
+
+  private @Nullable Held campaign(Claim claim) throws InterruptedException {
+    try {
+      // Unlike no limit, a distant one also outlasts an outage before the first session.
+      return new Waiter(holder, claim, Double.MAX_VALUE).acquire();
+    } catch (TenureException | IllegalStateException e) {
+      boolean mayPass =
+          e instanceof LostException
+              || (e instanceof RefusedException refusal && refusal.reason().equals("QUEUE_FULL"));
+      if (mayPass || holder.isClosed()) {
+        return null;
+      }
+      throw e;
+    }
+  }
+
+  private <E extends Exception> void serve(Held term, Task<E> task) throws E, InterruptedException {
+    try {
+      holder.<Boolean, E>run(
+          term,
+          held -> {
+            task.run(held);
+            return true;
+          });
+    } catch (LostException | StaleException e) {
+      // A guard can fail before the news of the loss has arrived.
+      if (!holder.isClosed()) {
+        Log.warning("campaigning again: " + e.getMessage());
+      }
+    }
+  }
+
+  private Claim claim(String value) {
+    Json candidate =
+        request.copy().with("value", Arguments.text("the value", value, 0, VALUE_BYTES_MAX));
+    if (!candidate.has("candidate_id")) {
+      candidate.with("candidate_id", Host.newId());
+    }
+    return new Claim(request.text("name"), Claim.Mode.TERM, candidate);
+  }
+}

@@ -1,0 +1,106 @@
+package org.example.tenure;
+
+import java.util.ArrayDeque;
+import java.util.Deque;
+import java.util.concurrent.locks.ReentrantLock;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * The side of a client that holds grants: its current session, and the code that runs under them.
+ */
+final class Holder {
+  final Cluster cluster;
+  private final long ttl;
+
+  /** The claims under which the current thread runs. */
+  @SuppressWarnings("ThreadLocalUsage") // Another client may use another cluster.
+  private final ThreadLocal<Deque<Claim>> enclosing = ThreadLocal.withInitial(ArrayDeque::new);
+
+  private final ReentrantLock opening = new ReentrantLock();
+  private volatile @Nullable Session session;
+  private volatile boolean isClosed;
+
+  Holder(Cluster cluster, long ttl) {
+    this.cluster = cluster;
+    this.ttl = ttl;
+  }
+
+  boolean isClosed() {
+    return isClosed;
+  }
+
+  /** Returns the session, and opens one if there is none or it is lost. */
+  Session session(Limit limit) {
+    Session current = session;
+    if (current != null && !current.isLost()) {
+      return current;
+    }
+
+    if (!limit.await(opening::tryLock)) {
+      throw new UnavailableException("cannot open a session: no response in time");
+    }
+    try {
+      current = session;
+      if (current == null || current.isLost()) {
+        current = Session.open(cluster, ttl, limit);
+        session = current;
+      }
+      if (isClosed) {
+        current.close(0);
+      }
+      return current;
+    } finally {
+      opening.unlock();
+    }
+  }
+
+  void checkNotNested(Claim claim) {
+    for (Claim outer : enclosing.get()) {
+      if (outer.excludes(claim)) {
+        throw new IllegalStateException(
+            "this thread already runs under " + claim.subject() + ", which is not reentrant");
+      }
+    }
+  }
+
+  /**
+   * Runs code under a grant, interrupts it on a loss, and releases the grant when it has returned.
+   */
+  <T, E extends Exception> T run(Held held, Computation<T, E> code) throws E, InterruptedException {
+    T result;
+    boolean isInterruptedByLoss = false;
+    try {
+      enclosing.get().push(held.acquisition.claim);
+      held.acquisition.attach();
+      try {
+        held.check();
+        result = code.call(held);
+      } finally {
+        isInterruptedByLoss = held.acquisition.detach();
+        enclosing.get().pop();
+        held.release();
+      }
+    } catch (Exception e) {
+      boolean isCancelled = e instanceof InterruptedException && !isInterruptedByLoss;
+      if (!held.wasLost() || isCancelled || e instanceof LostException) {
+        throw e;
+      }
+      LostException lost = held.acquisition.lost();
+      lost.initCause(e);
+      throw lost;
+    }
+
+    if (held.wasLost()) {
+      throw held.acquisition.lost();
+    }
+    return result;
+  }
+
+  void close(double graceSeconds) {
+    isClosed = true;
+    Session current = session;
+    if (current != null) {
+      current.close(graceSeconds);
+    }
+  }
+}

@@ -1,0 +1,134 @@
+package org.example.tenure;
+
+import java.net.InetAddress;
+import java.net.UnknownHostException;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.TimeUnit;
+import org.jspecify.annotations.Nullable;
+
+/** All addresses of all endpoints, and the one in use. Names are resolved in the background. */
+final class Members {
+  /** A source of addresses, such as DNS. */
+  interface Lookup {
+    InetAddress[] resolve(String host) throws UnknownHostException;
+  }
+
+  private final List<Endpoint> endpoints;
+  private final Lookup lookup;
+  private final Map<Endpoint, List<Member>> resolved = new HashMap<>();
+  private final Set<Endpoint> resolving = new HashSet<>();
+  private volatile @Nullable Member current;
+  private boolean isClosed;
+
+  Members(List<Endpoint> endpoints, Lookup lookup) {
+    this.endpoints = endpoints;
+    this.lookup = lookup;
+  }
+
+  Member current(Limit limit) {
+    Member member = current;
+    if (member != null) {
+      return member;
+    }
+
+    // The first endpoint is preferred, unless its lookup is slow.
+    resolveAll();
+    limit
+        .atMost(0.2)
+        .await((timeout, unit) -> awaitAddresses(endpoints.subList(0, 1), timeout, unit));
+    limit.await((timeout, unit) -> awaitAddresses(endpoints, timeout, unit));
+    return chooseFirst();
+  }
+
+  /** Moves on from a member that has failed, unless another call has done so. */
+  synchronized void leave(Member member) {
+    member.disconnect();
+    if (member.equals(current)) {
+      List<Member> all = all();
+      current = all.get((all.indexOf(member) + 1) % all.size());
+      resolveAll();
+    }
+  }
+
+  synchronized List<Member> all() {
+    return endpoints.stream()
+        .flatMap(endpoint -> resolved.getOrDefault(endpoint, List.of()).stream())
+        .toList();
+  }
+
+  int endpointCount() {
+    return endpoints.size();
+  }
+
+  synchronized void close() {
+    isClosed = true;
+    all().forEach(Member::retire);
+  }
+
+  private synchronized boolean awaitAddresses(List<Endpoint> wanted, long timeout, TimeUnit unit)
+      throws InterruptedException {
+    if (Collections.disjoint(resolving, wanted)
+        || !Collections.disjoint(resolved.keySet(), wanted)) {
+      return true;
+    }
+    unit.timedWait(this, timeout);
+    return false;
+  }
+
+  private synchronized Member chooseFirst() {
+    if (resolved.isEmpty()) {
+      throw new Fault(Fault.Kind.ELSEWHERE, false, "cannot resolve " + endpoints);
+    }
+    if (current == null) {
+      current = all().get(0);
+    }
+    return current;
+  }
+
+  private synchronized void resolveAll() {
+    for (Endpoint endpoint : endpoints) {
+      boolean isFixed = resolved.containsKey(endpoint) && endpoint.isAddress();
+      if (!isFixed && resolving.add(endpoint)) {
+        Threads.start(() -> resolve(endpoint));
+      }
+    }
+  }
+
+  private void resolve(Endpoint endpoint) {
+    List<InetAddress> addresses = List.of();
+    try {
+      addresses = List.of(lookup.resolve(endpoint.host()));
+    } catch (UnknownHostException e) {
+      Log.debug("cannot resolve " + endpoint + ": " + e);
+    } finally {
+      update(endpoint, new LinkedHashSet<>(addresses));
+    }
+  }
+
+  private synchronized void update(Endpoint endpoint, Set<InetAddress> addresses) {
+    resolving.remove(endpoint);
+    notifyAll();
+    if (addresses.isEmpty() || isClosed) {
+      return;
+    }
+
+    // Known addresses keep their order, so that a round reaches each although DNS shuffles them.
+    List<Member> members = new ArrayList<>();
+    for (Member member : resolved.getOrDefault(endpoint, List.of())) {
+      if (addresses.remove(member.address)) {
+        members.add(member);
+      } else {
+        member.retire();
+      }
+    }
+    addresses.forEach(address -> members.add(new Member(endpoint, address)));
+    resolved.put(endpoint, members);
+  }
+}

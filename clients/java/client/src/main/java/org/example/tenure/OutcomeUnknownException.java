@@ -1,0 +1,10 @@
+package org.example.tenure;
+
+/** A call failed, but may have been executed. */
+public class OutcomeUnknownException extends TenureException {
+  private static final long serialVersionUID = 1;
+
+  OutcomeUnknownException(String message) {
+    super(message);
+  }
+}

@@ -1,0 +1,204 @@
+package org.example.tenure;
+
+import java.util.List;
+import java.util.Objects;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.concurrent.locks.ReentrantLock;
+import org.jspecify.annotations.Nullable;
+
+/** A registered instance. It sends heartbeats, and registers again after an outage or a restore. */
+public final class Registration implements AutoCloseable {
+  private static final int NOTE_BYTES_MAX = 1024;
+  private static final AtomicLong LAST_INCARNATION = new AtomicLong();
+
+  private record Status(Health health, String note) {}
+
+  private final Cluster cluster;
+  private final Registry registry;
+  private final Json description;
+  private final Json identity;
+  private final AtomicBoolean isClosed = new AtomicBoolean();
+  private final Limit life = Limit.until(isClosed::get);
+  private final Semaphore changes = new Semaphore(0);
+
+  /** Held during calls, so that an earlier health does not overtake a later one. */
+  private final ReentrantLock sending = new ReentrantLock(true);
+
+  private long sequence;
+  private volatile Status declared;
+  private volatile Status checked = new Status(Health.PASSING, "");
+  private volatile Timeline timeline;
+  private volatile Deadline deadline = new Deadline(0, 0, 0);
+
+  Registration(Cluster cluster, Registry registry, Json description, Health health) {
+    long incarnation =
+        LAST_INCARNATION.updateAndGet(last -> Math.max(last + 1, System.currentTimeMillis()));
+    this.cluster = cluster;
+    this.registry = registry;
+    this.description = description.with("incarnation", incarnation);
+    identity =
+        Json.of("service", description.text("service"))
+            .with("id", description.text("id"))
+            .with("incarnation", incarnation);
+    declared = new Status(health, "");
+    timeline = cluster.timeline();
+  }
+
+  public String id() {
+    return identity.text("id");
+  }
+
+  /**
+   * Returns the health that this process reports: its check's unless that passes, or else its own.
+   */
+  public Health health() {
+    return status().health;
+  }
+
+  /** Stores a health at once. If that throws in an outage, later heartbeats carry it. */
+  public void health(Health health, String note) {
+    if (isClosed.get()) {
+      throw new IllegalStateException(this + " was closed or replaced");
+    }
+    declared =
+        new Status(
+            Objects.requireNonNull(health, "health"),
+            Arguments.text("the note", note, 0, NOTE_BYTES_MAX));
+    register(false, life.atMost(cluster.timeout));
+  }
+
+  /** Removes the instance. If the cluster is unreachable, it is lost after its TTL instead. */
+  @Override
+  public void close() {
+    if (!stop()) {
+      return;
+    }
+    try {
+      cluster.send(
+          new Call("/v1/registry/deregister", identity).stateless().urgent(),
+          Limit.after(Math.min(cluster.timeout, Cluster.ATTEMPT_SECONDS + 1)));
+    } catch (TenureException e) {
+      Log.warning("cannot deregister " + this + ": " + e.getMessage());
+    }
+  }
+
+  @Override
+  public String toString() {
+    return "instance " + id() + " of " + identity.text("service");
+  }
+
+  void start(boolean takeover, @Nullable HealthCheck check) {
+    if (check != null) {
+      checked = new Status(Health.STARTING, "");
+    }
+    registry.add(this);
+    try {
+      register(takeover, life.atMost(cluster.timeout));
+    } catch (TenureException e) {
+      // Deregistering could remove another process's instance with this id.
+      stop();
+      throw e;
+    }
+
+    Threads.start(this::keepAlive);
+    if (check != null) {
+      Threads.start(() -> check.run(life, this::onVerdict));
+    }
+  }
+
+  private boolean stop() {
+    registry.remove(this);
+    return !isClosed.getAndSet(true);
+  }
+
+  private void onVerdict(String problem) {
+    Health before = checked.health;
+    checked = new Status(problem.isEmpty() ? Health.PASSING : Health.CRITICAL, problem);
+    if (checked.health != before) {
+      changes.release();
+    }
+  }
+
+  private Status status() {
+    Status verdict = checked;
+    return verdict.health == Health.PASSING ? declared : verdict;
+  }
+
+  private Json withStatus(Json message) {
+    Status status = status();
+    return message.with("health", "HEALTH_" + status.health).with("note", status.note);
+  }
+
+  private void register(boolean takeover, Limit limit) {
+    sending.lock();
+    try {
+      // A restore can bring back an earlier process with this id. A later one is never replaced.
+      Json request =
+          Json.of("registration", description.with("sequence", sequence++))
+              .with("takeover", takeover || timeline.hasEnded());
+      Call call = new Call("/v1/registry/register", withStatus(request)).urgent();
+      Json response = cluster.send(call, limit);
+
+      String outcome = response.text("outcome");
+      if (!outcome.equals("REGISTERED")) {
+        stop();
+        throw new RefusedException(
+            this
+                + (outcome.equals("ALREADY_REGISTERED")
+                    ? " is registered by another process; if this is its restart, use takeover()"
+                    : " was replaced or deregistered"),
+            outcome);
+      }
+      timeline = Objects.requireNonNull(call.timeline);
+      confirm(response, call);
+    } finally {
+      sending.unlock();
+    }
+  }
+
+  private void keepAlive() {
+    while (!life.isReached()) {
+      life.notAfter(deadline.renewAt()).or(timeline::hasEnded).await(changes::tryAcquire);
+      changes.drainPermits();
+
+      Backoff backoff = new Backoff();
+      while (!life.isReached() && !beat()) {
+        backoff.pause(life.atMost(deadline.ttl() / 6));
+      }
+    }
+  }
+
+  private boolean beat() {
+    sending.lock();
+    try {
+      // Once the instance is lost, haste is useless, and a slow link needs more time.
+      double seconds = Clock.now() < deadline.endAt() ? deadline.attemptSeconds() : cluster.timeout;
+      Call call =
+          new Call("/v1/registry/beat", Json.of("heartbeats", List.of(withStatus(identity.copy()))))
+              .urgent();
+      Json result = cluster.send(call, life.atMost(seconds)).first("results");
+
+      if (result.text("outcome").equals("ALIVE") && !timeline.hasEnded()) {
+        confirm(result, call);
+      } else {
+        register(false, life.atMost(cluster.timeout));
+      }
+      return true;
+    } catch (RefusedException e) {
+      Log.warning("cannot keep " + this + " registered: " + e.getMessage());
+      return false;
+    } catch (TenureException e) {
+      Log.debug("cannot send a heartbeat of " + this + ": " + e.getMessage());
+      return false;
+    } finally {
+      sending.unlock();
+    }
+  }
+
+  private void confirm(Json result, Call call) {
+    Deadline previous = deadline;
+    deadline = previous.renewed((double) Math.max(result.number("ttl_s"), 1), call.sentAt);
+  }
+}

@@ -1,0 +1,89 @@
+package org.example.tenure;
+
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+
+/** A client's registrations, and its one watch per resolved service. */
+final class Registry {
+  private final Cluster cluster;
+  private final Set<Registration> registrations = new HashSet<>();
+  private final Map<String, ServiceWatch> watches = new HashMap<>();
+  private boolean isClosed;
+
+  Registry(Cluster cluster) {
+    this.cluster = cluster;
+  }
+
+  synchronized void add(Registration registration) {
+    if (isClosed) {
+      throw new IllegalStateException(Cluster.CLOSED);
+    }
+    registrations.add(registration);
+  }
+
+  synchronized void remove(Registration registration) {
+    registrations.remove(registration);
+  }
+
+  Resolver resolve(String service) {
+    cluster.checkOpen();
+    ServiceWatch watch = subscribe(service);
+    Resolver resolver = new Resolver(watch, () -> unsubscribe(service, watch));
+    try {
+      watch.awaitFirstState();
+      return resolver;
+    } catch (TenureException e) {
+      resolver.close();
+      throw e;
+    }
+  }
+
+  List<String> services() {
+    List<String> names = new ArrayList<>();
+    Json page;
+    do {
+      Json request =
+          Json.of("limit", 1000).with("after", names.isEmpty() ? "" : names.get(names.size() - 1));
+      page = cluster.send(new Call("/v1/registry/services", request).stateless());
+      page.list("services").forEach(service -> names.add(service.text("name")));
+    } while (page.flag("more") && page.has("services"));
+    return Collections.unmodifiableList(names);
+  }
+
+  /** Deregisters all instances side by side, so that an outage delays this only once. */
+  void close() {
+    List<CompletableFuture<Void>> removals;
+    synchronized (this) {
+      isClosed = true;
+      removals =
+          registrations.stream()
+              .map(one -> CompletableFuture.runAsync(one::close, Threads::start))
+              .toList();
+    }
+    removals.forEach(CompletableFuture::join);
+  }
+
+  private synchronized ServiceWatch subscribe(String service) {
+    ServiceWatch watch = watches.get(service);
+    if (watch == null || watch.hasFailed()) {
+      watch = new ServiceWatch(cluster, service);
+      watches.put(service, watch);
+      Threads.start(watch::run);
+    }
+    watch.subscribers++;
+    return watch;
+  }
+
+  private synchronized void unsubscribe(String service, ServiceWatch watch) {
+    if (--watch.subscribers == 0) {
+      watches.remove(service, watch);
+      watch.stop();
+    }
+  }
+}

@@ -1,0 +1,54 @@
+package org.example.tenure;
+
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.atomic.AtomicBoolean;
+
+/** The current instances of a service, from memory. During an outage it keeps the last state. */
+public final class Resolver implements AutoCloseable {
+  private final ServiceWatch watch;
+  private final Runnable unsubscribe;
+  private final AtomicBoolean isClosed = new AtomicBoolean();
+
+  Resolver(ServiceWatch watch, Runnable unsubscribe) {
+    this.watch = watch;
+    this.unsubscribe = unsubscribe;
+  }
+
+  /** Returns the instances that receive traffic. Weight 0 counts only if all have it. */
+  public List<Instance> all() {
+    if (isClosed.get() || watch.isStopped()) {
+      throw new IllegalStateException("the resolver or its client was closed");
+    }
+    return watch.instances;
+  }
+
+  /** Picks a random instance in proportion to its weight. */
+  public Optional<Instance> pick() {
+    Instance picked = null;
+    long total = 0;
+    for (Instance instance : all()) {
+      int weight = Math.max(instance.weight(), 1);
+      total += weight;
+      if (ThreadLocalRandom.current().nextLong(total) < weight) {
+        picked = instance;
+      }
+    }
+    return Optional.ofNullable(picked);
+  }
+
+  /** Returns the time since the cluster confirmed the state, which it does every 10 s. */
+  public Duration age() {
+    return Clock.duration(Math.max(Clock.now() - watch.confirmedAt, 0));
+  }
+
+  /** Ends the service's watch, unless another resolver uses it. */
+  @Override
+  public void close() {
+    if (!isClosed.getAndSet(true)) {
+      unsubscribe.run();
+    }
+  }
+}

@@ -1,0 +1,134 @@
+package org.example.tenure;
+
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
+import java.util.concurrent.CompletableFuture;
+
+/** Follows the instances of a service that receive traffic. */
+final class ServiceWatch {
+  /** The stream has a bookmark every 10 s. */
+  private static final double SILENCE_SECONDS_MAX = 13;
+
+  /** The number of open resolvers; guarded by the registry's monitor. */
+  long subscribers;
+
+  volatile List<Instance> instances = List.of();
+  volatile double confirmedAt;
+
+  private final Cluster cluster;
+  private final String service;
+  private final CompletableFuture<Boolean> firstState = new CompletableFuture<>();
+  private volatile boolean isStopped;
+  private volatile String lastFailure = "no response in time";
+
+  // Only the watching thread uses these.
+  private final Map<String, Instance> routable = new TreeMap<>();
+  private final List<Json> snapshot = new ArrayList<>();
+  private long revision;
+
+  ServiceWatch(Cluster cluster, String service) {
+    this.cluster = cluster;
+    this.service = service;
+  }
+
+  void awaitFirstState() {
+    if (!Limit.after(cluster.timeout).or(this::isStopped).awaitDone(firstState)) {
+      throw new UnavailableException("cannot resolve service " + service + ": " + lastFailure);
+    }
+    Threads.result(firstState);
+  }
+
+  boolean hasFailed() {
+    return firstState.isCompletedExceptionally();
+  }
+
+  boolean isStopped() {
+    return isStopped || cluster.isClosed();
+  }
+
+  void stop() {
+    isStopped = true;
+  }
+
+  void run() {
+    Limit life = Limit.until(this::isStopped);
+    Backoff backoff = new Backoff();
+    Timeline timeline = cluster.timeline();
+    while (!isStopped()) {
+      if (timeline.hasEnded()) {
+        timeline = cluster.timeline();
+        revision = 0;
+      }
+      snapshot.clear();
+
+      Json request =
+          Json.of("services", Json.of("service", service))
+              .with("selector", Json.of("routable", true))
+              .with("after_revision", revision);
+      try {
+        cluster.send(
+            new Call("/v1/registry/watch", request)
+                .within(timeline)
+                .streaming(SILENCE_SECONDS_MAX, this::apply),
+            life.or(timeline::hasEnded));
+      } catch (TenureException e) {
+        // Only the first state can fail. Later, a refusal may pass like an outage.
+        boolean isRefused = !cluster.isOutage(e) && !timeline.hasEnded();
+        if (isRefused
+            && !firstState.completeExceptionally(e)
+            && !lastFailure.equals(e.getMessage())) {
+          Log.warning("cannot watch service " + service + ": " + e.getMessage());
+        }
+        lastFailure = String.valueOf(e.getMessage());
+        backoff.pause(life);
+      }
+    }
+  }
+
+  private void apply(Json event) {
+    Json delta = event.object("delta");
+    if (event.has("reset")) {
+      snapshot.clear();
+    } else if (event.has("snapshot_part")) {
+      snapshot.addAll(event.object("snapshot_part").list("instances"));
+    } else if (event.has("snapshot_end")) {
+      routable.clear();
+      publish(snapshot, event.object("snapshot_end").number("revision"));
+      snapshot.clear();
+    } else if (delta.number("revision") > revision) {
+      delta.list("removals").forEach(removal -> routable.remove(removal.text("id")));
+      publish(delta.list("upserts"), delta.number("revision"));
+    } else if (event.has("bookmark")) {
+      revision = Math.max(revision, event.object("bookmark").number("revision"));
+      confirmedAt = Clock.now();
+    }
+  }
+
+  private void publish(List<Json> upserts, long newRevision) {
+    upserts.stream().map(this::decode).forEach(instance -> routable.put(instance.id(), instance));
+    revision = newRevision;
+
+    List<Instance> weighted =
+        routable.values().stream().filter(instance -> instance.weight() > 0).toList();
+    instances = weighted.isEmpty() ? List.copyOf(routable.values()) : weighted;
+    confirmedAt = Clock.now();
+    firstState.complete(true);
+  }
+
+  private Instance decode(Json instance) {
+    Json registration = instance.object("registration");
+    Json endpoint = registration.first("endpoints");
+    return new Instance(
+        service,
+        registration.text("id"),
+        endpoint.text("host"),
+        (int) endpoint.number("port"),
+        endpoint.text("protocol"),
+        registration.map("labels"),
+        registration.text("version"),
+        registration.text("zone"),
+        (int) instance.number("weight"));
+  }
+}

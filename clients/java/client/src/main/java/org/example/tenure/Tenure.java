@@ -1,0 +1,172 @@
+package org.example.tenure;
+
+import java.net.InetAddress;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import java.util.Objects;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Supplier;
+import javax.net.ssl.SSLContext;
+import org.jspecify.annotations.Nullable;
+
+/** A client of a Tenure cluster. It connects when first used, and all threads may share it. */
+public final class Tenure implements AutoCloseable {
+  final Cluster cluster;
+  private final Holder holder;
+  private final Registry registry;
+  private final AtomicBoolean isClosed = new AtomicBoolean();
+
+  private Tenure(Cluster cluster, long ttl) {
+    this.cluster = cluster;
+    holder = new Holder(cluster, ttl);
+    registry = new Registry(cluster);
+  }
+
+  /** Returns a client with the default options; see {@link #builder}. */
+  public static Tenure connect(String endpoints) {
+    return builder(endpoints).build();
+  }
+
+  /**
+   * Starts a client for endpoints of the form {@code [https://]HOST[:PORT]}, separated by commas or
+   * whitespace.
+   */
+  public static Builder builder(String endpoints) {
+    return new Builder(Objects.requireNonNull(endpoints, "endpoints"));
+  }
+
+  /** Returns an exclusive lock. */
+  public Lock lock(String name) {
+    return new Lock(holder, Arguments.name("a lock's name", name));
+  }
+
+  /** Returns a semaphore, of which a holder takes one permit by default. */
+  public Lock semaphore(String name, int capacity) {
+    return lock(name).capacity(capacity);
+  }
+
+  public Election election(String name) {
+    return new Election(
+        holder,
+        Json.of("name", Arguments.name("an election's name", name)).with("labels", Host.LABELS));
+  }
+
+  /** Returns the keys without a guard. Under a grant, use {@link Held#kv}. */
+  public Keys kv() {
+    return new Keys(cluster, List.of(), null);
+  }
+
+  /** Starts describing an instance to register. */
+  public Service service(String name) {
+    return new Service(cluster, registry, Arguments.name("a service's name", name));
+  }
+
+  /**
+   * Waits for the instances of a service. Its open resolvers share one watch, so further ones cost
+   * no request.
+   */
+  public Resolver resolve(String service) {
+    return registry.resolve(Arguments.name("a service's name", service));
+  }
+
+  /** Returns the names of the services, in order. */
+  public List<String> services() {
+    return registry.services();
+  }
+
+  /**
+   * Ends all waiters, registrations and resolvers, and marks all grants as lost. A grant that is
+   * not released within 2 s keeps others out until it is released or its session expires.
+   */
+  @Override
+  public void close() {
+    close(Duration.ZERO);
+  }
+
+  /** Does the same as {@link #close()}, but grants first stay valid for up to this time. */
+  public void close(Duration grace) {
+    double seconds = Arguments.seconds("the grace period", grace);
+    if (!isClosed.getAndSet(true)) {
+      registry.close();
+      holder.close(seconds);
+      cluster.close();
+    }
+  }
+
+  /** The options of a client. With any TLS option, all endpoints use TLS. */
+  public static final class Builder {
+    private final String endpoints;
+    private long ttl = 15;
+    private double timeout = 10;
+    private @Nullable Json credentials;
+    private @Nullable Path ca;
+    private @Nullable Path certificate;
+    private @Nullable Path key;
+    private @Nullable SSLContext sslContext;
+    private Members.Lookup lookup = InetAddress::getAllByName;
+
+    private Builder(String endpoints) {
+      this.endpoints = endpoints;
+    }
+
+    /** Sets how long grants outlive their last renewal, rounded up to seconds; by default 15 s. */
+    public Builder ttl(Duration ttl) {
+      this.ttl = Arguments.ttl(ttl);
+      return this;
+    }
+
+    /** Limits an ordinary call with all its retries; by default to 10 s. */
+    public Builder timeout(Duration timeout) {
+      this.timeout = Arguments.positiveSeconds("the timeout", timeout);
+      return this;
+    }
+
+    public Builder user(String name, String password) {
+      credentials =
+          Json.of("name", Arguments.name("the user's name", name))
+              .with("password", Objects.requireNonNull(password, "password"));
+      return this;
+    }
+
+    /** Trusts the certificates of a PEM file instead of the JVM's. Changes need no restart. */
+    public Builder ca(Path ca) {
+      this.ca = Objects.requireNonNull(ca, "ca");
+      return this;
+    }
+
+    /** Sets the PEM files of a client certificate and its PKCS#8 key. Changes need no restart. */
+    public Builder certificate(Path certificate, Path key) {
+      this.certificate = Objects.requireNonNull(certificate, "certificate");
+      this.key = Objects.requireNonNull(key, "key");
+      return this;
+    }
+
+    /** Uses these TLS settings instead of PEM files. Host names are still verified. */
+    public Builder sslContext(SSLContext sslContext) {
+      this.sslContext = Objects.requireNonNull(sslContext, "sslContext");
+      return this;
+    }
+
+    Builder lookup(Members.Lookup lookup) {
+      this.lookup = lookup;
+      return this;
+    }
+
+    /** Checks the endpoints and TLS files, and returns the client. Sends nothing. */
+    public Tenure build() {
+      SSLContext given = sslContext;
+      boolean hasFiles = ca != null || certificate != null;
+      Arguments.require(
+          given == null || !hasFiles, "set either an SSLContext or PEM files, not both");
+      List<Endpoint> parsed = Endpoint.parseAll(endpoints, hasFiles || given != null);
+
+      Supplier<SSLContext> tls = given == null ? new TlsFiles(ca, certificate, key) : () -> given;
+      if (parsed.stream().anyMatch(Endpoint::isTls)) {
+        Objects.requireNonNull(tls.get());
+      }
+      return new Tenure(
+          new Cluster(new Members(parsed, lookup), new Transport(tls, credentials), timeout), ttl);
+    }
+  }
+}

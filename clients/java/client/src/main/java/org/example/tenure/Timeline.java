@@ -1,0 +1,19 @@
+package org.example.tenure;
+
+import java.util.concurrent.atomic.AtomicReference;
+
+/** What a client knows of one cluster ID. Sessions, guards and logins belong to one timeline. */
+final class Timeline {
+  /** The auth token; empty before a login. */
+  final AtomicReference<String> token = new AtomicReference<>("");
+
+  /** The cluster ID; 0 until the first response. */
+  volatile long id;
+
+  /** Why the client has left this timeline for good; empty until then. */
+  volatile String end = "";
+
+  boolean hasEnded() {
+    return !end.isEmpty();
+  }
+}

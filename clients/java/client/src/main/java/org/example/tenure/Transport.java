@@ -1,0 +1,193 @@
+package org.example.tenure;
+
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.io.IOException;
+import java.util.Arrays;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Supplier;
+import javax.net.ssl.SSLContext;
+import org.jspecify.annotations.Nullable;
+
+/** Makes one attempt at one member, on the caller's thread. Every failure is a {@link Fault}. */
+final class Transport {
+  private static final double LOGIN_SECONDS_MAX = 6;
+
+  private record Login(Member member, Timeline timeline) {}
+
+  final Pin pin = new Pin();
+  private final Supplier<SSLContext> tls;
+  private final @Nullable Json credentials;
+  private final Map<Login, CompletableFuture<String>> logins = new HashMap<>();
+
+  Transport(Supplier<SSLContext> tls, @Nullable Json credentials) {
+    this.tls = tls;
+    this.credentials = credentials;
+  }
+
+  /**
+   * Sends a call, after a login if needed. A call that cannot be repeated, and a stream, may
+   * outlast {@code patience} up to {@code limit}.
+   */
+  Json attempt(Member member, Timeline timeline, Call call, Limit patience, Limit limit) {
+    String token = Objects.requireNonNull(timeline.token.get());
+    if (token.isEmpty() && credentials != null) {
+      token = awaitLogin(new Login(member, timeline), credentials, patience);
+    }
+
+    try {
+      return exchange(member, timeline, call, token, patience, limit);
+    } catch (Fault fault) {
+      if (fault.kind == Fault.Kind.LOGIN) {
+        if (credentials == null) {
+          throw new Fault(Fault.Kind.NEVER, false, fault.text + "; set a user", fault.reason);
+        }
+        timeline.token.compareAndSet(token, "");
+      }
+      throw fault;
+    }
+  }
+
+  /** Shares one login among concurrent calls. It outlives their limits, as hashing can be slow. */
+  private String awaitLogin(Login login, Json user, Limit limit) {
+    CompletableFuture<String> token;
+    synchronized (logins) {
+      logins.values().removeIf(CompletableFuture::isDone);
+      token = logins.computeIfAbsent(login, key -> Threads.supply(() -> logIn(key, user)));
+    }
+
+    if (!limit.awaitDone(token)) {
+      throw new Fault(
+          Fault.Kind.ELSEWHERE, false, login.member.endpoint + ": no response to the login");
+    }
+    return Threads.result(token);
+  }
+
+  private String logIn(Login login, Json user) {
+    Limit limit = Limit.after(LOGIN_SECONDS_MAX);
+    String token;
+    try {
+      token =
+          exchange(
+                  login.member,
+                  login.timeline,
+                  new Call("/v3/auth/authenticate", user),
+                  "",
+                  limit,
+                  limit)
+              .text("token");
+    } catch (Fault fault) {
+      if (!fault.text.contains("authentication is not enabled")) {
+        // The calls that wait for this login have not been sent.
+        throw new Fault(
+            fault.kind == Fault.Kind.LOGIN ? Fault.Kind.NEVER : fault.kind,
+            false,
+            fault.text,
+            fault.reason);
+      }
+      // This is refused once authentication is enabled, which leads to a login.
+      token = "authentication-disabled";
+    }
+
+    if (!token.matches("[ -~]+")) {
+      throw new Fault(Fault.Kind.ELSEWHERE, false, "the login returned no valid token");
+    }
+    login.timeline.token.set(token);
+    return token;
+  }
+
+  private Json exchange(
+      Member member, Timeline timeline, Call call, String token, Limit patience, Limit limit) {
+    // On a virtual thread, a pending interrupt would close the socket.
+    boolean interrupted =
+        Thread.currentThread().isInterrupted() && !limit.isCancelled() && Thread.interrupted();
+    Connection connection = member.take(!call.isIdempotent);
+    boolean isSent = false;
+    boolean isReusable = false;
+    try {
+      Watchdog.watch(connection, patience);
+      connection.open(member.endpoint, member.address, tls);
+      if (!call.isIdempotent) {
+        Watchdog.watch(connection, limit);
+      }
+
+      isSent = true;
+      call.sentAt = Clock.now();
+      Response response = connection.send(encode(member, timeline, call, token));
+      while (call.listener != null && response.status == 200) {
+        Watchdog.watch(connection, limit.atMost(call.silenceMax));
+        call.listener.accept(decode(response, response.readLine(), timeline));
+      }
+
+      String body = response.readBody();
+      isReusable = response.allowsReuse();
+      return decode(response, body, timeline);
+    } catch (IOException e) {
+      if (connection.isRejection(e)) {
+        throw new Fault(
+            Fault.Kind.UNTRUSTED, false, member.endpoint + ": TLS failed: " + e.getMessage());
+      }
+      String cause = Watchdog.forget(connection) ? e.toString() : "no response in time";
+      throw new Fault(Fault.Kind.ELSEWHERE, isSent, member.endpoint + ": " + cause);
+    } finally {
+      if (Watchdog.forget(connection) && isReusable) {
+        member.giveBack(connection);
+      } else {
+        connection.close();
+      }
+      if (interrupted) {
+        Thread.currentThread().interrupt();
+      }
+    }
+  }
+
+  private static byte[] encode(Member member, Timeline timeline, Call call, String token) {
+    byte[] body = call.body.toString().getBytes(UTF_8);
+    var head = new StringBuilder(256);
+    head.append("POST ").append(call.path).append(" HTTP/1.1\r\nHost: ").append(member.endpoint);
+    head.append("\r\nContent-Type: application/json\r\nContent-Length: ").append(body.length);
+    if (timeline.id != 0) {
+      head.append("\r\nGrpc-Metadata-Tenure-Cluster-Id: ").append(Long.toHexString(timeline.id));
+    }
+    if (!token.isEmpty()) {
+      head.append("\r\nAuthorization: ").append(token);
+    }
+    if (call.listener != null) {
+      head.append("\r\nGrpc-Metadata-Hasleader: true");
+    }
+    head.append("\r\n\r\n");
+
+    byte[] request =
+        Arrays.copyOf(head.toString().getBytes(ISO_8859_1), head.length() + body.length);
+    System.arraycopy(body, 0, request, head.length(), body.length);
+    return request;
+  }
+
+  private Json decode(Response response, String text, Timeline timeline) {
+    Json message = Json.parse(text);
+    if (response.status == 200 && (message.has("header") || message.has("result"))) {
+      Json result = message.has("result") ? message.object("result") : message;
+      Json header = result.object("header");
+      pin.observe(header.number("cluster_id"), header.number("revision"), true);
+      if (timeline.hasEnded()) {
+        throw new Fault(Fault.Kind.HERE, true, timeline.end);
+      }
+      return result;
+    }
+
+    Json error = Fault.codeOf(message) > 0 ? message : message.object("error");
+    Json details = error.first("details");
+    if (details.text("reason").equals("CLUSTER_CHANGED")) {
+      Json other = details.object("metadata");
+      pin.observe(other.number("cluster_id", 16), other.number("revision"), false);
+      throw new Fault(Fault.Kind.HERE, false, error.text("message"));
+    }
+    throw Fault.codeOf(error) > 0
+        ? Fault.ofError(error, response.headers)
+        : Fault.ofPage(response.status, text);
+  }
+}

@@ -1,0 +1,10 @@
+package org.example.tenure;
+
+/** TLS failed at every endpoint. */
+public final class UntrustedException extends UnavailableException {
+  private static final long serialVersionUID = 1;
+
+  UntrustedException(String message) {
+    super(message);
+  }
+}

@@ -1,0 +1,159 @@
+package org.example.tenure;
+
+import java.util.Optional;
+import java.util.function.Predicate;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * One wait for a grant, through outages and sessions. After a failure, nothing stays held or
+ * queued.
+ */
+final class Waiter {
+  /** Seconds that the cluster gets beyond a wait limit. Shorter limits count as this long. */
+  private static final double OVERRUN_SECONDS = 2;
+
+  private static final double POLL_SECONDS = 1;
+
+  private final Holder holder;
+  private final Cluster cluster;
+  private final Claim claim;
+  private final double waitSeconds;
+  private final double giveUpAt;
+  private final Backoff backoff = new Backoff();
+  private Limit limit;
+  private Predicate<Limit> isObsolete = ignored -> false;
+  private @Nullable Session session;
+
+  Waiter(Holder holder, Claim claim, double waitSeconds) {
+    this.holder = holder;
+    this.claim = claim;
+    this.waitSeconds = waitSeconds;
+    cluster = holder.cluster;
+    giveUpAt = Clock.now() + waitSeconds;
+    limit =
+        Limit.until(holder::isClosed)
+            .atMost(
+                waitSeconds == 0
+                    ? cluster.timeout
+                    : Math.max(waitSeconds, OVERRUN_SECONDS) + OVERRUN_SECONDS);
+  }
+
+  /** Gives up as soon as a condition holds, which is polled while the request is queued. */
+  Waiter unless(Predicate<Limit> condition) {
+    isObsolete = condition;
+    return this;
+  }
+
+  Held acquire() throws InterruptedException {
+    return tryInterruptibly()
+        .orElseThrow(
+            () ->
+                new BusyException(
+                    claim.subject() + " was not granted within " + waitSeconds + " s"));
+  }
+
+  Optional<Held> tryInterruptibly() throws InterruptedException {
+    Threads.checkInterrupt();
+    limit = limit.interruptibly();
+    try {
+      return tryAcquire();
+    } catch (TenureException e) {
+      Threads.checkInterrupt();
+      throw e;
+    }
+  }
+
+  Optional<Held> tryAcquire() {
+    if (waitSeconds > 0) {
+      holder.checkNotNested(claim);
+    }
+
+    while (!holder.isClosed()) {
+      try {
+        session = holder.session(limit.atMost(cluster.timeout));
+        return Optional.ofNullable(obtain(session.begin(claim)));
+      } catch (TenureException e) {
+        if (e instanceof BusyException && Clock.now() >= giveUpAt) {
+          return Optional.empty();
+        }
+        boolean retries = outlasts(e);
+        if (retries) {
+          backoff.pause(limit);
+        }
+        if (!holder.isClosed() && (!retries || limit.isReached())) {
+          throw e;
+        }
+      }
+    }
+    throw new IllegalStateException(Cluster.CLOSED);
+  }
+
+  private @Nullable Held obtain(Acquisition acquisition) {
+    Held held = null;
+    try {
+      held = queue(acquisition);
+      return held;
+    } catch (TenureException e) {
+      if (e instanceof RefusedException refusal && refusal.reason().equals("SESSION_GONE")) {
+        acquisition.session.lose("the server ended the session");
+      }
+      acquisition.check();
+      throw e;
+    } finally {
+      if (held == null) {
+        acquisition.end(limit.atMost(OVERRUN_SECONDS));
+      }
+    }
+  }
+
+  private @Nullable Held queue(Acquisition acquisition) {
+    Limit alive = limit.or(() -> acquisition.remaining() == 0);
+    while (true) {
+      try {
+        Held held =
+            acquisition.request(
+                waitSeconds == 0 ? 0 : Math.max(giveUpAt - Clock.now(), 0.001),
+                alive.atMost(cluster.timeout));
+        if (held != null || !awaitNews(acquisition, alive)) {
+          return held;
+        }
+      } catch (TenureException e) {
+        // Repeating the same acquisition keeps its place in the queue.
+        if (!cluster.isOutage(e) || alive.isReached() || Clock.now() >= giveUpAt) {
+          throw e;
+        }
+        backoff.pause(alive);
+      }
+    }
+  }
+
+  /** Waits for a reason to repeat the request. Returns false to give up. */
+  private boolean awaitNews(Acquisition acquisition, Limit alive) {
+    Limit wait = alive.notAfter(giveUpAt);
+    while (Clock.now() < giveUpAt && !isObsolete.test(alive)) {
+      if (wait.atMost(POLL_SECONDS).await(acquisition.news::tryAcquire) || alive.isCancelled()) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  private boolean outlasts(TenureException error) {
+    String reason = error instanceof RefusedException refusal ? refusal.reason() : "";
+    if (error instanceof LostException
+        || error instanceof BusyException
+        || reason.equals("ACQUISITION_ENDED")) {
+      return session == null || !session.isKilled();
+    }
+
+    // Without a limit, wrong endpoints must not lead to an endless wait.
+    boolean isPatient = session != null || waitSeconds != Clock.NEVER;
+    boolean outlasts =
+        Clock.now() < giveUpAt
+            && (reason.equals("QUOTA") || (isPatient && cluster.isOutage(error)));
+    if (outlasts && !limit.isCancelled()) {
+      Log.warning("retrying the request for " + claim.subject() + ": " + error.getMessage());
+    }
+    return outlasts;
+  }
+}
