@@ -34,6 +34,7 @@ final class Acquisition {
   private String loss = "";
   private @Nullable String releaseRequest;
   private boolean isRunning;
+  private boolean isFinished;
   private @Nullable Thread runner;
   private boolean hasInterrupted;
 
@@ -122,7 +123,7 @@ final class Acquisition {
 
     // Interrupting can block, as it closes the channel that the thread is using.
     if (runner != null) {
-      Threads.start(this::interruptRunner);
+      Threads.start(this::interruptIfLost);
     }
     lossListeners.forEach(listener -> tell(listener, reason));
   }
@@ -137,6 +138,12 @@ final class Acquisition {
   boolean isRunning() {
     synchronized (session) {
       return isRunning;
+    }
+  }
+
+  boolean isFinished() {
+    synchronized (session) {
+      return isFinished;
     }
   }
 
@@ -209,6 +216,7 @@ final class Acquisition {
       wasValid = remaining() > 0;
       mustExpire = isRunning && !wasValid && session.isOverdue();
       isRunning = false;
+      isFinished = true;
       if (wasValid) {
         loss = "it was released";
       }
@@ -253,9 +261,9 @@ final class Acquisition {
     }
   }
 
-  private synchronized void interruptRunner() {
+  synchronized void interruptIfLost() {
     // A pending interrupt is the application's, and must not be cleared later.
-    if (runner != null && !runner.isInterrupted()) {
+    if (runner != null && remaining() == 0 && !runner.isInterrupted()) {
       hasInterrupted = true;
       runner.interrupt();
     }

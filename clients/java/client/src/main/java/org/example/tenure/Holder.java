@@ -9,12 +9,12 @@ import org.jspecify.annotations.Nullable;
  * The side of a client that holds grants: its current session, and the code that runs under them.
  */
 final class Holder {
+  /** The grants of all clients under which the current thread runs. */
+  private static final ThreadLocal<Deque<Acquisition>> ENCLOSING =
+      ThreadLocal.withInitial(ArrayDeque::new);
+
   final Cluster cluster;
   private final long ttl;
-
-  /** The claims under which the current thread runs. */
-  @SuppressWarnings("ThreadLocalUsage") // Another client may use another cluster.
-  private final ThreadLocal<Deque<Claim>> enclosing = ThreadLocal.withInitial(ArrayDeque::new);
 
   private final ReentrantLock opening = new ReentrantLock();
   private volatile @Nullable Session session;
@@ -55,8 +55,8 @@ final class Holder {
   }
 
   void checkNotNested(Claim claim) {
-    for (Claim outer : enclosing.get()) {
-      if (outer.excludes(claim)) {
+    for (Acquisition outer : ENCLOSING.get()) {
+      if (outer.session.cluster.equals(cluster) && outer.claim.excludes(claim)) {
         throw new IllegalStateException(
             "this thread already runs under " + claim.subject() + ", which is not reentrant");
       }
@@ -70,14 +70,16 @@ final class Holder {
     T result;
     boolean isInterruptedByLoss = false;
     try {
-      enclosing.get().push(held.acquisition.claim);
+      ENCLOSING.get().push(held.acquisition);
       held.acquisition.attach();
       try {
         held.check();
         result = code.call(held);
       } finally {
         isInterruptedByLoss = held.acquisition.detach();
-        enclosing.get().pop();
+        ENCLOSING.get().pop();
+        // The code may have consumed an interrupt that also stood for an enclosing grant.
+        ENCLOSING.get().forEach(Acquisition::interruptIfLost);
         held.release();
       }
     } catch (Exception e) {

@@ -51,10 +51,11 @@ public final class Registration implements AutoCloseable {
   }
 
   /**
-   * Returns the health that this process reports: its check's unless that passes, or else its own.
+   * Returns the check's health unless that passes, or else the declared one. An instance that was
+   * closed, replaced or deregistered is critical.
    */
   public Health health() {
-    return status().health;
+    return isClosed.get() ? Health.CRITICAL : status().health;
   }
 
   /** Stores a health at once. If that throws in an outage, later heartbeats carry it. */

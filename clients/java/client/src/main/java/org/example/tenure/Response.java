@@ -8,14 +8,12 @@ import java.io.IOException;
 import java.io.InputStream;
 import java.net.ProtocolException;
 import java.util.Locale;
-import javax.net.ssl.SSLException;
 
 /** An HTTP/1.1 response, whose body is read whole or line by line. */
 final class Response {
   private static final int LINE_BYTES_MAX = 16 << 10;
   private static final int HEADERS_MAX = 200;
   private static final int MESSAGE_BYTES_MAX = 256 << 20;
-  private static final int TLS_ALERT = 0x15;
 
   final int status;
 
@@ -130,8 +128,7 @@ final class Response {
       int next = input.read();
       switch (next) {
         case -1 -> throw new EOFException("the connection was closed");
-        case TLS_ALERT ->
-            throw new SSLException("received a fatal alert: the port needs TLS; set a CA");
+
         case '\n' -> {
           return line.toString().trim();
         }

@@ -11,8 +11,11 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
 import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.ThreadLocalRandom;
+import org.jspecify.annotations.Nullable;
 
 /**
  * A session with its acquisitions, as in docs/internals/holder-protocol.md. One thread renews it,
@@ -51,7 +54,7 @@ final class Session {
   private long reportRevision;
   private long knownRevision = 1;
   private long slots;
-  private boolean isEnding;
+  private @Nullable Future<?> ending;
   private boolean isClosing;
   private volatile Deadline deadline;
   private volatile String loss = "";
@@ -157,9 +160,8 @@ final class Session {
   /** Ends an acquisition in the background, whatever its state. */
   synchronized void end(long acquisitionId) {
     toEnd.add(acquisitionId);
-    if (!isEnding) {
-      isEnding = true;
-      Threads.start(this::sendEnds);
+    if (ending == null || ending.isDone()) {
+      ending = CompletableFuture.runAsync(this::sendEnds, Threads::start);
     }
   }
 
@@ -253,11 +255,14 @@ final class Session {
       apply(beat.object("report"));
       deadline = deadline.renewed((double) beat.number("ttl"), sentAt);
       lastFailure = "";
-      report.keySet().stream()
-          .filter(listed -> !acquisitions.containsKey(listed))
-          .forEach(this::end);
+      report.keySet().stream().filter(this::isFinished).forEach(this::end);
     }
     return true;
+  }
+
+  private boolean isFinished(long acquisitionId) {
+    Acquisition acquisition = acquisitions.get(acquisitionId);
+    return acquisition == null || acquisition.isFinished();
   }
 
   private synchronized void apply(Json news) {
@@ -326,7 +331,9 @@ final class Session {
   private synchronized List<Long> nextEnds() {
     List<Long> ids = toEnd.stream().limit(ENDS_PER_CALL).toList();
     ids.forEach(toEnd::remove);
-    isEnding = !ids.isEmpty();
+    if (ids.isEmpty()) {
+      ending = null;
+    }
     return ids;
   }
 

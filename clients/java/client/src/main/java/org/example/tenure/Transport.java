@@ -132,6 +132,9 @@ final class Transport {
             Fault.Kind.UNTRUSTED, false, member.endpoint + ": TLS failed: " + e.getMessage());
       }
       String cause = Watchdog.forget(connection) ? e.toString() : "no response in time";
+      if (isSent && timeline.id == 0 && !member.endpoint.isTls()) {
+        cause += "; check that this is a client port, and whether it needs TLS";
+      }
       throw new Fault(Fault.Kind.ELSEWHERE, isSent, member.endpoint + ": " + cause);
     } finally {
       if (Watchdog.forget(connection) && isReusable) {

@@ -18,7 +18,12 @@ final class Watchdog {
   static void watch(Connection connection, Limit limit) {
     WATCHED.put(connection, limit);
     if (RUNNING.compareAndSet(false, true)) {
-      Threads.start(Watchdog::run);
+      try {
+        Threads.start(Watchdog::run);
+      } catch (OutOfMemoryError e) {
+        RUNNING.set(false);
+        throw e;
+      }
     }
   }
 
@@ -29,13 +34,17 @@ final class Watchdog {
 
   private static void run() {
     do {
-      Limit.after(TICK).sleep();
-      WATCHED.forEach(
-          (connection, limit) -> {
-            if (limit.isReached() && WATCHED.remove(connection, limit)) {
-              connection.close();
-            }
-          });
+      try {
+        Limit.after(TICK).sleep();
+        WATCHED.forEach(
+            (connection, limit) -> {
+              if (limit.isReached() && WATCHED.remove(connection, limit)) {
+                connection.close();
+              }
+            });
+      } catch (OutOfMemoryError e) {
+        // All time limits depend on this thread, and the application may recover.
+      }
       RUNNING.set(false);
     } while (!WATCHED.isEmpty() && RUNNING.compareAndSet(false, true));
   }
