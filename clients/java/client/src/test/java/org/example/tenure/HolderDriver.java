@@ -1,5 +1,7 @@
 package org.example.tenure;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import com.google.gson.JsonParser;
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
@@ -9,133 +11,179 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.ConcurrentHashMap;
-import static java.nio.charset.StandardCharsets.UTF_8;
 
 /** Runs the jobs of the holder test, which clients/conformance/README.md describes. */
 public final class HolderDriver {
-private static final double TICK = 0.1;
+  private static final double TICK = 0.1;
 
-private final Map<String, Tenure> clients = new HashMap<>();
-private final Map<String, Work> jobs = new ConcurrentHashMap<>();
-private volatile double clockOffset;
+  private final Map<String, Tenure> clients = new HashMap<>();
+  private final Map<String, Work> jobs = new ConcurrentHashMap<>();
+  private volatile double clockOffset;
 
-private HolderDriver() {}
+  private HolderDriver() {}
 
-public static void main(String[] arguments) {
-HolderDriver driver = new HolderDriver();
-new BufferedReader(new InputStreamReader(System.in, UTF_8)).lines().map(Json::parse).forEach(driver::execute);
-System.exit(0);
-}
+  public static void main(String[] arguments) {
+    HolderDriver driver = new HolderDriver();
+    new BufferedReader(new InputStreamReader(System.in, UTF_8))
+        .lines()
+        .map(Json::parse)
+        .forEach(driver::execute);
+    System.exit(0);
+  }
 
-private void execute(Json command) {
-Optional<Work> job = Optional.ofNullable(jobs.get(command.text("job")));
-switch (command.text("op")) {
-case "open" -> open(command);
-case "close" -> new Thread(clients.remove(command.text("client"))::close).start();
-case "start" -> {
-Work work = new Work(clients.get(command.text("client")), command);
-jobs.put(work.id, work);
-work.thread.start();
-}
-case "finish" -> job.ifPresent(work -> work.isFinished = true);
-case "cancel" -> job.ifPresent(work -> work.thread.interrupt());
-default -> throw new IllegalArgumentException("unknown command " + command);
-}
-}
+  private void execute(Json command) {
+    Optional<Work> job = Optional.ofNullable(jobs.get(command.text("job")));
+    switch (command.text("op")) {
+      case "open" -> open(command);
+      case "close" -> new Thread(clients.remove(command.text("client"))::close).start();
+      case "start" -> {
+        Work work = new Work(clients.get(command.text("client")), command);
+        jobs.put(work.id, work);
+        work.thread.start();
+      }
+      case "finish" -> job.ifPresent(work -> work.isFinished = true);
+      case "cancel" -> job.ifPresent(work -> work.thread.interrupt());
+      default -> throw new IllegalArgumentException("unknown command " + command);
+    }
+  }
 
-private void open(Json command) {
-clockOffset = Double.parseDouble(command.text("offset"));
-Tenure.Builder builder = Tenure.builder(command.text("endpoints")).ttl(duration(command, "ttl")).timeout(duration(command, "timeout"));
-if (command.has("cacert")) { builder.ca(Path.of(command.text("cacert"))); }
-if (command.has("user")) { builder.user(command.text("user"), command.text("password")); }
-clients.put(command.text("client"), builder.build());
-}
+  private void open(Json command) {
+    clockOffset = Double.parseDouble(command.text("offset"));
+    Tenure.Builder builder =
+        Tenure.builder(command.text("endpoints"))
+            .ttl(duration(command, "ttl"))
+            .timeout(duration(command, "timeout"));
+    if (command.has("cacert")) {
+      builder.ca(Path.of(command.text("cacert")));
+    }
+    if (command.has("user")) {
+      builder.user(command.text("user"), command.text("password"));
+    }
+    clients.put(command.text("client"), builder.build());
+  }
 
-private double now() { return System.nanoTime() / 1e9 + clockOffset; }
+  private double now() {
+    return System.nanoTime() / 1e9 + clockOffset;
+  }
 
-private static Duration duration(Json command, String field) { return Clock.duration(Double.parseDouble(command.text(field))); }
+  private static Duration duration(Json command, String field) {
+    return Clock.duration(Double.parseDouble(command.text(field)));
+  }
 
-/** One acquisition and its user code. */
-private final class Work {
-final String id;
-final Thread thread = new Thread(this::run);
-volatile boolean isFinished;
-private final Tenure client;
-private final Json command;
-private final String name;
-private double stopAt = Double.POSITIVE_INFINITY;
-private double reported;
-private boolean isLost;
+  /** One acquisition and its user code. */
+  private final class Work {
+    final String id;
+    final Thread thread = new Thread(this::run);
+    volatile boolean isFinished;
+    private final Tenure client;
+    private final Json command;
+    private final String name;
+    private double stopAt = Double.POSITIVE_INFINITY;
+    private double reported;
+    private boolean isLost;
 
-Work(Tenure client, Json command) {
-this.client = client;
-this.command = command;
-id = command.text("job");
-name = JsonParser.parseString(command.toString()).getAsJsonObject().get("names").getAsString();
-}
+    Work(Tenure client, Json command) {
+      this.client = client;
+      this.command = command;
+      id = command.text("job");
+      name =
+          JsonParser.parseString(command.toString()).getAsJsonObject().get("names").getAsString();
+    }
 
-private void run() {
-try {
-if (command.text("mode").equals("term")) {
-Election election = client.election(name).id(command.text("candidate")).label("job", id);
-try (Held term = election.priority((int) command.number("priority")).lead("")) { work(term); }
-} else if (command.flag("scoped")) { lock().run(this::work); }
-else { try (Held held = lock().acquire()) { work(held); } }
-} catch (InterruptedException | RuntimeException e) { emitFailure("log", e); }
-jobs.remove(id);
-emit("done", new Json());
-}
+    private void run() {
+      try {
+        if (command.text("mode").equals("term")) {
+          Election election = client.election(name).id(command.text("candidate")).label("job", id);
+          try (Held term = election.priority((int) command.number("priority")).lead("")) {
+            work(term);
+          }
+        } else if (command.flag("scoped")) {
+          lock().run(this::work);
+        } else {
+          try (Held held = lock().acquire()) {
+            work(held);
+          }
+        }
+      } catch (InterruptedException | RuntimeException e) {
+        emitFailure("log", e);
+      }
+      jobs.remove(id);
+      emit("done", new Json());
+    }
 
-private Lock lock() {
-Lock lock = switch (command.text("mode")) {
-case "permits" -> client.semaphore(name, (int) command.number("permits"));
-case "shared" -> client.lock(name).shared();
-default -> client.lock(name);
-};
-return lock.lockDelay(duration(command, "delay")).label("job", id);
-}
+    private Lock lock() {
+      Lock lock =
+          switch (command.text("mode")) {
+            case "permits" -> client.semaphore(name, (int) command.number("permits"));
+            case "shared" -> client.lock(name).shared();
+            default -> client.lock(name);
+          };
+      return lock.lockDelay(duration(command, "delay")).label("job", id);
+    }
 
-private void work(Held held) {
-emit("enter", Json.of("token", held.token()));
-held.onReleaseRequested(reason -> emit("asked", new Json()));
-if (!command.text("write_after").isEmpty()) { new Thread(() -> addToSet(held.kv())).start(); }
+    private void work(Held held) {
+      emit("enter", Json.of("token", held.token()));
+      held.onReleaseRequested(reason -> emit("asked", new Json()));
+      if (!command.text("write_after").isEmpty()) {
+        new Thread(() -> addToSet(held.kv())).start();
+      }
 
-while (tick(held)) {
-try { Thread.sleep((long) (TICK * 1000)); } catch (InterruptedException e) { stopSlowly(); }
-}
-emit("exit", new Json());
-}
+      while (tick(held)) {
+        try {
+          Thread.sleep((long) (TICK * 1000));
+        } catch (InterruptedException e) {
+          stopSlowly();
+        }
+      }
+      emit("exit", new Json());
+    }
 
-/** Checks the handle, and returns whether the work continues. */
-private boolean tick(Held held) {
-// The clock is read first, so that a pause can only make the deadline earlier.
-double until = now() + held.remaining().toNanos() / 1e9;
-try {
-held.check();
-if (isLost || until > reported + TICK) { reported = until; emit("tick", Json.of("until", until)); }
-} catch (LostException e) {
-if (!isLost) { isLost = true; emitFailure("lost", e); stopSlowly(); }
-}
-return !isFinished && now() < stopAt;
-}
+    /** Checks the handle, and returns whether the work continues. */
+    private boolean tick(Held held) {
+      // The clock is read first, so that a pause can only make the deadline earlier.
+      double until = now() + held.remaining().toNanos() / 1e9;
+      try {
+        held.check();
+        if (isLost || until > reported + TICK) {
+          reported = until;
+          emit("tick", Json.of("until", until));
+        }
+      } catch (LostException e) {
+        if (!isLost) {
+          isLost = true;
+          emitFailure("lost", e);
+          stopSlowly();
+        }
+      }
+      return !isFinished && now() < stopAt;
+    }
 
-private void stopSlowly() { stopAt = Math.min(stopAt, now() + Double.parseDouble(command.text("linger"))); }
+    private void stopSlowly() {
+      stopAt = Math.min(stopAt, now() + Double.parseDouble(command.text("linger")));
+    }
 
-/** Reads the set, pauses, and writes it back. Only the guard stops this after a loss. */
-private void addToSet(Keys keys) {
-try {
-String set = keys.get(name).map(KeyValue::value).orElse("");
-emit("read", new Json());
-Thread.sleep(duration(command, "write_after").toMillis());
-emit("wrote", Json.of("token", keys.put(name, set + " " + id)));
-} catch (InterruptedException | RuntimeException e) { emitFailure(e instanceof StaleException ? "refused" : "unsure", e); }
-}
+    /** Reads the set, pauses, and writes it back. Only the guard stops this after a loss. */
+    private void addToSet(Keys keys) {
+      try {
+        String set = keys.get(name).map(KeyValue::value).orElse("");
+        emit("read", new Json());
+        Thread.sleep(duration(command, "write_after").toMillis());
+        emit("wrote", Json.of("token", keys.put(name, set + " " + id)));
+      } catch (InterruptedException | RuntimeException e) {
+        emitFailure(e instanceof StaleException ? "refused" : "unsure", e);
+      }
+    }
 
-private void emitFailure(String kind, Exception error) {
-boolean isDocumented = error instanceof TenureException || error instanceof InterruptedException || Cluster.CLOSED.equals(error.getMessage());
-emit(isDocumented ? kind : "crash", Json.of("text", error.toString()));
-}
+    private void emitFailure(String kind, Exception error) {
+      boolean isDocumented =
+          error instanceof TenureException
+              || error instanceof InterruptedException
+              || Cluster.CLOSED.equals(error.getMessage());
+      emit(isDocumented ? kind : "crash", Json.of("text", error.toString()));
+    }
 
-private void emit(String kind, Json event) { System.out.println(event.with("time", now()).with("job", id).with("kind", kind)); }
-}
+    private void emit(String kind, Json event) {
+      System.out.println(event.with("time", now()).with("job", id).with("kind", kind));
+    }
+  }
 }

@@ -1,0 +1,179 @@
+package org.example.tenure;
+
+import static org.example.tenure.Fixtures.eventually;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.UnknownHostException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.nio.file.StandardCopyOption;
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.atomic.AtomicInteger;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+
+/** The connection contract. */
+final class ConnectionsTest extends ClientTestBase {
+  @TempDir Path folder;
+
+  @Test
+  void everyAddressOfANameIsUsedAlsoAfterLookupsFail() throws Exception {
+    FakeMember member = fixtures.own(new FakeMember());
+    AtomicInteger lookups = new AtomicInteger();
+    Tenure client =
+        fixtures.client(
+            Tenure.builder("db.test:" + member.port())
+                .lookup(
+                    host -> {
+                      if (lookups.incrementAndGet() > 1) {
+                        throw new UnknownHostException(host);
+                      }
+                      return new InetAddress[] {loopback(2), loopback(1)};
+                    }));
+
+    member.script.add(new FakeMember.Reply(503, Map.of(), ""));
+    assertTrue(client.kv().get(name).isEmpty());
+    assertEquals("db.test:" + member.port(), member.host);
+    eventually(() -> lookups.get() > 1);
+  }
+
+  @Test
+  void limitsCoverASilentEndpoint() throws Exception {
+    ServerSocket silent = fixtures.own(new ServerSocket(0, 50, loopback(1)));
+    Tenure.Builder builder = Tenure.builder("127.0.0.1:" + silent.getLocalPort());
+    Tenure hasty = fixtures.own(builder.timeout(Duration.ofMillis(300)).build());
+    Tenure patient = fixtures.own(builder.timeout(Duration.ofHours(1)).build());
+
+    assertThrows(TenureException.class, hasty.lock(name)::acquire);
+    assertThrows(TenureException.class, () -> hasty.kv().put(name, new byte[8 << 20]));
+    assertThrows(
+        OutcomeUnknownException.class, () -> patient.lock(name).acquire(Duration.ofNanos(1)));
+  }
+
+  @Test
+  void writeAvoidsAConnectionThatWasClosed() throws Exception {
+    LocalMember member = fixtures.own(new LocalMember(folder, "http"));
+    Keys keys = fixtures.client(Tenure.builder(member.endpoint)).kv();
+    keys.get(name);
+    member.close();
+    member.start();
+    fixtures.client(Tenure.builder(member.endpoint)).kv().get(name);
+    assertTrue(keys.replace(name, 0, ""));
+  }
+
+  @Test
+  void anotherClusterIsFollowedOnlyForwards() throws Exception {
+    FakeMember member = fixtures.own(new FakeMember());
+    Keys keys = fixtures.client(Tenure.builder(member.endpoint())).kv();
+    keys.get(name);
+
+    member.header = Json.of("cluster_id", 11).with("revision", 4);
+    assertTrue(
+        assertThrows(ClusterChangedException.class, () -> keys.get(name))
+            .getMessage()
+            .matches(".*cluster b .*cluster a .*"));
+    member.header = Json.of("cluster_id", "18446744073709551615").with("revision", 6);
+    assertTrue(keys.get(name).isEmpty());
+    member.header = Json.of("cluster_id", 10).with("revision", 7);
+    assertThrows(ClusterChangedException.class, () -> keys.get(name));
+  }
+
+  @Test
+  void newClusterEndsGrantsAndGetsTheRegistrations() throws Exception {
+    LocalMember before = fixtures.own(new LocalMember(folder, "http"));
+    Tenure.Builder direct = Tenure.builder(before.endpoint);
+    fixtures.client(direct).kv().get(name);
+    LocalMember after = fixtures.own(new LocalMember(folder, "http"));
+    Tenure other = fixtures.client(Tenure.builder(after.endpoint));
+    other.service(name).register();
+    for (int i = 0; i < 20; i++) {
+      other.kv().put(name, "");
+    }
+    after.close();
+
+    Tenure client =
+        fixtures.client(
+            Tenure.builder(before.endpoint + "," + after.endpoint).ttl(Duration.ofHours(1)));
+    Held held = client.lock(name).acquire();
+    client.service(name).register();
+    Resolver resolver = client.resolve(name);
+    before.close();
+    after.start();
+
+    eventually(() -> resolver.all().size() == 2);
+    assertFalse(held.isValid());
+    assertThrows(StaleException.class, () -> held.kv().put(name, ""));
+    assertFalse(held.release());
+  }
+
+  @Test
+  void tlsFailuresAreReportedAtOnceAndFilesAreReloaded() throws Exception {
+    Path good = certificates("good");
+    Path other = certificates("other");
+    int port =
+        fixtures.own(
+                new LocalMember(
+                    folder,
+                    "https",
+                    "--cert-file=" + good + "/m/server.crt",
+                    "--key-file=" + good + "/m/server.key",
+                    "--client-cert-auth",
+                    "--trusted-ca-file=" + good + "/ca.crt"))
+            .port;
+    int clearPort = fixtures.own(new LocalMember(folder, "http")).port;
+    String endpoint = "db.test:" + port;
+    secure("wrong.test:" + port + "," + endpoint, good, good)
+        .lock(name)
+        .run(held -> held.kv().put(name, "v"));
+
+    Tenure outdated = secure(endpoint, other, other);
+    for (Tenure client :
+        List.of(
+            outdated,
+            secure(endpoint, good, other),
+            secure("wrong.test:" + port, good, good),
+            secure("db.test:" + clearPort, good, good))) {
+      assertThrows(
+          UntrustedException.class, () -> client.lock(name).acquire(Duration.ofSeconds(20)));
+      // The server's alert races with the request.
+      for (int size = 1; size < 1 << 20; size *= 2) {
+        byte[] value = new byte[size];
+        assertThrows(UntrustedException.class, () -> client.kv().put(name, value));
+      }
+      assertThrows(UntrustedException.class, () -> client.resolve(name));
+    }
+
+    for (String file : List.of("ca.crt", "root.crt", "root.key")) {
+      Files.copy(good.resolve(file), other.resolve(file), StandardCopyOption.REPLACE_EXISTING);
+    }
+    assertEquals("v", outdated.kv().get(name).orElseThrow().value());
+  }
+
+  private Path certificates(String set) throws Exception {
+    Fixtures.run(
+        Fixtures.variable("TENURE_BIN") + "/tenure",
+        "secure",
+        "--hosts=m=db.test",
+        "--out=" + folder.resolve(set));
+    return folder.resolve(set);
+  }
+
+  private Tenure secure(String endpoints, Path trusted, Path identity) {
+    return fixtures.client(
+        Tenure.builder(endpoints)
+            .lookup(host -> new InetAddress[] {loopback(1)})
+            .ca(trusted.resolve("ca.crt"))
+            .certificate(identity.resolve("root.crt"), identity.resolve("root.key")));
+  }
+
+  private static InetAddress loopback(int last) throws UnknownHostException {
+    return InetAddress.getByAddress(new byte[] {127, 0, 0, (byte) last});
+  }
+}

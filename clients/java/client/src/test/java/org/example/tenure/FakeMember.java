@@ -1,0 +1,60 @@
+package org.example.tenure;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.sun.net.httpserver.HttpExchange;
+import com.sun.net.httpserver.HttpServer;
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
+import java.util.Map;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.atomic.AtomicInteger;
+
+/** An HTTP server that gives scripted errors, and otherwise succeeds. */
+final class FakeMember implements AutoCloseable {
+  record Reply(int status, Map<String, String> headers, String body) {}
+
+  final BlockingQueue<Reply> script = new LinkedBlockingQueue<>();
+  final AtomicInteger calls = new AtomicInteger();
+  final AtomicInteger logins = new AtomicInteger();
+  volatile Json header = Json.of("cluster_id", 10).with("revision", 5);
+  volatile String host = "";
+  private final HttpServer server;
+
+  FakeMember() throws IOException {
+    server = HttpServer.create(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0), 0);
+    server.createContext("/", this::serve);
+    server.start();
+  }
+
+  int port() {
+    return server.getAddress().getPort();
+  }
+
+  String endpoint() {
+    return "127.0.0.1:" + port();
+  }
+
+  private void serve(HttpExchange exchange) throws IOException {
+    try (exchange) {
+      boolean isLogin = exchange.getRequestURI().getPath().endsWith("authenticate");
+      (isLogin ? logins : calls).incrementAndGet();
+      host = exchange.getRequestHeaders().getFirst("Host");
+
+      Reply reply =
+          isLogin || script.isEmpty()
+              ? new Reply(200, Map.of(), Json.of("header", header).with("token", "t").toString())
+              : script.remove();
+      reply.headers.forEach(exchange.getResponseHeaders()::add);
+      exchange.sendResponseHeaders(reply.status, 0);
+      exchange.getResponseBody().write(reply.body.getBytes(UTF_8));
+    }
+  }
+
+  @Override
+  public void close() {
+    server.stop(0);
+  }
+}
