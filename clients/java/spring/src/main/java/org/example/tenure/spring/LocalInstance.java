@@ -1,0 +1,90 @@
+package org.example.tenure.spring;
+
+import java.net.URI;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import java.util.stream.Stream;
+import org.springframework.cloud.client.serviceregistry.Registration;
+import org.springframework.core.env.Environment;
+import org.springframework.util.Assert;
+
+/** This application as an instance of a service. */
+final class LocalInstance implements Registration {
+  private static final Set<String> WILDCARDS = Set.of("", "0.0.0.0", "::", "[::]");
+
+  private final TenureProperties.Discovery properties;
+  private final Environment environment;
+  private final String service;
+  private final String host;
+  private final Map<String, String> metadata;
+
+  LocalInstance(TenureProperties.Discovery properties, Environment environment) {
+    this.properties = properties;
+    this.environment = environment;
+    metadata = new HashMap<>(properties.metadata());
+
+    service =
+        properties.service().isEmpty()
+            ? environment.getProperty("spring.application.name", "")
+            : properties.service();
+    Assert.hasText(service, "the service has no name; set spring.application.name");
+
+    host =
+        Stream.of(
+                properties.host(),
+                environment.getProperty("server.address", ""),
+                environment.getProperty("spring.cloud.client.ip-address", ""))
+            .filter(address -> !WILDCARDS.contains(address))
+            .findFirst()
+            .orElseThrow(
+                () -> new IllegalStateException("no address found; set tenure.discovery.host"));
+  }
+
+  @Override
+  public String getServiceId() {
+    return service;
+  }
+
+  @Override
+  public String getInstanceId() {
+    return properties.id().isEmpty() ? address() : properties.id();
+  }
+
+  @Override
+  public String getHost() {
+    return host;
+  }
+
+  /** Returns the configured port, or else that of the running web server, or else 0. */
+  @Override
+  public int getPort() {
+    return Objects.requireNonNullElse(
+        properties.port(), environment.getProperty("local.server.port", Integer.class, 0));
+  }
+
+  @Override
+  public boolean isSecure() {
+    boolean hasCertificate =
+        Stream.of("server.ssl.bundle", "server.ssl.certificate", "server.ssl.key-store")
+            .anyMatch(environment::containsProperty);
+    return Objects.requireNonNullElse(
+        properties.secure(),
+        environment.getProperty("server.ssl.enabled", Boolean.class, hasCertificate));
+  }
+
+  @Override
+  public URI getUri() {
+    return URI.create((isSecure() ? "https://" : "http://") + address());
+  }
+
+  @Override
+  public Map<String, String> getMetadata() {
+    return metadata;
+  }
+
+  private String address() {
+    return TenureDiscoveryClient.uriHost(host) + ":" + getPort();
+  }
+}

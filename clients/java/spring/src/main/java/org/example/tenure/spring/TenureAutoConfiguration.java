@@ -1,0 +1,65 @@
+package org.example.tenure.spring;
+
+import java.time.Duration;
+import net.javacrumbs.shedlock.core.LockProvider;
+import org.example.tenure.Tenure;
+import org.springframework.beans.factory.DisposableBean;
+import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
+import org.springframework.boot.context.properties.EnableConfigurationProperties;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.integration.support.locks.LockRegistry;
+
+/** The client, and the lock adapters for the frameworks on the class path. */
+@AutoConfiguration
+@ConditionalOnProperty(name = "tenure.enabled", matchIfMissing = true)
+@EnableConfigurationProperties(TenureProperties.class)
+public final class TenureAutoConfiguration {
+  private TenureAutoConfiguration() {}
+
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnMissingBean(Tenure.class)
+  static class Client implements DisposableBean {
+    private final Tenure tenure;
+    private final Duration grace;
+
+    Client(TenureProperties properties) {
+      tenure = properties.newClient();
+      grace = properties.shutdownGrace();
+    }
+
+    @Bean(destroyMethod = "")
+    Tenure tenure() {
+      return tenure;
+    }
+
+    /** Gives tasks time to finish, because Spring may destroy their executor after the client. */
+    @Override
+    public void destroy() {
+      tenure.close(grace);
+    }
+  }
+
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnClass(LockProvider.class)
+  static class ShedLock {
+    @Bean
+    @ConditionalOnMissingBean(LockProvider.class)
+    TenureLockProvider tenureLockProvider(Tenure tenure, TenureProperties properties) {
+      return new TenureLockProvider(tenure, properties.shedlockPrefix());
+    }
+  }
+
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnClass(LockRegistry.class)
+  static class Integration {
+    @Bean
+    @ConditionalOnMissingBean(LockRegistry.class)
+    TenureLockRegistry tenureLockRegistry(Tenure tenure, TenureProperties properties) {
+      return new TenureLockRegistry(tenure, properties.lockRegistryPrefix());
+    }
+  }
+}

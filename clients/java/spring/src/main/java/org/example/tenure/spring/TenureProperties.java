@@ -1,0 +1,94 @@
+package org.example.tenure.spring;
+
+import java.nio.file.Path;
+import java.time.Duration;
+import java.time.temporal.ChronoUnit;
+import java.util.List;
+import java.util.Map;
+import org.example.tenure.Tenure;
+import org.jspecify.annotations.Nullable;
+import org.springframework.boot.context.properties.ConfigurationProperties;
+import org.springframework.boot.context.properties.bind.DefaultValue;
+import org.springframework.boot.convert.DurationUnit;
+import org.springframework.util.Assert;
+
+/**
+ * The properties {@code tenure.*}, which the README describes. Those of the connection have the
+ * names of the command line's environment variables, so that one environment configures both.
+ */
+@ConfigurationProperties(prefix = "tenure", ignoreUnknownFields = false)
+record TenureProperties(
+    @DefaultValue("true") boolean enabled,
+    @DefaultValue List<String> endpoints,
+    @DurationUnit(ChronoUnit.SECONDS) @DefaultValue("15") Duration ttl,
+    @DurationUnit(ChronoUnit.SECONDS) @DefaultValue("10") Duration timeout,
+    @DurationUnit(ChronoUnit.SECONDS) @DefaultValue("10") Duration shutdownGrace,
+    @DefaultValue("") String user,
+    @DefaultValue("") String password,
+    @DefaultValue("") String cacert,
+    @DefaultValue("") String cert,
+    @DefaultValue("") String key,
+    @DefaultValue("shedlock/") String shedlockPrefix,
+    @DefaultValue("") String lockRegistryPrefix,
+    @DefaultValue Discovery discovery) {
+
+  /** The properties {@code tenure.discovery.*}. */
+  record Discovery(
+      boolean enabled,
+      @DefaultValue("true") boolean register,
+      @DefaultValue("") String service,
+      @DefaultValue("") String id,
+      @DefaultValue("") String host,
+      @Nullable Integer port,
+      @Nullable Boolean secure,
+      @DefaultValue Map<String, String> metadata,
+      @DurationUnit(ChronoUnit.SECONDS) @DefaultValue("2") Duration shutdownDelay) {
+
+    Discovery {
+      Assert.isTrue(
+          port == null || (port >= 1 && port <= 65_535),
+          "tenure.discovery.port must be between 1 and 65535, got " + port);
+      Assert.isTrue(
+          !shutdownDelay.isNegative(),
+          "tenure.discovery.shutdown-delay must not be negative, got " + shutdownDelay);
+    }
+  }
+
+  TenureProperties {
+    Assert.isTrue(
+        !shutdownGrace.isNegative(),
+        "tenure.shutdown-grace must not be negative, got " + shutdownGrace);
+  }
+
+  /** Builds a client, which connects at its first call. */
+  Tenure newClient() {
+    Assert.notEmpty(
+        endpoints,
+        "tenure.endpoints is not set; list the members as HOST:PORT, or set tenure.enabled=false");
+    Tenure.Builder builder = Tenure.builder(String.join(",", endpoints)).ttl(ttl).timeout(timeout);
+
+    String[] login = password.isEmpty() ? user.split(":", 2) : new String[] {user, password};
+    Assert.isTrue(
+        user.isEmpty() == (login.length == 1),
+        "tenure.user and tenure.password must be set together");
+    if (!user.isEmpty()) {
+      builder.user(login[0], login[1]);
+    }
+
+    Assert.isTrue(
+        cert.isEmpty() == key.isEmpty(), "tenure.cert and tenure.key must be set together");
+    if (!cert.isEmpty()) {
+      builder.certificate(Path.of(cert), Path.of(key));
+    }
+    if (!cacert.isEmpty()) {
+      builder.ca(Path.of(cacert));
+    }
+    return builder.build();
+  }
+
+  /** Omits the credentials. */
+  @Override
+  public String toString() {
+    return "TenureProperties" + endpoints;
+  }
+}

@@ -1,0 +1,138 @@
+package org.example.tenure.spring;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertSame;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.File;
+import java.net.URL;
+import java.net.URLClassLoader;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Locale;
+import java.util.Optional;
+import java.util.Set;
+import net.javacrumbs.shedlock.core.LockProvider;
+import org.example.tenure.Tenure;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+import org.springframework.context.annotation.Bean;
+import org.springframework.core.NestedExceptionUtils;
+import org.springframework.core.env.Environment;
+import org.springframework.integration.support.locks.DefaultLockRegistry;
+import org.springframework.integration.support.locks.LockRegistry;
+
+@Timeout(180)
+class AutoConfigurationTest {
+  @ParameterizedTest
+  @CsvSource({
+    "tenure.endpoints=, tenure.endpoints is not set",
+    "tenure.endpoints=127.0.0.1:port, 127.0.0.1:port",
+    "tenure.endpoint=127.0.0.1, tenure.endpoint",
+    "tenure.ttl=soon, soon",
+    "tenure.ttl=0, ttl",
+    "tenure.shutdown-grace=-1, tenure.shutdown-grace",
+    "tenure.user=guest, tenure.password",
+    "tenure.password=secret, tenure.user",
+    "tenure.key=, tenure.key",
+    "tenure.cacert=missing.pem, missing.pem",
+    "tenure.discovery.port=65536, 65536",
+    "tenure.discovery.metadata.weight=heavy, weight must be",
+    "spring.application.name=, spring.application.name"
+  })
+  void badPropertyFailsTheStart(String property, String expected) {
+    var error =
+        assertThrows(
+            RuntimeException.class,
+            () -> DiscoveryTest.instance(Application.class, property).close());
+
+    String message = NestedExceptionUtils.getMostSpecificCause(error).getMessage();
+    assertTrue(message.toLowerCase(Locale.ROOT).contains(expected), message);
+  }
+
+  @ParameterizedTest
+  @CsvSource({
+    "shedlock, tenureLockProvider, tenureLockRegistry",
+    "spring-cloud, tenureDiscoveryClient, tenureLockProvider",
+    "spring-integration|reactor|reactive, tenureLockRegistry, tenureDiscoveryClient"
+  })
+  void startsWithoutAnOptionalDependency(String jars, String absent, String present)
+      throws Exception {
+    List<URL> kept = new ArrayList<>();
+    for (String path : System.getProperty("java.class.path").split(File.pathSeparator, -1)) {
+      if (!new File(path).getName().matches("(" + jars + ").*")) {
+        kept.add(new File(path).toURI().toURL());
+      }
+    }
+    Object arguments =
+        Server.SHARED.arguments("tenure.discovery.enabled=true", "tenure.discovery.service=web");
+
+    // A loader that only filters names would still link this module against the hidden classes.
+    ClassLoader original = Thread.currentThread().getContextClassLoader();
+    var loader = new URLClassLoader(kept.toArray(URL[]::new), ClassLoader.getPlatformClassLoader());
+    Thread.currentThread().setContextClassLoader(loader);
+    try {
+      var method = loader.loadClass(Application.class.getName()).getMethod("beans", String[].class);
+      var beans = (List<?>) method.invoke(null, arguments);
+      assertTrue(beans.contains(present) && !beans.contains(absent), beans.toString());
+    } finally {
+      Thread.currentThread().setContextClassLoader(original);
+    }
+  }
+
+  @Test
+  void onlyLocksAreOnByDefault() {
+    assertEquals(
+        Set.of("tenure", "tenureLockProvider", "tenureLockRegistry"),
+        Set.copyOf(Application.beans(Server.SHARED.arguments())));
+  }
+
+  @Test
+  void disabledModuleHasNoBeans() {
+    assertEquals(
+        List.of(),
+        Application.beans(
+            Server.SHARED.arguments("tenure.enabled=false", "tenure.discovery.enabled=true")));
+  }
+
+  static class OwnBeans {
+    @Bean
+    Tenure client(Environment environment) {
+      return Tenure.connect(environment.getRequiredProperty("tenure.endpoints"));
+    }
+
+    @Bean
+    LockProvider provider() {
+      return task -> Optional.empty();
+    }
+
+    @Bean
+    DefaultLockRegistry registry() {
+      return new DefaultLockRegistry();
+    }
+  }
+
+  @Test
+  void ownBeansTakePrecedence() {
+    try (var context = Application.start(OwnBeans.class)) {
+      assertSame(context.getBean("client"), context.getBean(Tenure.class));
+      assertSame(context.getBean("provider"), context.getBean(LockProvider.class));
+      assertSame(context.getBean("registry"), context.getBean(LockRegistry.class));
+    }
+  }
+
+  @ParameterizedTest
+  @CsvSource({"guest, secret", "guest:secret, ''"})
+  void passwordSelectsTheUser(String user, String password) throws Exception {
+    Server.SHARED.administer("grant guest keys guest/");
+
+    try (var context = Application.start("tenure.user=" + user, "tenure.password=" + password)) {
+      assertTrue(context.getBean(Tenure.class).kv().put("guest/key", "value") > 0);
+      assertFalse(context.getBean(TenureProperties.class).toString().contains("secret"));
+    }
+  }
+}
