@@ -24,6 +24,7 @@ pub mod registry;
 pub mod session;
 mod step;
 pub mod tracking;
+pub mod v2;
 
 pub use key::Root;
 pub use outage::{Cause, Outage};
