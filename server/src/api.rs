@@ -5,6 +5,7 @@
 //! `etcd` and `tenure` hold the services of the two APIs, and `middleware` the layers in front of
 //! them. The other modules are gRPC's own services, and the parts of responses that all share.
 
+mod delegate;
 mod etcd;
 mod header;
 mod health;
@@ -41,6 +42,7 @@ use crate::budget::Budget;
 use crate::checks::CheckResults;
 use crate::node::Node;
 use crate::transport::{ServiceEntry, Services};
+pub use delegate::Delegate;
 use etcd::{auth, cluster, election, kv, lease, lock, maintenance, watch};
 use header::Headers;
 pub use middleware::audit::{AuditLayer, log_startup_change};
@@ -52,6 +54,7 @@ use middleware::offloaded::Offloaded;
 pub use middleware::preconditions::Preconditions;
 pub use reason::{not_serving as not_serving_status, stopping as stopping_status};
 pub use reply::charged_body;
+pub use status::from_error as node_status;
 use tenure::{elections, jobs, keys, locks, registry, revisions, sessions};
 
 /// Allowance on top of `--max-request-bytes` before a message is refused unread; etcd's value.

@@ -20,6 +20,7 @@
 //! | `websocket`  | carries a call's messages over a WebSocket                                 |
 //! | `multiplexer` | runs the messages of a gRPC stream as unary calls                         |
 //! | `keys`       | reads and writes single keys with GET and PUT                              |
+//! | `v2`         | serves etcd's v2 API                                                       |
 //! | `console`    | serves the web console                                                     |
 //! | `stored`     | the types of the values of the server's own keys                           |
 //! | `prometheus` | serves the registry in the format of Prometheus' `http_sd`                 |
@@ -45,6 +46,7 @@ mod stored;
 mod text;
 mod transcode;
 mod unknown;
+mod v2;
 mod waiting;
 mod websocket;
 
@@ -75,6 +77,7 @@ pub use monitoring::MonitoringLayer;
 pub use multiplexer::Multiplexed;
 pub use pages::Pages;
 use routes::Routes;
+pub use v2::V2;
 pub use waiting::{Gate, Starting};
 
 /// Layer that puts the gateway in front of the services.
@@ -88,6 +91,7 @@ struct Shared {
     routes: OnDemand<Arc<Routes>>,
     pages: Arc<Pages>,
     monitor: Arc<Monitor>,
+    v2: V2,
     budget: Budget,
     /// Maximum size in bytes of the body of a unary request, and of each request of a stream.
     body_bytes_max: usize,
@@ -101,6 +105,7 @@ impl GatewayLayer {
         http: Http,
         pages: Arc<Pages>,
         monitor: Arc<Monitor>,
+        v2: V2,
         budget: Budget,
         message_bytes_max: usize,
     ) -> GatewayLayer {
@@ -113,6 +118,7 @@ impl GatewayLayer {
                 routes,
                 pages,
                 monitor,
+                v2,
                 budget,
                 body_bytes_max,
                 message_bytes_max,
@@ -197,7 +203,9 @@ async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
     }
 
     // Browsers can read these paths without `Origin`, so guard them against DNS rebinding.
-    let needs_known_host = shared.is_key_request(&request) || shared.is_console_request(&request);
+    let needs_known_host = shared.is_key_request(&request)
+        || shared.is_console_request(&request)
+        || (shared.http.v2 && request.uri().path().starts_with(v2::PATH));
     if needs_known_host && !shared.http.is_trusted_host(host(&request)) {
         return unknown_host(host(&request));
     }
@@ -220,6 +228,8 @@ async fn dispatch<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Requ
         text_response(StatusCode::OK, "")
     } else if shared.is_key_request(&request) {
         keys::handle(service, request, &shared.budget, shared.message_bytes_max).await
+    } else if uri.path().starts_with(v2::PATH) {
+        Box::pin(v2::handle(shared, service, request)).await
     } else if shared.is_console_request(&request) {
         console::handle(shared, request).await
     } else if shared.http.has_console() && console::needs_redirect(&request) {

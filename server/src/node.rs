@@ -60,7 +60,7 @@ use tenure_disk::store::Store;
 use tenure_disk::wal::Wal;
 use tenure_proto::internal::MemberPublish;
 use tenure_proto::internal::command::Operation;
-use tenure_recipes::{Root, election, lock};
+use tenure_recipes::{Root, election, lock, v2};
 use tenure_state::{Effect, Machine, Position};
 use tokio::task::JoinSet;
 
@@ -155,6 +155,21 @@ const RECIPES: Recipes = &[
     },
     registry::RECIPE,
     tracking::RECIPE,
+    // Runs without `--enable-v2` too, because another member may have that flag.
+    Recipe {
+        kind: "v2",
+        items_for_events: |_, events| {
+            let deleted = events.iter().filter(|event| event.record_id.tombstone);
+            deleted.filter_map(|event| Some(v2::Path::of_ttl_key(&event.key)?.to_string())).collect()
+        },
+        item_for_key: |key| Some(v2::Path::of_ttl_key(key)?.to_string()),
+        reconcile: |store, path, _| {
+            Box::pin(async move {
+                let Ok(path) = v2::Path::parse(&path) else { return Ok(()) };
+                v2::expire(&store, &path).await
+            })
+        },
+    },
     Recipe {
         kind: "lock",
         items_for_events: reconciler::locks_with_deletions,

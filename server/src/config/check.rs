@@ -83,6 +83,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
         listen,
         http: Http {
             gateway: http.enable_grpc_gateway,
+            v2: http.enable_v2,
             origins: http.cors,
             hosts: http.host_whitelist,
             console: http.console,

@@ -234,6 +234,9 @@ pub(super) struct HttpFlags {
     /// /readyz.
     #[arg(long, default_value = "true", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub enable_grpc_gateway: bool,
+    /// Serve etcd's v2 API under /v2/, for clients such as Patroni with an `etcd:` section.
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
+    pub enable_v2: bool,
     /// Mode of the web console at /ui/: off, read (read-only) or full [default: full if
     /// authentication is enabled, otherwise read]. Not in etcd.
     #[arg(long, value_name = "MODE")]

@@ -26,7 +26,7 @@ const NO_GATEWAY_CLIENT: Handling =
 const NO_DISCOVERY: Handling = Refused("discovery is not available; list the members in --initial-cluster");
 const ONLY_WITH_DISCOVERY: Handling = Ignored("discovery is not supported");
 const NO_BBOLT: Handling = Ignored("the storage engine is not bbolt and has no such setting");
-const NO_V2: Handling = Ignored("the v2 API is not supported");
+const NO_V2: Handling = Ignored("only --enable-v2 controls the v2 API");
 const NO_PROXY: Handling = Refused("the v2 proxy is not supported; connect clients directly to the members");
 const ONLY_WITH_PROXY: Handling = Ignored("the v2 proxy is not supported");
 const NO_TRACING: Handling = Ignored("distributed tracing is not supported");
@@ -128,7 +128,6 @@ const FOREIGN: &[(&str, Kind, Handling)] = &[
     ("experimental-distributed-tracing-service-name", Value, NO_TRACING),
     ("experimental-distributed-tracing-instance-id", Value, NO_TRACING),
     ("experimental-distributed-tracing-sampling-rate", Value, NO_TRACING),
-    ("enable-v2", Boolean, NO_V2),
     ("v2-deprecation", Value, NO_V2),
     ("max-snapshots", Value, OLD_FILES),
     ("debug", Boolean, Ignored("use --log-level=debug")),

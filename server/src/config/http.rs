@@ -11,6 +11,8 @@ use tenure_data::urls::Url;
 pub struct Http {
     /// Serve RPCs as JSON.
     pub gateway: bool,
+    /// Serve etcd's v2 API.
+    pub v2: bool,
     /// `None`: [`Console::Full`] if authentication is enabled, otherwise [`Console::Read`].
     pub console: Option<Console>,
     pub origins: Origins,
@@ -168,6 +170,7 @@ mod tests {
     fn cross_origin_requests_require_a_listed_origin() {
         let http = |cors: &str, names: &str| Http {
             gateway: true,
+            v2: false,
             console: None,
             origins: parse_origins(cors).unwrap(),
             hosts: parse_hosts(names).unwrap(),

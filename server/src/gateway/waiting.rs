@@ -22,7 +22,7 @@ use tonic::codegen::{BoxFuture, Service};
 
 use super::frames::{Unframer, frame};
 use super::routes::Routes;
-use super::{call, is_grpc, pages};
+use super::{call, is_grpc, pages, v2};
 use crate::api::not_serving_status as not_serving;
 use crate::config::{Config, ETCD_COMPATIBILITY_VERSION};
 use crate::metrics::Registry;
@@ -86,6 +86,9 @@ impl Gate {
                 self.readiness.serving_or_blocked().await;
             }
             if let Some(message) = self.readiness.message() {
+                if request.uri().path().starts_with(v2::PATH) {
+                    return Ok(v2::refuse(not_serving(message)).await);
+                }
                 return Ok(refuse(&request, message));
             }
         }

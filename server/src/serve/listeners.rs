@@ -15,7 +15,7 @@ use crate::api;
 use crate::checks::CheckResults;
 use crate::config::{Config, Listen, ListenAddress, ListenUrl};
 use crate::credentials::{Passwords, Tokens};
-use crate::gateway::{Gate, GatewayLayer, Monitor, MonitoringLayer, Multiplexed, Pages, Starting};
+use crate::gateway::{Gate, GatewayLayer, Monitor, MonitoringLayer, Multiplexed, Pages, Starting, V2};
 use crate::metrics::{Grpc, Requests};
 use crate::node::Node;
 use crate::process::readiness::Readiness;
@@ -128,6 +128,7 @@ pub fn open_services(
         config.http.clone(),
         frontend.pages,
         monitor,
+        V2::new(node, cluster.0),
         budget,
         api_limits.message_bytes_max(),
     );

@@ -15,6 +15,7 @@ mod keys;
 mod reference;
 mod transcript;
 mod users;
+mod v2;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -18,7 +18,7 @@ use tonic::{Code, Request, Response, Status};
 use super::reserved;
 use crate::api::header::Headers;
 use crate::api::middleware::{authentication, preconditions};
-use crate::api::{reason, reply, status};
+use crate::api::{Delegate, reason, reply, status};
 use crate::budget::{Budget, Reservation};
 use crate::node::{Authorizer, Error, Quota, Read, Reader, Sweeper, Writer, Written};
 use crate::retry::{self, ErrorKind};
@@ -127,6 +127,10 @@ impl Kv for KvService {
         let (metadata, extensions, request) = request.into_parts();
         preconditions::check_range(metadata.as_ref(), &self.headers, request.serializable)?;
         let author = authentication::author_in(&extensions)?;
+        if let Some(delegate) = extensions.get::<Delegate>() {
+            return delegate.run(author).await;
+        }
+
         check::range(&request).map_err(|refusal| status::from_refusal(&refusal))?;
 
         let Read { response, reservation, .. } = self.read(author, &request).await?;
@@ -135,6 +139,10 @@ impl Kv for KvService {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let author = authentication::author(&request)?;
+        if let Some(delegate) = request.extensions().get::<Delegate>() {
+            return delegate.run(&author).await;
+        }
+
         let guards = parse_guards(request.metadata())?;
         let request = request.into_inner();
         check::put(&request).map_err(|refusal| status::from_refusal(&refusal))?;
@@ -157,6 +165,10 @@ impl Kv for KvService {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let author = authentication::author(&request)?;
+        if let Some(delegate) = request.extensions().get::<Delegate>() {
+            return delegate.run(&author).await;
+        }
+
         let guards = parse_guards(request.metadata())?;
         let request = request.into_inner();
         check::delete_range(&request).map_err(|refusal| status::from_refusal(&refusal))?;
