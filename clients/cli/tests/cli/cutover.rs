@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
+use tenure_harness::http::Request;
 use tenure_harness::{Launch, NEW, OLD, Server};
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::tenure::v1::RaiseRevisionRequest;
@@ -327,4 +328,57 @@ fn migration_reports_v2_keys_instead_of_agreement() {
     assert!(set.args(["set", "/service/config", "{}"]).output().unwrap().status.success());
     let text = printed(&target.run(&migrate));
     assert!(text.contains("the v2 keys were not copied\n") && !text.contains("both sides agree"), "{text}");
+}
+
+#[test]
+fn migration_copies_v2_keys_from_tenure() {
+    check_v2_migration(&Single::start(&["--enable-v2"]));
+}
+
+#[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
+fn migration_copies_v2_keys_from_etcd() {
+    let server = Server::start_configured(|launch| {
+        launch.program = OLD.server();
+        launch.extra_flags = vec!["--enable-v2=true".to_owned()];
+    });
+    check_v2_migration(&Single { server });
+}
+
+fn check_v2_migration(source: &Single) {
+    let send = |side: &Single, method: &str, key: &str| {
+        let path = format!("/v2/keys{key}");
+        let request = Request { method, host: "localhost", ..Request::get(&path) };
+        let body = request.send(side.server.launch.client_port).body;
+        serde_json::from_str::<serde_json::Value>(&body).unwrap()["node"].take()
+    };
+    for key in
+        ["/d?dir=true&ttl=2000", "/d/a%20%3F?value=%26%2B%3B&ttl=1000", "/empty?dir=true", "/_h/k?value=1"]
+    {
+        send(source, "PUT", key);
+    }
+    let target = Single::start(&["--enable-v2"]);
+    let migrate = format!("migrate --from {} --until-caught-up", source.address());
+
+    let text = target.ok(&migrate);
+    assert!(
+        text.contains("copied 1 v2 keys and 2 directories") && text.ends_with("both sides agree\n"),
+        "{text}"
+    );
+    let directory = send(&target, "GET", "/d");
+    assert!((1_800..=2_000).contains(&directory["ttl"].as_u64().unwrap()));
+    assert!((800..=1_000).contains(&directory["nodes"][0]["ttl"].as_u64().unwrap()));
+    assert_eq!(directory["nodes"][0]["value"], "&+;");
+
+    send(&target, "PUT", "/extra?value=1");
+    send(source, "DELETE", "/empty?dir=true");
+    send(source, "PUT", "/empty?value=file");
+    assert!(printed(&target.run(&migrate)).contains("nothing was written"));
+    target.ok(&format!("{migrate} --keep-others"));
+    assert_eq!(send(&target, "GET", "/empty")["value"], "file");
+    target.ok(&format!("{migrate} --prefix /_h --again"));
+    assert_eq!(send(&target, "GET", "/_h/k")["value"], "1");
+    assert_eq!(send(&target, "GET", "/extra")["value"], "1");
+    target.ok(&format!("{migrate} --again"));
+    assert!(send(&target, "GET", "/extra").is_null());
 }

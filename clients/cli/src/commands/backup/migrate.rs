@@ -6,7 +6,7 @@
 //! copy follow              one pass over both sides; later changes until the cutover
 //! leases revisions         copy leases and keep them alive; raise the target's revision
 //! cluster_wide rules       what belongs to no prefix: users (users, accounts) and policies
-//! identity v2              detect a shared cluster ID, and keys that the v3 API does not show
+//! identity v2              detect a shared cluster ID; copy the keys of the v2 API
 //! bolt etcd_file           read a bbolt database; interpret etcd's data in it
 //! ```
 //!
@@ -48,6 +48,7 @@ use leases::Leases;
 use revisions::Revisions;
 use rules::Existing;
 use source::{KeyRange, ScanError, Source};
+use v2::V2Keys;
 
 const EXAMPLES: &str = "\
 Copies users, roles, policies, keys and leases at one revision, then replicates each change. Ctrl-C or SIGTERM
@@ -59,6 +60,9 @@ preserves existing data. The new revision has at most 14 digits; for clients tha
 
 Leases keep their IDs unless the target already uses them. They get their remaining TTL, or the full
 TTL if more than half remains, and are renewed for as long as they are renewed at the source.
+
+The v2 keys of a running source are copied at the cutover, with their remaining TTLs, if the target
+runs with --enable-v2.
 
 Passwords can be copied from a snapshot file, but not from a running etcd; existing users get them
 only with --again. Users, roles and policies that only the target has are kept. The last line names
@@ -153,21 +157,17 @@ impl Migrate {
     pub async fn run(self) -> Result<(), Failure> {
         let mut signals = Signals::listen()?;
         let target = new_client(&self.to, &self.certificates, &self.login)?;
-        let source = self.open_source(&target)?;
+        let source_login = Login::new(self.access.from_user.clone());
+        let source = self.open_source(&source_login, &target)?;
 
         check_reachable(&target, "target").await?;
-        let mut has_v2_keys = false;
+        let mut v2_keys = V2Keys::None;
         if let Source::Live(source) = &source {
             check_reachable(source, "source").await?;
-            has_v2_keys = v2::has_keys(source, &self.access.certificates()).await;
+            v2_keys =
+                interruptible(&mut signals, V2Keys::plan(&self, source, &source_login, &target)).await?;
         }
         interruptible(&mut signals, identity::check(&source, &target)).await?;
-        if has_v2_keys {
-            warn(
-                "the source has v2 keys, which are not copied; move their clients to the v3 API, and write \
-                 the keys that they need at the target",
-            );
-        }
 
         let range = KeyRange::from_prefix(&self.prefix);
         let replaced_range = (!self.keep_others).then(|| range.clone());
@@ -204,7 +204,7 @@ impl Migrate {
             }
         };
 
-        let finish = self.finish(&migration, revision, &mut revisions, cluster_wide, has_v2_keys);
+        let finish = self.finish(&migration, revision, &mut revisions, cluster_wide, v2_keys);
         interruptible(&mut signals, finish).await
     }
 
@@ -226,14 +226,13 @@ impl Migrate {
     }
 
     /// Opens the snapshot file, or creates a client for the source cluster.
-    fn open_source(&self, target: &Client) -> Result<Source, Failure> {
+    fn open_source(&self, login: &Login, target: &Client) -> Result<Source, Failure> {
         if let Some(file) = &self.from_snapshot {
             return Ok(Source::File(Arc::new(open_snapshot(file)?)));
         }
 
         let certificates = self.access.certificates();
-        let login = Login::new(self.access.from_user.clone());
-        let source = new_client(self.from.as_deref().unwrap_or_default(), &certificates, &login)?;
+        let source = new_client(self.from.as_deref().unwrap_or_default(), &certificates, login)?;
         Ok(Source::Live(require_distinct(source, target)?))
     }
 
@@ -315,10 +314,10 @@ impl Migrate {
         mut revision: i64,
         revisions: &mut Revisions,
         mut cluster_wide: Option<ClusterWide>,
-        has_v2_keys: bool,
+        v2_keys: V2Keys,
     ) -> Result<(), Failure> {
         let mut repairs = 0;
-        let (comparison, later_change) = loop {
+        let (comparison, later_change, v2_change) = loop {
             // The source's revision may have overtaken the target's during the migration.
             revisions.raise(migration).await?;
             migration.leases.refresh().await?;
@@ -327,6 +326,10 @@ impl Migrate {
             if let Some(cluster_wide) = &mut cluster_wide {
                 migration.leases.copy_all().await?;
                 cluster_wide.copy().await?;
+            }
+            let mut v2_change = None;
+            if let V2Keys::Copied(transfer) = &v2_keys {
+                v2_change = transfer.run().await?;
             }
             // This comes last, so that it covers the time that all other steps took.
             let later_change = match migration.first_change_after(comparison.revision).await {
@@ -338,7 +341,7 @@ impl Migrate {
             // With `--once`, the target only has to match the compared revision.
             let is_up_to_date = later_change.is_none() || self.once;
             if (comparison.is_equal() && is_up_to_date) || repairs == REPAIRS_MAX {
-                break (comparison, later_change);
+                break (comparison, later_change, v2_change);
             }
 
             match &later_change {
@@ -354,7 +357,18 @@ impl Migrate {
 
         migration.leases.revoke_expired().await?;
         comparison.report()?;
-        let omissions = cluster_wide.map_or_else(Vec::new, |cluster_wide| cluster_wide.report());
+        let mut omissions = cluster_wide.map_or_else(Vec::new, |cluster_wide| cluster_wide.report());
+        match v2_change {
+            Some(key) if self.once => omissions.push(format!("v2 keys that keep changing, such as {key}")),
+            Some(key) => {
+                return Err(Failure::failed(format!(
+                    "the v2 keys keep changing (first key: {key:?}); stop all writers and rerun with --again"
+                )));
+            }
+            None => {}
+        }
+
+        let has_v2_keys = matches!(v2_keys, V2Keys::LeftBehind);
         self.print_verdict(comparison.revision, later_change, &omissions, has_v2_keys)
     }
 

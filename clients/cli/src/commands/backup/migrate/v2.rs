@@ -1,67 +1,226 @@
-//! Detects keys in the v2 store of a running etcd, which the v3 API does not show.
+//! Copies the v2 keys of a running source, which the v3 API does not show. It uses the v2 API on
+//! both sides, so it also copies back to etcd. The keys are copied only at the cutover, because
+//! nothing renews their TTLs at the target until their clients have moved.
 
-use std::error::Error;
-use std::future::poll_fn;
-use std::time::Duration;
+mod http;
 
-use http_body_util::{BodyExt, Limited};
-use tenure_client::{Client, TlsFiles, endpoint_url};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tonic::body::Body;
-use tonic::codegen::Service;
-use tonic::codegen::http::Request;
+use std::collections::BTreeMap;
+use std::time::Instant;
 
-use crate::connection::certificates::Certificates;
-use crate::connection::plain_endpoint;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde_json::Value;
+use tenure_client::Client;
 
-const ROOT: &str = "/v2/keys/";
-const TIMEOUT: Duration = Duration::from_secs(5);
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
-/// Parts of a response that lists keys, and of one that says that v2 authentication is in use.
-const SIGNS_OF_KEYS: [&str; 2] = [r#""nodes":["#, r#""errorCode":110"#];
+use super::{Migrate, REPAIRS_MAX};
+use crate::connection::login::Login;
+use crate::failure::Failure;
+use crate::output::{self, warn};
+use http::{Member, Probe};
 
-/// Returns whether any member of the source serves v2 keys.
-pub async fn has_keys(source: &Client, certificates: &Certificates) -> bool {
-    let probes = source.endpoints().into_iter().map(|address| async move {
-        let response = tokio::time::timeout(TIMEOUT, list_root(address, certificates)).await;
-        let Ok(Ok(response)) = response else { return false };
-        let text = String::from_utf8_lossy(&response);
-        SIGNS_OF_KEYS.iter().any(|sign| text.contains(sign))
-    });
-    futures::future::join_all(probes).await.contains(&true)
+const CONCURRENT_WRITES: usize = 16;
+/// Remaining TTL up to which a node may have expired on one side only.
+const EXPIRING_S: u64 = 2;
+
+/// What a migration does about v2 keys.
+pub enum V2Keys {
+    None,
+    LeftBehind,
+    Copied(Box<Transfer>),
 }
 
-async fn list_root(address: &str, certificates: &Certificates) -> Result<Vec<u8>, Box<dyn Error>> {
-    let files = certificates.files_for(address)?;
-    let url = endpoint_url(address, files.is_some())?;
-    match files {
-        Some(files) => list_root_with_tls(&url, &files).await,
-        None => list_root_without_tls(url.trim_start_matches("http://")).await,
+pub struct Transfer {
+    source: Member,
+    target: Member,
+    prefix: String,
+    keep_others: bool,
+}
+
+/// Nodes by key. A directory precedes its descendants.
+type Tree = BTreeMap<String, Node>;
+
+struct Node {
+    /// `None` for a directory.
+    value: Option<String>,
+    ttl_s: Option<u64>,
+    /// The node or one of its ancestors is about to expire.
+    is_expiring: bool,
+}
+
+impl Node {
+    /// Ignores the length of a TTL, which changes with time and with each refresh.
+    fn matches(&self, other: &Node) -> bool {
+        self.value == other.value && self.ttl_s.is_some() == other.ttl_s.is_some()
     }
 }
 
-async fn list_root_with_tls(url: &str, files: &TlsFiles) -> Result<Vec<u8>, Box<dyn Error>> {
-    // A pipe has been read by the source's client, and opening it again could block.
-    let mut paths = files.ca.iter().chain(files.identity.iter().flat_map(|(cert, key)| [cert, key]));
-    if !paths.all(|path| path.is_file()) {
-        return Ok(Vec::new());
+impl V2Keys {
+    /// Finds out whether v2 keys can be copied, and warns if not. Fails if that would overwrite or
+    /// delete keys without the user's consent.
+    pub async fn plan(
+        flags: &Migrate,
+        source: &Client,
+        source_login: &Login,
+        target: &Client,
+    ) -> Result<V2Keys, Failure> {
+        let prefix = flags.prefix.clone();
+        if !prefix.is_empty() && !prefix.starts_with('/') {
+            return Ok(V2Keys::None);
+        }
+
+        let root = listing_root(&prefix);
+        let source = match http::probe(source, &flags.access.certificates(), source_login.user()?, root).await
+        {
+            Probe::Served(member) => member,
+            Probe::Disabled => return Ok(V2Keys::None),
+            Probe::Refused(reason) => {
+                warn(&format!("cannot read the v2 keys of the source, so they are not copied: {reason}"));
+                return Ok(V2Keys::LeftBehind);
+            }
+            Probe::Failed(reason) => {
+                warn(&format!("cannot check whether the source has v2 keys: {reason}"));
+                return Ok(V2Keys::None);
+            }
+        };
+
+        let reason = match http::probe(target, &flags.certificates, flags.login.user()?, root).await {
+            Probe::Served(target) => {
+                let transfer = Transfer { source, target, prefix, keep_others: flags.keep_others };
+                if !flags.again && !flags.keep_others {
+                    transfer.check_target().await?;
+                }
+                return Ok(V2Keys::Copied(Box::new(transfer)));
+            }
+            Probe::Disabled => {
+                "start the target with --enable-v2, or move their clients to the v3 API".into()
+            }
+            Probe::Refused(reason) | Probe::Failed(reason) => {
+                format!("cannot use the target's v2 API: {reason}")
+            }
+        };
+
+        let tree = read(&source, &prefix).await?;
+        let Some(first) = tree.keys().next() else { return Ok(V2Keys::None) };
+        warn(&format!(
+            "the source has {} v2 keys and directories (first: {first:?}), which are not copied; {reason}",
+            tree.len()
+        ));
+        Ok(V2Keys::LeftBehind)
     }
-
-    let mut channel = files.apply_to(plain_endpoint(url)?)?.connect().await?;
-    poll_fn(|context| channel.poll_ready(context)).await?;
-    let response = channel.call(Request::get(ROOT).body(Body::empty())?).await?;
-
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-    Ok(body.map_err(|error| error.to_string())?.to_bytes().to_vec())
 }
 
-/// Uses HTTP/1, because etcd takes all HTTP/2 in clear text for gRPC.
-async fn list_root_without_tls(authority: &str) -> Result<Vec<u8>, Box<dyn Error>> {
-    let mut socket = TcpStream::connect(authority).await?;
-    socket.write_all(format!("GET {ROOT} HTTP/1.0\r\nHost: {authority}\r\n\r\n").as_bytes()).await?;
+impl Transfer {
+    async fn check_target(&self) -> Result<(), Failure> {
+        let target = read(&self.target, &self.prefix).await?;
+        let source = read(&self.source, &self.prefix).await?;
+        let Some(key) = first_unmatched(&target, &source) else { return Ok(()) };
+        Err(Failure::failed(format!(
+            "the target has v2 keys that differ from the source's (first key: {key:?}); nothing was written. \
+             Use --again to mirror the source, or --keep-others to keep the extra keys"
+        )))
+    }
 
-    let mut response = Vec::new();
-    socket.take(RESPONSE_BYTES_MAX as u64).read_to_end(&mut response).await?;
-    Ok(response)
+    /// Copies the keys, and verifies them by reading both sides again. Returns a key that the source
+    /// has changed since the last of several attempts.
+    pub async fn run(&self) -> Result<Option<String>, Failure> {
+        let mut target = read(&self.target, &self.prefix).await?;
+        let mut source = read(&self.source, &self.prefix).await?;
+        let mut difference = None;
+        for _ in 0..=REPAIRS_MAX {
+            self.copy(&source, &target).await?;
+
+            target = read(&self.target, &self.prefix).await?;
+            source = read(&self.source, &self.prefix).await?;
+            let extra = first_unmatched(&target, &source).filter(|_| !self.keep_others);
+            difference = first_unmatched(&source, &target).or(extra).cloned();
+            if difference.is_none() {
+                break;
+            }
+        }
+
+        warn(
+            "the v2 API does not list hidden keys, whose names start with _; if there are any, copy each with --prefix",
+        );
+        let files = source.values().filter(|node| node.value.is_some()).count();
+        let mut summary = format!("copied {files} v2 keys and {} directories", source.len() - files);
+        if let Some(ttl_s) = target.values().filter_map(|node| node.ttl_s).min() {
+            summary += &format!("; the first TTL ends in {ttl_s} s");
+        }
+        output::print_line(&summary)?;
+        Ok(difference)
+    }
+
+    /// Makes the target equal to `source`, which must have been read just now.
+    async fn copy(&self, source: &Tree, target: &Tree) -> Result<(), Failure> {
+        let read_at = Instant::now();
+        for (key, node) in target {
+            let changes_type = source.get(key).map(|wanted| wanted.value.is_some() != node.value.is_some());
+            if changes_type.unwrap_or(!self.keep_others) {
+                self.target.call("DELETE", key, "recursive=true", "").await?;
+            }
+        }
+
+        // Each level needs the directories of the level above.
+        let mut levels: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+        for (key, node) in source {
+            if node.ttl_s.is_some() || !target.get(key).is_some_and(|existing| existing.matches(node)) {
+                levels.entry(key.matches('/').count()).or_default().push((key, node));
+            }
+        }
+
+        for level in levels.into_values() {
+            let write = async |(key, node): (&String, &Node)| {
+                let mut form = match &node.value {
+                    Some(value) => format!("value={}", http::escape(value)),
+                    None => format!(
+                        "dir=true&prevExist={}",
+                        target.get(key).is_some_and(|old| old.value.is_none())
+                    ),
+                };
+                if let Some(ttl_s) = node.ttl_s {
+                    form += &format!("&ttl={}", ttl_s.saturating_sub(read_at.elapsed().as_secs()).max(1));
+                }
+                self.target.call("PUT", key, "noValueOnSuccess=true", &form).await.map(drop)
+            };
+            stream::iter(level).map(Ok).try_for_each_concurrent(CONCURRENT_WRITES, write).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the first key of `tree` that `other` lacks or has differently.
+fn first_unmatched<'a>(tree: &'a Tree, other: &Tree) -> Option<&'a String> {
+    let mut nodes = tree.iter();
+    nodes
+        .find(|(key, node)| !other.get(*key).map_or(node.is_expiring, |found| found.matches(node)))
+        .map(|(key, _)| key)
+}
+
+/// Returns the node whose listing has the keys with this prefix. A hidden node must be named in full.
+fn listing_root(prefix: &str) -> &str {
+    match prefix.rsplit_once('/') {
+        Some((directory, name)) if !name.starts_with('_') => directory,
+        _ => prefix,
+    }
+}
+
+/// Reads the nodes with this prefix. A directory's key counts with a final slash.
+async fn read(member: &Member, prefix: &str) -> Result<Tree, Failure> {
+    let root = member.call("GET", listing_root(prefix), "recursive=true&quorum=true", "").await?;
+
+    let mut tree = Tree::new();
+    let mut pending: Vec<(&Value, bool)> = vec![(&root, false)];
+    while let Some((node, parent_is_expiring)) = pending.pop() {
+        // An overdue node has no TTL or a negative one.
+        let ttl_s = node.get("expiration").map(|_| node["ttl"].as_u64().unwrap_or(0));
+        let is_expiring = parent_is_expiring || ttl_s.is_some_and(|ttl_s| ttl_s <= EXPIRING_S);
+        pending.extend(node["nodes"].as_array().into_iter().flatten().map(|child| (child, is_expiring)));
+
+        let value = node["value"].as_str().map(str::to_owned);
+        if let Some(key) = node["key"].as_str()
+            && (key.starts_with(prefix) || (value.is_none() && prefix.strip_suffix('/') == Some(key)))
+        {
+            tree.insert(key.to_owned(), Node { value, ttl_s, is_expiring });
+        }
+    }
+    Ok(tree)
 }
