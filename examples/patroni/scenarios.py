@@ -391,10 +391,10 @@ SCENARIOS = [bootstrap, switchover, kill, pause, outage, failsafe, rolling, both
 MAY_DEMOTE = {switchover, outage, restore}
 
 
-def run_round(options, number, chosen):
+def run_round(options, number, chosen, new_cluster=Cluster, new_trial=Trial):
     directory = Path(tempfile.mkdtemp(prefix="tenure-patroni-", dir=options.dir))
-    cluster = Cluster(directory, os.environ["TENURED"], options.port, options.user, options.password)
-    trial = Trial(cluster, number)
+    cluster = new_cluster(directory, os.environ["TENURED"], options.port, options.user, options.password)
+    trial = new_trial(cluster, number)
     try:
         for scenario in chosen:
             # Bounds every scenario, whatever hangs.
