@@ -17,6 +17,7 @@ mod status;
 mod streams;
 mod tenure;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use tenure_data::ids::{ClusterId, MemberId};
@@ -37,24 +38,31 @@ use tenure_grpc::tenure_v1::sessions_server::SessionsServer;
 use tenure_grpc::v3electionpb::election_server::ElectionServer;
 use tenure_grpc::v3lockpb::lock_server::LockServer;
 use tokio::sync::watch::Receiver;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{Request, Response};
+use tower_layer::Layer;
 
 use crate::budget::Budget;
 use crate::checks::CheckResults;
 use crate::node::Node;
-use crate::transport::{ServiceEntry, Services};
+use crate::transport::{DeadlineLayer, ServiceEntry, Services};
 pub use delegate::Delegate;
 use etcd::{auth, cluster, election, kv, lease, lock, maintenance, watch};
 use header::Headers;
 pub use middleware::audit::{AuditLayer, log_startup_change};
 pub use middleware::authentication::{AuthenticationLayer, Credentials, lacks_credentials};
-pub use middleware::hinted::Hinted;
-pub use middleware::limited::{LimitedLayer, RequestLimits};
+use middleware::direct::Direct;
+pub use middleware::direct::Layers;
+use middleware::hinted::Hinted;
+use middleware::limited::{LimitedLayer, RequestLimits};
 pub use middleware::measured::MeasuredLayer;
 use middleware::offloaded::Offloaded;
-pub use middleware::preconditions::Preconditions;
+use middleware::preconditions::Preconditions;
 pub use reason::{not_serving as not_serving_status, stopping as stopping_status};
 pub use reply::charged_body;
 pub use status::from_error as node_status;
+use tenure::multiplexer::{Handlers, Multiplexed};
 use tenure::{elections, jobs, keys, locks, registry, revisions, sessions};
 
 /// Allowance on top of `--max-request-bytes` before a message is refused unread; etcd's value.
@@ -85,6 +93,31 @@ impl Limits {
     }
 }
 
+/// All gRPC services of the client port, and those that the multiplexer calls.
+pub struct Api {
+    services: Preconditions,
+    multiplexed: Handlers,
+}
+
+impl Api {
+    /// Puts the services behind the layers, for HTTP requests and for multiplexed calls.
+    pub fn behind(
+        self,
+        layers: Layers,
+        stopping: Receiver<bool>,
+    ) -> impl Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + Unpin>
+    + Clone
+    + Send
+    + Sync {
+        // From the innermost layer to the outermost: a request passes them in the reverse order.
+        let service = layers.authentication.layer(layers.limited.layer(self.services.clone()));
+        let service = layers.measured.layer(DeadlineLayer.layer(layers.audit.layer(service)));
+
+        let direct = Direct { layers, preconditions: self.services, services: Arc::new(self.multiplexed) };
+        Hinted(Multiplexed::new(service, direct, stopping))
+    }
+}
+
 /// Builds all gRPC services of the client port. Long-lived streams end when `stopping` becomes
 /// true.
 pub fn services(
@@ -95,7 +128,7 @@ pub fn services(
     credentials: Credentials,
     checks: CheckResults,
     stopping: &Receiver<bool>,
-) -> Preconditions {
+) -> Api {
     let headers = Headers::new(cluster.0, member.0, node.consensus.leadership(), node.members.learner_flag());
 
     let kv = kv_service(headers.clone(), node, limits);
@@ -145,8 +178,8 @@ pub fn services(
         entry!(KvServer, kv),
         entry!(WatchServer, watch),
         entry!(LeaseServer, lease),
-        entry!(LocksServer, locks, Offloaded),
-        entry!(SessionsServer, sessions, Offloaded),
+        entry!(LocksServer, locks.clone(), Offloaded),
+        entry!(SessionsServer, sessions.clone(), Offloaded),
         entry!(ElectionsServer, elections, Offloaded),
         entry!(RegistryServer, registry, Offloaded),
         entry!(JobsServer, jobs::JobsService::new(headers.clone(), node.local_store()), Offloaded),
@@ -163,7 +196,7 @@ pub fn services(
         ServiceEntry::lazy(reflection::V1ALPHA_NAME, || ServiceEntry::new(reflection::v1alpha_service())),
     ]);
 
-    with_preconditions(services, headers, node)
+    Api { services: with_preconditions(services, headers, node), multiplexed: Handlers { locks, sessions } }
 }
 
 fn with_preconditions(services: Services, headers: Headers, node: &Node) -> Preconditions {

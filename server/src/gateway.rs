@@ -18,7 +18,6 @@
 //! | `errors`     | converts a gRPC status to an HTTP status and a body                        |
 //! | `unknown`    | reports request fields that the message does not have                      |
 //! | `websocket`  | carries a call's messages over a WebSocket                                 |
-//! | `multiplexer` | runs the messages of a gRPC stream as unary calls                         |
 //! | `keys`       | reads and writes single keys with GET and PUT                              |
 //! | `v2`         | serves etcd's v2 API                                                       |
 //! | `console`    | serves the web console                                                     |
@@ -36,7 +35,6 @@ mod frames;
 mod json;
 mod keys;
 mod monitoring;
-mod multiplexer;
 mod pages;
 mod parse;
 mod prometheus;
@@ -74,7 +72,6 @@ use crate::retry::{self, ErrorKind};
 use crate::runtime::on_demand::OnDemand;
 pub use console::Monitor;
 pub use monitoring::MonitoringLayer;
-pub use multiplexer::Multiplexed;
 pub use pages::Pages;
 use routes::Routes;
 pub use v2::V2;

@@ -64,7 +64,7 @@ use crate::budget::{Client, RequestBudget};
 pub use accept::AcceptFailures;
 pub use connection::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
 pub use connection_limit::ConnectionLimit;
-pub use deadline::DeadlineLayer;
+pub use deadline::{CallDeadline, DeadlineLayer};
 pub use held::HeldHandshake;
 pub use intake::HEADER_BYTES;
 pub use limits::HttpLimits;

@@ -9,10 +9,14 @@
 //!
 //! `audit` and `measured` record calls, and `offloaded` runs those of recipes as jobs. `hinted`
 //! completes the retry hints of errors.
+//!
+//! Multiplexed calls are not HTTP requests. `direct` applies the rules of these layers to them, so a
+//! new layer needs a line there.
 
 pub mod audit;
 pub mod authentication;
 pub mod authorization;
+pub mod direct;
 pub mod hinted;
 pub mod limited;
 pub mod measured;

@@ -73,7 +73,7 @@ pub async fn call<S: GrpcRoutes>(
 }
 
 /// Prepends gRPC's prefix to a request message, which is charged until the service has read it.
-pub fn charged_frame(message: impl AsRef<[u8]>, mut charge: Charge) -> Result<Bytes, Exhausted> {
+fn charged_frame(message: impl AsRef<[u8]>, mut charge: Charge) -> Result<Bytes, Exhausted> {
     charge.raise(message.as_ref().len())?;
     charge.complete();
     Ok(charge.attach(frame(message.as_ref()).into()))

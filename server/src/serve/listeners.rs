@@ -15,7 +15,7 @@ use crate::api;
 use crate::checks::CheckResults;
 use crate::config::{Config, Listen, ListenAddress, ListenUrl};
 use crate::credentials::{Passwords, Tokens};
-use crate::gateway::{Gate, GatewayLayer, Monitor, MonitoringLayer, Multiplexed, Pages, Starting, V2};
+use crate::gateway::{Gate, GatewayLayer, Monitor, MonitoringLayer, Pages, Starting, V2};
 use crate::metrics::{Grpc, Requests};
 use crate::node::Node;
 use crate::process::readiness::Readiness;
@@ -25,8 +25,8 @@ use crate::transport::net::listener;
 use crate::transport::tls::{Acceptor, Schemes, TlsSocket};
 use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};
 use crate::transport::{
-    self, AcceptFailures, ClientListener, ClientSocket, ConnectionInfo, ConnectionLimit, DeadlineLayer,
-    HeldHandshake, HttpLimits, ServingThreads, Staged,
+    self, AcceptFailures, ClientListener, ClientSocket, ConnectionInfo, ConnectionLimit, HeldHandshake,
+    HttpLimits, ServingThreads, Staged,
 };
 
 /// Flow-control windows of a client's connection and of one stream, in bytes. The HTTP/2 library
@@ -133,13 +133,8 @@ pub fn open_services(
         api_limits.message_bytes_max(),
     );
     let measured = api::MeasuredLayer::new(frontend.grpc);
-    let limited = api_limits.layer();
-
-    // From the innermost layer to the outermost: a request passes them in the reverse order.
-    let service = authentication.layer(limited.layer(services));
-    let service = DeadlineLayer.layer(frontend.audit.layer(service));
-    let service = Multiplexed::new(measured.layer(service), limited.requests, stopping.clone());
-    ports.clients.advance(gateway.layer(api::Hinted(service)));
+    let layers = api::Layers { measured, audit: frontend.audit, authentication, limited: api_limits.layer() };
+    ports.clients.advance(gateway.layer(services.behind(layers, stopping.clone())));
 }
 
 /// A listener for clients, with TLS if its address has an `https` URL.

@@ -8,10 +8,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::time::Sleep;
-use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
+use tonic::{Code, Status};
 use tower_layer::Layer;
 
 use crate::retry::ErrorKind;
@@ -49,8 +49,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
-        let deadline =
-            parse_timeout(request.headers()).map(|duration| Box::pin(tokio::time::sleep(duration)));
+        let deadline = CallDeadline::of(request.headers());
         ResponseFuture { response: self.service.call(request), deadline }
     }
 }
@@ -58,8 +57,7 @@ where
 /// A response that is awaited until the deadline.
 pub struct ResponseFuture<F> {
     response: F,
-    /// `None` if the client set no deadline.
-    deadline: Option<Pin<Box<Sleep>>>,
+    deadline: CallDeadline,
 }
 
 impl<F> Future for ResponseFuture<F>
@@ -73,11 +71,33 @@ where
             return ready;
         }
 
-        let Some(deadline) = &mut self.deadline else { return Poll::Pending };
+        self.deadline.poll_error(context).map(|status| Ok(status.into_http()))
+    }
+}
+
+/// The deadline of one call; `None` if the client set none.
+pub struct CallDeadline(Option<Pin<Box<Sleep>>>);
+
+impl CallDeadline {
+    pub fn of(metadata: &HeaderMap) -> CallDeadline {
+        CallDeadline(parse_timeout(metadata).map(|duration| Box::pin(tokio::time::sleep(duration))))
+    }
+
+    /// Runs `call` until the deadline.
+    pub fn limit<T>(
+        mut self,
+        mut call: impl Future<Output = Result<T, Status>> + Unpin,
+    ) -> impl Future<Output = Result<T, Status>> {
+        std::future::poll_fn(move |context| match Pin::new(&mut call).poll(context) {
+            Poll::Pending => self.poll_error(context).map(Err),
+            ready => ready,
+        })
+    }
+
+    fn poll_error(&mut self, context: &mut Context<'_>) -> Poll<Status> {
+        let Some(deadline) = &mut self.0 else { return Poll::Pending };
         ready!(deadline.as_mut().poll(context));
-        Poll::Ready(Ok(ErrorKind::Interrupted
-            .status(Code::DeadlineExceeded, "context deadline exceeded")
-            .into_http()))
+        Poll::Ready(ErrorKind::Interrupted.status(Code::DeadlineExceeded, "context deadline exceeded"))
     }
 }
 

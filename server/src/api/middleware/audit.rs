@@ -19,7 +19,7 @@ mod stream;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -88,6 +88,11 @@ impl AuditLayer {
         });
         AuditLayer { audit: audit.map(Arc::new) }
     }
+
+    /// Begins the record of a call that is not an HTTP request. Returns `None` without an audit log.
+    pub(super) fn start(&self, path: &str, address: Option<SocketAddr>) -> Option<Arc<AuditedCall>> {
+        self.audit.as_ref().map(|audit| Arc::new(AuditedCall::new(audit.clone(), path, address)))
+    }
 }
 
 #[derive(Clone)]
@@ -127,11 +132,7 @@ where
         request.extensions_mut().insert(call.clone());
 
         let request = request.map(|body| Body::new(RecordedBody { body, call: call.clone() }));
-        let pending = PendingCall { response: Box::pin(self.service.call(request)), call, is_logged: false };
-        ResponseFuture::Audited(AuditedFuture {
-            pending: Some(pending),
-            detached_calls: audit.detached_calls.clone(),
-        })
+        ResponseFuture::Audited(call.watch(self.service.call(request)))
     }
 }
 
@@ -140,7 +141,7 @@ type ResponseResult = Result<Response<Body>, Infallible>;
 /// The future of a response.
 pub enum ResponseFuture<F> {
     Unaudited(F),
-    Audited(AuditedFuture),
+    Audited(AuditedFuture<ResponseResult>),
 }
 
 impl<F: Future<Output = ResponseResult> + Unpin> Future for ResponseFuture<F> {
@@ -149,20 +150,64 @@ impl<F: Future<Output = ResponseResult> + Unpin> Future for ResponseFuture<F> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<ResponseResult> {
         match &mut *self {
             ResponseFuture::Unaudited(future) => Pin::new(future).poll(context),
-            ResponseFuture::Audited(AuditedFuture { pending, .. }) => {
-                Pin::new(pending.as_mut().expect("only a drop takes the call")).poll(context)
-            }
+            ResponseFuture::Audited(future) => Pin::new(future).poll(context),
+        }
+    }
+}
+
+/// The result of a call, in the form of its entrance.
+pub trait Logged: Send + 'static {
+    /// Reports the result to the audit log, and passes it on.
+    fn log(self, call: &Arc<AuditedCall>) -> Self;
+}
+
+impl Logged for ResponseResult {
+    fn log(self, call: &Arc<AuditedCall>) -> Self {
+        let Ok(response) = self;
+        // A status in the headers means that no body follows.
+        if let Some(status) = Status::from_header_map(response.headers()) {
+            call.log_result(&status);
+            return Ok(response);
+        }
+
+        call.log_result(&Status::ok(""));
+        Ok(response.map(|body| Body::new(AuditedBody { body, call: call.clone() })))
+    }
+}
+
+impl Logged for Result<Bytes, Status> {
+    fn log(self, call: &Arc<AuditedCall>) -> Self {
+        call.log_result(self.as_ref().err().unwrap_or(&Status::ok("")));
+        self
+    }
+}
+
+impl AuditedCall {
+    /// Runs the call, and logs its result or its cancellation.
+    pub fn watch<T: Logged>(
+        self: Arc<Self>,
+        call: impl Future<Output = T> + Send + 'static,
+    ) -> AuditedFuture<T> {
+        AuditedFuture {
+            pending: Some(PendingCall { response: Box::pin(call), call: self, is_logged: false }),
         }
     }
 }
 
 /// Moves an unfinished administrative call into a task if its caller leaves.
-pub struct AuditedFuture {
-    pending: Option<PendingCall>,
-    detached_calls: Arc<Semaphore>,
+pub struct AuditedFuture<T: Logged> {
+    pending: Option<PendingCall<T>>,
 }
 
-impl Drop for AuditedFuture {
+impl<T: Logged> Future for AuditedFuture<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        Pin::new(self.pending.as_mut().expect("only a drop takes the call")).poll(context)
+    }
+}
+
+impl<T: Logged> Drop for AuditedFuture<T> {
     fn drop(&mut self) {
         // A cancelled administrative call may still take effect, so finish it in a task to log its
         // result. There may be no runtime during shutdown. A call that is not detached logs its
@@ -171,7 +216,7 @@ impl Drop for AuditedFuture {
             && !pending.is_logged
             && pending.call.outlives_caller()
             && let Ok(runtime) = Handle::try_current()
-            && let Ok(permit) = self.detached_calls.clone().try_acquire_owned()
+            && let Ok(permit) = pending.call.audit.detached_calls.clone().try_acquire_owned()
         {
             runtime.spawn(async move {
                 let _ = tokio::time::timeout(DETACHED_CALL_TIMEOUT, pending).await;
@@ -182,31 +227,23 @@ impl Drop for AuditedFuture {
 }
 
 /// A call that is logged when its response starts, or else when it is dropped.
-struct PendingCall {
-    response: Pin<Box<dyn Future<Output = ResponseResult> + Send>>,
+struct PendingCall<T> {
+    response: Pin<Box<dyn Future<Output = T> + Send>>,
     call: Arc<AuditedCall>,
     is_logged: bool,
 }
 
-impl Future for PendingCall {
-    type Output = ResponseResult;
+impl<T: Logged> Future for PendingCall<T> {
+    type Output = T;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<ResponseResult> {
-        let Ok(response) = ready!(self.response.as_mut().poll(context));
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        let result = ready!(self.response.as_mut().poll(context));
         self.is_logged = true;
-
-        // A status in the headers means that no body follows.
-        if let Some(status) = Status::from_header_map(response.headers()) {
-            self.call.log_result(&status);
-            return Poll::Ready(Ok(response));
-        }
-
-        self.call.log_result(&Status::ok(""));
-        Poll::Ready(Ok(response.map(|body| Body::new(AuditedBody { body, call: self.call.clone() }))))
+        Poll::Ready(result.log(&self.call))
     }
 }
 
-impl Drop for PendingCall {
+impl<T> Drop for PendingCall<T> {
     fn drop(&mut self) {
         if !self.is_logged {
             self.call.log_result(&ErrorKind::Interrupted.status(

@@ -76,19 +76,41 @@ fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
 impl Authenticator {
     /// Identifies the caller from the connection's certificate or cached token. This fast path
     /// serves nearly all requests. Returns `None` if the request must take the slow path.
-    fn identify_cached(&self, request: &Request<Body>) -> Option<Caller> {
-        let RequestOrigin { connection, is_audited, .. } = request.extensions().get()?;
+    fn identify_cached(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        connection: &ConnectionInfo,
+        is_audited: bool,
+    ) -> Option<Caller> {
         // Only the slow path checks method requirements and reports the caller to the audit log.
-        if *is_audited || authorization::requirement(request.uri().path()) != Requirement::Permission {
+        if is_audited || authorization::requirement(path) != Requirement::Permission {
             return None;
         }
 
-        let Some(token) = token_header(request.headers()) else {
-            return Some(caller_without_token(request.headers(), connection));
+        let Some(token) = token_header(headers) else {
+            return Some(caller_without_token(headers, connection));
         };
 
         let now_ms = self.credentials.tokens.coarse_ms();
         connection.cached_author(token, now_ms).map(Caller::User)
+    }
+
+    /// Identifies the caller, reports it to the audit log, and checks the method's requirement.
+    async fn identify_and_check(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        connection: &ConnectionInfo,
+        audit: Option<&AuditedCall>,
+    ) -> Result<Caller, Status> {
+        let caller = self.identify(headers, connection, audit).await?;
+        if let Some(audit) = audit {
+            audit.set_caller(&caller);
+        }
+
+        authorization::check_method(&self.authorizer, path, &caller).await.map_err(status::from_error)?;
+        Ok(caller)
     }
 
     /// Identifies the caller by password or token, or by certificate if the request has neither.
@@ -197,6 +219,25 @@ impl AuthenticationLayer {
         let authenticator = Authenticator { authorizer, credentials, token_leases, applied };
         AuthenticationLayer { authenticator: Arc::new(authenticator) }
     }
+
+    /// Returns the caller of a call that is not an HTTP request, or refuses the call.
+    pub(super) async fn admit(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        connection: &ConnectionInfo,
+        audit: Option<&AuditedCall>,
+    ) -> Result<Caller, Status> {
+        if !self.authenticator.authorizer.is_enabled() {
+            return Ok(Caller::Anonymous);
+        }
+
+        match self.authenticator.identify_cached(path, headers, connection, audit.is_some()) {
+            Some(caller) => Ok(caller),
+            // Boxed, to keep the future of every other call small.
+            None => Box::pin(self.authenticator.identify_and_check(path, headers, connection, audit)).await,
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -231,7 +272,14 @@ where
             return ResponseFuture::Direct(self.service.call(request));
         }
 
-        if let Some(caller) = self.authenticator.identify_cached(&request) {
+        if let Some(RequestOrigin { connection, is_audited, .. }) = request.extensions().get()
+            && let Some(caller) = self.authenticator.identify_cached(
+                request.uri().path(),
+                request.headers(),
+                connection,
+                *is_audited,
+            )
+        {
             request.extensions_mut().get_or_insert_default::<RequestOrigin>().caller = caller;
             return ResponseFuture::Direct(self.service.call(request));
         }
@@ -256,15 +304,8 @@ where
     let connection = head.extensions.get_or_insert_default::<RequestOrigin>().connection.clone();
     let audit = head.extensions.get::<Arc<AuditedCall>>().cloned();
 
-    let admitted = async {
-        let caller = authenticator.identify(&head.headers, &connection, audit.as_deref()).await?;
-        if let Some(audit) = &audit {
-            audit.set_caller(&caller);
-        }
-
-        let checked = authorization::check_method(&authenticator.authorizer, head.uri.path(), &caller).await;
-        checked.map(|()| caller).map_err(status::from_error)
-    };
+    let admitted =
+        authenticator.identify_and_check(head.uri.path(), &head.headers, &connection, audit.as_deref());
     let caller = match admitted.await {
         Ok(caller) => caller,
         Err(denial) => {

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use parking_lot::Mutex;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
@@ -24,6 +25,7 @@ use tower_layer::Layer;
 
 use crate::budget::{Budget, Charge};
 pub use requests::RequestLimits;
+pub use responses::shorten_status;
 
 /// Size of a gRPC message's prefix: a compression flag and a big-endian length.
 const PREFIX_BYTES: usize = 5;
@@ -38,6 +40,13 @@ fn message_length(bytes: &[u8]) -> Option<usize> {
 pub struct LimitedLayer {
     pub requests: RequestLimits,
     pub budget: Budget,
+}
+
+impl LimitedLayer {
+    /// Checks the size of a response message of the method at `path`.
+    pub(super) fn check_response(&self, path: &str, bytes: usize) -> Result<(), Status> {
+        if responses::needs_check(path) { responses::check_size(&self.budget, bytes) } else { Ok(()) }
+    }
 }
 
 #[derive(Clone)]

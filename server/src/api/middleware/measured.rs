@@ -27,19 +27,24 @@ impl MeasuredLayer {
     pub fn new(grpc: Arc<Grpc>) -> MeasuredLayer {
         MeasuredLayer { grpc }
     }
+
+    /// Starts to measure a call, unless its method is unknown.
+    pub(super) fn start(&self, path: &str) -> Option<Call> {
+        self.grpc.method(path).map(Call::start)
+    }
 }
 
 #[derive(Clone)]
 pub struct Measured<S> {
     service: S,
-    grpc: Arc<Grpc>,
+    layer: MeasuredLayer,
 }
 
 impl<S> Layer<S> for MeasuredLayer {
     type Service = Measured<S>;
 
     fn layer(&self, service: S) -> Measured<S> {
-        Measured { service, grpc: self.grpc.clone() }
+        Measured { service, layer: self.clone() }
     }
 }
 
@@ -58,18 +63,18 @@ where
     /// Starts measuring the call, and counts the messages of a client stream as they are read.
     /// Calls of unknown methods pass through unmeasured.
     fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
-        let Some(method) = self.grpc.method(request.uri().path()) else {
+        let Some(call) = self.layer.start(request.uri().path()) else {
             return ResponseFuture { future: self.service.call(request), call: None };
         };
 
-        let call = Some(Call::start(method));
+        let method = call.method();
         let request = if method.kind.client_streaming {
             let method = method.clone();
             request.map(|body| Body::new(CountedBody::new(body, Direction::In(method))))
         } else {
             request
         };
-        ResponseFuture { future: self.service.call(request), call }
+        ResponseFuture { future: self.service.call(request), call: Some(call) }
     }
 }
 

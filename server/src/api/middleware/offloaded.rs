@@ -36,13 +36,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // Renewals and releases have their own lane, so that they never wait for bulk work.
-        let method = request.uri().path().rsplit('/').next().unwrap_or_default();
-        let lane = match method {
-            "Beat" | "Heartbeat" | "KeepAlive" | "Release" | "Resign" => Lane::Urgent,
-            "Get" | "List" | "ListServices" | "Lookup" => Lane::Listing,
-            _ => Lane::Bulk,
-        };
+        let lane = lane(request.uri().path());
         let call = Client::current().scope(self.0.call(request));
         let mut job = Job::new(lane, Box::pin(call).into_stream());
 
@@ -55,5 +49,15 @@ where
             }
             Ok(response.map(|body| Body::new(StreamBody::new(job.followed_by(BodyStream::new(body))))))
         })
+    }
+}
+
+/// Returns the lane of the method at `path`. Renewals and releases have their own, so that they
+/// never wait for bulk work.
+pub fn lane(path: &str) -> Lane {
+    match path.rsplit('/').next().unwrap_or_default() {
+        "Beat" | "Heartbeat" | "KeepAlive" | "Release" | "Resign" => Lane::Urgent,
+        "Get" | "List" | "ListServices" | "Lookup" => Lane::Listing,
+        _ => Lane::Bulk,
     }
 }

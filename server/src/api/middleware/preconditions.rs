@@ -1,8 +1,8 @@
 //! Rejects calls that this member must not serve: a call for another cluster, any call on a learner,
 //! a call that requires a leader while there is none, and a call with an invalid API version.
 //!
-//! [`Preconditions`] wraps all services of the client port, behind the gateway and the multiplexer. It
-//! checks the cluster ID of every call, and the rest unless [`check`] lists an exception.
+//! [`Preconditions`] wraps all services of the client port, behind the gateway. It checks the
+//! cluster ID of every call, and the rest unless [`check`] lists an exception.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -55,6 +55,12 @@ impl Preconditions {
         Preconditions { services, shared: Arc::new(shared) }
     }
 
+    /// Checks all preconditions of a call.
+    pub(super) fn admit(&self, path: &str, metadata: &HeaderMap) -> Result<(), Status> {
+        self.check_cluster(metadata)?;
+        check(path, metadata, &self.shared.headers)
+    }
+
     /// Rejects a call that names another cluster. The ID 0 means that the client knows none yet.
     fn check_cluster(&self, metadata: &HeaderMap) -> Result<(), Status> {
         let own = self.shared.headers.cluster_id();
@@ -100,12 +106,7 @@ impl Service<Request<Body>> for Preconditions {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let metadata = request.headers();
-        let admitted = self
-            .check_cluster(metadata)
-            .and_then(|()| check(request.uri().path(), metadata, &self.shared.headers));
-
-        match admitted {
+        match self.admit(request.uri().path(), request.headers()) {
             Ok(()) => self.services.call(request),
             Err(status) => Box::pin(self.clone().reject(request, status)),
         }

@@ -31,6 +31,7 @@ use pending::{Outcome, PendingAcquire};
 /// Maximum number of locks in one `Leave`. Each takes a linearizable read of its own.
 const LEAVE_NAMES_MAX: usize = 128;
 
+#[derive(Clone)]
 pub struct LocksService {
     pub headers: Headers,
     pub store: LocalStore,
@@ -49,38 +50,7 @@ impl Locks for LocksService {
         request: Request<AcquireLockRequest>,
     ) -> Result<Response<AcquireLockResponse>, Status> {
         let author = authentication::author(&request)?;
-        let request = request.into_inner();
-
-        let names: Vec<String> = request.locks.iter().map(|spec| spec.name.clone()).collect();
-        let claims = claims::to_write_all(LOCK, names.iter().map(String::as_str));
-        let claims = claims::with_session(claims, request.session_id);
-        let store = claims::on_behalf(&self.store, &author, claims.clone()).await?;
-        self.store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
-
-        let wait = parse_wait(request.wait_ms)?;
-        let keep_place = request.keep_place;
-        let request = LockRequest {
-            locks: request.locks,
-            owner: Owner { session: request.session_id, id: request.owner_id },
-            delay_s: request.delay_s,
-            labels: request.labels,
-            unix_ms: self.store.unix_ms(),
-            acquisition_id: request.acquisition_id,
-            notify: request.notify,
-        };
-
-        // A wait of zero makes a single attempt, and `None` waits without limit.
-        let may_queue = wait != Some(Duration::ZERO);
-        let mut pending = PendingAcquire::new(&store, request, may_queue, keep_place);
-        let acquire = async { pending.acquire(wait).await.map_err(reason::from_error) };
-        let outcome = claims::while_permitted(&self.store, &author, &claims, acquire).await;
-
-        // After an error, such as a revoked permission, leave the queue regardless of `keep_place`.
-        // A client that only has to log in again keeps its place for the retry.
-        if outcome.as_ref().is_err_and(|error| status::needed_login(error.message()).is_none()) {
-            pending.keep_place = false;
-        }
-        Ok(Response::new(self.respond(&names, outcome?, pending).await?))
+        self.acquire_as(&author, request.into_inner()).await.map(Response::new)
     }
 
     async fn follow(
@@ -102,20 +72,7 @@ impl Locks for LocksService {
         request: Request<ReleaseLockRequest>,
     ) -> Result<Response<ReleaseLockResponse>, Status> {
         let author = authentication::author(&request)?;
-        let ReleaseLockRequest { name, token, session_id, owner_id, acquisition_id } = request.into_inner();
-        let owner = self.resolve_owner(&name, token, session_id, owner_id).await?;
-        let store = self.store_for_owner(&author, &name, owner.as_ref()).await?;
-
-        let unix_ms = self.store.unix_ms();
-        let released =
-            lock::release_tracked(&*store, &self.root, &name, token, owner.as_ref(), acquisition_id, unix_ms)
-                .await;
-
-        let (outcome, header) = match released.map_err(reason::from_error)? {
-            Some(revision) => (ReleaseOutcome::Released, self.header_at(revision)),
-            None => (ReleaseOutcome::NotCurrent, self.header()),
-        };
-        Ok(Response::new(ReleaseLockResponse { header, outcome: outcome.into() }))
+        self.release_as(&author, request.into_inner()).await.map(Response::new)
     }
 
     async fn leave(&self, request: Request<LeaveLockRequest>) -> Result<Response<LeaveLockResponse>, Status> {
@@ -303,6 +260,64 @@ impl Locks for LocksService {
 impl LocksService {
     pub fn new(headers: Headers, store: LocalStore, budget: Budget) -> LocksService {
         LocksService { headers, store, budget, root: Root::server() }
+    }
+
+    pub async fn acquire_as(
+        &self,
+        author: &Author,
+        request: AcquireLockRequest,
+    ) -> Result<AcquireLockResponse, Status> {
+        let names: Vec<String> = request.locks.iter().map(|spec| spec.name.clone()).collect();
+        let claims = claims::to_write_all(LOCK, names.iter().map(String::as_str));
+        let claims = claims::with_session(claims, request.session_id);
+        let store = claims::on_behalf(&self.store, author, claims.clone()).await?;
+        self.store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
+
+        let wait = parse_wait(request.wait_ms)?;
+        let keep_place = request.keep_place;
+        let request = LockRequest {
+            locks: request.locks,
+            owner: Owner { session: request.session_id, id: request.owner_id },
+            delay_s: request.delay_s,
+            labels: request.labels,
+            unix_ms: self.store.unix_ms(),
+            acquisition_id: request.acquisition_id,
+            notify: request.notify,
+        };
+
+        // A wait of zero makes a single attempt, and `None` waits without limit.
+        let may_queue = wait != Some(Duration::ZERO);
+        let mut pending = PendingAcquire::new(&store, request, may_queue, keep_place);
+        let acquire = async { pending.acquire(wait).await.map_err(reason::from_error) };
+        let outcome = claims::while_permitted(&self.store, author, &claims, acquire).await;
+
+        // After an error, such as a revoked permission, leave the queue regardless of `keep_place`.
+        // A client that only has to log in again keeps its place for the retry.
+        if outcome.as_ref().is_err_and(|error| status::needed_login(error.message()).is_none()) {
+            pending.keep_place = false;
+        }
+        self.respond(&names, outcome?, pending).await
+    }
+
+    pub async fn release_as(
+        &self,
+        author: &Author,
+        request: ReleaseLockRequest,
+    ) -> Result<ReleaseLockResponse, Status> {
+        let ReleaseLockRequest { name, token, session_id, owner_id, acquisition_id } = request;
+        let owner = self.resolve_owner(&name, token, session_id, owner_id).await?;
+        let store = self.store_for_owner(author, &name, owner.as_ref()).await?;
+
+        let unix_ms = self.store.unix_ms();
+        let released =
+            lock::release_tracked(&*store, &self.root, &name, token, owner.as_ref(), acquisition_id, unix_ms)
+                .await;
+
+        let (outcome, header) = match released.map_err(reason::from_error)? {
+            Some(revision) => (ReleaseOutcome::Released, self.header_at(revision)),
+            None => (ReleaseOutcome::NotCurrent, self.header()),
+        };
+        Ok(ReleaseLockResponse { header, outcome: outcome.into() })
     }
 
     /// Returns the lock owner given in the request. If there is none and authentication is enabled,

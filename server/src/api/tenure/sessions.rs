@@ -99,14 +99,7 @@ impl Sessions for SessionService {
 
     async fn beat(&self, request: Request<BeatRequest>) -> Result<Response<BeatResponse>, Status> {
         let author = authentication::author(&request)?;
-        let (mut response, delayed) = self.renew(&author, request.get_ref()).await?;
-
-        // A unary call has only one response, so it waits for the delayed renewals too.
-        if !delayed.is_empty() {
-            let late = self.renew_delayed(delayed, requested_reporting(request.get_ref())).await?;
-            response.beats.extend(late.beats);
-        }
-        Ok(Response::new(response))
+        self.beat_as(&author, request.into_inner()).await.map(Response::new)
     }
 
     type FollowStream = ResponseStream<FollowSessionResponse>;
@@ -141,19 +134,7 @@ impl Sessions for SessionService {
         request: Request<EndAcquisitionsRequest>,
     ) -> Result<Response<EndAcquisitionsResponse>, Status> {
         let author = authentication::author(&request)?;
-        let EndAcquisitionsRequest { session, acquisition_ids } = request.into_inner();
-        self.check_may_acknowledge(&author, session).await?;
-
-        // One id is enough to check that the cluster supports acquisition ids. 0 means no id.
-        let any_id = acquisition_ids.first().copied().unwrap_or(0);
-        self.store.check_acquisition_id(any_id).await.map_err(reason::from_failure)?;
-
-        let store =
-            claims::on_behalf(&self.store, &author, claims::with_session(Claims::default(), session)).await?;
-        let ended =
-            acquisitions::end(&*store, &Root::server(), session, &acquisition_ids, store.unix_ms()).await;
-        ended.map_err(reason::from_error)?;
-        Ok(Response::new(EndAcquisitionsResponse { header: self.header() }))
+        self.end_acquisitions_as(&author, request.into_inner()).await.map(Response::new)
     }
 
     async fn close(
@@ -242,6 +223,37 @@ impl Sessions for SessionService {
 }
 
 impl SessionService {
+    pub async fn beat_as(&self, author: &Author, request: BeatRequest) -> Result<BeatResponse, Status> {
+        let (mut response, delayed) = self.renew(author, &request).await?;
+
+        // A unary call has only one response, so it waits for the delayed renewals too.
+        if !delayed.is_empty() {
+            let late = self.renew_delayed(delayed, requested_reporting(&request)).await?;
+            response.beats.extend(late.beats);
+        }
+        Ok(response)
+    }
+
+    pub async fn end_acquisitions_as(
+        &self,
+        author: &Author,
+        request: EndAcquisitionsRequest,
+    ) -> Result<EndAcquisitionsResponse, Status> {
+        let EndAcquisitionsRequest { session, acquisition_ids } = request;
+        self.check_may_acknowledge(author, session).await?;
+
+        // One id is enough to check that the cluster supports acquisition ids. 0 means no id.
+        let any_id = acquisition_ids.first().copied().unwrap_or(0);
+        self.store.check_acquisition_id(any_id).await.map_err(reason::from_failure)?;
+
+        let store =
+            claims::on_behalf(&self.store, author, claims::with_session(Claims::default(), session)).await?;
+        let ended =
+            acquisitions::end(&*store, &Root::server(), session, &acquisition_ids, store.unix_ms()).await;
+        ended.map_err(reason::from_error)?;
+        Ok(EndAcquisitionsResponse { header: self.header() })
+    }
+
     /// Checks that the caller may use this session.
     async fn authorize(&self, author: &Author, session: i64) -> Result<(), Status> {
         let may_use =

@@ -28,7 +28,7 @@ const NAME_LENGTH_MAX: usize = 256;
 
 /// One call on a member with an audit log. It travels in the request's extensions.
 pub struct AuditedCall {
-    audit: Arc<Audit>,
+    pub(super) audit: Arc<Audit>,
     path: String,
     class: Class,
     address: Option<SocketAddr>,
@@ -101,6 +101,14 @@ impl AuditedCall {
 
         // After a timeout, the entry has the part that has arrived.
         let _ = tokio::time::timeout(REFUSED_REQUEST_TIMEOUT, read).await;
+    }
+
+    /// Records a request that has arrived without gRPC's prefix.
+    pub fn record_message(&self, message: &[u8]) {
+        let uncompressed = [0];
+        for part in [&uncompressed[..], &(message.len() as u32).to_be_bytes(), message] {
+            self.record(part);
+        }
     }
 
     /// Records the next bytes of the request body, before the handler sees them. Once a request

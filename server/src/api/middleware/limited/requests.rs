@@ -70,6 +70,31 @@ impl RequestLimits {
         });
         (Request::from_parts(head, Body::new(StreamBody::new(frames))), charge)
     }
+
+    /// Refuses a message that would take memory out of proportion to its size when it is decoded.
+    /// Returns the method's descriptor if the message was large enough to need it.
+    pub async fn check(&self, path: &str, message: &[u8]) -> Result<Option<&MethodDescriptor>, Status> {
+        let Shared { elements_free, methods, .. } = &*self.0;
+        if message.len() <= FREE_BYTES {
+            return Ok(None);
+        }
+        // Reflection has no descriptors here, and no lists in its requests.
+        let Some(method) = methods.get().await.get(path) else { return Ok(None) };
+
+        let elements_max = elements_free.saturating_add(message.len() / BYTES_PER_ELEMENT);
+        elements::check(message, &method.input(), elements_max).map_err(|fault| match fault {
+            Fault::Malformed => ErrorKind::Refused
+                .status(Code::Internal, "failed to decode Protobuf message: invalid encoding or nesting"),
+            Fault::TooMany(field) if field.parent_message().name() == "TxnRequest" => {
+                status::from_refusal(&Refusal::TooManyOperations)
+            }
+            Fault::TooMany(field) => reason::invalid(format!(
+                "tenure: the request has too many list elements, at `{}`; send fewer",
+                field.name()
+            )),
+        })?;
+        Ok(Some(method))
+    }
 }
 
 /// The messages of one request body.
@@ -145,31 +170,14 @@ impl Messages {
         }
     }
 
-    /// Refuses a message that would take memory out of proportion to its size when it is decoded.
+    /// Checks a complete message.
     async fn check(&mut self, message: &[u8]) -> Result<(), Status> {
-        let Shared { elements_free, methods, .. } = &*self.limits.0;
-        if message.len() <= FREE_BYTES {
-            return Ok(());
-        }
-        // Reflection has no descriptors here, and no lists in its requests.
-        let Some(method) = methods.get().await.get(self.uri.path()) else { return Ok(()) };
+        let method = self.limits.check(self.uri.path(), message).await?;
 
         // The buffer of a stream lasts for as long as the client wants.
-        if !method.is_client_streaming() {
+        if method.is_some_and(|method| !method.is_client_streaming()) {
             self.charge.lock().complete();
         }
-
-        let elements_max = elements_free.saturating_add(message.len() / BYTES_PER_ELEMENT);
-        elements::check(message, &method.input(), elements_max).map_err(|fault| match fault {
-            Fault::Malformed => ErrorKind::Refused
-                .status(Code::Internal, "failed to decode Protobuf message: invalid encoding or nesting"),
-            Fault::TooMany(field) if field.parent_message().name() == "TxnRequest" => {
-                status::from_refusal(&Refusal::TooManyOperations)
-            }
-            Fault::TooMany(field) => reason::invalid(format!(
-                "tenure: the request has too many list elements, at `{}`; send fewer",
-                field.name()
-            )),
-        })
+        Ok(())
     }
 }

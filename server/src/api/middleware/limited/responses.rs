@@ -44,6 +44,20 @@ pub fn limit(mut response: Response<Body>, budget: Option<Budget>) -> Response<B
     }
 }
 
+/// Refuses a response message of more than `--max-response-bytes`.
+pub fn check_size(budget: &Budget, bytes: usize) -> Result<(), Status> {
+    budget.check(bytes).map_err(|error| retry::after_start(error.into()))
+}
+
+/// Shortens a status exactly as if it were sent in headers.
+pub fn shorten_status(status: Status) -> Status {
+    let mut headers = HeaderMap::new();
+    // This fails only for invalid metadata, and the hints are valid.
+    let _ = status.add_header(&mut headers);
+    shorten_error(&mut headers);
+    Status::from_header_map(&headers).unwrap_or(status)
+}
+
 /// Shortens the status in `headers` if it exceeds [`ERROR_BYTES_MAX`]. Keeps its code and reason.
 fn shorten_error(headers: &mut HeaderMap) {
     let length = |name| headers.get(name).map_or(0, |value| value.len());
@@ -85,12 +99,12 @@ impl Checked {
     fn check(&mut self, data: &mut Bytes) {
         let mut start = self.unsent;
         while let Some(length) = data.get(start..).and_then(message_length) {
-            if let Err(error) = self.budget.check(length) {
+            if let Err(error) = check_size(&self.budget, length) {
                 // A copy, so that the large message is freed.
                 *data = Bytes::copy_from_slice(&data[..start]);
                 self.body = Body::empty();
                 // This fails only for invalid metadata, and the hints are valid.
-                let _ = retry::after_start(error.into()).add_header(self.trailers.insert(HeaderMap::new()));
+                let _ = error.add_header(self.trailers.insert(HeaderMap::new()));
                 return;
             }
             start += PREFIX_BYTES + length;

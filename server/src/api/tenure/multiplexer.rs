@@ -1,8 +1,10 @@
-//! The `tenure.v1.Multiplexer` service. It converts each message of a stream to the unary call that
-//! it stands for. The call passes all layers, so that it cannot be treated differently.
+//! The `tenure.v1.Multiplexer` service. Each message of a stream is a unary call, which reaches its
+//! handler through [`Direct`]. tonic puts the responses that are ready together into one frame.
 
-use std::collections::HashMap;
+mod methods;
+
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,21 +14,22 @@ use bytes::Bytes;
 use futures::future::{AbortHandle, Abortable, BoxFuture};
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};
-use http_body_util::Full;
 use tenure_grpc::tenure_v1::multiplexer_server::{Multiplexer, MultiplexerServer};
 use tenure_proto::tenure::v1::multiplexed_request::Method;
 use tenure_proto::tenure::v1::{MultiplexedRequest, MultiplexedResponse};
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::{self, HeaderMap, HeaderName, HeaderValue, Request, Response, Uri};
+use tonic::codegen::http::{HeaderName, HeaderValue, Request, Response};
 use tonic::{Code, Status, Streaming};
 
-use super::{GrpcRoutes, call};
-use crate::api::{self, RequestLimits};
+use crate::api::middleware::direct::{Call, Direct, Head, Outcome};
+use crate::api::middleware::limited::RequestLimits;
+use crate::api::reason;
 use crate::budget::Charge;
 use crate::retry::{self, ErrorKind};
 use crate::transport::{self, RequestOrigin};
+pub use methods::Handlers;
 
 const PATH: &str = "/tenure.v1.Multiplexer/Run";
 /// Maximum number of calls in progress on one stream.
@@ -43,19 +46,21 @@ pub struct Multiplexed<S> {
     limits: RequestLimits,
 }
 
-impl<S: GrpcRoutes> Multiplexed<S> {
+impl<S> Multiplexed<S> {
     /// Wraps `service`. Streams end when `stopping` becomes true, once their calls have finished.
-    pub fn new(service: S, limits: RequestLimits, stopping: watch::Receiver<bool>) -> Multiplexed<S> {
-        let routes = service.clone();
-        let dispatch = Arc::new(move |request| call::send(routes.clone(), request).boxed());
-        let server = MultiplexerServer::new(Handler { dispatch, stopping })
+    pub fn new(service: S, direct: Direct<Handlers>, stopping: watch::Receiver<bool>) -> Multiplexed<S> {
+        let limits = direct.layers.limited.requests.clone();
+        let server = MultiplexerServer::new(Handler { direct: Arc::new(direct), stopping })
             .max_decoding_message_size(usize::MAX)
             .max_encoding_message_size(usize::MAX);
         Multiplexed { service, server, limits }
     }
 }
 
-impl<S: GrpcRoutes> Service<Request<Body>> for Multiplexed<S> {
+impl<S> Service<Request<Body>> for Multiplexed<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+{
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = futures::future::Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
@@ -73,11 +78,8 @@ impl<S: GrpcRoutes> Service<Request<Body>> for Multiplexed<S> {
     }
 }
 
-/// Sends a gRPC request to the services.
-type Dispatch = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
-
 struct Handler {
-    dispatch: Dispatch,
+    direct: Arc<Direct<Handlers>>,
     stopping: watch::Receiver<bool>,
 }
 
@@ -94,15 +96,16 @@ impl Multiplexer for Handler {
         check_metadata_count(headers.len(), STREAM_METADATA_MAX)?;
         // The stream's timeout would start anew for each call.
         headers.remove("grpc-timeout");
+        let RequestOrigin { connection, .. } = extensions.get().cloned().unwrap_or_default();
+        let head = Arc::new(Head { metadata: headers, connection, _charge: extensions.get().cloned() });
 
         let mut stopping = self.stopping.clone();
         // Ignore the error: a dropped sender also means shutdown.
         let stopped = async move { drop(stopping.wait_for(|stop| *stop).await) };
         let calls = Calls {
-            dispatch: self.dispatch.clone(),
-            headers,
-            origin: extensions.get().cloned().unwrap_or_default(),
-            _headers_charge: extensions.get().cloned(),
+            direct: self.direct.clone(),
+            stream_head: head.clone(),
+            last_head: (BTreeMap::new(), head),
             input: Input::Open { requests: Box::new(requests), stopped: stopped.boxed() },
             running: FuturesUnordered::new(),
             aborts: HashMap::new(),
@@ -116,11 +119,11 @@ impl Multiplexer for Handler {
 
 /// The calls of one stream. They run while the stream's responses are polled.
 struct Calls {
-    dispatch: Dispatch,
+    direct: Arc<Direct<Handlers>>,
     /// The stream's metadata, which each call inherits.
-    headers: HeaderMap,
-    _headers_charge: Option<Arc<Charge>>,
-    origin: RequestOrigin,
+    stream_head: Arc<Head>,
+    /// The metadata of the latest call as it was sent, and merged with that of the stream.
+    last_head: (BTreeMap<String, String>, Arc<Head>),
     input: Input,
     running: FuturesUnordered<BoxFuture<'static, MultiplexedResponse>>,
     /// Cancels the running calls, by id.
@@ -175,7 +178,7 @@ impl Calls {
     ) -> Poll<Result<Option<MultiplexedRequest>, Status>> {
         let Input::Open { requests, stopped } = &mut self.input else { return Poll::Ready(Ok(None)) };
         if stopped.poll_unpin(context).is_ready() {
-            self.input = Input::Closed(Some(api::stopping_status()));
+            self.input = Input::Closed(Some(reason::stopping()));
             return Poll::Ready(Ok(None));
         }
 
@@ -201,7 +204,7 @@ impl Calls {
         }
 
         // An invalid ID ends the stream, so it takes precedence over a refusal of the call.
-        let unary = self.unary_request(request);
+        let call = self.prepare(request);
         let entry = match self.aborts.entry(id) {
             Entry::Vacant(entry) if id != 0 => entry,
             _ => {
@@ -209,14 +212,14 @@ impl Calls {
                     .status(Code::InvalidArgument, format!("call id {id} is 0 or already in use")));
             }
         };
-        let unary = match unary {
-            Ok(unary) => unary,
+        let call = match call {
+            Ok(call) => call,
             Err(status) => return Ok(Some(response(id, Err(status)))),
         };
 
         let (abort, registration) = AbortHandle::new_pair();
         entry.insert(abort);
-        let reply = (self.dispatch)(unary).then(call::read_message);
+        let reply = self.direct.clone().run(call);
         let call = Abortable::new(reply, registration).map(move |outcome| match outcome {
             Ok(result) => response(id, result),
             Err(_aborted) => response(
@@ -228,17 +231,11 @@ impl Calls {
         Ok(None)
     }
 
-    /// Builds the gRPC request for a new call. Fails if the call is invalid or exceeds a limit.
-    fn unary_request(&self, request: MultiplexedRequest) -> Result<Request<Body>, Status> {
-        let path = match request.method() {
-            Method::Acquire => "/tenure.v1.Locks/Acquire",
-            Method::Release => "/tenure.v1.Locks/Release",
-            Method::Beat => "/tenure.v1.Sessions/Beat",
-            Method::EndAcquisitions => "/tenure.v1.Sessions/EndAcquisitions",
-            Method::Cancel | Method::Unspecified => {
-                return Err(ErrorKind::Refused
-                    .status(Code::Unimplemented, format!("unknown multiplexed method {}", request.method)));
-            }
+    /// Prepares a new call. Fails if the call is invalid or exceeds a limit.
+    fn prepare(&mut self, request: MultiplexedRequest) -> Result<Call<Handlers>, Status> {
+        let Some(method) = methods::find(request.method()) else {
+            return Err(ErrorKind::Refused
+                .status(Code::Unimplemented, format!("unknown multiplexed method {}", request.method)));
         };
         if self.running.len() >= CALLS_MAX {
             let text = format!(
@@ -247,15 +244,24 @@ impl Calls {
             return Err(ErrorKind::Busy.status(Code::ResourceExhausted, text));
         }
 
-        // The copy of the stream's metadata shares its names and values.
-        check_metadata_count(request.metadata.len(), METADATA_MAX)?;
-        let own_bytes: usize = request.metadata.iter().map(|(name, value)| name.len() + value.len()).sum();
-        let mut charge = Charge::new(path);
-        let message = call::charged_frame(&request.message, charge.sibling())?;
-        charge.raise(self.headers.len() * transport::HEADER_BYTES + own_bytes)?;
+        if request.metadata != self.last_head.0 {
+            let head = self.merge_metadata(&request.metadata, Charge::new(method.path))?;
+            self.last_head = (request.metadata, Arc::new(head));
+        }
+        Ok(Call { method, head: self.last_head.1.clone(), message: request.message })
+    }
 
-        let mut headers = self.headers.clone();
-        for (name, value) in request.metadata {
+    /// Returns the head of a call with metadata of its own.
+    fn merge_metadata(&self, own: &BTreeMap<String, String>, mut charge: Charge) -> Result<Head, Status> {
+        let Head { metadata, connection, .. } = &*self.stream_head;
+        check_metadata_count(own.len(), METADATA_MAX)?;
+
+        // The copy of the stream's metadata shares its names and values. The call's are kept twice.
+        let own_bytes: usize = own.iter().map(|(name, value)| name.len() + value.len()).sum();
+        charge.raise(metadata.len() * transport::HEADER_BYTES + 2 * own_bytes)?;
+
+        let mut headers = metadata.clone();
+        for (name, value) in own {
             let invalid = || {
                 ErrorKind::Refused
                     .status(Code::InvalidArgument, "a call's metadata has an invalid name or value")
@@ -265,13 +271,7 @@ impl Calls {
             headers.insert(name, value);
         }
 
-        let mut unary = Request::new(Body::new(Full::new(message)));
-        *unary.method_mut() = http::Method::POST;
-        *unary.uri_mut() = Uri::from_static(path);
-        *unary.headers_mut() = headers;
-        unary.extensions_mut().insert(self.origin.clone());
-        charge.hold_in(unary.extensions_mut());
-        Ok(unary)
+        Ok(Head { metadata: headers, connection: connection.clone(), _charge: Some(Arc::new(charge)) })
     }
 }
 
@@ -285,7 +285,7 @@ fn check_metadata_count(count: usize, limit: usize) -> Result<(), Status> {
     Ok(())
 }
 
-fn response(id: u64, result: Result<Bytes, Status>) -> MultiplexedResponse {
+fn response(id: u64, result: Outcome) -> MultiplexedResponse {
     match result {
         Ok(message) => MultiplexedResponse { id, message, ..MultiplexedResponse::default() },
         Err(status) => MultiplexedResponse {
