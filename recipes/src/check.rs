@@ -1,6 +1,7 @@
 //! Limits shared by all recipes, checked before anything is sent to the store.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use crate::refusal::{Reason, Refusal};
 
@@ -18,17 +19,17 @@ pub const TTL_S_MAX: i64 = 86_400;
 
 /// Checks a name. `kind` is used in the error: "lock", "election" or "service".
 pub fn name(kind: &str, name: &str) -> Result<(), Refusal> {
-    check_length(Reason::NameInvalid, &format!("the {kind} name"), name, 1, NAME_BYTES_MAX)
+    check_length(Reason::NameInvalid, format_args!("the {kind} name"), name, 1, NAME_BYTES_MAX)
 }
 
 /// Checks an id. `kind` is used in the error, for example "owner", "candidate" or "instance".
 pub fn id(kind: &str, id: &str) -> Result<(), Refusal> {
-    check_length(Reason::IdInvalid, &format!("the {kind} id"), id, 1, ID_BYTES_MAX)
+    check_length(Reason::IdInvalid, format_args!("the {kind} id"), id, 1, ID_BYTES_MAX)
 }
 
 /// Checks an id that may be empty.
 pub fn optional_id(kind: &str, id: &str) -> Result<(), Refusal> {
-    check_length(Reason::IdInvalid, &format!("the {kind} id"), id, 0, ID_BYTES_MAX)
+    check_length(Reason::IdInvalid, format_args!("the {kind} id"), id, 0, ID_BYTES_MAX)
 }
 
 /// Checks free text given by a person.
@@ -71,7 +72,13 @@ pub fn session(session: i64) -> Result<(), Refusal> {
     Err(Refusal::new(Reason::Invalid, "a session id is required; open a session first"))
 }
 
-fn check_length(reason: Reason, field: &str, text: &str, min: usize, max: usize) -> Result<(), Refusal> {
+fn check_length(
+    reason: Reason,
+    field: impl Display,
+    text: &str,
+    min: usize,
+    max: usize,
+) -> Result<(), Refusal> {
     if (min..=max).contains(&text.len()) {
         return Ok(());
     }

@@ -4,6 +4,8 @@
 //! The text has the form `<key>=<token>`, several joined by `,`. In the key, all bytes but `A-Z a-z
 //! 0-9 - . _ ~ /` are written as `%XX`.
 
+use std::fmt::Write;
+
 use bytes::Bytes;
 use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use tenure_proto::etcdserverpb::request_op::Request;
@@ -57,8 +59,8 @@ pub fn text(key: &[u8], token: i64) -> String {
         }
     }
 
-    text.push('=');
-    text.push_str(&token.to_string());
+    // Writing to a string cannot fail.
+    let _ = write!(text, "={token}");
     text
 }
 

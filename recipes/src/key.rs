@@ -1,19 +1,21 @@
 //! Builds keys below a common root. A name is always one segment, whatever characters it contains.
 
+use std::borrow::Cow;
+
 /// Prefix of all keys of a set of recipes. Different roots are independent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Root(Vec<u8>);
+pub struct Root(Cow<'static, [u8]>);
 
 impl Root {
     /// Returns the root of the server's own services, below which clients may read and watch but
     /// not write.
     pub fn server() -> Root {
-        Root(b"/_tenure/".to_vec())
+        Root(Cow::Borrowed(b"/_tenure/"))
     }
 
     /// Returns a root with this prefix, which should end with a separator.
     pub fn at(prefix: impl Into<Vec<u8>>) -> Root {
-        Root(prefix.into())
+        Root(Cow::Owned(prefix.into()))
     }
 
     pub fn as_bytes(&self) -> &[u8] {
@@ -22,8 +24,11 @@ impl Root {
 
     /// Joins the escaped segments with `/`.
     pub fn key(&self, segments: &[&str]) -> Vec<u8> {
+        // Names often contain a few slashes, whose escapes must not cause a reallocation.
+        const SPARE_BYTES: usize = 8;
+
         let length: usize = segments.iter().map(|segment| segment.len() + 1).sum();
-        let mut key = Vec::with_capacity(self.0.len() + length);
+        let mut key = Vec::with_capacity(self.0.len() + length + SPARE_BYTES);
         key.extend_from_slice(&self.0);
 
         for (index, segment) in segments.iter().enumerate() {
@@ -104,10 +109,21 @@ pub(crate) fn escape(segment: &str, key: &mut Vec<u8>) {
 
 /// Formats a number as 16 hexadecimal digits, so that text order equals numeric order.
 pub fn hexadecimal(number: i64) -> String {
-    // Several times as fast as `format!`. Each lock request needs dozens of these.
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let digit = |position: u32| char::from(DIGITS[(number >> (4 * position)) as usize & 0xf]);
-    (0..16).rev().map(digit).collect()
+    Hexadecimal::of(number).as_str().to_owned()
+}
+
+/// The result of [`hexadecimal`] without an allocation. Each lock request needs several.
+pub(crate) struct Hexadecimal([u8; 16]);
+
+impl Hexadecimal {
+    pub fn of(number: i64) -> Hexadecimal {
+        const DIGITS: &[u8; 16] = b"0123456789abcdef";
+        Hexadecimal(std::array::from_fn(|index| DIGITS[(number >> (60 - 4 * index)) as usize & 0xf]))
+    }
+
+    pub fn as_str(&self) -> &str {
+        str::from_utf8(&self.0).expect("digits are ASCII")
+    }
 }
 
 /// Derives a positive lease id by hashing `parts` with FNV-1a, so that independent callers agree on

@@ -32,7 +32,7 @@ mod token;
 mod wait;
 mod watch_many;
 
-pub use acquire::{Acquired, acquire};
+pub use acquire::{Acquired, acquire, acquire_checked};
 pub use claim::QueuePlace;
 pub use convert::{Converted, convert};
 pub use inspect::{Inspected, ahead, inspect, summary};

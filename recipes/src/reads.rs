@@ -1,5 +1,6 @@
 //! Reads several keys at one revision, as fresh as the caller needs them.
 
+use bytes::Bytes;
 use prost::Message;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::response_op::Response;
@@ -32,7 +33,7 @@ pub struct ReadResults {
 }
 
 impl Reads {
-    pub fn key(mut self, key: Vec<u8>) -> Reads {
+    pub fn key(mut self, key: impl Into<Bytes>) -> Reads {
         self.0.push(RangeRequest { key: key.into(), ..RangeRequest::default() });
         self
     }

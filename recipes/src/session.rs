@@ -13,7 +13,7 @@ use tenure_proto::tenure::v1::{Belonging, Ended, Session, ended};
 
 use crate::check;
 use crate::guard;
-use crate::key::{Root, hexadecimal};
+use crate::key::{Hexadecimal, Root, hexadecimal};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
@@ -352,7 +352,7 @@ fn opened_key(root: &Root, client_key: &str) -> Vec<u8> {
 }
 
 pub(crate) fn ended_key(root: &Root, session: i64) -> Vec<u8> {
-    root.key(&["ended", &hex(session)])
+    root.key(&["ended", Hexadecimal::of(session).as_str()])
 }
 
 async fn read_record<P: Primitives, M: Message + Default>(

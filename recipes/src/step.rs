@@ -29,17 +29,17 @@ pub enum TxnOutcome {
 }
 
 impl Step {
-    pub fn require_absent(&mut self, key: Vec<u8>) {
+    pub fn require_absent(&mut self, key: impl Into<Bytes>) {
         self.require_created(key, 0);
     }
 
     /// Requires that the key was created in this revision.
-    pub fn require_created(&mut self, key: Vec<u8>, revision: i64) {
+    pub fn require_created(&mut self, key: impl Into<Bytes>, revision: i64) {
         self.compare(key, CompareTarget::Create, TargetUnion::CreateRevision(revision));
     }
 
     /// Requires that the key was last written at `revision`. Revision 0 requires a missing key.
-    pub fn require_unchanged(&mut self, key: Vec<u8>, revision: i64) {
+    pub fn require_unchanged(&mut self, key: impl Into<Bytes>, revision: i64) {
         self.compare(key, CompareTarget::Mod, TargetUnion::ModRevision(revision));
     }
 
@@ -73,11 +73,11 @@ impl Step {
         }
     }
 
-    pub fn put(&mut self, key: Vec<u8>, value: &impl Message, lease: i64) {
+    pub fn put(&mut self, key: impl Into<Bytes>, value: &impl Message, lease: i64) {
         self.put_bytes(key, value.encode_to_vec(), lease);
     }
 
-    pub fn put_bytes(&mut self, key: Vec<u8>, value: Vec<u8>, lease: i64) {
+    pub fn put_bytes(&mut self, key: impl Into<Bytes>, value: Vec<u8>, lease: i64) {
         let put = PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() };
         self.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
     }
@@ -107,7 +107,7 @@ impl Step {
         self.success.push(RequestOp { request: Some(Request::RequestTxn(step.into_txn())) });
     }
 
-    pub fn delete(&mut self, key: Vec<u8>) {
+    pub fn delete(&mut self, key: impl Into<Bytes>) {
         let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
         self.success.push(RequestOp { request: Some(Request::RequestDeleteRange(delete)) });
     }
@@ -156,7 +156,7 @@ impl Step {
         self.success.iter().any(|op| matches!(&op.request, Some(Request::RequestPut(put)) if put.key == key))
     }
 
-    fn compare(&mut self, key: Vec<u8>, target: CompareTarget, operand: TargetUnion) {
+    fn compare(&mut self, key: impl Into<Bytes>, target: CompareTarget, operand: TargetUnion) {
         self.compare.push(Compare {
             result: CompareResult::Equal.into(),
             target: target.into(),

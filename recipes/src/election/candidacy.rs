@@ -87,7 +87,7 @@ impl<P: Primitives> Elections<P> {
             let mut step = Step::default();
             if let Some(slot) = slot {
                 slot.check_unused()?;
-                slot.consume(&mut step, &self.root);
+                slot.consume(&mut step);
             } else if if_deposed == IfDeposed::Report
                 && let Some(term) = self.deposed_term(keys, id, session, &state).await?
             {

@@ -1,6 +1,9 @@
 //! Acquires locks. One read and one transaction grant the lock or join the queue. If an earlier
 //! call with the same identity already did so, its current state is returned.
 
+use std::borrow::Cow;
+
+use bytes::Bytes;
 use prost::Message;
 use tenure_proto::tenure::v1::{
     LockGrant, LockHolding, LockMode, LockPlace, LockPolicy, LockQueued, LockSpec,
@@ -20,7 +23,7 @@ use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::{Step, TxnOutcome};
-use crate::tracking::slot::Slot;
+use crate::tracking::slot::{Slot, SlotKeys};
 
 /// Number of attempts whose transaction may be deferred. The first may find a stale state; a caller
 /// that also loses the second has waited long enough.
@@ -59,14 +62,23 @@ pub async fn acquire<P: Primitives>(
     request: LockRequest,
     queue: bool,
 ) -> Result<Acquired, Error> {
-    let request = request.checked()?;
+    acquire_checked(primitives, root, &request.checked()?, queue).await
+}
+
+/// Acquires like [`acquire`], with a request that [`LockRequest::checked`] has returned.
+pub async fn acquire_checked<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    request: &LockRequest,
+    queue: bool,
+) -> Result<Acquired, Error> {
     let call = Call { primitives, root, queue };
 
     for attempt in 0..ATTEMPTS_MAX {
         // The first attempt saves a linearizable read; its transaction detects a stale state.
         let freshness = if attempt == 0 { Freshness::Serializable } else { Freshness::Linearizable };
         let urgency = if attempt < DEFERRABLE_ATTEMPTS { Urgency::Deferrable } else { Urgency::Immediate };
-        match call.try_acquire(request.clone(), freshness, urgency).await {
+        match call.try_acquire(request, freshness, urgency).await {
             Ok(Attempt::Done(acquired)) => return Ok(acquired),
             Ok(Attempt::Retry) => {}
             // A full store or queue refuses only new requests, and the first attempt cannot tell
@@ -107,25 +119,28 @@ struct Snapshot {
 }
 
 /// The record and policy of one requested lock.
+#[derive(Default)]
 struct LockState {
     stored: StoredRecord,
     policy: LockPolicy,
+    policy_key: Bytes,
     /// Revision of the policy's last write, or 0.
     policy_revision: i64,
 }
 
 impl<P: Primitives> Call<'_, P> {
-    /// Reads the locks, then grants them, joins their queues, or resumes an earlier call.
+    /// Reads the locks, then grants them, joins their queues, or resumes an earlier call. Rare
+    /// branches are boxed, to keep the future for a free lock small.
     async fn try_acquire(
         &self,
-        mut request: LockRequest,
+        request: &LockRequest,
         freshness: Freshness,
         urgency: Urgency,
     ) -> Result<Attempt<Acquired>, Error> {
-        let snapshot = self.read(&request, freshness).await?;
+        let snapshot = self.read(request, freshness).await?;
 
         let used_id_error = snapshot.slot.as_ref().and_then(|slot| slot.check_unused().err());
-        let step = self.base_step(&request, &snapshot);
+        let step = self.base_step(request, &snapshot);
         // Without a state key there are no holders and no waiters.
         let in_use = snapshot.locks.iter().any(|lock| lock.stored.exists());
 
@@ -136,22 +151,22 @@ impl<P: Primitives> Call<'_, P> {
                 return Ok(Attempt::Retry);
             }
             if in_use {
-                return self.enqueue_behind(step, &request, &snapshot).await;
+                return self.enqueue_behind(step, request, &snapshot).await;
             }
         }
 
         // A repeated call continues the acquisition that the first one started.
         if let Some(error) = used_id_error {
-            return self.resume_tracked(request, &snapshot, error).await;
+            return Box::pin(self.resume_tracked(request, &snapshot, error)).await;
         }
         if snapshot.owner_has_keys && in_use {
-            return self.resume(&request, snapshot.revision).await;
+            return Box::pin(self.resume(request, snapshot.revision)).await;
         }
 
-        resolve_capacities(&mut request, &snapshot)?;
-        match self.first_unavailable(&request, &snapshot).await? {
-            None => self.grant(step, &request, &snapshot).await,
-            Some(index) => self.handle_unavailable(step, &request, &snapshot, index, urgency).await,
+        let request = &*resolve_capacities(request, &snapshot)?;
+        match self.first_unavailable(request, &snapshot).await? {
+            None => self.grant(step, request, &snapshot).await,
+            Some(index) => Box::pin(self.handle_unavailable(step, request, &snapshot, index, urgency)).await,
         }
     }
 
@@ -161,34 +176,36 @@ impl<P: Primitives> Call<'_, P> {
         let owner_keys: &[OwnerKey] = if freshness == Freshness::Serializable { &[] } else { &OWNER_KEYS };
 
         let mut reads = Reads::default();
+        let mut locks = Vec::with_capacity(request.locks.len());
         for spec in &request.locks {
             let keys = Keys::new(self.root, &spec.name);
-            reads = reads.key(keys.state()).key(keys.policy());
+            let policy_key = Bytes::from(keys.policy());
+            reads = reads.key(keys.state()).key(policy_key.clone());
             for owner_key in owner_keys {
                 reads = reads.key(owner_key(&keys, &request.owner));
             }
+            locks.push(LockState { policy_key, ..LockState::default() });
         }
 
-        let session = request.owner.session;
-        let reads = Slot::add_reads(reads, self.root, session, request.acquisition_id)?;
+        let slot_keys = SlotKeys::new(self.root, request.owner.session, request.acquisition_id)?;
+        if let Some(slot_keys) = &slot_keys {
+            reads = slot_keys.add_to(reads);
+        }
         let mut found = reads.run(self.primitives, freshness).await?;
 
         // The results have the order of the reads.
-        let mut locks = Vec::with_capacity(request.locks.len());
         let mut owner_has_keys = false;
-        for _ in &request.locks {
-            let stored = StoredRecord::decode(found.take_one().as_ref())?;
+        for lock in &mut locks {
+            lock.stored = StoredRecord::decode(found.take_one().as_ref())?;
             let policy_kv = found.take_one();
-            let policy = decode_policy(policy_kv.as_ref())?;
-            let lock =
-                LockState { stored, policy, policy_revision: policy_kv.map_or(0, |kv| kv.mod_revision) };
+            lock.policy = decode_policy(policy_kv.as_ref())?;
+            lock.policy_revision = policy_kv.map_or(0, |kv| kv.mod_revision);
             for _ in owner_keys {
                 owner_has_keys |= found.take_one().is_some();
             }
-            locks.push(lock);
         }
 
-        let slot = Slot::take(&mut found, session, request.acquisition_id)?;
+        let slot = slot_keys.map(|keys| keys.take(&mut found)).transpose()?;
         Ok(Snapshot { locks, owner_has_keys, slot, revision: found.revision })
     }
 
@@ -199,14 +216,14 @@ impl<P: Primitives> Call<'_, P> {
         let mut step = Step::default();
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             let keys = Keys::new(self.root, &spec.name);
-            step.require_unchanged(keys.policy(), lock.policy_revision);
+            step.require_unchanged(lock.policy_key.clone(), lock.policy_revision);
             if spec.mode() != LockMode::Exclusive {
                 step.require_absent(keys.mark(&request.owner));
             }
         }
 
         if let Some(slot) = &snapshot.slot {
-            slot.consume(&mut step, self.root);
+            slot.consume(&mut step);
         }
         step
     }
@@ -253,7 +270,7 @@ impl<P: Primitives> Call<'_, P> {
     /// that acquisition still holds or waits for all its locks.
     async fn resume_tracked(
         &self,
-        mut request: LockRequest,
+        request: &LockRequest,
         snapshot: &Snapshot,
         used_id_error: Refusal,
     ) -> Result<Attempt<Acquired>, Error> {
@@ -264,7 +281,7 @@ impl<P: Primitives> Call<'_, P> {
             read_claim(primitives, root, &request.owner, &request.locks, Freshness::Linearizable).await?;
         match claim {
             Claim::Held(held) if held.iter().all(|grant| grant.holding.acquisition_id == id) => {
-                return Ok(Attempt::Done(existing_grants(root, &request, &held, revision)?));
+                return Ok(Attempt::Done(existing_grants(root, request, &held, revision)?));
             }
             Claim::Waiting(waiter) => {
                 // The entry is missing if the waiter was granted the lock or left after the
@@ -273,14 +290,14 @@ impl<P: Primitives> Call<'_, P> {
                     return Ok(Attempt::Retry);
                 };
                 if entry.queued.acquisition_id == id {
-                    return Ok(Attempt::Done(existing_waiter(&request, waiter)?));
+                    return Ok(Attempt::Done(existing_waiter(request, waiter)?));
                 }
             }
             _ => {}
         }
 
         // If a reduced capacity ended the wait, report that instead.
-        resolve_capacities(&mut request, snapshot)?;
+        resolve_capacities(request, snapshot)?;
         Err(used_id_error.into())
     }
 
@@ -321,7 +338,8 @@ impl<P: Primitives> Call<'_, P> {
         let mut plan = Plan::new(self.primitives, self.root, request.unix_ms);
         *plan.step() = step;
 
-        for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
+        let holdings = std::iter::repeat_n(holding, request.locks.len());
+        for ((spec, lock), holding) in request.locks.iter().zip(&snapshot.locks).zip(holdings) {
             plan.add_lock(&spec.name, lock.stored.clone(), Freshness::AtLeast(snapshot.revision)).await?;
             // A waiter that has joined since the snapshot goes first.
             if !plan.is_queue_empty(&spec.name) {
@@ -331,7 +349,7 @@ impl<P: Primitives> Call<'_, P> {
             if lock.stored.exists() {
                 plan.step().require_absent(Keys::new(self.root, &spec.name).place(&request.owner));
             }
-            plan.write_grant(&spec.name, &request.owner, spec, &holding, ORIGINAL);
+            plan.write_grant(&spec.name, &request.owner, spec, holding, ORIGINAL);
         }
 
         let result = plan.finish().run(self.primitives).await;
@@ -472,12 +490,18 @@ fn open_queue(step: &mut Step, keys: &Keys<'_>, stored: &StoredRecord, spec: &Lo
     step.put(keys.state(), &record, NO_LEASE);
 }
 
-/// Fills in and validates the capacity of each requested semaphore.
-fn resolve_capacities(request: &mut LockRequest, snapshot: &Snapshot) -> Result<(), Refusal> {
-    for (spec, lock) in request.locks.iter_mut().zip(&snapshot.locks) {
-        settle_capacity(spec, &lock.policy, &lock.stored.record)?;
+/// Returns the request with the validated capacity of each semaphore filled in.
+fn resolve_capacities<'a>(
+    request: &'a LockRequest,
+    snapshot: &Snapshot,
+) -> Result<Cow<'a, LockRequest>, Refusal> {
+    let mut resolved = Cow::Borrowed(request);
+    for (index, lock) in snapshot.locks.iter().enumerate() {
+        if request.locks[index].mode() == LockMode::Permits {
+            settle_capacity(&mut resolved.to_mut().locks[index], &lock.policy, &lock.stored.record)?;
+        }
     }
-    Ok(())
+    Ok(resolved)
 }
 
 /// Returns the requested lock delay, or else the longest one of the locks' policies.

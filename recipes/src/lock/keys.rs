@@ -2,7 +2,7 @@
 
 pub use crate::key::hexadecimal;
 
-use crate::key::Root;
+use crate::key::{Hexadecimal, Root};
 
 /// Identity of an acquisition: a session, and an id that the client chose within it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,7 +100,7 @@ impl<'a> Keys<'a> {
     }
 
     pub fn queued(&self, number: &str, owner: &Owner) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, "queue", number, &hexadecimal(owner.session), &owner.id])
+        self.root.key(&[KIND, self.name, "queue", number, Hexadecimal::of(owner.session).as_str(), &owner.id])
     }
 
     /// Returns the key prefix of the waiters at queue position `number`.
@@ -123,7 +123,7 @@ impl<'a> Keys<'a> {
     }
 
     fn owner_key(&self, kind: &str, owner: &Owner) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, kind, &hexadecimal(owner.session), &owner.id])
+        self.root.key(&[KIND, self.name, kind, Hexadecimal::of(owner.session).as_str(), &owner.id])
     }
 }
 

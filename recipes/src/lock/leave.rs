@@ -178,7 +178,8 @@ impl<P: Primitives> Call<'_, P> {
             match step.run(self.primitives).await {
                 Ok(TxnOutcome::Committed(revision)) => {
                     if needs_reconcile {
-                        reconcile(self.primitives, self.root, self.name, self.unix_ms).await?;
+                        // Boxed, to keep the future of every other release small.
+                        Box::pin(reconcile(self.primitives, self.root, self.name, self.unix_ms)).await?;
                     }
                     return Ok(Some(revision));
                 }

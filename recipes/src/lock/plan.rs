@@ -20,8 +20,9 @@
 //! - If that waiter cannot proceed because of another lock, that lock's record is compared too. So
 //!   whichever of the locks becomes free last grants them all.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use tenure_proto::tenure::v1::{
     LockHolderId, LockHolding, LockMark, LockMode, LockQueued, LockRecord, LockSpec,
 };
@@ -45,7 +46,8 @@ const SIZE_PER_GRANT: usize = 6;
 pub struct Plan<'a, P> {
     primitives: &'a P,
     root: &'a Root,
-    locks: BTreeMap<String, PlannedLock>,
+    /// Ordered by name. There is seldom more than one.
+    locks: Vec<(String, PlannedLock)>,
     step: Step,
     /// Start time of new grants, for display; 0 if unknown.
     unix_ms: i64,
@@ -89,7 +91,7 @@ impl Grant {
 
 impl<'a, P: Primitives> Plan<'a, P> {
     pub fn new(primitives: &'a P, root: &'a Root, unix_ms: i64) -> Plan<'a, P> {
-        Plan { primitives, root, locks: BTreeMap::new(), step: Step::default(), unix_ms }
+        Plan { primitives, root, locks: Vec::with_capacity(1), step: Step::default(), unix_ms }
     }
 
     pub fn step(&mut self) -> &mut Step {
@@ -126,7 +128,10 @@ impl<'a, P: Primitives> Plan<'a, P> {
             blocked: None,
             freshness,
         };
-        self.locks.insert(name.to_owned(), lock);
+        match self.position(name) {
+            Ok(index) => self.locks[index].1 = lock,
+            Err(index) => self.locks.insert(index, (name.to_owned(), lock)),
+        }
         Ok(self.record(name))
     }
 
@@ -155,7 +160,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     /// Deletes a grant's holder key, and so invalidates the guard. Does not update the lock's
     /// record.
     pub fn delete_holder_key(&mut self, name: &str, held: &Grant) {
-        let holder = Keys::new(self.root, name).holder(&held.owner, held.upgraded);
+        let holder = Bytes::from(Keys::new(self.root, name).holder(&held.owner, held.upgraded));
         self.step.require_created(holder.clone(), held.token);
         self.step.delete(holder);
     }
@@ -188,11 +193,11 @@ impl<'a, P: Primitives> Plan<'a, P> {
         name: &str,
         owner: &Owner,
         spec: &LockSpec,
-        template: &LockHolding,
+        template: LockHolding,
         upgraded: bool,
     ) {
         let keys = Keys::new(self.root, name);
-        let holding = LockHolding { mode: spec.mode, permits: spec.permits, ..template.clone() };
+        let holding = LockHolding { mode: spec.mode, permits: spec.permits, ..template };
         self.step.put(keys.holder(owner, upgraded), &holding, owner.session);
         self.add_holder(name, owner, &holding, spec.capacity, upgraded);
     }
@@ -249,41 +254,48 @@ impl<'a, P: Primitives> Plan<'a, P> {
     /// Grants the lock to waiters in queue order until one is blocked. A waiter that requested
     /// several locks is granted all of them together.
     pub async fn promote(&mut self, name: &str) -> Result<(), Failure> {
-        // The locks whose queues remain to be served.
-        let mut due = BTreeSet::from([name.to_owned()]);
+        // The other locks whose queues remain to be served.
+        let mut due = BTreeSet::new();
+        self.serve_queue(name, &mut due).await?;
         while let Some(name) = due.pop_first() {
-            self.record(&name).more = false;
-            self.lock_mut(&name).blocked = None;
+            self.serve_queue(&name, &mut due).await?;
+        }
+        Ok(())
+    }
 
-            while let Some(entry) = self.next_waiter(&name).await? {
-                // Skip a waiter that leaves in this transaction.
-                if self.lock_mut(&name).leaving.as_ref() == Some(&entry.owner) {
-                    self.advance(&name);
-                    continue;
-                }
+    /// Grants one lock to its waiters. Adds the other locks whose queues they leave to `due`.
+    async fn serve_queue(&mut self, name: &str, due: &mut BTreeSet<String>) -> Result<(), Failure> {
+        self.record(name).more = false;
+        self.lock_mut(name).blocked = None;
 
-                let names: Vec<String> = entry.queued.locks.iter().map(|spec| spec.name.clone()).collect();
-                // If the transaction is full, `more` leaves the remaining grants to the next one.
-                if self.step.size() + SIZE_PER_GRANT * names.len() > SIZE_MAX {
-                    self.record(&name).more = true;
-                    break;
-                }
-
-                if !self.may_be_granted(&name, &entry).await? {
-                    // A waiter that can never be served is left to `reconcile`, which removes it.
-                    let record = self.record(&name);
-                    record.more |= exceeds_capacity(&name, record, &entry.queued.locks);
-                    self.require_waiter(&entry);
-                    self.lock_mut(&name).blocked = Some(entry);
-                    break;
-                }
-
-                for spec in &entry.queued.locks {
-                    self.grant(&spec.name, &entry, spec);
-                }
-                // The waiter has left its other queues too, so check their new heads.
-                due.extend(names.into_iter().filter(|other| *other != name));
+        while let Some(entry) = self.next_waiter(name).await? {
+            // Skip a waiter that leaves in this transaction.
+            if self.lock_mut(name).leaving.as_ref() == Some(&entry.owner) {
+                self.advance(name);
+                continue;
             }
+
+            let names: Vec<String> = entry.queued.locks.iter().map(|spec| spec.name.clone()).collect();
+            // If the transaction is full, `more` leaves the remaining grants to the next one.
+            if self.step.size() + SIZE_PER_GRANT * names.len() > SIZE_MAX {
+                self.record(name).more = true;
+                break;
+            }
+
+            if !self.may_be_granted(name, &entry).await? {
+                // A waiter that can never be served is left to `reconcile`, which removes it.
+                let record = self.record(name);
+                record.more |= exceeds_capacity(name, record, &entry.queued.locks);
+                self.require_waiter(&entry);
+                self.lock_mut(name).blocked = Some(entry);
+                break;
+            }
+
+            for spec in &entry.queued.locks {
+                self.grant(&spec.name, &entry, spec);
+            }
+            // The waiter has left its other queues too, so check their new heads.
+            due.extend(names.into_iter().filter(|other| *other != name));
         }
         Ok(())
     }
@@ -326,13 +338,14 @@ impl<'a, P: Primitives> Plan<'a, P> {
         let head = blocked.as_ref();
         let no_others = closes_queue || bypasses_queue;
         self.require_queue_order(&keys, &stored.record.line, removed_waiters, head, no_others);
-        self.step.require_unchanged(keys.state(), stored.mod_revision);
+        let state = Bytes::from(keys.state());
+        self.step.require_unchanged(state.clone(), stored.mod_revision);
 
         let idle = record.holders == 0 && record.line.is_empty() && record.delay_lease == 0;
         if !idle {
-            self.step.put(keys.state(), &record, NO_LEASE);
+            self.step.put(state, &record, NO_LEASE);
         } else if stored.exists() {
-            self.step.delete(keys.state());
+            self.step.delete(state);
         }
     }
 
@@ -368,7 +381,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     async fn may_be_granted(&mut self, name: &str, entry: &QueueEntry) -> Result<bool, Failure> {
         for spec in &entry.queued.locks {
             let is_other_lock = spec.name != name;
-            if is_other_lock && !self.locks.contains_key(&spec.name) {
+            if is_other_lock && self.position(&spec.name).is_err() {
                 let freshness = self.lock_mut(name).freshness;
                 self.load(&spec.name, freshness).await?;
             }
@@ -419,7 +432,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             lock_count,
             ..LockHolding::default()
         };
-        self.write_grant(name, &entry.owner, spec, &template, ORIGINAL);
+        self.write_grant(name, &entry.owner, spec, template, ORIGINAL);
     }
 
     /// Deletes a waiter's queue entry and position key, and notifies its session if requested.
@@ -496,6 +509,12 @@ impl<'a, P: Primitives> Plan<'a, P> {
     }
 
     fn lock_mut(&mut self, name: &str) -> &mut PlannedLock {
-        self.locks.get_mut(name).expect("a lock must be loaded before it is changed")
+        let index = self.position(name).expect("a lock must be loaded before it is changed");
+        &mut self.locks[index].1
+    }
+
+    /// Returns the index of a loaded lock, or else the index at which it belongs.
+    fn position(&self, name: &str) -> Result<usize, usize> {
+        self.locks.binary_search_by(|(other, _)| other.as_str().cmp(name))
     }
 }

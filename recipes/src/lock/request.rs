@@ -1,6 +1,6 @@
 //! Validates a request to acquire, and decides which holders can share a lock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use tenure_proto::tenure::v1::{LockMode, LockPolicy, LockRecord, LockSpec};
 
@@ -50,8 +50,7 @@ impl LockRequest {
 
         self.locks.iter_mut().try_for_each(normalize_spec)?;
         self.locks.sort_by(|a, b| a.name.cmp(&b.name));
-        let names: BTreeSet<&str> = self.locks.iter().map(|spec| &*spec.name).collect();
-        if names.len() < self.locks.len() {
+        if self.locks.windows(2).any(|pair| pair[0].name == pair[1].name) {
             return Err(Refusal::new(
                 Reason::Invalid,
                 "the request names a lock twice; remove the duplicate",

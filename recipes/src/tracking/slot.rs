@@ -1,7 +1,9 @@
 //! Lets each acquisition id start one acquisition at most. The id is recorded in the transaction
 //! that starts the acquisition, so every way of ending it is final without further bookkeeping.
 
-use crate::key::{Root, hexadecimal};
+use bytes::Bytes;
+
+use crate::key::{Hexadecimal, Root};
 use crate::primitives::{Failure, Primitives, has_space};
 use crate::reads::{Freshness, ReadResults, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
@@ -16,10 +18,46 @@ const ATTEMPTS_MAX: usize = 64;
 /// Number of slots per session that [`retire`] creates even in a full store.
 const RESERVED_SLOTS: i64 = 256;
 
-/// The slot of one acquisition id, as it was read.
-pub struct Slot {
+/// The keys that decide whether an acquisition id may be used.
+pub struct SlotKeys {
     session: i64,
     id: i64,
+    slot: Bytes,
+    session_end: Bytes,
+}
+
+impl SlotKeys {
+    /// Returns `None` for id 0, the id of untracked acquisitions.
+    pub fn new(root: &Root, session: i64, id: i64) -> Result<Option<SlotKeys>, Refusal> {
+        if id == 0 {
+            return Ok(None);
+        }
+
+        check_id(id)?;
+        let session_end = session::ended_key(root, session).into();
+        Ok(Some(SlotKeys { session, id, slot: key(root, session, id).into(), session_end }))
+    }
+
+    /// Adds the keys to a larger read.
+    pub fn add_to(&self, reads: Reads) -> Reads {
+        reads.key(self.slot.clone()).key(self.session_end.clone())
+    }
+
+    /// Takes the results of [`SlotKeys::add_to`], which must be the next ones in `found`.
+    pub fn take(self, found: &mut ReadResults) -> Result<Slot, Failure> {
+        // A slot without a key has never been used.
+        let slot_kv = found.take_one();
+        let greatest_used: i64 = slot_kv.as_ref().map(decode).transpose()?.unwrap_or(0);
+        let mod_revision = slot_kv.map_or(0, |kv| kv.mod_revision);
+
+        let session_ending = found.take_one().is_some();
+        Ok(Slot { keys: self, greatest_used, mod_revision, session_ending })
+    }
+}
+
+/// The slot of one acquisition id, as it was read.
+pub struct Slot {
+    keys: SlotKeys,
     greatest_used: i64,
     mod_revision: i64,
     /// The session is being closed or killed.
@@ -36,48 +74,18 @@ impl Slot {
         id: i64,
         freshness: Freshness,
     ) -> Result<Option<Slot>, Error> {
-        if id == 0 {
-            return Ok(None);
-        }
-
-        let reads = Slot::add_reads(Reads::default(), root, session, id)?;
-        let mut found = reads.run(primitives, freshness).await?;
-        Ok(Slot::take(&mut found, session, id)?)
-    }
-
-    /// Adds the keys of an acquisition id's slot to a larger read. Adds none for id 0.
-    pub fn add_reads(reads: Reads, root: &Root, session: i64, id: i64) -> Result<Reads, Refusal> {
-        if id == 0 {
-            return Ok(reads);
-        }
-
-        check_id(id)?;
-        Ok(reads.key(key(root, session, id)).key(session::ended_key(root, session)))
-    }
-
-    /// Takes the results of [`Slot::add_reads`], which must be the next ones in `found`. Returns
-    /// `None` and takes nothing for id 0, the id of untracked acquisitions.
-    pub fn take(found: &mut ReadResults, session: i64, id: i64) -> Result<Option<Slot>, Failure> {
-        if id == 0 {
-            return Ok(None);
-        }
-
-        // A slot without a key has never been used.
-        let slot_kv = found.take_one();
-        let greatest_used: i64 = slot_kv.as_ref().map(decode).transpose()?.unwrap_or(0);
-        let mod_revision = slot_kv.map_or(0, |kv| kv.mod_revision);
-
-        let session_ending = found.take_one().is_some();
-        Ok(Some(Slot { session, id, greatest_used, mod_revision, session_ending }))
+        let Some(keys) = SlotKeys::new(root, session, id)? else { return Ok(None) };
+        let mut found = keys.add_to(Reads::default()).run(primitives, freshness).await?;
+        Ok(Some(keys.take(&mut found)?))
     }
 
     /// Fails if the acquisition id has been used or the session is ending. Both conditions are
     /// permanent, so the error is correct even after a stale read.
     pub fn check_unused(&self) -> Result<(), Refusal> {
         if self.session_ending {
-            return Err(Refusal::session_gone(self.session));
+            return Err(Refusal::session_gone(self.keys.session));
         }
-        if self.id <= self.greatest_used {
+        if self.keys.id <= self.greatest_used {
             return Err(Refusal::acquisition_ended());
         }
         Ok(())
@@ -85,11 +93,11 @@ impl Slot {
 
     /// Adds a write to `step` that marks the acquisition id as used. The transaction fails if the
     /// slot has changed or the session is ending.
-    pub fn consume(&self, step: &mut Step, root: &Root) {
-        let key = key(root, self.session, self.id);
-        step.require_absent(session::ended_key(root, self.session));
-        step.require_unchanged(key.clone(), self.mod_revision);
-        step.put(key, &self.id, self.session);
+    pub fn consume(&self, step: &mut Step) {
+        let SlotKeys { session, id, slot, session_end } = &self.keys;
+        step.require_absent(session_end.clone());
+        step.require_unchanged(slot.clone(), self.mod_revision);
+        step.put(slot.clone(), id, *session);
     }
 }
 
@@ -118,7 +126,7 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
         }
 
         let mut step = Step::default();
-        slot.consume(&mut step, root);
+        slot.consume(&mut step);
         match step.run(primitives).await {
             // A session that has ended cannot start an acquisition either.
             Ok(TxnOutcome::Committed(_)) | Err(Failure::LeaseUnknown) => return Ok(()),
@@ -132,5 +140,5 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
 
 /// Returns the key of an acquisition id's slot. The high bits of the id are the slot number.
 fn key(root: &Root, session: i64, id: i64) -> Vec<u8> {
-    root.key(&["slot", &hexadecimal(session), &hexadecimal(id >> SEQUENCE_BITS)])
+    root.key(&["slot", Hexadecimal::of(session).as_str(), Hexadecimal::of(id >> SEQUENCE_BITS).as_str()])
 }

@@ -127,9 +127,9 @@ async fn next_in_order(
 
     match sequence {
         Some(_) => step.require_value_before(SEQUENCE.into(), name.clone().into()),
-        None => step.require_absent(SEQUENCE.into()),
+        None => step.require_absent(SEQUENCE),
     }
-    step.put_bytes(SEQUENCE.into(), name.clone().into(), NO_LEASE);
+    step.put_bytes(SEQUENCE, name.clone().into(), NO_LEASE);
     Path::parse(&format!("{parent}/{name}")).map_err(Failure::Invalid)
 }
 
@@ -287,7 +287,7 @@ async fn remove(
 ) -> Result<Committed, Failure> {
     let removal =
         serde_json::to_vec(&Removal { action, path: path.clone() }).expect("a removal is valid JSON");
-    step.put_bytes(REMOVAL.into(), removal, NO_LEASE);
+    step.put_bytes(REMOVAL, removal, NO_LEASE);
 
     let mut txn = step.into_txn();
     for space in [NODES, MORTAL, TIMERS] {

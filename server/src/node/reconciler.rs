@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_recipes::{Failure, Primitives, Root};
-use tenure_state::{Delivery, Event, Interval, Key, Revision, WatchSpec};
+use tenure_state::{Delivery, Event, Interval, Key, Piece, Revision, WatchSpec};
 use tokio::sync::watch;
 
 use super::primitives::LocalStore;
@@ -223,26 +223,28 @@ impl Reconciler {
 
     fn items_for_delivery(&self, delivery: &Delivery) -> WorkItems {
         let mut items = WorkItems::default();
+        let mut buffer = Vec::new();
         for piece in delivery.pieces.iter() {
-            let events: Vec<&Event> = piece.events().collect();
-            items.extend(self.items_for_revision(&events).0);
+            self.add_items_for_revision(piece, &mut buffer, &mut items);
         }
         items
     }
 
-    /// Returns the items to reconcile after a revision.
-    fn items_for_revision(&self, events: &[&Event]) -> WorkItems {
-        let mut items = WorkItems::default();
+    /// Adds the items to reconcile after a revision. `recipe_events` is a buffer to reuse.
+    fn add_items_for_revision<'a>(
+        &self,
+        piece: &'a Piece,
+        recipe_events: &mut Vec<&'a Event>,
+        items: &mut WorkItems,
+    ) {
         for recipe in self.recipes {
-            let recipe_events: Vec<&Event> = events
-                .iter()
-                .copied()
-                .filter(|event| kind(&event.key) == Some(recipe.kind.as_bytes()))
-                .collect();
+            recipe_events.clear();
+            recipe_events
+                .extend(piece.events().filter(|event| kind(&event.key) == Some(recipe.kind.as_bytes())));
             if recipe_events.is_empty() {
                 continue;
             }
-            let names = (recipe.items_for_events)(&self.store, &recipe_events);
+            let names = (recipe.items_for_events)(&self.store, recipe_events);
             if names.is_empty() {
                 continue;
             }
@@ -254,7 +256,6 @@ impl Reconciler {
             // An item may be due although no key is assigned to it.
             items.extend(names.into_iter().map(|name| ((recipe.kind, name), Some(Vec::new()))));
         }
-        items
     }
 
     fn item_for_key(&self, key: &[u8]) -> Option<WorkItem> {

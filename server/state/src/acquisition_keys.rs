@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
-use tenure_proto::tenure::v1::{Candidate, LockHolding, LockQueued};
+use tenure_proto::tenure::v1::{Candidate, LockQueued};
 
 use crate::change::Key;
 use crate::internal;
@@ -47,6 +47,13 @@ impl AcquisitionKeys {
     }
 }
 
+/// The id in a `LockHolding`. Decoding the whole message would copy its labels.
+#[derive(Message)]
+struct HoldingId {
+    #[prost(int64, tag = "8")]
+    acquisition_id: i64,
+}
+
 /// Returns the acquisition id in a record, which is 0 if it is untracked or malformed. Returns
 /// `None` for a key that never has one (docs/key-layout.md).
 pub(crate) fn acquisition_id(kv: &KeyValue) -> Option<i64> {
@@ -58,7 +65,7 @@ pub(crate) fn acquisition_id(kv: &KeyValue) -> Option<i64> {
 
     let value = &kv.value[..];
     let id = match (kind, role, segments.next()?) {
-        (b"lock", b"holder" | b"upgraded", _) => LockHolding::decode(value).map(|held| held.acquisition_id),
+        (b"lock", b"holder" | b"upgraded", _) => HoldingId::decode(value).map(|held| held.acquisition_id),
         (b"lock", b"queue", _) => LockQueued::decode(value).map(|queued| queued.acquisition_id),
         (b"election", b"candidate", _) | (b"election", b"term", b"leader") => {
             Candidate::decode(value).map(|candidate| candidate.acquisition_id)

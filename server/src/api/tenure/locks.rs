@@ -84,8 +84,7 @@ impl Locks for LocksService {
         }
         let owner = Owner { session: session_id, id: owner_id };
 
-        let claims = claims::to_write_all(LOCK, names.iter().map(String::as_str));
-        let claims = claims::with_session(claims, session_id);
+        let claims = claims::to_hold(&author, names.iter().map(String::as_str), session_id);
         let store = claims::on_behalf(&self.store, &author, claims).await?;
 
         let result = lock::leave(&*store, &self.root, &names, &owner, self.store.unix_ms()).await;
@@ -267,9 +266,11 @@ impl LocksService {
         author: &Author,
         request: AcquireLockRequest,
     ) -> Result<AcquireLockResponse, Status> {
-        let names: Vec<String> = request.locks.iter().map(|spec| spec.name.clone()).collect();
-        let claims = claims::to_write_all(LOCK, names.iter().map(String::as_str));
-        let claims = claims::with_session(claims, request.session_id);
+        let names = request.locks.iter().map(|spec| spec.name.as_str());
+        let claims = claims::to_hold(author, names.clone(), request.session_id);
+        // The recipe orders its grants by name, but the response has the order of the request.
+        let order: Vec<String> =
+            if names.len() > 1 { names.map(str::to_owned).collect() } else { Vec::new() };
         let store = claims::on_behalf(&self.store, author, claims.clone()).await?;
         self.store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 
@@ -284,6 +285,7 @@ impl LocksService {
             acquisition_id: request.acquisition_id,
             notify: request.notify,
         };
+        let request = request.checked().map_err(reason::from_refusal)?;
 
         // A wait of zero makes a single attempt, and `None` waits without limit.
         let may_queue = wait != Some(Duration::ZERO);
@@ -296,7 +298,7 @@ impl LocksService {
         if outcome.as_ref().is_err_and(|error| status::needed_login(error.message()).is_none()) {
             pending.keep_place = false;
         }
-        self.respond(&names, outcome?, pending).await
+        self.respond(&order, outcome?, pending).await
     }
 
     pub async fn release_as(
@@ -344,8 +346,7 @@ impl LocksService {
         name: &str,
         owner: Option<&Owner>,
     ) -> Result<Cow<'_, LocalStore>, Status> {
-        let claims = claims::to_write(LOCK, name);
-        let claims = claims::with_session(claims, owner.map_or(0, |owner| owner.session));
+        let claims = claims::to_hold(author, [name], owner.map_or(0, |owner| owner.session));
         claims::on_behalf(&self.store, author, claims).await
     }
 
@@ -374,7 +375,7 @@ impl LocksService {
             }
             Outcome::TimedOut { waiter } => {
                 // The lock may have been granted between the timeout and leaving the queue.
-                match pending.leave_queue().await.map_err(reason::from_failure)? {
+                match Box::pin(pending.leave_queue()).await.map_err(reason::from_failure)? {
                     Waited::Granted { grants, revision } => self.granted_response(names, grants, revision),
                     Waited::Gone { revision } => {
                         let summary = self.summary(&waiter.locks[0].name).await?;

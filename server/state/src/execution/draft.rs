@@ -124,7 +124,7 @@ impl Draft {
             return false;
         };
 
-        let kv = KeyValue { key: Bytes::copy_from_slice(key), ..Default::default() };
+        let kv = KeyValue { key: Bytes::from_owner(key.clone()), ..Default::default() };
         self.record_change(&kv, Some(&before), machine, effort);
         true
     }

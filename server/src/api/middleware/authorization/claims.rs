@@ -41,6 +41,15 @@ pub fn to_write_all<'a>(kind: &str, names: impl IntoIterator<Item = &'a str>) ->
     for_keys(names.into_iter().flat_map(|name| to_write(kind, name).keys).collect())
 }
 
+/// Returns the permissions that `author` needs to acquire or release locks in a session. They are
+/// not built for an anonymous caller, who has either all permissions or none.
+pub fn to_hold<'a>(author: &Author, locks: impl IntoIterator<Item = &'a str>, session: i64) -> Claims {
+    if author.user.is_empty() {
+        return Claims::default();
+    }
+    with_session(to_write_all(LOCK, locks), session)
+}
+
 /// Returns the permission to read the keys of all names that start with `prefix`.
 pub fn to_list(kind: &str, prefix: &str) -> Claims {
     for_keys(vec![read_claim(Root::server().starting(&[kind], bounded(prefix)))])

@@ -1,26 +1,33 @@
 //! A lock acquisition on behalf of a call. It is abandoned when the caller disconnects before it
 //! has a response, unless the caller asked to keep its queue position.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{BoxFuture, IntoStream};
+use futures::{FutureExt, StreamExt};
 use tenure_proto::tenure::v1::LockGrant;
 use tenure_recipes::lock::{self, Acquired, LockRequest, QueuePlace, Waited};
-use tenure_recipes::{Cause, Error, Failure, Root};
-use tokio::sync::oneshot;
+use tenure_recipes::{Error, Failure, Root};
 
 use crate::node::LocalStore;
-use crate::runtime::offload::{self, Lane};
+use crate::runtime::offload::{self, Job, Lane};
 
 /// Maximum number of attempts to dequeue a disconnected caller, and the delay between them.
 /// Together they cover a leader outage. After that, the waiter is removed with its session.
 const DEQUEUE_ATTEMPTS_MAX: usize = 120;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
+type Attempt = Job<IntoStream<BoxFuture<'static, Result<Acquired, Error>>>>;
+
 pub struct PendingAcquire {
     store: LocalStore,
-    request: LockRequest,
+    request: Arc<LockRequest>,
     may_queue: bool,
     pub keep_place: bool,
+    /// The request in progress. A task completes it after a drop, because a request that is
+    /// cancelled halfway could leak a queue entry.
+    attempt: Option<Attempt>,
     /// The queue entry, removed on drop unless `keep_place` is set.
     waiter: Option<QueuePlace>,
 }
@@ -42,13 +49,21 @@ pub enum Outcome {
 }
 
 impl PendingAcquire {
+    /// Prepares the acquisition of a request that [`LockRequest::checked`] has returned.
     pub fn new(
         store: &LocalStore,
         request: LockRequest,
         may_queue: bool,
         keep_place: bool,
     ) -> PendingAcquire {
-        PendingAcquire { store: store.clone(), request, may_queue, keep_place, waiter: None }
+        PendingAcquire {
+            store: store.clone(),
+            request: Arc::new(request),
+            may_queue,
+            keep_place,
+            attempt: None,
+            waiter: None,
+        }
     }
 
     /// Requests the locks and waits until they are granted, at most for `wait`; `None` waits
@@ -64,7 +79,7 @@ impl PendingAcquire {
         });
 
         loop {
-            let waiter = match self.request_detached().await? {
+            let waiter = match self.request_locks().await? {
                 Acquired::Granted { grants, revision } => return Ok(Outcome::Granted { grants, revision }),
                 Acquired::Busy { obstacle, revision } => return Ok(Outcome::Busy { obstacle, revision }),
                 Acquired::Queued(waiter) => waiter,
@@ -73,7 +88,7 @@ impl PendingAcquire {
             self.waiter = Some(waiter.clone());
             let outcome = tokio::select! {
                 biased;
-                outcome = lock::wait_unless_left(&self.store, &root, &waiter) => outcome,
+                outcome = Box::pin(lock::wait_unless_left(&self.store, &root, &waiter)) => outcome,
                 () = &mut timeout => return Ok(Outcome::TimedOut { waiter }),
             };
 
@@ -99,45 +114,45 @@ impl PendingAcquire {
         outcome
     }
 
-    /// Requests the locks in a separate task, so that a disconnect cannot cancel the request
-    /// halfway and leak a queue entry.
-    async fn request_detached(&self) -> Result<Acquired, Error> {
-        let (sender, receiver) = oneshot::channel();
+    /// Requests the locks. If this future is dropped, the request stays in `self.attempt`.
+    async fn request_locks(&mut self) -> Result<Acquired, Error> {
         let store = self.store.clone();
         let request = self.request.clone();
         let may_queue = self.may_queue;
-        // Without an acquisition id, a `Leave` call that overtook this request cannot be detected.
-        // A disconnected caller must then be dequeued even if it set `keep_place`.
-        let keep_place = self.keep_place && request.acquisition_id != 0;
+        let acquire =
+            async move { lock::acquire_checked(&store, &Root::server(), &request, may_queue).await };
 
-        tokio::spawn(offload::run(Lane::Urgent, async move {
-            // Yield, so that a concurrent release by the holder is processed first.
-            tokio::task::yield_now().await;
-            let acquired = lock::acquire(&store, &Root::server(), request, may_queue).await;
-
-            // Sending fails if the caller has disconnected.
-            if let Err(Ok(Acquired::Queued(waiter))) = sender.send(acquired)
-                && !keep_place
-            {
-                dequeue_with_retries(store.as_system(), waiter).await;
-            }
-        }));
-
-        let stopping = || Failure::Unavailable(Cause::Stopping.into());
-        receiver.await.unwrap_or_else(|_| Err(stopping().into()))
+        let acquired =
+            self.attempt.insert(Job::new(Lane::Urgent, acquire.boxed().into_stream())).next().await;
+        self.attempt = None;
+        acquired.expect("a future has one output")
     }
 }
 
 impl Drop for PendingAcquire {
     fn drop(&mut self) {
-        if self.keep_place {
+        // Without an acquisition id, a `Leave` call that overtook the attempt cannot be detected. A
+        // disconnected caller must then be dequeued even if it set `keep_place`.
+        let keep_place = self.keep_place && (self.attempt.is_none() || self.request.acquisition_id != 0);
+        let attempt = self.attempt.take();
+        let mut waiter = self.waiter.take();
+        if attempt.is_none() && (keep_place || waiter.is_none()) {
             return;
         }
-        let Some(waiter) = self.waiter.take() else { return };
 
         // There may be no runtime during shutdown. The waiter is then removed with its session.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        runtime.spawn(offload::run(Lane::Urgent, dequeue_with_retries(self.store.as_system(), waiter)));
+        let store = self.store.as_system();
+        runtime.spawn(async move {
+            if let Some(mut attempt) = attempt
+                && let Some(Ok(Acquired::Queued(queued))) = attempt.next().await
+            {
+                waiter = Some(queued);
+            }
+            if let Some(waiter) = waiter.filter(|_| !keep_place) {
+                offload::run(Lane::Urgent, dequeue_with_retries(store, waiter)).await;
+            }
+        });
     }
 }
 
