@@ -342,16 +342,45 @@ fn migration_copies_v2_keys_from_etcd() {
         launch.program = OLD.server();
         launch.extra_flags = vec!["--enable-v2=true".to_owned()];
     });
-    check_v2_migration(&Single { server });
+    let source = Single { server };
+    check_v2_migration(&source);
+
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("backup.db");
+    let save = Command::new(OLD.etcdctl())
+        .args(["--endpoints", &source.address(), "snapshot", "save"])
+        .arg(&file)
+        .output();
+    assert!(save.unwrap().status.success());
+    let text = Single::start(&["--enable-v2"]).ok(&format!("migrate --from-snapshot {}", file.display()));
+    assert!(text.ends_with("the v2 keys were not copied\n"), "{text}");
+}
+
+#[test]
+fn migration_reports_v2_queues_that_the_target_would_misorder() {
+    let source = Single::start(&["--enable-v2"]);
+    for _ in 0..30 {
+        send(&source, "PUT", "/k?value=1");
+    }
+    send(&source, "POST", "/queue?value=first");
+    let migrate = |flags| {
+        Single::start(&["--enable-v2"])
+            .ok(&format!("migrate --from {} --until-caught-up{flags}", source.address()))
+    };
+
+    assert!(migrate("").ends_with("both sides agree\n"));
+    assert!(migrate(" --no-raise").ends_with("except for the order of future in-order v2 keys\n"));
+}
+
+/// Sends a v2 request, and returns the node of its response.
+fn send(side: &Single, method: &str, key: &str) -> serde_json::Value {
+    let path = format!("/v2/keys{key}");
+    let request = Request { method, host: "localhost", ..Request::get(&path) };
+    let body = request.send(side.server.launch.client_port).body;
+    serde_json::from_str::<serde_json::Value>(&body).unwrap()["node"].take()
 }
 
 fn check_v2_migration(source: &Single) {
-    let send = |side: &Single, method: &str, key: &str| {
-        let path = format!("/v2/keys{key}");
-        let request = Request { method, host: "localhost", ..Request::get(&path) };
-        let body = request.send(side.server.launch.client_port).body;
-        serde_json::from_str::<serde_json::Value>(&body).unwrap()["node"].take()
-    };
     for key in
         ["/d?dir=true&ttl=2000", "/d/a%20%3F?value=%26%2B%3B&ttl=1000", "/empty?dir=true", "/_h/k?value=1"]
     {

@@ -161,12 +161,11 @@ impl Migrate {
         let source = self.open_source(&source_login, &target)?;
 
         check_reachable(&target, "target").await?;
-        let mut v2_keys = V2Keys::None;
         if let Source::Live(source) = &source {
             check_reachable(source, "source").await?;
-            v2_keys =
-                interruptible(&mut signals, V2Keys::plan(&self, source, &source_login, &target)).await?;
         }
+        let v2_keys =
+            interruptible(&mut signals, V2Keys::plan(&self, &source, &source_login, &target)).await?;
         interruptible(&mut signals, identity::check(&source, &target)).await?;
 
         let range = KeyRange::from_prefix(&self.prefix);
@@ -317,7 +316,7 @@ impl Migrate {
         v2_keys: V2Keys,
     ) -> Result<(), Failure> {
         let mut repairs = 0;
-        let (comparison, later_change, v2_change) = loop {
+        let (comparison, later_change, v2_differences) = loop {
             // The source's revision may have overtaken the target's during the migration.
             revisions.raise(migration).await?;
             migration.leases.refresh().await?;
@@ -327,9 +326,9 @@ impl Migrate {
                 migration.leases.copy_all().await?;
                 cluster_wide.copy().await?;
             }
-            let mut v2_change = None;
+            let mut v2_differences = v2::Differences::default();
             if let V2Keys::Copied(transfer) = &v2_keys {
-                v2_change = transfer.run().await?;
+                v2_differences = transfer.run().await?;
             }
             // This comes last, so that it covers the time that all other steps took.
             let later_change = match migration.first_change_after(comparison.revision).await {
@@ -341,7 +340,7 @@ impl Migrate {
             // With `--once`, the target only has to match the compared revision.
             let is_up_to_date = later_change.is_none() || self.once;
             if (comparison.is_equal() && is_up_to_date) || repairs == REPAIRS_MAX {
-                break (comparison, later_change, v2_change);
+                break (comparison, later_change, v2_differences);
             }
 
             match &later_change {
@@ -358,15 +357,7 @@ impl Migrate {
         migration.leases.revoke_expired().await?;
         comparison.report()?;
         let mut omissions = cluster_wide.map_or_else(Vec::new, |cluster_wide| cluster_wide.report());
-        match v2_change {
-            Some(key) if self.once => omissions.push(format!("v2 keys that keep changing, such as {key}")),
-            Some(key) => {
-                return Err(Failure::failed(format!(
-                    "the v2 keys keep changing (first key: {key:?}); stop all writers and rerun with --again"
-                )));
-            }
-            None => {}
-        }
+        omissions.extend(v2_differences.into_omissions(self.once)?);
 
         let has_v2_keys = matches!(v2_keys, V2Keys::LeftBehind);
         self.print_verdict(comparison.revision, later_change, &omissions, has_v2_keys)

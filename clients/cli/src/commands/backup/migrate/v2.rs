@@ -11,6 +11,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 use tenure_client::Client;
 
+use super::source::Source;
 use super::{Migrate, REPAIRS_MAX};
 use crate::connection::login::Login;
 use crate::failure::Failure;
@@ -20,6 +21,8 @@ use http::{Member, Probe};
 const CONCURRENT_WRITES: usize = 16;
 /// Remaining TTL up to which a node may have expired on one side only.
 const EXPIRING_S: u64 = 2;
+/// Length of the name of an in-order key.
+const IN_ORDER_DIGITS: usize = 20;
 
 /// What a migration does about v2 keys.
 pub enum V2Keys {
@@ -35,6 +38,39 @@ pub struct Transfer {
     keep_others: bool,
 }
 
+/// The ways in which the target differs from the source after a copy.
+#[derive(Default)]
+pub struct Differences {
+    /// A key that the source has changed since the last of several attempts.
+    changed: Option<String>,
+    /// An in-order key before which the target would put new ones.
+    misordered: Option<String>,
+}
+
+impl Differences {
+    /// Describes the differences for the last line. A changing key is an error, unless `once` is set.
+    pub fn into_omissions(self, once: bool) -> Result<Vec<String>, Failure> {
+        let mut omissions = Vec::new();
+        if let Some(key) = self.changed {
+            if !once {
+                return Err(Failure::failed(format!(
+                    "the v2 keys keep changing (first key: {key:?}); stop all writers and rerun with --again"
+                )));
+            }
+            omissions.push(format!("v2 keys that keep changing, such as {key}"));
+        }
+
+        if let Some(key) = self.misordered {
+            warn(&format!(
+                "the target's index is lower than the source's, so new in-order keys will sort before {key:?}, and a \
+                 lock on such keys can get two holders; empty these queues and locks, and rerun with --again"
+            ));
+            omissions.push("the order of future in-order v2 keys".to_owned());
+        }
+        Ok(omissions)
+    }
+}
+
 /// Nodes by key. A directory precedes its descendants.
 type Tree = BTreeMap<String, Node>;
 
@@ -44,6 +80,7 @@ struct Node {
     ttl_s: Option<u64>,
     /// The node or one of its ancestors is about to expire.
     is_expiring: bool,
+    modified_index: u64,
 }
 
 impl Node {
@@ -58,7 +95,7 @@ impl V2Keys {
     /// delete keys without the user's consent.
     pub async fn plan(
         flags: &Migrate,
-        source: &Client,
+        source: &Source,
         source_login: &Login,
         target: &Client,
     ) -> Result<V2Keys, Failure> {
@@ -68,6 +105,7 @@ impl V2Keys {
         }
 
         let root = listing_root(&prefix);
+        let Source::Live(source) = source else { return V2Keys::plan_for_file(flags, target, root).await };
         let source = match http::probe(source, &flags.access.certificates(), source_login.user()?, root).await
         {
             Probe::Served(member) => member,
@@ -106,6 +144,17 @@ impl V2Keys {
         ));
         Ok(V2Keys::LeftBehind)
     }
+
+    /// Warns that a file yields no v2 keys, if the target's flags show that the user needs them.
+    async fn plan_for_file(flags: &Migrate, target: &Client, root: &str) -> Result<V2Keys, Failure> {
+        let probed = http::probe(target, &flags.certificates, flags.login.user()?, root).await;
+        if !matches!(probed, Probe::Served(_)) {
+            return Ok(V2Keys::None);
+        }
+
+        warn("v2 keys cannot be copied from a snapshot file; copy them from the running source with --from");
+        Ok(V2Keys::LeftBehind)
+    }
 }
 
 impl Transfer {
@@ -119,9 +168,8 @@ impl Transfer {
         )))
     }
 
-    /// Copies the keys, and verifies them by reading both sides again. Returns a key that the source
-    /// has changed since the last of several attempts.
-    pub async fn run(&self) -> Result<Option<String>, Failure> {
+    /// Copies the keys, and verifies them by reading both sides again.
+    pub async fn run(&self) -> Result<Differences, Failure> {
         let mut target = read(&self.target, &self.prefix).await?;
         let mut source = read(&self.source, &self.prefix).await?;
         let mut difference = None;
@@ -140,13 +188,19 @@ impl Transfer {
         warn(
             "the v2 API does not list hidden keys, whose names start with _; if there are any, copy each with --prefix",
         );
+        if source.is_empty() && self.prefix.contains("/_") {
+            warn(&format!(
+                "the source has no v2 key at {:?}; a hidden key must be named in full",
+                self.prefix
+            ));
+        }
         let files = source.values().filter(|node| node.value.is_some()).count();
         let mut summary = format!("copied {files} v2 keys and {} directories", source.len() - files);
         if let Some(ttl_s) = target.values().filter_map(|node| node.ttl_s).min() {
             summary += &format!("; the first TTL ends in {ttl_s} s");
         }
         output::print_line(&summary)?;
-        Ok(difference)
+        Ok(Differences { changed: difference, misordered: first_misordered(&source, &target).cloned() })
     }
 
     /// Makes the target equal to `source`, which must have been read just now.
@@ -195,6 +249,15 @@ fn first_unmatched<'a>(tree: &'a Tree, other: &Tree) -> Option<&'a String> {
         .map(|(key, _)| key)
 }
 
+/// Returns the first copied in-order key whose name is above the target's index, from which the
+/// target derives the next name.
+fn first_misordered<'a>(source: &'a Tree, target: &Tree) -> Option<&'a String> {
+    let index = target.values().map(|node| node.modified_index).max()?;
+    let position =
+        |key: &str| key.rsplit('/').next().filter(|name| name.len() == IN_ORDER_DIGITS)?.parse::<u64>().ok();
+    source.keys().find(|key| position(key).is_some_and(|position| position > index))
+}
+
 /// Returns the node whose listing has the keys with this prefix. A hidden node must be named in full.
 fn listing_root(prefix: &str) -> &str {
     match prefix.rsplit_once('/') {
@@ -219,7 +282,8 @@ async fn read(member: &Member, prefix: &str) -> Result<Tree, Failure> {
         if let Some(key) = node["key"].as_str()
             && (key.starts_with(prefix) || (value.is_none() && prefix.strip_suffix('/') == Some(key)))
         {
-            tree.insert(key.to_owned(), Node { value, ttl_s, is_expiring });
+            let modified_index = node["modifiedIndex"].as_u64().unwrap_or(0);
+            tree.insert(key.to_owned(), Node { value, ttl_s, is_expiring, modified_index });
         }
     }
     Ok(tree)
