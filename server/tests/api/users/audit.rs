@@ -32,13 +32,20 @@ pub struct Log {
 }
 
 impl Log {
-    fn new() -> Log {
+    pub fn new() -> Log {
         let dir = tempfile::tempdir().unwrap();
         Log { path: dir.path().join("audit"), _dir: dir }
     }
 
-    fn flag(&self) -> String {
+    pub fn flag(&self) -> String {
         format!("--audit-log={}", self.path.display())
+    }
+
+    /// Waits until the method has `count` entries, and returns them.
+    pub fn wait_for_all(&self, method: &str, count: usize) -> Vec<Value> {
+        eventually(&format!("{method} is logged {count} times"), TIMEOUT, || {
+            Some(entries(&self.path, method)).filter(|entries| entries.len() == count)
+        })
     }
 
     /// Waits for an entry of the method that has all fields of `fields`.

@@ -1,10 +1,12 @@
 //! Tests that calls on a multiplexer stream behave like unary ones, and the stream's own limits.
 
+use std::collections::BTreeMap;
+
 use prost::Message;
 use serde_json::json;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::multiplexer_client::MultiplexerClient;
-use tenure_harness::Deadline;
+use tenure_harness::{Deadline, Server, http};
 use tenure_proto::tenure::v1::multiplexed_request::Method;
 use tenure_proto::tenure::v1::*;
 use tokio::sync::mpsc;
@@ -13,8 +15,8 @@ use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
 use super::TIMEOUT;
-use super::audit::start_audited;
-use super::callers::{Change, User, start_server};
+use super::audit::{Log, start_audited};
+use super::callers::{Change, User, basic_auth, enable_auth, start_server};
 
 struct Calls {
     requests: mpsc::UnboundedSender<MultiplexedRequest>,
@@ -232,4 +234,119 @@ async fn each_call_is_authenticated_authorized_and_audited() {
     calls.call::<AcquireLockResponse>(acquire(1, "job", session)).await.unwrap();
     root.change(Change::Password("app", "new")).await;
     assert_eq!(calls.call::<()>(beat(2, session)).await.unwrap_err().code(), Code::Unauthenticated);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn call_that_is_cancelled_before_its_commit_leaves_no_waiter() {
+    let server = start_server(&[]);
+    let user = User::anonymous(&server).await;
+    let session = user.open_session().await;
+    user.acquire("job", session).await.unwrap();
+    let mut calls = Calls::open(&user).await;
+
+    for id in 1..=20 {
+        calls.send(acquire(id, "job", session));
+        assert_eq!(
+            calls.call::<()>(request(id, Method::Cancel, ())).await.unwrap_err().code(),
+            Code::Cancelled
+        );
+    }
+
+    // This write follows those that the cancelled calls have proposed.
+    user.put("later").await.unwrap();
+    wait_for_waiters(&user, 0).await;
+}
+
+/// Returns the counters of `Acquire` by series.
+fn acquire_counters(server: &Server) -> BTreeMap<String, u64> {
+    let page = http::Request::get("/metrics").send(server.launch.client_port).body;
+    let counters = page.lines().filter(|line| line.contains("_total{") && line.contains("\"Acquire\""));
+    counters
+        .filter_map(|line| line.rsplit_once(' '))
+        .map(|(series, count)| (series.into(), count.parse().unwrap()))
+        .collect()
+}
+
+/// Sends a multiplexed `Acquire` as a unary call. Returns the response that the stream should give.
+async fn acquire_unary(user: &User, call: &MultiplexedRequest) -> MultiplexedResponse {
+    let mut request = tonic::Request::new(AcquireLockRequest::decode(call.message.clone()).unwrap());
+    for (name, value) in &call.metadata {
+        let name = tonic::metadata::AsciiMetadataKey::from_bytes(name.as_bytes()).unwrap();
+        request.metadata_mut().insert(name, value.parse().unwrap());
+    }
+
+    let response = MultiplexedResponse { id: call.id, ..Default::default() };
+    let status = match LocksClient::new(user.channel.clone()).acquire(request).await {
+        Ok(granted) => {
+            return MultiplexedResponse { message: granted.get_ref().encode_to_vec().into(), ..response };
+        }
+        Err(status) => status,
+    };
+    let hint =
+        |name: &str| (name.to_owned(), status.metadata().get(name).unwrap().to_str().unwrap().to_owned());
+    MultiplexedResponse {
+        code: status.code().into(),
+        error: status.message().into(),
+        details: status.details().to_vec().into(),
+        metadata: ["tenure-retry", "tenure-executed"].map(hint).into(),
+        ..response
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_entrances_respond_audit_and_count_alike() {
+    let log = Log::new();
+    let server = start_server(&[&log.flag(), "--audit-log-calls=all"]);
+    enable_auth(&server).await;
+    let root = User::login(&server, "root").await;
+    root.change(Change::Allow("app", "/_tenure/lock/job/", "/_tenure/lock/job0")).await;
+    let app = User::login(&server, "app").await;
+    let session = app.open_session().await;
+    let token = app.token.as_ref().unwrap().to_str().unwrap();
+
+    let with = |name: &str, value: &str, mut call: MultiplexedRequest| {
+        call.metadata.insert(name.into(), value.into());
+        call
+    };
+    let as_app = |call| with("authorization", token, call);
+    let job = || acquire(1, "job", session);
+    let password = |text| basic_auth("app", text).trim_start_matches("Authorization:").trim().to_owned();
+    let many_locks = AcquireLockRequest { locks: vec![LockSpec::default(); 100_000], ..Default::default() };
+    let cases = [
+        (as_app(job()), Code::Ok),
+        (with("authorization", &password("app"), job()), Code::Ok),
+        (job(), Code::InvalidArgument),
+        (with("authorization", "forged", job()), Code::Unauthenticated),
+        (with("authorization", &password("wrong"), job()), Code::InvalidArgument),
+        (as_app(acquire(1, "other", session)), Code::PermissionDenied),
+        (as_app(acquire(1, "job", root.open_session().await)), Code::PermissionDenied),
+        (as_app(request(1, Method::Acquire, many_locks)), Code::InvalidArgument),
+        (with("tenure-cluster-id", "abc", as_app(job())), Code::FailedPrecondition),
+        (with("tenure-cluster-id", &"x".repeat(8_000), as_app(job())), Code::InvalidArgument),
+    ];
+
+    let mut expected = Vec::new();
+    for (call, _) in &cases {
+        expected.push(acquire_unary(&app, call).await);
+    }
+    let doubled = acquire_counters(&server).into_iter().map(|(series, count)| (series, 2 * count)).collect();
+
+    let mut calls = Calls::open(&User { token: None, ..app.clone() }).await;
+    for ((call, code), expected) in cases.iter().zip(expected) {
+        calls.send(call.clone());
+        assert_eq!(calls.next().await.unwrap(), expected);
+        assert_eq!(Code::from(expected.code), *code, "{}", expected.error);
+    }
+    assert_eq!(acquire_counters(&server), doubled);
+    assert!(doubled.values().any(|count| *count == 2 * cases.len() as u64));
+
+    let mut entries = log.wait_for_all("Locks/Acquire", 2 * cases.len());
+    for entry in &mut entries {
+        entry.as_object_mut().unwrap().remove("ts").unwrap();
+    }
+    assert!(entries[..cases.len()] == entries[cases.len()..], "the audit entries differ");
+
+    // tonic's client would end this call by itself.
+    let waiting = with("grpc-timeout", "50m", as_app(acquire(2, "job", session)));
+    assert_eq!(calls.call::<()>(waiting).await.unwrap_err().code(), Code::DeadlineExceeded);
 }
