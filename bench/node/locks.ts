@@ -93,8 +93,9 @@ async function startTenure(): Promise<Locker> {
 
 async function startRedlock(): Promise<Locker> {
   const settings = { bind: "127.0.0.1", appendonly: "yes", appendfsync: "always", save: "" };
-  for (const port of ports)
+  for (const port of ports) {
     await start("redis-server", { ...settings, port: String(port + 2), dir: mkdtempSync(`${home}/redis-`) });
+  }
 
   // The declarations of redlock describe an earlier ioredis.
   const clients = ports.map(
@@ -145,8 +146,9 @@ console.log("| tasks | locks | Tenure | redlock | ratio | range of ratios |\n|--
 for (const { tasks, locks } of WORKLOADS) {
   const rates = { tenure: [] as number[], redlock: [] as number[] };
   for (let round = 0; round < rounds; round++) {
-    for (const side of round % 2 ? sides.toReversed() : sides)
+    for (const side of round % 2 ? sides.toReversed() : sides) {
       rates[side].push(await measure(lockers[side], tasks, locks));
+    }
   }
 
   const ratios = rates.tenure.map((rate, round) => rate / rates.redlock[round]!);

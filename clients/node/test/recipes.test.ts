@@ -42,8 +42,9 @@ test("invalid arguments fail without a request", async (t) => {
   ];
 
   for (const [call, samples] of calls) {
-    for (const sample of samples)
+    for (const sample of samples) {
       await assert.rejects(async () => call(sample as never), /^(Type|Range)Error/, JSON.stringify(sample));
+    }
   }
 });
 

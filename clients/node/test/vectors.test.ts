@@ -55,8 +55,9 @@ test("retries.json", () => {
     });
   }
   for (const sample of proxy_pages) {
-    for (const body of ["<h1>Error</h1>", "", "null", '{"code":503}'])
+    for (const body of ["<h1>Error</h1>", "", "null", '{"code":503}']) {
       check(sample, { status: sample.status, headers: {}, body });
+    }
   }
 });
 
@@ -92,8 +93,9 @@ test("guards.json", async (t) => {
   const most = Array(guards_max).fill("a=1").join();
   const longest = "=1".padStart(bytes_max, "a");
   db.kv.guarded(most).guarded(longest);
-  for (const text of [...refused, `${most},a=1`, `a${longest}`])
+  for (const text of [...refused, `${most},a=1`, `a${longest}`]) {
     assert.throws(() => db.kv.guarded(text), /guard/, text);
+  }
 });
 
 test("once.json: the records, as slots and decisions are the server's", async (t) => {
@@ -124,8 +126,9 @@ test("traffic.json", async (t) => {
     for (const { id, weight, health, changes } of samples) {
       const identity = { service, id, incarnation: 1 };
       await post("/v1/registry/register", { registration: { ...identity, weight }, health: health[0] });
-      for (const next of health.slice(1))
+      for (const next of health.slice(1)) {
         await post("/v1/registry/beat", { heartbeats: [{ ...identity, health: next }] });
+      }
       for (const change of changes) await post("/v1/registry/set-instance", { service, id, ...change });
     }
 

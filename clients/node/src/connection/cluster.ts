@@ -268,8 +268,9 @@ export class Cluster {
     } catch (error) {
       // The calls that wait for this login were not sent.
       if (error instanceof Fault) throw new Fault(error.message, false, error.kind);
-      if (!(error instanceof RefusedError && error.message.includes("authentication is not enabled")))
+      if (!(error instanceof RefusedError && error.message.includes("authentication is not enabled"))) {
         throw error;
+      }
       // Once it is enabled, the server then asks for a login instead of using the client's certificate.
       timeline.login = { "grpc-metadata-tenure-has-password": "true" };
     }

@@ -170,7 +170,7 @@ function faultOf(error: NodeJS.ErrnoException, socket: net.Socket | null, isSent
     }
   }
 
-  const advice = error.code?.startsWith("HPE_")
+  const advice = error.message.startsWith("Parse Error")
     ? "; check that this is a client port, and whether it needs TLS"
     : "";
   return new Fault(error.message + advice, isSent);

@@ -79,8 +79,9 @@ export class Holder {
     });
 
     for (const result of await Promise.allSettled(closings)) {
-      if (result.status === "rejected")
+      if (result.status === "rejected") {
         this.cluster.settings.warn("the session is left to expire", result.reason);
+      }
     }
   }
 

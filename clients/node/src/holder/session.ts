@@ -212,8 +212,9 @@ export class Session {
     const ttlMs = Number(beat.ttl) * 1000;
     if (!(ttlMs > 0)) return this.#apply({ ended: beat.ended ?? {} });
     if (!beat.report) throw new Error("the renewal contains no report");
-    if (BigInt(beat.report.revision ?? 0) < known)
+    if (BigInt(beat.report.revision ?? 0) < known) {
       return this.lose("the cluster has lost history, for example in a restore");
+    }
 
     // The report comes first, so that a revoked grant never gets the new deadline.
     this.#apply(beat);

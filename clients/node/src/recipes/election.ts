@@ -49,8 +49,9 @@ export class Election {
   run(value: string, work: Work): Promise<void>;
   run(value: string, options: CandidateOptions, work: Work): Promise<void>;
   async run(value: string, second: CandidateOptions | Work, third?: Work): Promise<void> {
-    if (typeof second === "function" && third !== undefined)
+    if (typeof second === "function" && third !== undefined) {
       throw new TypeError("options must precede the callback");
+    }
     const options = typeof second === "function" ? {} : second;
     const work = validate.callback("the callback", typeof second === "function" ? second : third);
     validate.options(options, CANDIDATE_OPTIONS);

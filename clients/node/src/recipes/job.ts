@@ -111,8 +111,7 @@ export class Job {
     try {
       return await this.#holder.cluster.call<Decision>("/v1/jobs/check", this.#request, { stops });
     } catch (error) {
-      if (!(error instanceof RefusedError && !error.reason && /not found|404/i.test(error.message)))
-        throw error;
+      if (!(error instanceof RefusedError && error.message.startsWith("HTTP status 404"))) throw error;
       throw new RefusedError(`once needs members newer than Tenure 0.2.0: ${error.message}`, "", error.code);
     }
   }
@@ -151,8 +150,9 @@ export class Job {
   }
 
   #skip(decision: Decision): OnceResult<never> {
-    if (decision.warning)
+    if (decision.warning) {
       this.#holder.cluster.settings.warn(`skipping ${this.#claim.name}`, new Error(decision.warning));
+    }
     return { ran: false, run: runOf(decision) };
   }
 }
@@ -195,8 +195,9 @@ function triggerOf({ perMs, slot, timeZone, retry, overdueAfterMs }: Schedule): 
 }
 
 function exactSeconds(name: string, ms: number, minMs: number): number {
-  if (validate.number(name, ms, minMs) % 1000 !== 0)
+  if (validate.number(name, ms, minMs) % 1000 !== 0) {
     throw new RangeError(`${name} must be a whole number of seconds, got ${ms} ms`);
+  }
   return ms / 1000;
 }
 

@@ -95,8 +95,9 @@ export class Keys {
     value: string | Uint8Array,
     options: AbortOptions = {},
   ): Promise<boolean> {
-    if (typeof modRevision !== "bigint" || modRevision < 0n)
+    if (typeof modRevision !== "bigint" || modRevision < 0n) {
       throw new TypeError("modRevision must be a bigint of at least 0n");
+    }
 
     const compare = [{ key: encodeKey(key), target: "MOD", mod_revision: String(modRevision) }];
     const done = await this.#write({ request_txn: { compare, success: [putOf(key, value)] } }, options);
@@ -122,8 +123,9 @@ export class Keys {
     const request = { compare: this.#guards, success: [operation] };
     const call = { stops: stopsIn(options), timeline, atMostOnce: true };
     const done = await keepAlive(this.#cluster.call<Txn>("/v3/kv/txn", request, call));
-    if (!done.succeeded)
+    if (!done.succeeded) {
       throw new StaleError("the guard does not hold: the grant has ended; acquire again before writing");
+    }
     return done;
   }
 }

@@ -55,8 +55,9 @@ export class Locks {
   request<T>(name: string, options: Waiting, work: Work<Held, T>): Promise<T>;
   request<T>(name: string, options: LockOptions, work: Work<Held | null, T>): Promise<T>;
   async request<T>(name: string, second: LockOptions | Work<Held, T>, third?: Work<Held, T>): Promise<T> {
-    if (typeof second === "function" && third !== undefined)
+    if (typeof second === "function" && third !== undefined) {
       throw new TypeError("options must precede the callback");
+    }
     const [options, given] = typeof second === "function" ? [{}, second] : [second, third];
     const work = validate.callback("the callback", given) as Work<Held | null, T>;
 
@@ -93,8 +94,9 @@ export class Locks {
   ): Promise<T> {
     validate.options(options, ["mode", "ifAvailable", "permits", "of", ...COMMON_OPTIONS]);
     const ifAvailable = validate.flag("ifAvailable", options.ifAvailable);
-    if (ifAvailable && options.waitMs !== undefined)
+    if (ifAvailable && options.waitMs !== undefined) {
       throw new TypeError("ifAvailable cannot be combined with waitMs");
+    }
     const waitMs = ifAvailable ? 0 : validate.wait(options.waitMs);
 
     let wasGranted = false;

@@ -131,8 +131,9 @@ export class Registration implements AsyncDisposable {
     } catch (error) {
       // Deregistering also removes earlier incarnations, so another process's instance is at risk.
       const mayBeAnothers = options.id !== undefined && !options.takeover;
-      if (mayBeAnothers || error instanceof RefusedError || error instanceof UnavailableError)
+      if (mayBeAnothers || error instanceof RefusedError || error instanceof UnavailableError) {
         this.#mayExist = false;
+      }
       await join(this.#remove(), [], BRIEFLY_MS);
       throw error;
     }
@@ -226,8 +227,9 @@ export class Registration implements AsyncDisposable {
       result.outcome === "ALIVE" ||
       result.outcome === "REGISTERED" ||
       (result.outcome === "SUPERSEDED" && isOwn)
-    )
+    ) {
       return;
+    }
     const error = new LostError(
       result.outcome === "DEREGISTERED" ? "an operator has removed it" : "another process has taken its id",
     );

@@ -69,8 +69,9 @@ export class Resolver {
     try {
       await waitAny([this.#known, ...stops], this.#cluster.settings.timeoutMs);
       throwIfStopped(stops);
-      if (!this.#known.isSet)
+      if (!this.#known.isSet) {
         throw new UnavailableError(`cannot resolve ${this.#service}: ${this.#cluster.lastFailure}`);
+      }
     } finally {
       if (--this.#waiters === 0 && !this.#known.isSet) this.closed.set();
     }
@@ -108,8 +109,9 @@ export class Resolver {
     }
     if (snapshot_end || reset) this.#snapshot = [];
 
-    for (const stored of delta?.upserts ?? [])
+    for (const stored of delta?.upserts ?? []) {
       this.#instances.set(stored.registration.id, instanceOf(stored));
+    }
     for (const { id } of delta?.removals ?? []) this.#instances.delete(id);
   }
 }

@@ -42,8 +42,9 @@ test("jobs, the election and discovery survive the loss of the Raft leader and a
       .map(({ pid }) => String(pid))
       .sort()
       .join();
-    for (const { pid } of workers)
+    for (const { pid } of workers) {
       await until(() => events("peers").findLast((one) => one.pid === pid)?.value === pids);
+    }
     await until(() => workers.some(({ pid }) => pid === events("leads").at(-1)?.pid));
     await until(() => events("end").length >= runs + 10);
   };
