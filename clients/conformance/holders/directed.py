@@ -298,6 +298,9 @@ async def all_compete(mode: str, episode: Episode) -> None:
     resource = episode.resource(mode)
     kinds = episode.random.sample(list(episode.setup.commands), len(episode.setup.commands))
     clients = [await episode.client(kind, ttl=6 * episode.attempt) for kind in kinds]
+    if mode == "permits":
+        await resource.set_capacity(4)
+
     write_after = None if mode == "permits" else 0
     jobs = [await episode.enqueue(resource, client, write_after=write_after) for client in clients]
     victim = episode.random.choice(jobs)

@@ -63,7 +63,7 @@ class Job {
         const options = {
           ...common,
           lockDelayMs: delay * 1000,
-          ...(mode === "permits" ? { of: permits } : { mode }),
+          ...(mode === "permits" ? { permits } : { mode }),
         };
         await db.locks.request(names[0], options, (lock) => this.#work(lock));
       }
