@@ -16,6 +16,7 @@ import sys
 import tempfile
 import time
 import urllib.request
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
@@ -89,14 +90,11 @@ def check(runs: list[Run], killed_ms: int) -> None:
         assert (earlier.end_ms or killed_ms) <= later.start_ms, f"{earlier} overlaps {later}"
         assert earlier.token < later.token, f"the token of {later} did not grow"
 
-    # Each run needs a trigger of its own. A slow call may delay it into the following period.
-    trigger = 0
-    for run in runs:
-        period = run.start_ms // PERIOD_MS
-        trigger = max(trigger + 1, period - 1)
-        assert trigger <= period, f"{run} repeats a run"
+    # A slow call may delay a run into the next period, but then its own period has none.
+    periods = Counter(run.start_ms // PERIOD_MS for run in runs)
+    for period, count in periods.items():
+        assert count <= (1 if period - 1 in periods else 2), f"{count} runs from {period * PERIOD_MS} ms"
 
-    periods = {run.start_ms // PERIOD_MS for run in runs}
     print(f"{len(runs)} runs in {len(periods)} different periods, without overlap or repetition")
 
 
