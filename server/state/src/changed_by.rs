@@ -3,10 +3,14 @@
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
 use tenure_proto::internal::ChangedBy;
 use tenure_proto::mvccpb::KeyValue;
 
 use crate::records::Fatal;
+
+/// Number of the last field of a `KeyValue`.
+const LAST_TAG: u32 = 6;
 
 /// Encodes `kv` for the store, followed by the name of the user who wrote it, unless `user` is
 /// empty.
@@ -31,11 +35,21 @@ pub fn user(record: &[u8]) -> Result<String, Fatal> {
     }
 }
 
-/// Strips the user name from an encoded record, so that checksums match etcd's.
+/// Strips the user name from an encoded record, so that checksums and events match etcd's.
 pub fn without_user(record: &[u8]) -> &[u8] {
     // The user is encoded after all fields of the `KeyValue`.
-    let length = KeyValue::decode(record).map_or(record.len(), |kv| kv.encoded_len());
-    record.get(..length).unwrap_or(record)
+    let mut rest = record;
+    while !rest.is_empty() {
+        let length = record.len() - rest.len();
+        let Ok((tag, wire_type)) = decode_key(&mut rest) else { break };
+        if tag > LAST_TAG {
+            return record.get(..length).unwrap_or(record);
+        }
+        if skip_field(wire_type, tag, &mut rest, DecodeContext::default()).is_err() {
+            break;
+        }
+    }
+    record
 }
 
 #[cfg(test)]

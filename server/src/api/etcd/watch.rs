@@ -2,7 +2,9 @@
 //! client that does not read causes no work.
 
 mod events;
+mod packed;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,8 +12,8 @@ use futures::{StreamExt, stream};
 use serde_json::json;
 use tenure_grpc::etcdserverpb::watch_server::Watch;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
-use tenure_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use tenure_state::{CreateError, Fatal, Revision, WatchId, WatchSpec};
+use tenure_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+use tenure_state::{CreateError, Delivery, Fatal, Revision, WatchId, WatchSpec};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::header::Headers;
@@ -58,6 +60,7 @@ impl Watch for WatchService {
             wants_heartbeats: request.metadata().contains_key("tenure-heartbeat"),
             requests: Some(request.into_inner()),
             stream: self.watches.open(Some(author)),
+            unsent: VecDeque::new(),
             headers: self.headers.clone(),
             delivered: self.delivered.clone(),
             view: self.view.clone(),
@@ -81,6 +84,8 @@ struct StreamState {
     /// `None` once the client has closed its side. It may still read responses.
     requests: Option<Streaming<WatchRequest>>,
     stream: WatchStream,
+    /// Deliveries that were taken from `stream`. They precede all other responses.
+    unsent: VecDeque<Delivery>,
     headers: Headers,
     view: Arc<View>,
     delivered: Counter,
@@ -93,6 +98,9 @@ impl StreamState {
         loop {
             // Yield periodically, so that a busy stream cannot starve other tasks.
             self.stream.pace().await;
+            if !self.unsent.is_empty() {
+                return self.send_events();
+            }
 
             let next_request = async {
                 match &mut self.requests {
@@ -110,7 +118,7 @@ impl StreamState {
                     Some(Err(status)) => return Err(status),
                     None => self.requests = None,
                 },
-                next = self.stream.next() => return self.to_response(next),
+                next = self.stream.next() => return self.respond(next),
                 // The async block avoids creating a timer for streams without heartbeats.
                 () = async { tokio::time::sleep(HEARTBEAT_INTERVAL).await }, if self.wants_heartbeats => {
                     // A progress request may go unanswered, so send a separate heartbeat as well.
@@ -176,12 +184,35 @@ impl StreamState {
         status::to_go_string(&status)
     }
 
+    /// Responds to the first unsent delivery, together with those that can share its frame.
+    fn send_events(&mut self) -> Result<Item<WatchResponse>, Status> {
+        let sizes = self.unsent.iter().map_while(packed::size);
+        let (count, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
+        if let Some(delivery) = self.unsent.pop_front_if(|_| count == 0) {
+            return events::respond(&self.view, self.headers.at(delivery.header_revision), delivery);
+        }
+
+        let wants_previous = self.unsent.iter().any(|delivery| delivery.prev_kv);
+        let floors = wants_previous.then(|| self.view.machine().floors());
+        let header = self.headers.at(Revision(0));
+        let mut frame = Vec::with_capacity(bytes);
+        for delivery in self.unsent.drain(..count) {
+            let header = ResponseHeader { revision: delivery.header_revision.0, ..header };
+            packed::append(header, &delivery, floors.filter(|_| delivery.prev_kv), &mut frame);
+        }
+
+        // An idle stream keeps no memory of a burst.
+        self.unsent.shrink_to_fit();
+        Ok(Item::Encoded(stream::iter([frame.into()]).map(Ok).boxed()))
+    }
+
     /// Converts the stream's next item to a response. Counts events and audits denials.
-    fn to_response(&self, next: Result<Next, Fatal>) -> Result<Item<WatchResponse>, Status> {
+    fn respond(&mut self, next: Result<Next, Fatal>) -> Result<Item<WatchResponse>, Status> {
         match next.map_err(|fatal| status::from_error(Error::Fatal(fatal)))? {
             Next::Events(delivery) => {
-                self.delivered.increment(delivery.count() as u64);
-                events::respond(&self.view, self.headers.at(delivery.header_revision), delivery)
+                self.unsent = self.stream.with_pending(delivery, packed::FRAME_BYTES).into();
+                self.delivered.increment(self.unsent.iter().map(|delivery| delivery.count() as u64).sum());
+                self.send_events()
             }
             Next::Canceled { watch_id, compact_revision } => Ok(Item::Ready(WatchResponse {
                 // As in etcd, a cancellation by compaction has no revision in its header.

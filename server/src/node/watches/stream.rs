@@ -218,6 +218,32 @@ impl WatchStream {
         }
     }
 
+    /// Returns `first`, the latest result of [`WatchStream::next`], followed by the deliveries that
+    /// are ready after it, until their events have `bytes_max`. The caller must send them all before
+    /// it uses the stream again.
+    pub fn with_pending(&self, first: Delivery, bytes_max: usize) -> Vec<Delivery> {
+        let mut bytes = first.size_up_to(bytes_max);
+        let mut deliveries = vec![first];
+        let mut work = 0;
+
+        let checked_auth_changes = self.state.lock().checked_auth_changes;
+        let mut hub = self.watches.hub.lock();
+        // As in `next`, no event may pass a change of permissions.
+        let is_checked = checked_auth_changes == *self.watches.auth_changes.borrow();
+        while is_checked
+            && bytes < bytes_max
+            && let Some(delivery) = hub.watchers.pull_pending(self.id)
+        {
+            bytes += delivery.size_up_to(bytes_max);
+            work += delivery.count();
+            deliveries.push(delivery);
+        }
+        drop(hub);
+
+        self.state.lock().work += work;
+        deliveries
+    }
+
     /// Returns the buffered events, if any, after moving the calling task to a blocking thread if
     /// their number requires it. Cancel-safe, because the events stay buffered during the move.
     async fn take_held(&self) -> Option<Delivery> {

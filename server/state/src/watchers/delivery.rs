@@ -52,6 +52,12 @@ impl Delivery {
         Delivery { pieces, fragment: self.fragment || !self.pieces.is_empty(), ..*self }
     }
 
+    /// Returns the estimated size of the events, or `bytes_max` if that is less.
+    pub fn size_up_to(&self, bytes_max: usize) -> usize {
+        let add = |bytes, event| Some(bytes + wire_size(event, self.prev_kv)).filter(|sum| *sum < bytes_max);
+        self.events().try_fold(0, add).unwrap_or(bytes_max)
+    }
+
     /// Returns the number of leading events whose estimated size is below `bytes_max`.
     pub fn count_within(&self, bytes_max: usize) -> usize {
         let mut bytes = 0;

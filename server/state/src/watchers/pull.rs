@@ -79,6 +79,22 @@ impl Watchers {
         }
     }
 
+    /// Returns the next item of a stream if that is a pending revision of a synced watcher, which is
+    /// cheap to find. Any other item is left for [`Watchers::pull`].
+    pub fn pull_pending(&mut self, id: StreamId) -> Option<Delivery> {
+        let stream = self.streams.get_mut(id.slot).filter(|stream| stream.id == id)?;
+        let Some(&Turn::Watcher(slot)) = stream.send_queue.front() else { return None };
+        let watcher = self.watchers.get_mut(slot).expect("a queued watcher exists");
+        if !stream.outbox.is_empty() || !watcher.is_synced(self.ring.first()) {
+            return None;
+        }
+
+        let revision = watcher.take_pending()?;
+        watcher.queued = false;
+        stream.send_queue.pop_front();
+        self.send_revision(slot, revision)
+    }
+
     /// Completes a [`HistoryRequest`] with changes read from the store. Does nothing if the watcher
     /// is no longer waiting for this request.
     ///
@@ -174,7 +190,12 @@ impl Watchers {
             let is_progress_due = std::mem::take(&mut watcher.progress_due);
             return is_progress_due.then_some(Pull::Progress { watch_id: watcher.id, header_revision });
         };
+        self.send_revision(slot, revision).map(Pull::Events)
+    }
 
+    /// Returns the events of a revision that was pending, and requeues the watcher if more are.
+    fn send_revision(&mut self, slot: u32, revision: Revision) -> Option<Delivery> {
+        let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         let change = self.ring.get(revision).expect("the front of a synced watcher is in the ring");
         let piece = Piece::select(change, self.index.interval(watcher.group), watcher);
         if !watcher.pending.is_empty() {
@@ -209,7 +230,7 @@ impl Watchers {
             stream.queue(slot, watcher);
         }
 
-        self.send(slot, self.ring.last(), batch.pieces)
+        self.send(slot, self.ring.last(), batch.pieces).map(Pull::Events)
     }
 
     /// Requests the revisions between a watcher's cursor and the ring, or cancels the watcher if
@@ -253,9 +274,9 @@ impl Watchers {
 
     /// Queues `pieces` as a response to the watcher, and returns the stream's next response or
     /// fragment, if any.
-    fn send(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> Option<Pull> {
+    fn send(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> Option<Delivery> {
         let stream = self.push_to_outbox(slot, header_revision, pieces);
-        self.streams.get_mut(stream)?.next_response(self.limits.fragment_bytes).map(Pull::Events)
+        self.streams.get_mut(stream)?.next_response(self.limits.fragment_bytes)
     }
 
     /// Queues a response with these events, if there are any. Returns the slot of the stream. The

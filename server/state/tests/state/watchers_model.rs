@@ -280,7 +280,9 @@ impl Harness {
     /// Pulls once. Returns false if the stream was idle.
     fn pull(&mut self, stream: StreamId) -> bool {
         let current = self.revision();
-        let pulled = self.hub.pull(stream);
+        // Both ways to pull must keep the same rules, in any mix.
+        let pending = if current.0 % 2 == 0 { self.hub.pull_pending(stream) } else { None };
+        let pulled = pending.map_or_else(|| self.hub.pull(stream), Pull::Events);
         if pulled != Pull::Idle {
             assert!(self.due.contains(&stream), "{pulled:?} for a stream that was not woken");
         }

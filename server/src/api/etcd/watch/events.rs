@@ -27,7 +27,7 @@ const INLINE_EVENTS_MAX: usize = 256;
 /// Encoded size of the events that one step measures or encodes.
 const STEP_BYTES: usize = 64 << 10;
 /// Number of the field `WatchResponse.events`, which is its last.
-const EVENTS_TAG: u32 = 11;
+pub const EVENTS_TAG: u32 = 11;
 
 /// Builds the watch response for a batch of events. A large batch is encoded lazily, frame by
 /// frame, and is split into fragments if the watcher allows that.
@@ -37,16 +37,10 @@ pub fn respond(
     delivery: Delivery,
 ) -> Result<Item<WatchResponse>, Status> {
     let floors = delivery.prev_kv.then(|| view.machine().floors());
-    let head = WatchResponse {
-        header: Some(header),
-        watch_id: delivery.watch_id.0,
-        fragment: delivery.fragment,
-        ..WatchResponse::default()
-    };
+    let head = response_head(header, &delivery);
 
     // A small response that needs no disk read is built immediately.
-    let needs_disk = |event: &Event| delivery.prev_kv && matches!(event.previous, Previous::At(_));
-    if delivery.count() <= INLINE_EVENTS_MAX && !delivery.events().any(needs_disk) {
+    if delivery.count() <= INLINE_EVENTS_MAX && is_in_memory(&delivery) {
         let events = delivery.events().map(|event| event_to_proto(event, floors, view.store()));
         return Ok(Item::Ready(WatchResponse { events: events.collect::<Result<_, _>>()?, ..head }));
     }
@@ -61,6 +55,28 @@ pub fn respond(
         is_sending: false,
     };
     Ok(Item::Encoded(stream::try_unfold(encoder, Encoder::next_frame).boxed()))
+}
+
+/// Returns the response to a delivery without its events.
+pub fn response_head(header: ResponseHeader, delivery: &Delivery) -> WatchResponse {
+    WatchResponse {
+        header: Some(header),
+        watch_id: delivery.watch_id.0,
+        fragment: delivery.fragment,
+        ..WatchResponse::default()
+    }
+}
+
+/// Returns whether the response needs no read from the store.
+pub fn is_in_memory(delivery: &Delivery) -> bool {
+    !delivery.prev_kv || !delivery.events().any(|event| matches!(event.previous, Previous::At(_)))
+}
+
+/// Returns the value that an event replaced, if `floors` is given and the event is newer than the
+/// compaction.
+pub fn readable_previous(event: &Event, floors: Option<Floors>) -> &Previous {
+    let is_readable = floors.is_some_and(|floors| event.record_id.revision() > floors.of(&event.key));
+    if is_readable { &event.previous } else { &Previous::Nothing }
 }
 
 /// Encodes a large delivery in two passes: one measures a message, the other writes its frames.
@@ -199,10 +215,7 @@ fn event_to_proto(
     records: &impl Records,
 ) -> Result<mvccpb::Event, Status> {
     let to_status = |fatal: Fatal| status::from_error(fatal.into());
-    // The value that an event replaced is readable only if the event is newer than the compaction.
-    let include_previous = floors.is_some_and(|floors| event.record_id.revision() > floors.of(&event.key));
-    let previous = match &event.previous {
-        _ if !include_previous => None,
+    let previous = match readable_previous(event, floors) {
         Previous::Nothing => None,
         Previous::Record(record) => Some(record.clone()),
         Previous::At(record_id) => records.record(*record_id).map_err(to_status)?,
