@@ -25,9 +25,11 @@ use crate::raft::View;
 use crate::runtime::bulk;
 pub use stream::WatchStream;
 
-/// Number of events or watchers that are examined per step, and of streams that are woken.
+/// Number of events or watchers that are examined per step.
 const WORK_PER_STEP: usize = 8_192;
-const WAKES_PER_STEP: usize = 256;
+/// Number of streams that are woken per step. tokio resumes a task that has yielded after 61 others.
+/// With more wake-ups than that, its queue would fill, and each request would wait for all streams.
+const WAKES_PER_STEP: usize = 48;
 /// Number of watchers that are removed per step.
 const REMOVALS_PER_STEP: usize = 512;
 /// Number of changes that may wait to be matched before [`Watches::wait_for_capacity`] waits.
