@@ -437,8 +437,13 @@ impl Consensus {
         self.health.clone()
     }
 
-    /// Records that a stream of forwarded proposals to or from `member` is open.
+    /// Records that a stream of forwarded proposals to or from `member` is open. The member
+    /// is evidently running, so a leader resumes replication to it without waiting for its backoff.
     pub fn link(&self, member: u64) -> Link {
+        if self.leadership.borrow().is_leader {
+            let raft = self.raft.clone();
+            tokio::spawn(async move { raft.trigger().reset_backoff([member]).boxed().await });
+        }
         self.contacts.link(member)
     }
 
