@@ -7,8 +7,10 @@
 use std::io;
 use std::thread::{self, JoinHandle};
 
-/// Niceness of background threads. High enough that a serving thread preempts them at once, and low
-/// enough that they still get a tenth of a busy core.
+use rustix::process::{getpid, getpriority_process, setpriority_process};
+
+/// Niceness of background threads above that of the main thread. High enough that a serving thread
+/// preempts them at once, and low enough that they still get a tenth of a busy core.
 const NICENESS: i32 = 10;
 
 /// Starts a thread with lowered priority.
@@ -39,7 +41,7 @@ pub fn check() -> io::Result<()> {
 /// nothing outside Linux, where the call would affect the whole process.
 fn lower_priority() -> io::Result<()> {
     if cfg!(target_os = "linux") {
-        rustix::process::setpriority_process(None, NICENESS)?;
+        setpriority_process(None, getpriority_process(Some(getpid()))? + NICENESS)?;
     }
     Ok(())
 }
