@@ -86,7 +86,8 @@ pub struct LogState {
 pub struct WalOptions {
     /// Maximum size of a segment file, 4 KiB to 1 GiB. While the log is short, files have 16 MiB.
     pub segment_bytes: u64,
-    /// Size of the first segment of a new log, which has to be filled before the log opens.
+    /// Size of the first segment of a new log, which has to be filled before the log opens. Also
+    /// the initial size of a segment for large batches.
     pub first_segment_bytes: u64,
     /// Memory for the newest entries: their payloads plus 64 bytes each. Entries that are not on
     /// disk yet stay in memory regardless.

@@ -26,6 +26,11 @@ const GROWTH_SECTORS_MAX: u32 = (BASE_SEGMENT_BYTES / SECTOR as u64) as u32;
 const SEGMENTS_PER_DOUBLING: usize = 8;
 /// Bound on these doublings, which keeps the shift from overflowing.
 const DOUBLINGS_MAX: usize = 8;
+/// Mean size of recent batches from which they extend their file instead of overwriting zeros.
+/// Writing that many zeros takes longer than the slower sync of a growing file.
+const BULK_BATCH_BYTES: u64 = 256 << 10;
+/// Number of batches over which that mean moves.
+const MEAN_BATCHES: u64 = 16;
 
 pub(super) struct Writer {
     pool: SegmentPool,
@@ -42,6 +47,8 @@ pub(super) struct Writer {
     /// Changes made by the batch, with positions relative to its first record sector.
     changes: Vec<Change>,
     entries: u64,
+    /// Moving average of the sizes of written batches.
+    mean_batch_bytes: u64,
     callbacks: Vec<Done>,
     spare_queue: Vec<Work>,
     failed: Option<Stopped>,
@@ -92,6 +99,7 @@ impl Writer {
             batch: Batch::new(),
             changes: Vec::new(),
             entries: 0,
+            mean_batch_bytes: 0,
             callbacks: Vec::new(),
             spare_queue: Vec::new(),
             failed: None,
@@ -227,6 +235,7 @@ impl Writer {
         let sectors = self.batch.sectors();
         let stays_in_segment = match &self.active {
             Some(active) if active.has_capacity(sectors) => true,
+            Some(active) if self.is_bulk() && active.fits_within(sectors, self.segment_bytes) => true,
             // Extend the active file instead of waiting for the next segment.
             Some(active) if active.can_grow(sectors) => self.pool.poll_preparing(),
             _ => false,
@@ -250,6 +259,8 @@ impl Writer {
         self.last_crc = last_crc;
         self.next_batch = self.next_batch.wrapping_add(1);
         self.durable_metadata = self.metadata;
+        self.mean_batch_bytes =
+            (self.mean_batch_bytes * (MEAN_BATCHES - 1) + bytes.len() as u64) / MEAN_BATCHES;
 
         Ok(Written {
             new_segment,
@@ -273,8 +284,17 @@ impl Writer {
         Ok(segment)
     }
 
+    fn is_bulk(&self) -> bool {
+        self.mean_batch_bytes >= BULK_BATCH_BYTES
+    }
+
     /// Returns the size of the next segment, which grows with the log to limit the number of files.
+    /// Large batches get a small one, which they extend.
     fn next_segment_bytes(&self) -> u64 {
+        if self.is_bulk() {
+            return self.first_segment_bytes;
+        }
+
         let doublings = (self.segments / SEGMENTS_PER_DOUBLING).min(DOUBLINGS_MAX);
         (BASE_SEGMENT_BYTES << doublings).min(self.segment_bytes)
     }
@@ -328,6 +348,11 @@ impl Active {
 
     fn has_capacity(&self, sectors: u32) -> bool {
         !self.torn && self.end.saturating_add(sectors) <= self.sectors
+    }
+
+    /// Returns whether the segment has at most `bytes_max` after `sectors` more sectors.
+    fn fits_within(&self, sectors: u32, bytes_max: u64) -> bool {
+        !self.torn && u64::from(self.end.saturating_add(sectors)) * SECTOR as u64 <= bytes_max
     }
 
     /// Returns whether `sectors` more sectors fit if the file is extended. Extending is slower than

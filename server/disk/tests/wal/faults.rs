@@ -215,6 +215,61 @@ fn torn_segments_are_removed() {
     assert!(open(&disk).recovery().torn.is_some());
 }
 
+/// Large batches extend their segment, so few zeros are written for them. A power cut during such a
+/// batch loses at most that batch.
+#[test]
+fn large_batches_extend_segments_and_survive_power_cuts() {
+    const LARGE: usize = 1 << 20;
+    let options = WalOptions { segment_bytes: 4 << 20, ..small_options() };
+    let file_sizes = |disk: &FakeDisk| -> Vec<u64> {
+        segment_files(disk).iter().map(|path| disk.contents(path).len() as u64).collect()
+    };
+
+    let losses = [Loss::Everything, Loss::Nothing, Loss::After(70_000), Loss::Pages(1), Loss::Sectors(2)];
+    let disk = FakeDisk::default();
+    let wal = Wal::open(Arc::new(disk.clone()), Path::new(DIR), options.clone()).unwrap();
+    append(&wal, 1, 1..13, LARGE).unwrap();
+    let sizes = file_sizes(&disk);
+    assert_eq!(sizes.last(), Some(&options.first_segment_bytes), "{sizes:?}");
+    assert!(sizes.len() <= 6 && sizes.iter().all(|size| *size <= options.segment_bytes), "{sizes:?}");
+
+    // The write succeeds, and its sync does not happen.
+    let acknowledged = content(&wal).entries;
+    disk.fail_after(1);
+    assert!(append(&wal, 1, 13..14, LARGE).is_err());
+    assert!(file_sizes(&disk) > sizes && disk.unsynced_bytes() > LARGE as u64);
+
+    for loss in losses {
+        let disk = disk.fork();
+        disk.cut_power(loss);
+        let wal = open(&disk);
+        let next = wal.state().last.unwrap().index + 1;
+        append(&wal, 2, next..next + 1, 10).unwrap();
+
+        disk.cut_power(Loss::Everything);
+        let recovered = content(&open(&disk));
+        assert!(recovered.entries.starts_with(&acknowledged), "{loss:?}");
+        assert_eq!(recovered.last, Some(id(2, next)), "{loss:?}");
+    }
+}
+
+/// Small batches return to segments that were filled in advance, where syncs are faster.
+#[test]
+fn small_batches_after_large_ones_get_prepared_segments() {
+    let disk = FakeDisk::default();
+    let options = WalOptions { segment_bytes: 4 << 20, ..small_options() };
+    let wal = Wal::open(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
+    append(&wal, 1, 1..13, 1 << 20).unwrap();
+
+    for index in 13..50 {
+        append(&wal, 1, index..index + 1, 10).unwrap();
+    }
+    let files = segment_files(&disk);
+    let active = &files[files.len() - 2];
+    assert_eq!(disk.contents(active).len(), 4 << 20);
+    assert!(written_bytes(&disk, active) < 1 << 20);
+}
+
 /// Only one process at a time can use the directory.
 #[test]
 fn directory_lock_is_exclusive() {
