@@ -80,7 +80,8 @@ impl CatchUp {
 
         // Phase 3: write until the follower has caught up.
         self.resume_follower(cluster, follower)?;
-        let run = remaining.begin("catching up", unthrottled(self.timeout));
+        let limit = Limit { rate: session.load.limit.rate, ..unthrottled(self.timeout) };
+        let run = remaining.begin("catching up", limit);
         let tasks = run.spawn(putters(&remaining, &connections));
         let catching_up = async {
             let catch_up_time = wait_until_caught_up(cluster, session, follower).await;

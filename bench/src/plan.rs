@@ -68,6 +68,14 @@ pub(crate) struct Plan {
     #[command(flatten)]
     data: DataFlags,
 
+    /// Puts per second for `watch` [default: as many as the server accepts]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    watch_rate: Option<u32>,
+
+    /// Number of connections for `watch` [default: one per 16 watchers]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    watch_connections: Option<u32>,
+
     /// Number of keys to load for `restart`
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     restart_keys: u64,
@@ -99,6 +107,10 @@ pub(crate) struct Plan {
     /// Number of puts that a follower misses for `catch-up`
     #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     catch_up_writes: u64,
+
+    /// Puts per second before and after the outage of `catch-up` [default: as many as the cluster accepts]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    catch_up_rate: Option<u32>,
 
     /// Method of stopping the follower for `catch-up`
     #[arg(long, value_enum, default_value_t = OutageMode::Kill)]
@@ -240,13 +252,17 @@ impl Plan {
         let duration = if is_restart { RESTART_LOAD_TIMEOUT } else { self.duration };
         let keys = if is_restart { self.restart_keys } else { self.data.keys };
 
-        let rate = (case.kind == Kind::MassExpiry).then_some(f64::from(self.mass_expiry_rate));
+        let rate = self.rate(case.kind).map(f64::from);
         let endpoints = cluster.endpoints();
+        let connections = match self.watch_connections {
+            Some(connections) if case.kind == Kind::Watch => connections as usize,
+            _ => connections_for(case.clients, endpoints.len()),
+        };
 
         Ok(Session {
             load: Load {
                 clients,
-                connections: connections_for(case.clients, endpoints.len()),
+                connections,
                 limit: Limit { total: None, duration, warmup, rate },
                 seed: self.data.seed,
             },
@@ -257,6 +273,16 @@ impl Plan {
             progress: if self.quiet { Progress::Hidden } else { Progress::Shown },
             stop: stop.clone(),
         })
+    }
+
+    /// Returns the fixed number of requests per second, which gives both sides the same work.
+    fn rate(&self, kind: Kind) -> Option<u32> {
+        match kind {
+            Kind::Watch => self.watch_rate,
+            Kind::CatchUp => self.catch_up_rate,
+            Kind::MassExpiry => Some(self.mass_expiry_rate),
+            _ => None,
+        }
     }
 
     /// Returns the action for a case, with the workload's parameters taken from the plan.
@@ -344,6 +370,14 @@ mod tests {
     struct Flags {
         #[command(flatten)]
         plan: Plan,
+    }
+
+    #[test]
+    fn fixed_rates_apply_only_to_their_workloads() {
+        let flags = ["plan", "--watch-rate", "30", "--catch-up-rate", "2000"];
+        let plan = Flags::try_parse_from(flags).unwrap().plan;
+        let rates = [Kind::Watch, Kind::CatchUp, Kind::Put].map(|kind| plan.rate(kind));
+        assert_eq!(rates, [Some(30), Some(2000), None]);
     }
 
     #[test]
