@@ -51,3 +51,27 @@ pub fn replace_killed_leader(seed: u64, round_trip_ms: u64) -> Result<u64, Strin
     }
     Err(format!("no leader {FAILOVER_TIMEOUT_MS} ms after the leader was killed"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The outages end at different points of the leader's backoff, which has grown to a second.
+    #[test]
+    fn restarted_member_serves_without_waiting_for_the_backoff() -> Result<(), String> {
+        let mut cluster = Cluster::start(1, (1, 1))?;
+        cluster.start_clients()?;
+
+        for (outage_ms, kills_leader) in [(1_700, false), (2_000, true), (2_300, false)] {
+            let member = if kills_leader { cluster.leader()? } else { cluster.follower()? };
+            cluster.kill(member);
+            cluster.advance(outage_ms);
+
+            let started_ms = cluster.now_ms;
+            cluster.restart(member)?;
+            let took_ms = cluster.now_ms - started_ms;
+            assert!(took_ms < 300, "serving took {took_ms} ms after an outage of {outage_ms} ms");
+        }
+        Ok(())
+    }
+}
