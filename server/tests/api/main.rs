@@ -27,3 +27,4 @@ mod responses;
 mod sessions;
 mod tls;
 mod users;
+mod watch_bursts;
