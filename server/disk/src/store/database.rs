@@ -34,6 +34,10 @@ const WORKERS: usize = 1;
 /// 20): see [`Database::throttle`].
 const SEALED_MEMTABLES_MAX: usize = 2;
 const UNMERGED_RUNS_MAX: usize = 16;
+/// Mean size of its records from which a memtable may grow larger, and the factor by which it may.
+/// Each table costs several syncs, which would otherwise be shared by only a few such records.
+const LARGE_RECORD_BYTES: u64 = 64 << 10;
+const LARGE_MEMTABLE_FACTOR: u64 = 4;
 const MEMTABLE_UNBOUNDED: u64 = 1 << 40;
 /// Number of committed bytes that the kernel is asked to write together.
 const WRITE_BACK_BYTES: usize = 256 << 10;
@@ -231,7 +235,7 @@ impl Database {
             (self.observer)(StoreEvent::Stalled { took: started.elapsed() });
         }
 
-        let is_full = |keyspace: &&Keyspace| keyspace.tree.active_memtable().size() >= self.memtable_bytes;
+        let is_full = |keyspace: &&Keyspace| self.is_full(keyspace);
         let full: Vec<&Keyspace> = [&self.records, &self.meta].into_iter().filter(is_full).collect();
         if full.is_empty() {
             return Ok(());
@@ -259,11 +263,18 @@ impl Database {
         Ok(())
     }
 
+    /// Returns whether the active memtable is due to be written as a table.
+    fn is_full(&self, keyspace: &Keyspace) -> bool {
+        let memtable = keyspace.tree.active_memtable();
+        let has_large_records = memtable.size() >= memtable.len() as u64 * LARGE_RECORD_BYTES;
+        let factor = if has_large_records { LARGE_MEMTABLE_FACTOR } else { 1 };
+        memtable.size() >= self.memtable_bytes * factor
+    }
+
     /// Returns whether too many memtables wait to be written, or too many tables to be merged.
     fn is_behind(&self) -> bool {
         [&self.records, &self.meta].into_iter().any(|keyspace| {
-            let full = keyspace.tree.active_memtable().size() >= self.memtable_bytes;
-            keyspace.sealed_memtable_count() + usize::from(full) > SEALED_MEMTABLES_MAX
+            keyspace.sealed_memtable_count() + usize::from(self.is_full(keyspace)) > SEALED_MEMTABLES_MAX
                 || keyspace.tree.l0_run_count() > UNMERGED_RUNS_MAX
         })
     }

@@ -16,7 +16,8 @@ pub struct StoreOptions {
     pub cache_bytes: u64,
     /// Size at which a memtable is written as a table, in bytes. Up to three memtables exist if
     /// tables cannot be written fast enough. They take about twice as much memory. Default 3 MiB:
-    /// 8 MiB makes writes wait longer for a table, without making them cheaper.
+    /// 8 MiB makes writes wait longer for a table, without making them cheaper. Memtables of large
+    /// records grow to four times this size.
     pub memtable_bytes: u64,
     /// Total size of the journal files at which the database starts to empty them, in bytes. Bounds
     /// the time to open the store. The minimum and default is 64 MiB.

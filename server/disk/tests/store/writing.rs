@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use tempfile::TempDir;
 use tenure_disk::store::{Store, StoreEvent, StoreOptions};
-use tenure_state::Records;
+use tenure_state::{Records, Write};
 
 use crate::fixture::*;
 
@@ -188,4 +188,26 @@ fn compaction_reclaims_space_of_dropped_records() {
     assert!(after < before / 4, "{before} -> {after}");
     assert_eq!(revisions(&store), (1..=800).map(|tenth| tenth * 10).collect::<Vec<_>>());
     assert_eq!(store.record(record_id(8000)).unwrap(), Some(large(8000)));
+}
+
+/// Each table costs syncs, so large records share one beyond the usual size of a memtable.
+#[test]
+fn large_records_are_written_as_larger_tables() {
+    // Sealing a memtable syncs the journal, which the file `synced` records.
+    let bytes_before_first_table = |record_bytes: usize| {
+        let (store, dir) = new_store();
+        let synced = || std::fs::read(dir.path().join("state-0000/synced")).ok();
+        let at_start = synced();
+
+        let count = (1..200).position(|main| {
+            let write = Write::Record { at: record_id(main), bytes: vec![7; record_bytes].into() };
+            store.write(vec![write], applied(1)).unwrap();
+            block_on(store.drained()).unwrap();
+            synced() != at_start
+        });
+        (count.unwrap() * record_bytes) as u64
+    };
+
+    assert_eq!(bytes_before_first_table(32 << 10), options().memtable_bytes);
+    assert_eq!(bytes_before_first_table(128 << 10), 4 * options().memtable_bytes);
 }
