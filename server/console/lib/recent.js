@@ -5,7 +5,7 @@ import { now, word } from "./text.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./parts.js").Kind} Kind */
-/** @typedef {{kind: Kind, text: string, at?: string, isLoss?: boolean}} Description `at`: the time that the record stores */
+/** @typedef {{kind: Kind, text: string, at?: string, isLoss?: boolean, notBefore?: number}} Description `at`: the time that the record stores */
 
 /**
  * @typedef {object} Happening
@@ -17,6 +17,7 @@ import { now, word } from "./text.js";
  * @property {string} name
  * @property {string} text
  * @property {boolean} [isLoss] an instance was removed without a drain or maintenance
+ * @property {number} [notBefore] of a removal: the last change of the instance's health, in Unix milliseconds
  */
 
 /** Happenings that are kept, and as many older losses that are their service's latest happening. */
@@ -54,9 +55,8 @@ export async function* recent({ cluster, permissions }, signal) {
       const found = await told(cluster, events, signal);
       if (found.length === 0) continue;
 
-      // Not every record stores a time. The member knows when it applied the others, unless it has restarted since.
-      const applied = await cluster.times(found.map(({ revision }) => revision), signal);
-      for (const [index, happening] of found.entries()) happening.at ||= applied[index] || (happening.revision > opened ? now() : 0);
+      await fillTimes(cluster, found, signal);
+      for (const happening of found) if (happening.revision > opened) happening.at ||= now();
 
       const unique = new Map([...found.reverse(), ...latest].map((happening) => [happening.id, happening]));
       const all = [...unique.values()].sort((one, other) => other.revision - one.revision);
@@ -66,6 +66,22 @@ export async function* recent({ cluster, permissions }, signal) {
     }
     if (!isBehind) return;
   }
+}
+
+/**
+ * Gives happenings without a time the one at which the member applied them. Must be repeated, because the member records
+ * times only once a second. It has none from before its start, or from while it was paused or without a leader.
+ *
+ * @param {Cluster} cluster
+ * @param {Happening[]} happenings
+ * @param {AbortSignal} signal
+ */
+export async function fillTimes(cluster, happenings, signal) {
+  const undated = happenings.filter(({ at }) => at === 0);
+  if (undated.length === 0) return;
+
+  const applied = await cluster.times(undated.map(({ revision }) => revision), signal);
+  for (const [index, happening] of undated.entries()) happening.at ||= applied[index] ?? 0;
 }
 
 /**
@@ -143,7 +159,11 @@ function term(isLatest, after, before) {
  * @returns {Description | undefined}
  */
 function instance(id, after, before, isHeard) {
-  if (!after) return { kind: "idle", text: `deregistered instance ${id}`, isLoss: before && !before.drain && !before.maintenance };
+  if (!after) {
+    const isLoss = before && !before.drain && !before.maintenance;
+    return { kind: "idle", text: `deregistered instance ${id}`, isLoss, notBefore: Number(before?.health_since_unix_ms ?? 0) };
+  }
+
   const at = after.health_since_unix_ms;
   if (!before) return { kind: "good", text: `registered instance ${id}`, at };
   if (before.lost && !after.lost && !isHeard) return { kind: "doubtful", text: `keeps silent instance ${id} by mass-loss protection` };

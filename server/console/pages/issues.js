@@ -26,11 +26,11 @@ export function outageIssues(services, happenings) {
   const down = services.filter(isDown);
   const judged = new Set([...down, ...services.filter(({ total }) => total > 0)].map(({ name }) => name));
   const latest = new Map(happenings.filter(({ page }) => page === "services").reverse().map((one) => [one.name, one]));
-  const vanished = [...latest.values()].filter(({ name, at, isLoss }) => isLoss && !judged.has(name) && now() - at < VANISHED_FOR);
+  const vanished = [...latest.values()].filter(({ name, at, notBefore = 0, isLoss }) => isLoss && !judged.has(name) && now() - (at || notBefore) < VANISHED_FOR);
 
   return [
     ...sorted(down).flatMap(serviceIssue),
-    ...sorted(vanished).map(({ name, at }) => /** @type {Issue} */ ({ kind: "bad", text: [link("services", name), " has had no instances since ", time(at), "."] })),
+    ...sorted(vanished).map(({ name, at }) => /** @type {Issue} */ ({ kind: "bad", text: [link("services", name), " has had no instances since ", time(at, "less than an hour ago"), "."] })),
   ];
 }
 

@@ -6,7 +6,7 @@ import { WATCH_PAUSE, reload, repeat } from "../lib/follow.js";
 import { memberIssues, memberKind, memberState, nameOf, quotaBar } from "../lib/health.js";
 import { loadInventory } from "../lib/inventory.js";
 import { URGENCY, asCommand, empty, link, section, state, time } from "../lib/parts.js";
-import { recent } from "../lib/recent.js";
+import { fillTimes, recent } from "../lib/recent.js";
 import { countsOf, shares } from "../lib/registry.js";
 import { ago, count, now, size, who } from "../lib/text.js";
 import { electionKind } from "./elections.js";
@@ -48,7 +48,7 @@ export function overview(context) {
 
   /** @param {AbortSignal} signal */
   const load = async (signal) => {
-    const [inventory, latest] = await Promise.all([loadInventory(context, signal), cluster.document("activity", signal)]);
+    const [inventory, latest] = await Promise.all([loadInventory(context, signal), cluster.document("activity", signal), fillTimes(cluster, happenings, signal)]);
     others = [...otherIssues(inventory), ...(await longWaits(cluster, inventory.locks ?? [], signal))];
     known = inventory;
     activity = latest;

@@ -330,7 +330,8 @@ test("a service without instances is an issue, unless it was drained first", asy
   await register("retired", "last");
   await call("/v1/registry/set-instance", { service: "retired", id: "last", drain: {} });
   await call("/v1/registry/deregister", { service: "retired", id: "last" });
-  await once(tenure("register", "crashed", "--host", "127.0.0.1", "--port", "1", "--endpoints", TENURE_ENDPOINTS, "--", "false"), "exit");
+  const [code] = await once(tenure("register", "crashed", "--host", "127.0.0.1", "--port", "1", "--endpoints", TENURE_ENDPOINTS, "--", "false"), "exit");
+  assert.equal(code, 1, "the command was registered and has run");
   // Later events do not displace the loss.
   await Promise.all(Array.from({ length: 110 }, (_, number) => register("busy", `busy-${number}`)));
 
@@ -340,6 +341,21 @@ test("a service without instances is an issue, unless it was drained first", asy
   assert.equal(await issues("retired").count(), 0);
   await register("crashed", "replacement");
   await issues("crashed").waitFor({ state: "detached" });
+});
+
+test("a loss is an issue before the member knows its time, which is added later", async (context) => {
+  await register("sudden", "last");
+  await call("/v1/registry/deregister", { service: "sudden", id: "last" });
+  let applied = 0;
+  await page.route("**/ui/times", (route) => route.fulfill({ json: route.request().postDataJSON().map(() => applied) }));
+  context.after(() => page.unroute("**/ui/times"));
+
+  await open("");
+  await page.reload();
+  await appears("sudden has had no instances since less than an hour ago.");
+  applied = Date.now();
+  assert.equal(Date.parse(await issues("sudden").locator("time").getAttribute("datetime")), applied);
+  await register("sudden", "replacement");
 });
 
 test("a protection is shown with its instances and its end, and can be ended", async () => {
