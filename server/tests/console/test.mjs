@@ -64,6 +64,8 @@ const appears = (text) => page.getByText(text).first().waitFor();
 const press = (name) => page.getByRole("button", { name, exact: true }).click();
 const rowNames = () => page.locator("tbody th").allTextContents();
 const focused = () => page.evaluate("document.activeElement.textContent");
+/** Waits for the response to an action. A watch can show its effect earlier. */
+const actionEnds = () => page.locator(".outcome span").waitFor();
 const issues = (hasText) => page.locator(".issues li", { hasText });
 const stored = async (key) => (await call("/v3/kv/range", { key: base64(key) })).kvs?.[0];
 
@@ -288,6 +290,7 @@ test("the latest checks of remote instances are shown", async () => {
   await page.getByRole("row", { name: "down" }).getByRole("button", { name: "Remove" }).click();
   await page.keyboard.press("Enter");
   await page.getByRole("link", { name: "down" }).waitFor({ state: "detached" });
+  await actionEnds();
   assert.deepEqual(await rowNames(), ["up"]);
   assert.ok(await page.evaluate("document.activeElement.matches('table *')"), "the focus stays in the table");
 });
@@ -410,6 +413,7 @@ test("filters survive a reload, and the keyboard keeps its place", async () => {
   await page.getByRole("row", { name: "node-7" }).getByRole("button", { name: "Drain" }).click();
   await page.keyboard.press("Enter");
   await appears(/6 of \d instances receive traffic/u);
+  await actionEnds();
   assert.equal(await focused(), "End drain");
 
   await open("keys");
