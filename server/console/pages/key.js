@@ -52,6 +52,8 @@ export function keyPart(context, name, isFolder) {
   };
 
   return {
+    exists: () => current !== undefined,
+
     /** @param {AbortSignal} signal */
     async load(signal) {
       const { kvs: [record] = [] } = await cluster.call("/v3/kv/range", { key: encode(key), serializable: cluster.isLeaderless }, signal);

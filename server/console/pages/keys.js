@@ -52,7 +52,7 @@ export function keys(context, name) {
         if (!isFolder || (name !== "" && permissions.allow("READ", { key: encode(key) }))) await single.load(signal);
         changed();
       }),
-    view: () => [single.view(), folder?.view(), asCommand(cluster.address, ["get", legible(key), ...(isFolder ? ["--prefix"] : [])], "/v3/kv/range", range)],
+    view: () => [single.view(), folder?.view(single.exists()), asCommand(cluster.address, ["get", legible(key), ...(isFolder ? ["--prefix"] : [])], "/v3/kv/range", range)],
   };
 }
 
@@ -113,13 +113,14 @@ function folderPart(context, name) {
       times = new Map(revisions.map((revision, index) => [revision, applied[index]]));
       previews = await loadPreviews(cluster, visible.filter((entry) => entry.keys === 0), previews, signal);
     },
-    view() {
+    /** @param {boolean} isKey whether the folder's own name is a key too */
+    view(isKey) {
       const more = () => {
         limit += ENTRIES;
         refresh();
       };
       const create = !name.startsWith(INTERNAL) && permissions.writable(starting(folder)) && editor.button();
-      const none = permissions.isRoot ? "No keys with this prefix." : `No keys with this prefix that ${cluster.user} may read.`;
+      const none = `No ${isKey ? "other " : ""}keys with this prefix${permissions.isRoot ? "" : ` that ${cluster.user} may read`}.`;
       return [
         editor.form(),
         entries.length > 0 ? table.view(entries, create) : [empty(none), create],

@@ -147,6 +147,9 @@ test("every page renders without errors", async () => {
   await open("keys/config%2Fcolour");
   await page.getByRole("button", { name: "Show an earlier version" }).click();
   await appears('−   "door": "red"');
+  await put("leaf/", "value");
+  await open("keys/leaf%2F");
+  await appears("No other keys with this prefix.");
   await open("sessions/nonsense");
   await appears("Session not found");
   await open("locks/50%");
