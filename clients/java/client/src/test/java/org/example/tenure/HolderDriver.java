@@ -114,7 +114,7 @@ public final class HolderDriver {
     private Lock lock() {
       Lock lock =
           switch (command.text("mode")) {
-            case "permits" -> client.semaphore(name, (int) command.number("permits"));
+            case "permits" -> client.lock(name).permits((int) command.number("permits"));
             case "shared" -> client.lock(name).shared();
             default -> client.lock(name);
           };
