@@ -21,6 +21,8 @@ pub(crate) struct Failures {
     last_rejection: Option<String>,
     /// A voter may serve the call later, so a learner's refusal is not final.
     expects_voter: bool,
+    /// A learner has responded, so the cluster exists, and there are other addresses to wait for.
+    has_found_cluster: bool,
 }
 
 impl Failures {
@@ -38,6 +40,7 @@ impl Failures {
         self.expects_voter |= !matches!(fault, Fault::Unsuitable(_))
             || pool.member(route).dialer.address_count() > 1
             || pool.was_served();
+        self.has_found_cluster |= matches!(fault, Fault::Unsuitable(_)) && pool.round_len() > 1;
 
         if let Fault::WrongCluster { text, .. } | Fault::Untrusted(text) = fault {
             *self.rejections.entry(pool.member(route).address.clone()).or_default() += 1;
@@ -64,7 +67,7 @@ impl Failures {
 
     /// Returns whether all members were tried, and none has ever accepted a connection.
     pub fn never_connected(&self, pool: &Pool) -> bool {
-        self.count >= pool.round_len() && !pool.was_reached()
+        self.count >= pool.round_len() && !pool.was_reached() && !self.has_found_cluster
     }
 
     /// Returns the error of a call that ends with the fault `last`.

@@ -41,6 +41,11 @@ async fn calls_move_from_a_learner_to_a_voter() {
 
     let lock = impatient_client(&cluster.endpoints()[learner]).lock("a");
     assert!(matches!(lock.acquire_within(Duration::from_millis(300)).await, Err(Error::Unavailable(_))));
+
+    // A learner's refusal counts as a first contact, so the call waits for the voter.
+    cluster.members[0].stop();
+    let kv = impatient_client(&cluster.endpoints().join(",")).kv();
+    assert!(tokio::time::timeout(Duration::from_secs(1), async { kv.put("a", "b").await }).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
