@@ -57,7 +57,9 @@ fn check_format(name: &str) {
     // A restore raises the revision and compacts the history, so only the present is compared.
     let server = start_with(|launch| restore_backup(&folder.join("backup.db"), launch));
     let client = Client::log_in(&server, &folder);
-    let actual = [client.rows("\0", "\0", 0), client.leases(), client.accounts()].concat();
+    // A health check may already have rewritten its instance.
+    let actual =
+        [client.rows("\0", "\0", client.oldest_revision()), client.leases(), client.accounts()].concat();
     let is_history = |line: &&str| line.contains("revision ");
     let present: Vec<&str> = expected.lines().filter(|line| !is_history(line)).collect();
     assert_same_lines(&actual, &present.join("\n"), "backup.db");
@@ -136,6 +138,13 @@ impl Client {
         let request =
             json!({ "key": STANDARD.encode(key), "range_end": STANDARD.encode(end), "revision": revision });
         self.call("/v3/kv/range", request)
+    }
+
+    /// Returns the oldest revision that is not compacted.
+    fn oldest_revision(&self) -> i64 {
+        let newest: i64 = text(&self.range("k", "", 0)["header"]["revision"]).parse().unwrap();
+        let is_readable = |revision: &i64| self.range("k", "", *revision).get("header").is_some();
+        (1..=newest).rev().take_while(is_readable).last().unwrap()
     }
 
     /// Returns all lines of `expected.txt`.
