@@ -5,6 +5,7 @@
 //! failures  backoff                when a call is retried, and the error if it is not
 //! address  dialer  availability    members' names and addresses; how many members respond
 //! login  pin                       the user's token and the cluster's ID for each call
+//! multiplexer                      one stream for frequent acquisitions and releases
 //! feed                             streams that reconnect
 //! lifecycle  tls                   connection states and closing; certificate files
 //! error  hint  clock               errors, and which calls may be repeated; this machine's clock
@@ -22,6 +23,7 @@ pub(crate) mod feed;
 pub(crate) mod hint;
 pub(crate) mod lifecycle;
 pub(crate) mod login;
+pub(crate) mod multiplexer;
 pub(crate) mod options;
 pub(crate) mod pin;
 pub(crate) mod pool;

@@ -5,8 +5,8 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Response, StatusCode};
 use tonic::{Code, Status};
 
-const RETRY: &str = "tenure-retry";
-const EXECUTED: &str = "tenure-executed";
+pub(crate) const RETRY: &str = "tenure-retry";
+pub(crate) const EXECUTED: &str = "tenure-executed";
 
 /// Messages after which a new login helps.
 pub(crate) const LOGIN_NEEDED: [&str; 3] = [

@@ -6,15 +6,18 @@ use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, TryFutureExt};
 use parking_lot::RwLock;
+use prost::Message;
 use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_proto::etcdserverpb::AuthenticateRequest;
+use tenure_proto::tenure::v1::multiplexed_request::Method;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::{HeaderValue, Request};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request};
 use tonic::{Code, Status};
 
 use super::error::{hint, refusing_cluster};
 use super::hint::{Hint, LOGIN_NEEDED, translate_error_page};
+use super::multiplexer::Multiplexer;
 use super::pin::{CheckedBody, ClusterPin, Generation};
 
 /// Metadata with the token, as etcd's clients name it. HTTP/2 sends a repeated value in one byte, but
@@ -94,6 +97,7 @@ pub struct Channel {
     /// A second connection for [`URGENT_METHODS`], which must wait neither for a free HTTP/2 stream
     /// nor behind large messages.
     urgent: tonic::transport::Channel,
+    multiplexer: Arc<Multiplexer>,
     login: Arc<Login>,
     /// Held during a login, so that calls that fail together log in once. Each connection has its
     /// own, so that a frozen member does not block logins at the others.
@@ -104,7 +108,14 @@ pub struct Channel {
 
 impl Channel {
     pub(crate) fn new(connect: impl Fn() -> tonic::transport::Channel, login: Arc<Login>) -> Channel {
-        Channel { ordinary: connect(), urgent: connect(), login, logging_in: Arc::default(), expected: None }
+        Channel {
+            ordinary: connect(),
+            urgent: connect(),
+            multiplexer: Arc::new(Multiplexer::new(connect())),
+            login,
+            logging_in: Arc::default(),
+            expected: None,
+        }
     }
 
     /// Restricts the channel's calls to the cluster of `generation`.
@@ -166,6 +177,36 @@ impl Channel {
     pub(crate) fn token(&self) -> Option<HeaderValue> {
         self.login.token()
     }
+
+    /// Makes a call on the multiplexer's stream. Returns `None` if it must be a unary call instead.
+    pub(crate) async fn multiplex<T: Message + Default>(
+        &self,
+        method: Method,
+        request: &impl Message,
+    ) -> Result<Option<T>, Status> {
+        let mut metadata = HeaderMap::new();
+        self.add_metadata(&mut metadata);
+        let Some(message) = self.multiplexer.call(method, metadata, request).await? else { return Ok(None) };
+
+        if let Some((pin, generation)) = &self.expected {
+            pin.observe_response(*generation, &message)
+                .map_err(|mismatch| Status::from_error(Box::new(mismatch)))?;
+        }
+        T::decode(message).map(Some).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    fn add_metadata(&self, headers: &mut HeaderMap) {
+        if let Some(token) = self.login.token() {
+            headers.insert(TOKEN, token);
+        } else if self.login.has_user() {
+            // Tell the member that this client can log in, although it has no token yet.
+            headers.insert(HAS_PASSWORD, HeaderValue::from_static("true"));
+        }
+
+        if let Some(id) = self.expected.as_ref().and_then(|(pin, generation)| pin.metadata(*generation)) {
+            headers.insert(CLUSTER_ID, id);
+        }
+    }
 }
 
 impl Service<Request<Body>> for Channel {
@@ -179,18 +220,9 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if let Some(token) = self.login.token() {
-            request.headers_mut().insert(TOKEN, token);
-        } else if self.login.has_user() {
-            // Tell the member that this client can log in, although it has no token yet.
-            request.headers_mut().insert(HAS_PASSWORD, HeaderValue::from_static("true"));
-        }
+        self.add_metadata(request.headers_mut());
 
         let expected = self.expected.clone();
-        if let Some(id) = expected.as_ref().and_then(|(pin, generation)| pin.metadata(*generation)) {
-            request.headers_mut().insert(CLUSTER_ID, id);
-        }
-
         let is_urgent = URGENT_METHODS.contains(&request.uri().path());
         let mut connection = if is_urgent { self.urgent.clone() } else { self.ordinary.clone() };
         let response = async move {

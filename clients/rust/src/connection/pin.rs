@@ -101,6 +101,16 @@ impl ClusterPin {
         });
         result
     }
+
+    /// Observes the header at the `start` of an encoded response, if it has one.
+    pub fn observe_response(&self, generation: Generation, start: &[u8]) -> Result<(), Mismatch> {
+        if let [HEADER_TAG, field @ ..] = start
+            && let Ok(header) = ResponseHeader::decode_length_delimited(field)
+        {
+            self.observe(generation, header.cluster_id, header.revision)?;
+        }
+        Ok(())
+    }
 }
 
 impl State {
@@ -182,11 +192,7 @@ impl CheckedBody {
                 continue;
             }
 
-            if let [HEADER_TAG, field @ ..] = &self.start[PREFIX_BYTES..]
-                && let Ok(header) = ResponseHeader::decode_length_delimited(field)
-            {
-                self.pin.observe(self.generation, header.cluster_id, header.revision)?;
-            }
+            self.pin.observe_response(self.generation, &self.start[PREFIX_BYTES..])?;
             self.unchecked = self.message_bytes().saturating_sub(HEADER_BYTES_MAX);
             self.start.clear();
         }

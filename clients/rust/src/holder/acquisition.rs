@@ -14,7 +14,7 @@ use super::held::Held;
 use super::ledger::Ledger;
 use super::session::Session;
 use super::state::{Loss, State};
-use crate::api::stubs::{elections, locks};
+use crate::api::stubs::{elections, locks, release_lock};
 use crate::connection::backoff::Backoff;
 use crate::connection::client::Retry;
 use crate::connection::error::Error;
@@ -208,8 +208,7 @@ impl Acquisition {
                     owner_id: owner,
                     acquisition_id: self.wire_id(),
                 };
-                let send = |channel, request| async move { locks(channel).release(request).await };
-                let response = session.core().client.call(Retry::Idempotent, request, send).await?;
+                let response = session.core().client.call(Retry::Idempotent, request, release_lock).await?;
                 Ok(response.outcome() == ReleaseOutcome::Released)
             }
             Kind::Term => {

@@ -20,7 +20,7 @@ use tonic::Request;
 
 use super::deadlock::EnclosingHolders;
 use crate::api::lease;
-use crate::api::stubs::locks;
+use crate::api::stubs::{acquire_lock, locks};
 use crate::connection::backoff::Backoff;
 use crate::connection::client::{Client, Retry};
 use crate::connection::clock::{Moment, whole_seconds};
@@ -282,7 +282,7 @@ impl Lock {
                     let wait = wait_until.since(Moment::now()) + WAIT_MIN;
                     request.get_mut().wait_ms = i64::try_from(wait.as_millis()).ok();
                 }
-                async move { locks(channel).acquire(request).await }
+                acquire_lock(channel, request)
             };
             let response = tokio::select! {
                 biased;

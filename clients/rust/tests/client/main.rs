@@ -10,6 +10,7 @@ mod fixture;
 mod holding;
 mod keys;
 mod lost_responses;
+mod multiplexer;
 mod notations;
 mod once;
 mod recipes;
