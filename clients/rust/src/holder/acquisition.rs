@@ -46,6 +46,8 @@ pub(crate) struct Acquisition {
     pub owns_session: bool,
     /// The server certainly stores nothing for this acquisition.
     pub is_absent_on_server: bool,
+    /// No request that could act on a later grant of the same owner id can still arrive.
+    pub is_owner_reusable: bool,
     held: Option<Held>,
     /// The task that follows an untracked grant.
     follower: Option<JoinHandle<()>>,
@@ -84,6 +86,7 @@ impl Acquisition {
             tracked,
             owns_session,
             is_absent_on_server: false,
+            is_owner_reusable: false,
             held: None,
             follower: None,
             ends_on_drop: true,
@@ -181,6 +184,9 @@ impl Acquisition {
 
         if let Some(token) = token {
             self.is_absent_on_server = self.release(token).await?;
+            if self.is_absent_on_server && std::mem::take(&mut self.is_owner_reusable) {
+                self.session().core().ledger.lock().spare_owners.push(self.identity.owner.clone());
+            }
         }
         if !self.is_absent_on_server && !self.session().core().is_closed_on_server() {
             self.leave().await?;

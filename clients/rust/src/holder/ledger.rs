@@ -22,6 +22,9 @@ pub(crate) struct Ledger {
     pub tracks_acquisitions: bool,
     /// Election names and candidate ids that are in use.
     pub candidacies: HashSet<(String, String)>,
+    /// Owner ids of released locks. With one of these, the server rewrites the same keys instead of
+    /// accumulating deleted ones, which slow down the lock until the next compaction.
+    pub spare_owners: Vec<String>,
     /// The greatest token or report revision received.
     pub newest_revision: i64,
     loss: Option<Loss>,
@@ -53,6 +56,7 @@ impl Ledger {
             deadline,
             tracks_acquisitions,
             candidacies: HashSet::new(),
+            spare_owners: Vec::new(),
             newest_revision: 0,
             loss: None,
             report: SessionReport::default(),

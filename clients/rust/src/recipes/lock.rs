@@ -217,7 +217,8 @@ impl Lock {
 
         let mut backoff = Backoff::default();
         loop {
-            let owner = format!("{:016x}", lease::new_id());
+            let spare_owner = session.core().ledger.lock().spare_owners.pop();
+            let owner = spare_owner.unwrap_or_else(|| format!("{:016x}", lease::new_id()));
             let identity =
                 Identity { session: session.clone(), kind: Kind::Lock, name: self.spec.name.clone(), owner };
             let enclosing = EnclosingHolders::of(&identity, &self.outer_sessions, has_limit);
@@ -293,7 +294,11 @@ impl Lock {
             let has_time = Moment::now() < deadline;
             match response {
                 Ok(mut response) => match response.outcome() {
-                    Outcome::Granted => return Ok(response.grants.pop()),
+                    Outcome::Granted => {
+                        acquisition.is_owner_reusable =
+                            acquisition.is_tracked() && attempts.into_inner() == 1;
+                        return Ok(response.grants.pop());
+                    }
                     Outcome::Queued | Outcome::Unspecified if has_time => {}
                     outcome => {
                         // A BUSY response leaves no state on the server. Cleanup is still needed
@@ -409,6 +414,7 @@ impl Locked {
 
         // Recorded before sending, because the request may take effect even if this call fails.
         self.unconfirmed = Some(mode);
+        self.acquisition.is_owner_reusable = false;
         self.grant().update(|status| status.upgrade_sent |= mode == LockMode::Exclusive);
 
         let request = ConvertLockRequest {

@@ -115,3 +115,27 @@ async fn client_keeps_working_after_a_member_is_killed() {
     wait_until("a write succeeds", || async { client.kv().put("k", "after").await.is_ok() }).await;
     assert_eq!(client.kv().get("k").await.unwrap().first().unwrap().value, "after");
 }
+
+#[tokio::test]
+async fn owner_id_is_reused_only_if_no_request_can_still_arrive() {
+    let cluster = Cluster::single();
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    let client = Client::connect(&proxy.endpoint).unwrap();
+    let lock = client.lock("reused").session(&client.session(Duration::from_secs(600)).await.unwrap());
+    let direct = cluster.client().lock("reused");
+    let owner = async || direct.inspect().await.unwrap().holders.remove(0).owner_id;
+    let next_owner = async || lock.run(|_| owner()).await.unwrap();
+    wait_until("an owner id is reused", || async { next_owner().await == next_owner().await }).await;
+
+    let mut locked = lock.acquire().await.unwrap();
+    locked.downgrade().await.unwrap();
+    let converted = owner().await;
+    locked.release().await.unwrap();
+    assert_ne!(next_owner().await, converted);
+
+    proxy.set(Mode::LoseReplyTo("reused"));
+    let locked = lock.try_acquire().await.unwrap().unwrap();
+    let repeated = owner().await;
+    locked.release().await.unwrap();
+    assert_ne!(next_owner().await, repeated);
+}
