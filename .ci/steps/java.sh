@@ -9,7 +9,7 @@ server="$(realpath "${1:-$binaries/tenured}")"
 export TENURE_BIN="${server%/*}"
 require_binary "$server"
 require_binary "$TENURE_BIN/tenure"
-.ci/fetch/install.sh openjdk-17-jdk-headless maven
+.ci/fetch/java.sh
 
 # The linters run inside the compiler, which skips classes that are up to date.
 cd clients/java

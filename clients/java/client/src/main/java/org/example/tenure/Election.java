@@ -23,6 +23,7 @@ public final class Election {
   /**
    * Names the candidate, for {@code tenure transfer}. The default is the host with a random suffix.
    */
+  @CheckReturnValue
   public Election id(String id) {
     return new Election(
         holder,
@@ -33,11 +34,13 @@ public final class Election {
   }
 
   /** Sets the candidate's priority, by default 0. The greatest wins. */
+  @CheckReturnValue
   public Election priority(int priority) {
     return new Election(holder, request.copy().with("priority", priority));
   }
 
   /** Adds a label that operators see, beside {@code host} and {@code pid}. */
+  @CheckReturnValue
   public Election label(String key, String value) {
     return new Election(holder, Arguments.withLabel(request, key, value));
   }

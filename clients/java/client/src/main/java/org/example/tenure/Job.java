@@ -37,6 +37,7 @@ public final class Job {
   }
 
   /** Aligns periods to an IANA time zone instead of UTC. */
+  @CheckReturnValue
   public Job timeZone(ZoneId zone) {
     boolean isUtc = zone.normalized().equals(ZoneOffset.UTC);
     Arguments.require(
@@ -47,11 +48,13 @@ public final class Job {
   }
 
   /** Starts a slot again if its run has failed or was interrupted. */
+  @CheckReturnValue
   public Job retry() {
     return with("retry", true);
   }
 
   /** Sets how long after a start the job is reported as overdue. Zero means never. */
+  @CheckReturnValue
   public Job overdueAfter(Duration time) {
     return with(
         "overdue_after_s", Arguments.wholeSeconds("overdueAfter", time, 0, Integer.MAX_VALUE));

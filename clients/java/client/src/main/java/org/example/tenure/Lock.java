@@ -5,6 +5,10 @@ import java.time.Instant;
 import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.concurrent.CancellationException;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
 
 /** A lock or semaphore, which is fair and not reentrant. It is immutable: options return a copy. */
 public final class Lock {
@@ -31,11 +35,13 @@ public final class Lock {
   }
 
   /** Shares the lock with other shared holders. */
+  @CheckReturnValue
   public Lock shared() {
     return withMode(Claim.Mode.SHARED, spec());
   }
 
   /** Takes so many permits of a semaphore, or of a lock whose policy sets a capacity. */
+  @CheckReturnValue
   public Lock permits(int permits) {
     Json spec = spec();
     int max = spec.has("capacity") ? (int) spec.number("capacity") : PERMITS_MAX;
@@ -44,6 +50,7 @@ public final class Lock {
   }
 
   /** Keeps the lock vacant for this time, rounded up to seconds, if the grant is lost. */
+  @CheckReturnValue
   public Lock lockDelay(Duration delay) {
     return with(
         claim.mode(),
@@ -54,11 +61,13 @@ public final class Lock {
   }
 
   /** Adds a label that operators see, beside {@code host} and {@code pid}. */
+  @CheckReturnValue
   public Lock label(String key, String value) {
     return with(claim.mode(), Arguments.withLabel(claim.request(), key, value));
   }
 
   /** Limits the wait, including connecting. {@link BusyException} is thrown at the limit. */
+  @CheckReturnValue
   public Lock waitAtMost(Duration wait) {
     return new Lock(holder, claim, Arguments.seconds("the wait limit", wait));
   }
@@ -96,14 +105,18 @@ public final class Lock {
         });
   }
 
-  /** Does the same as {@link #run}, and returns the result. */
+  /**
+   * Does the same as {@link #run}, and returns the result. If that is a future, keeps the lock
+   * until it has completed.
+   */
   public <T, E extends Exception> T call(Computation<T, E> computation)
       throws E, InterruptedException {
     Objects.requireNonNull(computation, "computation");
-    return holder.run(acquire(), computation);
+    return holder.<T, E>run(acquire(), held -> awaitIfFuture(computation.call(held)));
   }
 
   /** Returns a job that starts at most once per period, which must be a whole number of seconds. */
+  @CheckReturnValue
   public Job oncePer(Duration period) {
     long seconds = Arguments.wholeSeconds("the period", period, 1, Integer.MAX_VALUE);
     Arguments.require(
@@ -112,9 +125,15 @@ public final class Lock {
   }
 
   /** Returns a job that starts at most once for the second in which it was scheduled. */
+  @CheckReturnValue
   public Job once(Instant slot) {
     Arguments.require(
         !slot.isBefore(Instant.EPOCH), "the slot must not be before 1970, got %s", slot);
+    Arguments.require(
+        slot.getNano() == 0,
+        "the slot must be the same whole second on all hosts, got %s; for the current time, use"
+            + " oncePer",
+        slot);
     return new Job(holder, claim, waitSeconds, Json.of("slot", slot.getEpochSecond()));
   }
 
@@ -122,6 +141,21 @@ public final class Lock {
     return withMode(
         Claim.Mode.PERMITS,
         spec().with("capacity", Arguments.range("the capacity", capacity, 1, PERMITS_MAX)));
+  }
+
+  private static <T> T awaitIfFuture(T result) throws InterruptedException {
+    Object work = result instanceof CompletionStage<?> stage ? stage.toCompletableFuture() : result;
+    if (work instanceof Future<?> future) {
+      try {
+        future.get();
+      } catch (ExecutionException | CancellationException e) {
+        // The caller gets the failure from the future.
+      } catch (InterruptedException e) {
+        future.cancel(true);
+        throw e;
+      }
+    }
+    return result;
   }
 
   private Waiter waiter() {

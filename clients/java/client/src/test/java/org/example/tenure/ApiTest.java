@@ -20,6 +20,7 @@ import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Future;
+import java.util.concurrent.TimeUnit;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
@@ -59,6 +60,7 @@ final class ApiTest extends ClientTestBase {
             () -> lock.acquire(Duration.ofNanos(-1)),
             () -> lock.oncePer(Duration.ofMillis(1500)),
             () -> lock.shared().once(Instant.EPOCH),
+            () -> lock.once(Instant.ofEpochMilli(1_800_000_000_250L)),
             () -> db.service(name).port(0),
             () -> Tenure.builder("db").ttl(Duration.ZERO),
             () -> Tenure.builder("db").ca(Path.of("pom.xml")).build())
@@ -75,6 +77,13 @@ final class ApiTest extends ClientTestBase {
     assertEquals(5, clock.read());
     wall[0] += 60;
     assertEquals(65, clock.read());
+  }
+
+  @Test
+  void callKeepsTheLockUntilItsFutureCompletes() throws Exception {
+    var later = CompletableFuture.delayedExecutor(300, TimeUnit.MILLISECONDS);
+    var wasValid = db.lock(name).call(held -> CompletableFuture.supplyAsync(held::isValid, later));
+    assertTrue(wasValid.getNow(false));
   }
 
   @Test
@@ -137,7 +146,7 @@ final class ApiTest extends ClientTestBase {
 
   @Test
   void jobIsSkippedWhileItRunsAndRetriedOnlyOnRequest() throws Exception {
-    Job job = db.lock(name).once(Instant.now());
+    Job job = db.lock(name).once(Instant.ofEpochSecond(Instant.now().getEpochSecond()));
     assertThrows(
         IOException.class,
         () ->

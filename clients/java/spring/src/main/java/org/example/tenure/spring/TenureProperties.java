@@ -56,6 +56,9 @@ record TenureProperties(
 
   TenureProperties {
     Assert.isTrue(
+        ttl.compareTo(Duration.ofHours(1)) <= 0,
+        "tenure.ttl must be at most 1h, got " + ttl + "; a number without a unit means seconds");
+    Assert.isTrue(
         !shutdownGrace.isNegative(),
         "tenure.shutdown-grace must not be negative, got " + shutdownGrace);
   }

@@ -35,6 +35,7 @@ class AutoConfigurationTest {
     "tenure.endpoint=127.0.0.1, tenure.endpoint",
     "tenure.ttl=soon, soon",
     "tenure.ttl=0, ttl",
+    "tenure.ttl=15000, seconds",
     "tenure.shutdown-grace=-1, tenure.shutdown-grace",
     "tenure.user=guest, tenure.password",
     "tenure.password=secret, tenure.user",
