@@ -6,7 +6,10 @@ import { describe } from "../text.js";
 import * as validate from "../validate.js";
 
 export interface CheckOptions {
-  /** Fails if it throws, returns `false` or times out. The instance gets no traffic before it passes. */
+  /**
+   * Fails if it throws, times out, or returns `false` or a response whose `ok` is false. The instance gets
+   * no traffic before it passes.
+   */
   check?: (signal: AbortSignal) => unknown;
   /** Default: 5 s. */
   checkEveryMs?: number;
@@ -49,12 +52,19 @@ export class Check {
 
   async #ask(ended: Latch): Promise<string> {
     const controller = new AbortController();
-    const result = Promise.resolve(controller.signal)
-      .then(this.#check)
-      .then((value) => (value === false ? "the check returned false" : ""), describe);
+    const result = Promise.resolve(controller.signal).then(this.#check).then(failureOf, describe);
 
     const failure = await join(result, [ended], this.#timeoutMs).catch(() => undefined);
     if (failure === undefined) controller.abort();
     return failure ?? `no response in ${this.#timeoutMs} ms`;
   }
+}
+
+/** Returns why the result of a check is a failure, or an empty text. */
+function failureOf(value: unknown): string {
+  // fetch does not reject after an HTTP error.
+  if (typeof value === "object" && value !== null && "ok" in value && value.ok === false) {
+    return "the check's response is not ok";
+  }
+  return value === false ? "the check returned false" : "";
 }

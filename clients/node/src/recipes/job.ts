@@ -183,6 +183,11 @@ async function callWhileHeld(
 function triggerOf({ perMs, slot, timeZone, retry, overdueAfterMs }: Schedule): object {
   if (perMs === undefined && slot === undefined) throw new TypeError("once needs perMs or slot");
   if (slot !== undefined && !types.isDate(slot)) throw new TypeError("slot must be a Date");
+  if (slot?.getMilliseconds()) {
+    throw new RangeError(
+      "slot must be the same whole second on all hosts; for the current time, use only perMs",
+    );
+  }
 
   return {
     unix_ms: Date.now(),
