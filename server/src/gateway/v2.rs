@@ -27,7 +27,7 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Request, Response, StatusCode};
 
 use super::frames::frame;
-use super::{GrpcRoutes, Shared, call, typed_response};
+use super::{GrpcRoutes, Shared, call, text_response, typed_response};
 use crate::node::{LocalStore, Node};
 use crate::raft::Leadership;
 use crate::transport::RequestOrigin;
@@ -95,7 +95,9 @@ pub(super) async fn handle<S: GrpcRoutes>(
                 "refused a request: {DISABLED}"
             );
         }
-        return message(StatusCode::NOT_FOUND, DISABLED);
+        // Not JSON, because python-etcd would take that 404 for a missing key, and Patroni for an
+        // empty cluster.
+        return text_response(StatusCode::NOT_FOUND, format!("{DISABLED}\n"));
     }
 
     let path = head.uri.path().strip_prefix(PATH).unwrap_or_default();

@@ -405,6 +405,7 @@ fn check_v2_migration(source: &Single) {
     assert!(printed(&target.run(&migrate)).contains("nothing was written"));
     target.ok(&format!("{migrate} --keep-others"));
     assert_eq!(send(&target, "GET", "/empty")["value"], "file");
+    assert!(printed(&target.run(&format!("{migrate} --prefix _h"))).contains("use --prefix /_h"));
     target.ok(&format!("{migrate} --prefix /_h --again"));
     assert_eq!(send(&target, "GET", "/_h/k")["value"], "1");
     assert_eq!(send(&target, "GET", "/extra")["value"], "1");

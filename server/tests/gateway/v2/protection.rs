@@ -15,6 +15,7 @@ fn disabled_api_names_both_remedies() {
     let names_remedies = |text: &str| text.contains("--enable-v2") && text.contains("etcd3:");
 
     assert!(response.status == 404 && names_remedies(&response.body), "{response:?}");
+    assert!(!response.body.starts_with('{'), "python-etcd takes a 404 in JSON for a missing key");
     eventually("a warning", TIMEOUT, || names_remedies(&server.log()).then_some(()));
 }
 

@@ -100,14 +100,18 @@ impl V2Keys {
         target: &Client,
     ) -> Result<V2Keys, Failure> {
         let prefix = flags.prefix.clone();
-        if !prefix.is_empty() && !prefix.starts_with('/') {
-            return Ok(V2Keys::None);
-        }
-
-        let root = listing_root(&prefix);
+        let is_outside = !prefix.is_empty() && !prefix.starts_with('/');
+        let root = if is_outside { "" } else { listing_root(&prefix) };
         let Source::Live(source) = source else { return V2Keys::plan_for_file(flags, target, root).await };
         let source = match http::probe(source, &flags.access.certificates(), source_login.user()?, root).await
         {
+            Probe::Served(_) if is_outside => {
+                warn(&format!(
+                    "no v2 key has this prefix, as they all start with a slash; to copy them, use --prefix /{prefix}"
+                ));
+                return Ok(V2Keys::None);
+            }
+            _ if is_outside => return Ok(V2Keys::None),
             Probe::Served(member) => member,
             Probe::Disabled => return Ok(V2Keys::None),
             Probe::Refused(reason) => {
@@ -188,9 +192,9 @@ impl Transfer {
         warn(
             "the v2 API does not list hidden keys, whose names start with _; if there are any, copy each with --prefix",
         );
-        if source.is_empty() && self.prefix.contains("/_") {
+        if source.values().all(|node| node.value.is_none()) && self.prefix.contains("/_") {
             warn(&format!(
-                "the source has no v2 key at {:?}; a hidden key must be named in full",
+                "the source has no visible v2 key at {:?}; a hidden key must be named in full, also within a hidden directory",
                 self.prefix
             ));
         }
