@@ -39,7 +39,7 @@ impl Client {
     }
 
     async fn open_session(&mut self, id: i64) {
-        let request = LeaseGrantRequest { id, ttl: 60 };
+        let request = LeaseGrantRequest { id, ttl: 600 };
         self.lease.lease_grant(request).await.unwrap();
     }
 

@@ -72,7 +72,7 @@ impl<S: Send + Sync + 'static> Direct<S> {
         };
 
         if let Some(measurement) = measurement {
-            measurement.end(outcome.as_ref().map_or_else(Status::code, |_| Code::Ok) as i32);
+            measurement.end(outcome.as_ref().err().map_or(Code::Ok, |status| status.code()) as i32);
         }
         outcome
     }
