@@ -17,7 +17,7 @@ public final class Job {
   /** A start of a job. The first attempt in a slot is 1. */
   public record Run(Instant slot, long attempt) {}
 
-  /** The code of a job. */
+  /** The code of a job. Returning records a success, so it must wait for its futures. */
   @FunctionalInterface
   public interface Body<E extends Exception> {
     void run(Held held, Run run) throws E, InterruptedException;

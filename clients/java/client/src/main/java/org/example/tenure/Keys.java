@@ -27,6 +27,7 @@ public final class Keys {
   }
 
   /** Returns keys whose calls also need this guard, such as {@code TENURE_GUARD}, to hold. */
+  @CheckReturnValue
   public Keys guarded(String guard) {
     return new Keys(
         cluster, Stream.concat(guards.stream(), Guard.parse(guard).stream()).toList(), timeline);

@@ -107,12 +107,12 @@ public final class Lock {
 
   /**
    * Does the same as {@link #run}, and returns the result. If that is a future, keeps the lock
-   * until it has completed.
+   * until it has completed, even after an interrupt.
    */
   public <T, E extends Exception> T call(Computation<T, E> computation)
       throws E, InterruptedException {
     Objects.requireNonNull(computation, "computation");
-    return holder.<T, E>run(acquire(), held -> awaitIfFuture(computation.call(held)));
+    return holder.<T, E>run(acquire(), held -> awaitIfFuture(held, computation.call(held)));
   }
 
   /** Returns a job that starts at most once per period, which must be a whole number of seconds. */
@@ -143,17 +143,31 @@ public final class Lock {
         spec().with("capacity", Arguments.range("the capacity", capacity, 1, PERMITS_MAX)));
   }
 
-  private static <T> T awaitIfFuture(T result) throws InterruptedException {
+  private static <T> T awaitIfFuture(Held held, T result) throws InterruptedException {
     Object work = result instanceof CompletionStage<?> stage ? stage.toCompletableFuture() : result;
-    if (work instanceof Future<?> future) {
+    if (!(work instanceof Future<?> future)) {
+      return result;
+    }
+
+    boolean isInterrupted = false;
+    while (!future.isDone()) {
       try {
         future.get();
       } catch (ExecutionException | CancellationException e) {
         // The caller gets the failure from the future.
+        break;
       } catch (InterruptedException e) {
-        future.cancel(true);
-        throw e;
+        // Cancelling does not wait for the code to stop, so a valid grant must be kept.
+        if (!held.isValid()) {
+          future.cancel(true);
+          throw e;
+        }
+        isInterrupted = true;
       }
+    }
+
+    if (isInterrupted) {
+      Thread.currentThread().interrupt();
     }
     return result;
   }

@@ -87,6 +87,36 @@ final class ApiTest extends ClientTestBase {
   }
 
   @Test
+  void interruptDoesNotReleaseTheLockOfAFuture() throws Exception {
+    Thread caller = Thread.currentThread();
+    Computation<Future<Boolean>, RuntimeException> work =
+        held ->
+            background(
+                () -> {
+                  caller.interrupt();
+                  eventually(() -> !caller.isInterrupted());
+                  return count("holder_count") == 1;
+                });
+
+    Future<Boolean> wasHeld = db.lock(name).call(work);
+    assertTrue(Thread.interrupted());
+    assertTrue(wasHeld.get());
+  }
+
+  @Test
+  void lossEndsTheWaitForAFuture() {
+    var endless = new CompletableFuture<Boolean>();
+    Computation<Future<Boolean>, RuntimeException> work =
+        held -> {
+          Threads.start(db::close);
+          return endless;
+        };
+
+    assertThrows(LostException.class, () -> db.lock(name).call(work).get());
+    assertTrue(endless.isCancelled());
+  }
+
+  @Test
   void nestedRunThrowsInsteadOfHanging() throws Exception {
     db.lock(name)
         .run(
