@@ -27,8 +27,8 @@ public final class TenureAutoConfiguration {
     private final Duration grace;
 
     Client(TenureProperties properties) {
+      grace = properties.parsedShutdownGrace();
       tenure = properties.newClient();
-      grace = properties.shutdownGrace();
     }
 
     @Bean(destroyMethod = "")

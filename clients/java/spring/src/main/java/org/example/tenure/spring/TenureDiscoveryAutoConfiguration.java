@@ -60,7 +60,7 @@ public final class TenureDiscoveryAutoConfiguration {
 
     @Bean
     TenureServiceRegistry tenureServiceRegistry(Tenure tenure, TenureProperties properties) {
-      return new TenureServiceRegistry(tenure, properties.ttl());
+      return new TenureServiceRegistry(tenure, properties.parsedTtl());
     }
 
     @Bean
@@ -79,7 +79,7 @@ public final class TenureDiscoveryAutoConfiguration {
         TenureProperties properties,
         ApplicationEventPublisher events) {
       return new RegistrationLifecycle(
-          registry, instance, properties.discovery().shutdownDelay(), events);
+          registry, instance, properties.discovery().parsedShutdownDelay(), events);
     }
   }
 }

@@ -2,14 +2,13 @@ package org.example.tenure.spring;
 
 import java.nio.file.Path;
 import java.time.Duration;
-import java.time.temporal.ChronoUnit;
 import java.util.List;
 import java.util.Map;
 import org.example.tenure.Tenure;
 import org.jspecify.annotations.Nullable;
 import org.springframework.boot.context.properties.ConfigurationProperties;
 import org.springframework.boot.context.properties.bind.DefaultValue;
-import org.springframework.boot.convert.DurationUnit;
+import org.springframework.boot.convert.DurationStyle;
 import org.springframework.util.Assert;
 
 /**
@@ -20,9 +19,9 @@ import org.springframework.util.Assert;
 record TenureProperties(
     @DefaultValue("true") boolean enabled,
     @DefaultValue List<String> endpoints,
-    @DurationUnit(ChronoUnit.SECONDS) @DefaultValue("15") Duration ttl,
-    @DurationUnit(ChronoUnit.SECONDS) @DefaultValue("10") Duration timeout,
-    @DurationUnit(ChronoUnit.SECONDS) @DefaultValue("10") Duration shutdownGrace,
+    @DefaultValue("15s") String ttl,
+    @DefaultValue("10s") String timeout,
+    @DefaultValue("10s") String shutdownGrace,
     @DefaultValue("") String user,
     @DefaultValue("") String password,
     @DefaultValue("") String cacert,
@@ -42,25 +41,42 @@ record TenureProperties(
       @Nullable Integer port,
       @Nullable Boolean secure,
       @DefaultValue Map<String, String> metadata,
-      @DurationUnit(ChronoUnit.SECONDS) @DefaultValue("2") Duration shutdownDelay) {
+      @DefaultValue("2s") String shutdownDelay) {
 
     Discovery {
       Assert.isTrue(
           port == null || (port >= 1 && port <= 65_535),
           "tenure.discovery.port must be between 1 and 65535, got " + port);
-      Assert.isTrue(
-          !shutdownDelay.isNegative(),
-          "tenure.discovery.shutdown-delay must not be negative, got " + shutdownDelay);
+    }
+
+    Duration parsedShutdownDelay() {
+      return duration("tenure.discovery.shutdown-delay", shutdownDelay);
     }
   }
 
-  TenureProperties {
+  Duration parsedTtl() {
+    return duration("tenure.ttl", ttl);
+  }
+
+  Duration parsedShutdownGrace() {
+    return duration("tenure.shutdown-grace", shutdownGrace);
+  }
+
+  /** Requires a unit, because Spring's users expect milliseconds and Tenure's expect seconds. */
+  private static Duration duration(String property, String value) {
+    String text = value.strip();
     Assert.isTrue(
-        ttl.compareTo(Duration.ofHours(1)) <= 0,
-        "tenure.ttl must be at most 1h, got " + ttl + "; a number without a unit means seconds");
-    Assert.isTrue(
-        !shutdownGrace.isNegative(),
-        "tenure.shutdown-grace must not be negative, got " + shutdownGrace);
+        text.equals("0") || !text.matches("[-+.0-9]*"),
+        property + " needs a unit, as in 15s or 500ms, got '" + text + "'");
+
+    Duration duration;
+    try {
+      duration = DurationStyle.detectAndParse(text);
+    } catch (IllegalArgumentException e) {
+      throw new IllegalArgumentException(property + ": " + e.getMessage(), e);
+    }
+    Assert.isTrue(!duration.isNegative(), property + " must not be negative, got " + text);
+    return duration;
   }
 
   /** Builds a client, which connects at its first call. */
@@ -68,7 +84,8 @@ record TenureProperties(
     Assert.notEmpty(
         endpoints,
         "tenure.endpoints is not set; list the members as HOST:PORT, or set tenure.enabled=false");
-    Tenure.Builder builder = Tenure.builder(String.join(",", endpoints)).ttl(ttl).timeout(timeout);
+    Tenure.Builder builder = Tenure.builder(String.join(",", endpoints));
+    builder.ttl(parsedTtl()).timeout(duration("tenure.timeout", timeout));
 
     String[] login = password.isEmpty() ? user.split(":", 2) : new String[] {user, password};
     Assert.isTrue(
