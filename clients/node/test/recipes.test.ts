@@ -130,6 +130,12 @@ test("a job runs once, and the other callers skip it while it runs", async (t) =
   assert.equal(skipped, 2);
 });
 
+test("a slot with a fraction of a second is refused with a pointer to perMs", async (t) => {
+  const { locks } = connect(t);
+  const slot = new Date(1_800_000_000_250);
+  await assert.rejects(async () => locks.once(unique(), { slot }, () => {}), /use perMs/);
+});
+
 test("a failed job is recorded, and runs again only with retry", async (t) => {
   const { locks } = connect(t);
   const name = unique();

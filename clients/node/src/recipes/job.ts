@@ -183,9 +183,9 @@ async function callWhileHeld(
 function triggerOf({ perMs, slot, timeZone, retry, overdueAfterMs }: Schedule): object {
   if (perMs === undefined && slot === undefined) throw new TypeError("once needs perMs or slot");
   if (slot !== undefined && !types.isDate(slot)) throw new TypeError("slot must be a Date");
-  if (slot?.getMilliseconds()) {
+  if (slot?.getUTCMilliseconds()) {
     throw new RangeError(
-      "slot must be the same whole second on all hosts; for the current time, use only perMs",
+      `slot must be the same whole second on all hosts, got ${slot.toISOString()}; for the current time, use perMs alone`,
     );
   }
 
