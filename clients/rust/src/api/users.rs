@@ -43,7 +43,7 @@ calls! {
     Idempotent list(user_list: AuthUserListRequest) -> AuthUserListResponse;
     IfNotExecuted remove(user_delete: AuthUserDeleteRequest) -> AuthUserDeleteResponse;
     /// Changes a password. As in etcd, a user without one still has none: see [`Users::set_password`].
-    Idempotent change_password(user_change_password: AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse;
+    IfNotExecuted change_password(user_change_password: AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse;
     Idempotent grant_role(user_grant_role: AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
     IfNotExecuted revoke_role(user_revoke_role: AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse;
     IfNotExecuted add_role(role_add: AuthRoleAddRequest) -> AuthRoleAddResponse;
@@ -77,7 +77,8 @@ impl Users {
             request.metadata_mut().insert("tenure-add-password", MetadataValue::from_static("true"));
             AuthClient::new(channel).user_change_password(request).await
         };
-        self.client.call(Retry::Idempotent, change, send).await.map(drop)
+        // A change of the caller's own password cannot be repeated: the next login would be refused.
+        self.client.call(Retry::IfNotExecuted, change, send).await.map(drop)
     }
 
     /// Returns the newest change of each key in a range and the user who made it. Only a Tenure
