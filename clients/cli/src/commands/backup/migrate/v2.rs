@@ -24,7 +24,7 @@ const EXPIRING_S: u64 = 2;
 /// Length of the name of an in-order key.
 const IN_ORDER_DIGITS: usize = 20;
 
-/// What a migration does about v2 keys.
+/// A migration's plan for the source's v2 keys.
 pub enum V2Keys {
     None,
     LeftBehind,

@@ -29,7 +29,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/');
 const KEY_NOT_FOUND: u64 = 100;
 const NOT_A_DIRECTORY: u64 = 104;
 
-/// What a cluster says to a v2 request.
+/// The result of probing a cluster's v2 API.
 pub enum Probe {
     Served(Member),
     Disabled,

@@ -1,6 +1,6 @@
 package org.example.tenure;
 
-/** What an acquisition asks for. The request lacks the fields that name session and acquisition. */
+/** The subject and request of an acquisition, without its session and acquisition IDs. */
 record Claim(String name, Mode mode, Json request) {
   enum Mode {
     EXCLUSIVE,
