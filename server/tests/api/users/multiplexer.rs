@@ -257,6 +257,14 @@ async fn call_that_is_cancelled_before_its_commit_leaves_no_waiter() {
     wait_for_waiters(&user, 0).await;
 }
 
+/// Decodes the details of a response, because their metadata is encoded in a random order.
+fn comparable(mut response: MultiplexedResponse) -> impl PartialEq + std::fmt::Debug {
+    let status = Status::with_details(response.code.into(), "", std::mem::take(&mut response.details));
+    let info = status.get_details_error_info().map(|info| (info.reason, info.domain, info.metadata));
+    let retry_delay = status.get_details_retry_info().map(|retry| retry.retry_delay);
+    (response, status.details().len(), info, retry_delay)
+}
+
 /// Returns the counters of `Acquire` by series.
 fn acquire_counters(server: &Server) -> BTreeMap<String, u64> {
     let page = http::Request::get("/metrics").send(server.launch.client_port).body;
@@ -334,8 +342,8 @@ async fn both_entrances_respond_audit_and_count_alike() {
     let mut calls = Calls::open(&User { token: None, ..app.clone() }).await;
     for ((call, code), expected) in cases.iter().zip(expected) {
         calls.send(call.clone());
-        assert_eq!(calls.next().await.unwrap(), expected);
         assert_eq!(Code::from(expected.code), *code, "{}", expected.error);
+        assert_eq!(comparable(calls.next().await.unwrap()), comparable(expected));
     }
     assert_eq!(acquire_counters(&server), doubled);
     assert!(doubled.values().any(|count| *count == 2 * cases.len() as u64));
