@@ -1,4 +1,4 @@
-// What an uncontended lock costs the client.
+// The client's cost of an uncontended lock.
 
 package tenure_test
 

@@ -5,7 +5,7 @@ import { after } from "./clock.js";
 /** An event that happens at most once. */
 export class Latch {
   isSet = false;
-  /** What an operation throws if this latch stops it. */
+  /** The error that an operation throws if this latch stops it. */
   reason: unknown;
   readonly #listeners = new Set<(reason: unknown) => void>();
 

@@ -1,4 +1,4 @@
-// What tests share. They run under clients/conformance/cluster.py, with TENURE_BIN set.
+// Fixtures for all tests, which run under clients/conformance/cluster.py, with TENURE_BIN set.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";

@@ -5,7 +5,7 @@ import { Latch } from "../latch.js";
 import type { Member } from "./member.js";
 import { type Decoded, Fault } from "./response.js";
 
-/** What a client knows of one cluster ID. */
+/** A client's state for one cluster ID. */
 export class Timeline {
   /** 0 until the first response. */
   clusterId = 0n;

@@ -23,7 +23,7 @@ interface Response extends Message {
   guard?: Guard;
 }
 
-/** What differs between locks and terms. */
+/** The parts of an acquisition that differ between locks and terms. */
 export type Claim =
   | { kind: "lock"; name: string; fields: object }
   | { kind: "term"; name: string; fields: object; candidate: string };

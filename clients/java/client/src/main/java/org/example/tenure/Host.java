@@ -12,7 +12,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.UUID;
 
-/** How operators and peers find this process. */
+/** The identity and address of this process, for operators and peers. */
 final class Host {
   static final String NAME = readName();
   static final long PID = ProcessHandle.current().pid();

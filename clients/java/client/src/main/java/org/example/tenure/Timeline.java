@@ -2,7 +2,7 @@ package org.example.tenure;
 
 import java.util.concurrent.atomic.AtomicReference;
 
-/** What a client knows of one cluster ID. Sessions, guards and logins belong to one timeline. */
+/** A client's state for one cluster ID. Sessions, guards and logins belong to one timeline. */
 final class Timeline {
   /** The auth token; empty before a login. */
   final AtomicReference<String> token = new AtomicReference<>("");

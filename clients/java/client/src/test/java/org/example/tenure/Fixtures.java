@@ -22,7 +22,7 @@ import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
 import java.util.function.BooleanSupplier;
 
-/** What one test opens, and access to the cluster that clients/conformance/cluster.py runs. */
+/** A test's resources, and access to the cluster that clients/conformance/cluster.py runs. */
 final class Fixtures {
   static final Duration PATIENCE = Duration.ofSeconds(60);
 

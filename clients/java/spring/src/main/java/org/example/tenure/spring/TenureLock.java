@@ -19,7 +19,7 @@ import org.jspecify.annotations.Nullable;
  * <p>After a loss, locking again and the last {@link #unlock} throw {@code LostException}.
  */
 public final class TenureLock implements Lock {
-  /** What all handles of one name share. */
+  /** The state that all handles of one name share. */
   static final class State {
     private final ReentrantLock local = new ReentrantLock(true);
 
