@@ -87,6 +87,20 @@ fn rotation_keeps_the_new_backup_and_those_with_later_revisions_or_times() {
 }
 
 #[test]
+fn reserve_sets_the_space_that_stays_free() {
+    let member = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+    let save = format!("snapshot save {} --keep 2 --reserve", home.path().display());
+
+    let (_, error) = member.err(&format!("{save} 1000000GiB"));
+    assert!(error.contains("not enough space"), "{error}");
+    assert!(file_names(home.path()).is_empty());
+
+    member.ok(&format!("{save} 0"));
+    assert_eq!(file_names(home.path()).len(), 1);
+}
+
+#[test]
 fn failed_backup_deletes_nothing() {
     let mut member = Single::start(&[]);
     let home = tempfile::tempdir().unwrap();

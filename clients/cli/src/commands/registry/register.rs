@@ -76,6 +76,9 @@ pub struct Register {
     /// YAML or JSON file with a list of instances to register; SIGHUP reloads it
     #[arg(long, value_name = "FILE", conflicts_with_all = description::argument_ids())]
     file: Option<PathBuf>,
+    /// Do not reload the file: without a command, SIGHUP then ends the registration
+    #[arg(long, requires = "file")]
+    no_reload: bool,
     /// Replace a live instance with the same ID
     #[arg(long)]
     takeover: bool,
@@ -177,7 +180,8 @@ impl Register {
     }
 
     fn listen(&self) -> Result<(Signals, Option<Reloads>), Failure> {
-        let Some(path) = self.file.clone() else { return Ok((Signals::listen()?, None)) };
+        let reloaded = self.file.clone().filter(|_| !self.no_reload);
+        let Some(path) = reloaded else { return Ok((Signals::listen()?, None)) };
         let (signals, hangups) = Signals::with_reloads()?;
         Ok((signals, Some(Reloads { path, hangups })))
     }

@@ -109,6 +109,17 @@ fn reload_changes_instances_in_place_and_an_invalid_file_changes_nothing() {
 }
 
 #[test]
+fn hangup_ends_the_registration_with_no_reload() {
+    let registry = Registry::start();
+    let daemon = Daemon::start(&registry, &entry("web", "port: 80"), "--no-reload");
+    registry.wait_for("web", "routable", true);
+
+    daemon.process.signal(Signal::HUP);
+    assert_eq!(daemon.process.wait_exit_code(), 0);
+    assert!(registry.instance("web").is_null());
+}
+
+#[test]
 fn reload_keeps_a_removed_instance_until_its_replacement_is_accepted() {
     let registry = Registry::start();
     let other = registry.spawn("register new --id a --port 80");

@@ -82,14 +82,16 @@ impl BackupName {
 pub struct Rotation<'a> {
     directory: &'a Path,
     keep: usize,
+    /// Bytes to leave free. By default, they depend on the size of the file system.
+    reserve: Option<u64>,
 }
 
 impl<'a> Rotation<'a> {
     /// Checks that `directory` exists. It is not created, because it may be on a volume that failed
     /// to mount.
-    pub fn open(directory: &'a Path, keep: usize) -> Result<Rotation<'a>, Failure> {
+    pub fn open(directory: &'a Path, keep: usize, reserve: Option<u64>) -> Result<Rotation<'a>, Failure> {
         let problem = match fs::metadata(directory) {
-            Ok(metadata) if metadata.is_dir() => return Ok(Rotation { directory, keep }),
+            Ok(metadata) if metadata.is_dir() => return Ok(Rotation { directory, keep, reserve }),
             Ok(_) => "is not a directory; specify a directory, or omit --keep".to_owned(),
             Err(error) if error.kind() == ErrorKind::NotFound => "does not exist; create it first".to_owned(),
             Err(error) => format!("is not accessible: {error}"),
@@ -144,15 +146,15 @@ impl<'a> Rotation<'a> {
         let Ok(stats) = rustix::fs::statvfs(self.directory) else { return Ok(()) };
         let total = stats.f_blocks.saturating_mul(stats.f_frsize);
         let available = stats.f_bavail.saturating_mul(stats.f_frsize);
-        let reserve = reserve_bytes(total);
+        let reserve = self.reserve.unwrap_or_else(|| reserve_bytes(total));
         if total == 0 || available >= reserve.saturating_add(bytes) {
             return Ok(());
         }
 
         Err(Failure::failed(format!(
             "not enough space for a backup in {}: {} is available, the backup needs about {} more, and {} \
-             must stay free for a member on the same file system; set --keep below the number of backups \
-             there ({}), delete those of earlier cluster IDs or other files, or use a larger volume",
+             must stay free for a member on the same file system (--reserve); set --keep below the number \
+             of backups there ({}), delete those of earlier cluster IDs or other files, or use a larger volume",
             self.directory.display(),
             format_bytes(available),
             format_bytes(bytes),
@@ -254,7 +256,7 @@ mod tests {
     #[test]
     fn lack_of_space_deletes_only_backups_beyond_the_limit() {
         let home = tempfile::tempdir().unwrap();
-        let rotation = Rotation::open(home.path(), 2).unwrap();
+        let rotation = Rotation::open(home.path(), 2, None).unwrap();
         let names = [
             "tenure-a-20200101T000000.000Z-1.db",
             "tenure-a-20200102T000000.000Z-2.db",

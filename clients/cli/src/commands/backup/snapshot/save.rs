@@ -25,7 +25,7 @@ without one, use a client certificate or --data-dir.
 With --keep, FILE is an existing directory, and the backup is named after the cluster ID, the UTC
 time and the revision. Once it is verified, the cluster's oldest backups with such names are deleted.
 An unconfirmed backup does not count toward N, and replaces only earlier unconfirmed ones. The command
-fails rather than use the last tenth of the file system (at least 64 MiB, at most 16 GiB).
+fails rather than use the space that --reserve leaves for a member on the same file system.
 
 With --data-dir, the backup is created offline from a stopped member, even if no other member
 survives. The directory is not modified. Writes that had not been replicated to this member are not
@@ -46,6 +46,9 @@ pub struct Save {
     /// Save into the directory FILE under a generated name, and keep the newest N backups there
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
+    /// Space to leave free with --keep [default: a tenth of the file system, from 64MiB to 16GiB]
+    #[arg(long, value_name = "SIZE", requires = "keep", value_parser = tenure_units::parse_bytes)]
+    reserve: Option<u64>,
     /// Save from the data directory of a stopped member instead of from a running cluster
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -67,7 +70,8 @@ struct WrittenBackup {
 impl Save {
     pub async fn run(self) -> Result<(), Failure> {
         let started = Instant::now();
-        let rotation = self.keep.map(|keep| Rotation::open(&self.file, keep as usize)).transpose()?;
+        let rotation =
+            self.keep.map(|keep| Rotation::open(&self.file, keep as usize, self.reserve)).transpose()?;
 
         // A member counts a backup once it is sent, so local problems must show before the request.
         let mut target = match &rotation {
