@@ -118,7 +118,7 @@ pub(super) struct MemberFlags {
     #[arg(long, default_value = "1000", value_name = "MS", value_parser = parse_milliseconds)]
     pub election_timeout: Duration,
     /// Number of applied log entries between snapshots (0: the default). A snapshot only syncs the
-    /// store, so that the log can be truncated.
+    /// store, so that the log can be truncated, by at least 1,024 entries at a time.
     #[arg(long, default_value = "100000", value_name = "COUNT")]
     pub snapshot_count: u64,
     /// Number of log entries to retain after a snapshot, so that slow followers can catch up from

@@ -360,8 +360,8 @@ fn report_store_event(event: StoreEvent, meters: &Disk) {
         }
         StoreEvent::ReclaimFailed(reason) => tracing::warn!("cannot reclaim disk space: {reason}"),
         StoreEvent::Repaired { file, kept } => tracing::warn!(file = %file.display(), kept,
-            "a power failure damaged the end of the store's journal; truncated it and will replay the lost \
-             writes from the log"),
+            "a crash or power failure damaged the end of the store's journal; truncated it and will replay \
+             the lost writes from the log"),
         StoreEvent::Broken(fatal) => tracing::error!("the store failed; stopping this member: {fatal}"),
         StoreEvent::Committed { took, .. } => {
             meters.store_committed(took);
