@@ -84,7 +84,7 @@ pub(super) struct Flags {
 #[command(next_help_heading = "Member")]
 pub(super) struct MemberFlags {
     /// YAML file to read all settings from. Other flags and environment variables are then ignored,
-    /// except --recover-root.
+    /// except --recover-root and --max-feature-level.
     #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub config_file: Option<String>,
     /// This member's name, unique in the cluster.

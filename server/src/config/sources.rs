@@ -17,8 +17,9 @@ const ETCD_PREFIX: &str = "ETCD_";
 /// The flag that names the configuration file. It cannot be set in the file, and is not ignored
 /// beside one.
 const CONFIG_FILE: &str = "config-file";
-/// The only other flag that applies beside a configuration file, because it is meant for one start.
-const RECOVER_ROOT: &str = "recover-root";
+/// The other flags that apply beside a configuration file, because they are set only for a while.
+/// Ignoring the limit would also let the feature level rise, which cannot be undone.
+const TEMPORARY_FLAGS: [&str; 2] = ["recover-root", "max-feature-level"];
 
 /// Flags that request a text instead of starting the server, wherever they stand on the command
 /// line.
@@ -109,9 +110,9 @@ pub(super) fn gather(
             let ignored = overridden_by_file(&known, &pairs, &variables);
             sources.read_file(&known, &path, files, ignored);
 
-            // Only --recover-root may be combined with a configuration file.
-            sources.add_flags(pairs.into_iter().filter(|(name, _)| name == RECOVER_ROOT));
-            variables.retain(|(variable, _)| setting_name(variable).is_some_and(|name| name == RECOVER_ROOT));
+            let is_temporary = |name: &str| TEMPORARY_FLAGS.contains(&name);
+            sources.add_flags(pairs.into_iter().filter(|(name, _)| is_temporary(name)));
+            variables.retain(|(variable, _)| setting_name(variable).is_some_and(|name| is_temporary(&name)));
             sources.add_environment(&known, variables);
         }
         None => {
@@ -362,7 +363,8 @@ fn overridden_by_file(
     pairs: &[Pair],
     variables: &[(String, OsString)],
 ) -> Vec<String> {
-    let is_setting = |name: &str| ![CONFIG_FILE, RECOVER_ROOT].contains(&name) && !INFO_FLAGS.contains(&name);
+    let is_setting =
+        |name: &str| name != CONFIG_FILE && !TEMPORARY_FLAGS.contains(&name) && !INFO_FLAGS.contains(&name);
     let ignored_flags =
         pairs.iter().filter(|(name, _)| is_setting(name)).map(|(name, _)| format!("--{name}"));
 
