@@ -56,7 +56,8 @@ impl Login {
         let password = match self.prompted_password.get() {
             Some(password) => password,
             None => {
-                let entered = prompt_password(&format!("Password of {user}: "))?;
+                let remedy = "give the user as NAME:PASSWORD or, for --user, set TENURE_PASSWORD";
+                let entered = prompt_password(&format!("Password of {user}: "), remedy)?;
                 self.prompted_password.get_or_init(|| entered)
             }
         };
@@ -98,10 +99,10 @@ impl Interceptor for Token {
     }
 }
 
-/// Reads a password from the terminal without showing it.
-pub fn prompt_password(prompt: &str) -> Result<String, Failure> {
+/// Reads a password from the terminal without showing it. Without a terminal, fails with `remedy`.
+pub fn prompt_password(prompt: &str, remedy: &str) -> Result<String, Failure> {
     let prompt_failed = |error: std::io::Error| {
-        let text = format!("cannot prompt for a password: {error}; set TENURE_PASSWORD");
+        let text = format!("cannot prompt for a password: {error}; {remedy}");
         Failure::failed(text)
     };
 

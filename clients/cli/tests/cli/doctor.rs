@@ -153,6 +153,19 @@ fn doctor_finds_an_endpoint_that_refuses_the_queries() {
 }
 
 #[test]
+fn doctor_warns_of_an_unreachable_endpoint_that_is_no_member() {
+    let server = Server::start();
+    let absent = format!("127.0.0.1:{}", free_port());
+    let endpoints = format!("{},{absent}", server.endpoint());
+
+    let output = tenure(&["doctor", "--max-fsync", "1m", "--min-disk-space=0", "--endpoints", &endpoints]);
+    let warnings = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(warnings.matches("no member advertises it").count(), 1, "{warnings}");
+    assert!(warnings.contains(&absent), "{warnings}");
+}
+
+#[test]
 fn doctor_reads_the_disk_space_from_the_metrics() {
     let server = Server::start();
     let output = tenure(&["doctor", "-o", "json", "--endpoints", &server.endpoint()]);

@@ -53,6 +53,14 @@ impl Doctor {
             findings.extend(jobs::examine(&self.endpoints, &survey).await);
         }
 
+        // Not a finding, because a list of endpoints may outlast a removed member.
+        for address in &survey.unreachable {
+            output::warn(&format!(
+                "{address} does not respond, and no member advertises it; if it should be a member, check \
+                 its log and `tenure member list`"
+            ));
+        }
+
         match self.output {
             Format::Table => output::print_line(&format_report(&survey, &findings))?,
             Format::Json => output::print_json(&json!({

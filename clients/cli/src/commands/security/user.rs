@@ -128,7 +128,9 @@ impl NewPassword {
     fn resolve(self) -> Result<(String, bool), Failure> {
         let password = match self.new_password {
             Some(password) => password,
-            None if self.ask => prompt_password("New password: ")?,
+            None if self.ask => {
+                prompt_password("New password: ", "set TENURE_NEW_PASSWORD instead of --ask")?
+            }
             None => return Ok((random_password(), true)),
         };
 

@@ -20,6 +20,8 @@ pub struct Survey {
     pub waiting: Vec<(String, String)>,
     /// The endpoints that refused the queries and belong to no listed member, each with its error.
     pub refusals: Vec<(String, String)>,
+    /// The endpoints that did not respond and belong to no listed member.
+    pub unreachable: Vec<String>,
 }
 
 pub struct Member {
@@ -77,6 +79,7 @@ impl Survey {
                 (None, Err(failure)) if member.is_none() && !failure.may_be_caused_by_tls() => {
                     survey.refusals.push((response.address.clone(), failure.to_string()));
                 }
+                (None, Err(_)) if member.is_none() => survey.unreachable.push(response.address.clone()),
                 (None, _) => {}
             }
         }
