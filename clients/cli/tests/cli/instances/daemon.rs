@@ -21,7 +21,9 @@ impl Daemon {
         let home = tempfile::tempdir().unwrap();
         fs::write(home.path().join("list"), list).unwrap();
 
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+        // If the tests run under nohup, `tenure` would inherit that SIGHUP is ignored.
+        let mut command = Command::new("env");
+        command.args(["--default-signal", env!("CARGO_BIN_EXE_tenure")]);
         command.args(registry.words(&format!("register --file list {flags}")));
         command.current_dir(&home).stderr(File::create(home.path().join("log")).unwrap());
         Daemon { process: Running::spawn(&mut command), home }
