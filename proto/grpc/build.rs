@@ -3,6 +3,8 @@
 #[path = "../sources.rs"]
 mod sources;
 
+mod rpcs;
+
 use std::error::Error;
 use std::path::Path;
 
@@ -20,6 +22,9 @@ const MESSAGES: [(&str, &str); 8] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut compiler = sources::compile(Path::new(".."))?;
+    let output = Path::new(&std::env::var("OUT_DIR")?).join("rpcs.rs");
+    std::fs::write(output, rpcs::generate(&compiler.descriptor_pool()))?;
+
     let mut builder = tonic_prost_build::configure().codec_path("crate::codec::Codec");
     for (package, module) in MESSAGES {
         builder = builder.extern_path(package, module);

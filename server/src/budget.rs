@@ -21,8 +21,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::metrics::Responses;
+use crate::runtime::offload;
 pub use client::Client;
 use ledger::{Ledger, Ticket};
 pub use requests::{Charge, Exhausted, RequestBudget};
@@ -95,31 +97,50 @@ impl Budget {
     ///
     /// The caller must not hold another reservation, or this call may deadlock.
     pub async fn reserve(&self, bytes: usize) -> Result<Reservation, Refused> {
-        self.check(bytes)?;
-        if bytes <= FREE_BYTES {
-            return Ok(Reservation::default());
-        }
-
-        let (ticket, granted) = self.0.ledger.lock().request(Client::current(), bytes);
-        // Created before the wait, so that cancelling this future closes the ticket.
-        let reservation = Reservation(Some((self.clone(), ticket)));
+        let (reservation, granted) = self.request(bytes)?;
         if let Some(granted) = granted {
             self.0.meters.delayed.increment(1);
             // The ledger drops the sender if stalled clients have delayed the request for too long.
-            granted.await.map_err(|_| Refused::Congested)?;
+            offload::parked(granted).await.map_err(|_| Refused::Congested)?;
         }
 
         Ok(reservation)
     }
 
-    /// Accounts for memory that is already allocated. Never waits, and may exceed the budget.
-    pub fn charge(&self, bytes: usize) -> Reservation {
+    /// Reserves memory for a read whose size is known only once `build` has returned it. If that has
+    /// to wait, the response is dropped and later built again, so that waiting takes no memory.
+    pub async fn reserve_built<T, E, F: Future<Output = Result<(T, usize), E>>>(
+        &self,
+        build: impl Fn() -> F,
+        to_error: impl Fn(Refused) -> E,
+    ) -> Result<(T, Reservation), E> {
+        let mut reserved = None;
+        loop {
+            let (response, bytes) = build().await?;
+            if let Some((reservation, _)) = reserved.take().filter(|(_, bytes_max)| bytes <= *bytes_max) {
+                return Ok((response, reservation));
+            }
+            if let (reservation, None) = self.request(bytes).map_err(&to_error)? {
+                return Ok((response, reservation));
+            }
+
+            // Leave room for what is added during the wait.
+            drop(response);
+            let bytes_max = (bytes + bytes / 8).min(self.bytes_max());
+            reserved = Some((self.reserve(bytes_max).await.map_err(&to_error)?, bytes_max));
+        }
+    }
+
+    /// Joins the queue. The memory is reserved at once unless a receiver for the grant is returned.
+    /// Dropping the reservation leaves the queue.
+    fn request(&self, bytes: usize) -> Result<(Reservation, Option<oneshot::Receiver<()>>), Refused> {
+        self.check(bytes)?;
         if bytes <= FREE_BYTES {
-            return Reservation::default();
+            return Ok((Reservation::default(), None));
         }
 
-        let ticket = self.0.ledger.lock().charge(Client::current(), bytes);
-        Reservation(Some((self.clone(), ticket)))
+        let (ticket, granted) = self.0.ledger.lock().request(Client::current(), bytes);
+        Ok((Reservation(Some((self.clone(), ticket))), granted))
     }
 
     /// Cancels the responses of clients that do not read, and updates the gauges. Never returns.

@@ -1,8 +1,6 @@
 //! JSON over plain HTTP, for clients without gRPC. Each RPC with a `google.api.http` rule is served
-//! at its path, and a stream is sent as one JSON object per line. The gateway is a layer in front
-//! of the gRPC routes. It converts an HTTP request to the gRPC request that it maps to, and the
-//! response back, so gateway and services do not depend on each other. gRPC requests pass
-//! unchanged.
+//! at its path, and a stream is sent as one JSON object per line. The gateway converts an HTTP
+//! request to the gRPC request that it maps to, and the response back. gRPC requests pass unchanged.
 //!
 //! | file         | content                                                                    |
 //! |--------------|----------------------------------------------------------------------------|
@@ -49,24 +47,22 @@ mod waiting;
 mod websocket;
 
 use std::convert::Infallible;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use futures::FutureExt;
 use http_body::Body as _;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::Service;
 use tonic::codegen::http::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_TYPE, HOST, HeaderName, HeaderValue, ORIGIN, VARY,
 };
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{Method, Request, Response, StatusCode};
-use tower_layer::Layer;
+use tonic::codegen::{BoxFuture, Service};
 
-use crate::budget::Budget;
+use crate::api::Api;
 use crate::config::{Http, Origins};
 use crate::retry::{self, ErrorKind};
 use crate::runtime::on_demand::OnDemand;
@@ -77,11 +73,9 @@ use routes::Routes;
 pub use v2::V2;
 pub use waiting::{Gate, Starting};
 
-/// Layer that puts the gateway in front of the services.
+/// The service of the client port.
 #[derive(Clone)]
-pub struct GatewayLayer {
-    shared: Arc<Shared>,
-}
+pub struct Gateway(Arc<Shared>);
 
 struct Shared {
     http: Http,
@@ -89,91 +83,36 @@ struct Shared {
     pages: Arc<Pages>,
     monitor: Arc<Monitor>,
     v2: V2,
-    budget: Budget,
+    api: Arc<Api>,
     /// Maximum size in bytes of the body of a unary request, and of each request of a stream.
     body_bytes_max: usize,
-    /// Maximum size in bytes of a message for the services.
-    message_bytes_max: usize,
 }
 
-impl GatewayLayer {
-    /// Creates the layer. `message_bytes_max` is the gRPC services' message size limit.
-    pub fn new(
-        http: Http,
-        pages: Arc<Pages>,
-        monitor: Arc<Monitor>,
-        v2: V2,
-        budget: Budget,
-        message_bytes_max: usize,
-    ) -> GatewayLayer {
+impl Gateway {
+    pub fn new(http: Http, api: Arc<Api>, pages: Arc<Pages>, monitor: Arc<Monitor>, v2: V2) -> Gateway {
         // Base64 turns three bytes into four. The constant leaves room for field names and numbers.
-        let body_bytes_max = message_bytes_max / 3 * 4 + (64 << 10);
+        let body_bytes_max = api.message_bytes_max() / 3 * 4 + (64 << 10);
         let routes = OnDemand::new(|| Arc::new(Routes::new()));
-        GatewayLayer {
-            shared: Arc::new(Shared {
-                http,
-                routes,
-                pages,
-                monitor,
-                v2,
-                budget,
-                body_bytes_max,
-                message_bytes_max,
-            }),
-        }
+        Gateway(Arc::new(Shared { http, routes, pages, monitor, v2, api, body_bytes_max }))
     }
 }
 
-#[derive(Clone)]
-pub struct Gateway<S> {
-    service: S,
-    shared: Arc<Shared>,
-}
-
-impl<S> Layer<S> for GatewayLayer {
-    type Service = Gateway<S>;
-
-    fn layer(&self, service: S) -> Gateway<S> {
-        Gateway { service, shared: self.shared.clone() }
-    }
-}
-
-/// The gRPC routes, which answer every request and never fail.
-pub trait GrpcRoutes:
-    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
-    + Clone
-    + Send
-    + Sync
-    + 'static
-{
-}
-
-impl<S> GrpcRoutes for S where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
-        + Clone
-        + Send
-        + Sync
-        + 'static
-{
-}
-
-impl<S: GrpcRoutes> Service<Request<Body>> for Gateway<S> {
+impl Service<Request<Body>> for Gateway {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+    type Future = BoxFuture<Response<Body>, Infallible>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(context)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if is_grpc(&request) {
-            return Box::pin(self.service.call(request));
+            return Box::pin(self.0.api.clone().serve(request).map(Ok));
         }
 
-        let shared = self.shared.clone();
-        let service = self.service.clone();
-        Box::pin(async move { Ok(handle(&shared, service, request).await) })
+        let shared = self.0.clone();
+        Box::pin(async move { Ok(handle(&shared, request).await) })
     }
 }
 
@@ -183,7 +122,7 @@ fn is_grpc(request: &Request<Body>) -> bool {
 }
 
 /// Checks the host and origin of a non-gRPC request, routes it, and adds the CORS headers.
-async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Request<Body>) -> Response<Body> {
+async fn handle(shared: &Arc<Shared>, request: Request<Body>) -> Response<Body> {
     if !shared.http.hosts.allows(host(&request)) {
         return unknown_host(host(&request));
     }
@@ -207,7 +146,7 @@ async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
         return unknown_host(host(&request));
     }
 
-    let mut response = dispatch(shared, service, request).await;
+    let mut response = dispatch(shared, request).await;
 
     if let Some(origin) = origin {
         let allows_all = shared.http.origins == Origins::All;
@@ -217,25 +156,26 @@ async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
 }
 
 /// Routes a non-gRPC request to the key API, the web console, a JSON RPC or a monitoring endpoint.
-async fn dispatch<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Request<Body>) -> Response<Body> {
+async fn dispatch(shared: &Arc<Shared>, request: Request<Body>) -> Response<Body> {
     // The request is not `Sync`, so borrowing it across an await would make this future `!Send`.
     let uri = request.uri().clone();
 
     if request.method() == Method::OPTIONS {
         text_response(StatusCode::OK, "")
     } else if shared.is_key_request(&request) {
-        keys::handle(service, request, &shared.budget, shared.message_bytes_max).await
+        keys::handle(&shared.api, request).await
     } else if uri.path().starts_with(v2::PATH) {
-        Box::pin(v2::handle(shared, service, request)).await
+        Box::pin(v2::handle(shared, request)).await
     } else if shared.is_console_request(&request) {
         console::handle(shared, request).await
     } else if shared.http.has_console() && console::needs_redirect(&request) {
         console::redirect()
     } else if let Some(route) = shared.route(uri.path()).await {
         if request.method() == Method::GET && websocket::is_upgrade(request.headers()) {
-            websocket::accept(shared, service, request)
+            websocket::accept(shared, request)
         } else if request.method() == Method::POST {
-            call::call(route, service, request, shared.body_bytes_max).await
+            call::call(route, |request| shared.api.clone().serve(request), request, shared.body_bytes_max)
+                .await
         } else {
             text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")
         }
@@ -244,16 +184,16 @@ async fn dispatch<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Requ
         text_response(StatusCode::NOT_FOUND, "Not Found\n")
     } else {
         let (head, _) = request.into_parts();
-        serve_page(shared, service, &head).await
+        serve_page(shared, &head).await
     }
 }
 
 /// Serves a monitoring endpoint such as `/health` or `/metrics`. Only Prometheus service discovery
 /// requires a permission.
-async fn serve_page<S: GrpcRoutes>(shared: &Shared, service: S, head: &Parts) -> Response<Body> {
+async fn serve_page(shared: &Shared, head: &Parts) -> Response<Body> {
     let pages = &shared.pages;
     let is_discovery = head.uri.path() == prometheus::PATH;
-    let check_error = if is_discovery { prometheus::authorize(service, head).await.err() } else { None };
+    let check_error = if is_discovery { prometheus::authorize(&shared.api, head).await.err() } else { None };
     if let Some(status) = &check_error
         && prometheus::is_auth_failure(status)
     {
@@ -272,7 +212,7 @@ async fn serve_page<S: GrpcRoutes>(shared: &Shared, service: S, head: &Parts) ->
             text_response(StatusCode::SERVICE_UNAVAILABLE, text)
         }
         _ if is_discovery
-            && let Err(error) = shared.budget.check(page.body().size_hint().lower() as usize) =>
+            && let Err(error) = shared.api.store.budget().check(page.body().size_hint().lower() as usize) =>
         {
             text_response(StatusCode::TOO_MANY_REQUESTS, format!("{error}\n"))
         }

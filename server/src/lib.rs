@@ -8,6 +8,7 @@ pub mod credentials;
 mod dns;
 mod gateway;
 pub mod joining;
+pub mod methods;
 pub mod metrics;
 pub mod node;
 pub mod peers;

@@ -46,7 +46,7 @@ pub use buckets::Snapshot;
 pub use changes::Changes;
 pub use consensus::{Apply, Leaders, Peer, PeerFamily};
 pub use disk::Disk;
-pub use grpc::{Call, Grpc, Kind, Method};
+pub use grpc::{Grpc, Measurement};
 pub use leases::Leases;
 pub use process::Process;
 pub use quota::Quota;

@@ -120,27 +120,23 @@ pub fn restate(status: &Status, code: Code, text: &str, details: Option<ErrorDet
 
 /// Marks the error of a later step of a call, whose earlier steps may have taken effect.
 pub fn after_start(mut status: Status) -> Status {
-    mark_started(status.metadata_mut().as_mut());
+    status.metadata_mut().as_mut().insert(EXECUTED, HeaderValue::from_static("unknown"));
     status
 }
 
-/// Adds hints to a gRPC error in `headers` that tonic has created. Returns whether there is an error.
-pub fn complete_headers(headers: &mut HeaderMap) -> bool {
-    let code = headers.get(Status::GRPC_STATUS).map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()));
-    if code != Code::Ok && !headers.contains_key(RETRY) {
-        ErrorKind::of_code(code).write(headers);
-    }
-    code != Code::Ok
+/// Returns the gRPC status in the headers or trailers of a response, unless it is absent or `Ok`.
+pub fn error_in(headers: &HeaderMap) -> Option<Status> {
+    headers
+        .get(Status::GRPC_STATUS)
+        .filter(|code| *code != "0")
+        .and_then(|_| Status::from_header_map(headers))
 }
 
-/// Completes the hints of a gRPC error in trailers. It follows the start of the response, so the
-/// call may have been executed, whatever the failed step reports.
-pub fn complete_trailers(trailers: &mut HeaderMap) {
-    if complete_headers(trailers) {
-        mark_started(trailers);
+/// Adds hints to an error that tonic or the transport has created.
+pub fn complete(status: Status) -> Status {
+    if status.metadata().contains_key(RETRY) {
+        status
+    } else {
+        ErrorKind::of_code(status.code()).attach(status)
     }
-}
-
-fn mark_started(headers: &mut HeaderMap) {
-    headers.insert(EXECUTED, HeaderValue::from_static("unknown"));
 }

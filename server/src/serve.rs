@@ -184,7 +184,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
         pages: Arc::new(Pages::new(&node, scrape, &registry)),
         grpc: Arc::new(Grpc::new(&registry, config.warning_unary_request_duration)),
         tokens: security.tokens.clone(),
-        audit: api::AuditLayer::new(&config, security.audit_log.clone(), &node),
+        audit: security.audit_log.clone().map(|log| api::Audit::new(&config, log, &node)),
         checks: checks.results(),
     };
     open_services(&config, &node, &identity, frontend, &ports, &stopping, &mut servers);

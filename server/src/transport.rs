@@ -171,6 +171,11 @@ pub async fn run_client(
     Client::serve(address, request_budget, in_turns(Remote::Client, connection.as_mut())).await;
 }
 
+/// Returns `work` as a second task of the current client, which yields like its connection.
+pub fn beside_client(work: impl Future) -> impl Future<Output = ()> {
+    Client::current().scope(async { in_turns(Remote::Client, pin!(tokio::task::unconstrained(work))).await })
+}
+
 /// Serves HTTP on one connection, with all its requests in the current task. Shuts the connection
 /// down gracefully once `closing` signals.
 async fn serve_connection<C, S, B>(

@@ -1,5 +1,6 @@
 //! Tests the server's services, limits and access control as clients see them.
 
+mod admission;
 mod bulk_work;
 mod caller;
 mod certificates;

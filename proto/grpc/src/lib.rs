@@ -9,6 +9,9 @@
 
 pub mod coalesced;
 mod codec;
+mod rpc;
+
+pub use rpc::{Rpc, Signature};
 
 macro_rules! services {
     ($(#[$about:meta])* $module:ident, $package:literal) => {

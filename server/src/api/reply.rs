@@ -21,9 +21,11 @@ use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Code, Response, Status};
 
-use crate::budget::{Budget, Client, FRAME_BYTES, Refused, Reservation, TooLarge};
+use super::status;
+use crate::budget::{Budget, FRAME_BYTES, Refused, Reservation, TooLarge};
 use crate::retry::ErrorKind;
 use crate::runtime::bulk;
+use crate::runtime::offload::Large;
 pub use parts::Divisible;
 use parts::Parts;
 
@@ -58,28 +60,36 @@ pub fn unary<M: Divisible>(message: M, reservation: Reservation) -> Response<M> 
     }
 
     // tonic gets a placeholder, which `substitute` replaces with these frames.
-    let frames = encode_message(message, |_| reservation);
+    let frames = encode_message(message, reservation);
     with_body(M::default(), frames)
 }
 
-/// Wraps the response of a unary call, and charges its encoded size to the memory budget.
-pub fn charged<M: Divisible>(message: M, budget: &Budget) -> Response<M> {
-    if let Some(bytes) = encoded_len_if_cheap(&message) {
-        return unary(message, budget.charge(bytes));
-    }
-
-    // Measuring so large a message would block this thread. Charge it once its size is known.
-    let budget = budget.clone();
-    with_body(M::default(), encode_message(message, move |bytes| budget.charge(bytes)))
+/// Responds with the result of a read that can be repeated, within the memory budget.
+pub async fn budgeted<M: Divisible, F: Future<Output = Result<M, Status>>>(
+    budget: &Budget,
+    read: impl Fn() -> F,
+) -> Result<Response<M>, Status> {
+    let (message, reservation) = budget.reserve_built(|| read().and_then(measure), Status::from).await?;
+    Ok(unary(message.into_inner(), reservation))
 }
 
-/// Returns a plain HTTP body that is charged to the budget.
-pub fn charged_body(content: Bytes, budget: &Budget) -> Body {
+/// Returns a message with its encoded size.
+async fn measure<M: Divisible>(message: M) -> Result<(Large<M>, usize), Status> {
+    let cheap_len = encoded_len_if_cheap(&message);
+    let mut message = Large::new(message);
+    if let Some(bytes) = cheap_len {
+        return Ok((message, bytes));
+    }
+
+    let measured = bulk::run(move || (message.get_mut().encoded_len(), message)).await;
+    measured.map(|(bytes, message)| (message, bytes)).map_err(|_| status::stopped())
+}
+
+/// Returns a plain HTTP body that releases `reservation` as it is read.
+pub fn reserved_body(content: Bytes, reservation: Reservation) -> Body {
     let mut parts = Parts::default();
     parts.push_encoded(content);
-
-    let frames = send(budget.charge(parts.length()), parts);
-    Body::new(StreamBody::new(frames.map(|frame| frame.map(Frame::data))))
+    Body::new(StreamBody::new(send(reservation, parts).map(|frame| frame.map(Frame::data))))
 }
 
 /// Splits `whole` into several messages, and returns them as a streaming response.
@@ -88,7 +98,7 @@ pub fn split<W: Divisible, M: Divisible>(
     split: fn(W) -> Vec<M>,
     reservation: Reservation,
 ) -> Response<Messages<M>> {
-    with_body(stream::empty().boxed(), encode_frames(whole, split, |_| reservation))
+    with_body(stream::empty().boxed(), encode_frames(whole, split, reservation))
 }
 
 /// A message of a stream.
@@ -126,7 +136,7 @@ pub fn streaming<M: Divisible>(
             match items.poll_next_unpin(context) {
                 Poll::Ready(Some(Ok(Item::Ready(message)))) => match encoded_len_if_cheap(&message) {
                     Some(bytes) if bytes <= FRAME_BYTES => parts::append(&message, bytes, &mut batch),
-                    _ => queued_frames = Some(encode_message(message, |_| Reservation::default())),
+                    _ => queued_frames = Some(encode_message(message, Reservation::default())),
                 },
                 Poll::Ready(Some(Ok(Item::Encoded(frames)))) => queued_frames = Some(frames),
                 // Queue the error like a large message, so that the current batch is sent first.
@@ -142,11 +152,11 @@ pub fn streaming<M: Divisible>(
     with_body(stream::empty().boxed(), body.boxed())
 }
 
-/// Replaces a placeholder body with the real frames, if the response's extensions carry any.
-pub fn substitute(response: &mut http::Response<Body>) {
-    if let Some(Substitute(frames)) = response.extensions_mut().remove() {
-        *response.body_mut() = Body::new(WithTrailers(frames.lock().take()));
-    }
+/// Replaces a placeholder body with the real frames. Returns false if the response has none.
+pub fn substitute(response: &mut http::Response<Body>) -> bool {
+    let Some(Substitute(frames)) = response.extensions_mut().remove() else { return false };
+    *response.body_mut() = Body::new(WithTrailers(frames.lock().take()));
+    true
 }
 
 /// The real body. Extensions must be `Clone` and `Sync`.
@@ -166,25 +176,21 @@ fn encoded_len_if_cheap(message: &impl Divisible) -> Option<usize> {
 }
 
 /// Encodes one message as a stream of frames, like [`encode_frames`].
-fn encode_message<M: Divisible>(
-    message: M,
-    reserve: impl FnOnce(usize) -> Reservation + Send + 'static,
-) -> Messages<Bytes> {
-    encode_frames(message, |message| [message], reserve)
+fn encode_message<M: Divisible>(message: M, reservation: Reservation) -> Messages<Bytes> {
+    encode_frames(message, |message| [message], reservation)
 }
 
-/// Splits `whole` into messages and encodes them as a stream of frames. Calls `reserve` with the
-/// total encoded size to obtain the budget reservation. If `whole` has many elements, it is split
-/// on a blocking thread, even if the stream is never polled.
+/// Splits `whole` into messages and encodes them as a stream of frames. If `whole` has many
+/// elements, it is split on a blocking thread, even if the stream is never polled.
 fn encode_frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
     whole: W,
     split: fn(W) -> I,
-    reserve: impl FnOnce(usize) -> Reservation + Send + 'static,
+    reservation: Reservation,
 ) -> Messages<Bytes> {
     let is_inline = whole.elements() <= INLINE_ELEMENTS_MAX;
     let divide = move || Parts::of(split(whole));
     let into_frames = move |parts: Result<Parts, Status>| match parts {
-        Ok(parts) => send(reserve(parts.length()), parts),
+        Ok(parts) => send(reservation, parts),
         Err(status) => stream::iter([Err(status)]).boxed(),
     };
     if is_inline {
@@ -195,7 +201,7 @@ fn encode_frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
     // so that the budget can cancel the response even if the body is never polled.
     let divided = bulk::run(divide)
         .unwrap_or_else(|error| Err(ErrorKind::Interrupted.status(Code::Unavailable, error.to_string())));
-    let task = tokio::spawn(Client::current().scope(divided.map(into_frames)));
+    let task = tokio::spawn(divided.map(into_frames));
     task.map_err(|error| ErrorKind::Interrupted.status(Code::Unavailable, error.to_string()))
         .try_flatten_stream()
         .boxed()

@@ -7,7 +7,7 @@ use tokio::sync::watch::Receiver;
 use tonic::Status;
 
 use super::header::Headers;
-use super::middleware::preconditions::no_leader;
+use super::pipeline::preconditions::no_leader;
 
 pub type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 

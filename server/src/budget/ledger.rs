@@ -147,13 +147,6 @@ impl Ledger {
         (ticket, Some(granted))
     }
 
-    /// Reserves memory immediately, even beyond the capacity of its class.
-    pub fn charge(&mut self, client: Client, bytes: usize) -> Ticket {
-        let (ticket, class, share) = self.issue_ticket(client, bytes);
-        share.hold(class, ticket.number, bytes);
-        ticket
-    }
-
     /// Issues a ticket in the smallest class that admits `bytes`. Creates the account if necessary.
     fn issue_ticket(&mut self, client: Client, bytes: usize) -> (Ticket, &mut Class, &mut Share) {
         self.sequence += 1;

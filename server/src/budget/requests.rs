@@ -14,6 +14,7 @@ use hyper::http::Extensions;
 use parking_lot::Mutex;
 
 use super::{Client, FREE_BYTES};
+use crate::methods::{Method, Request};
 use crate::metrics::{Requests, Stopwatch};
 
 /// An incomplete request is stalled after this time without growth, or at this age.
@@ -21,9 +22,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 const AGE_MAX: Duration = Duration::from_secs(10);
 /// Minimum time between two searches for stalled requests, each of which visits all charges.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
-/// Endings of the paths, in gRPC and JSON, that renew leases, sessions or instances. The last is the
-/// multiplexer's.
-const RENEWAL_SUFFIXES: [&str; 3] = ["beat", "keepalive", "/run"];
 
 /// A request that was refused for lack of memory, and not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -162,20 +160,17 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Creates an empty charge for a request to `path` on the current task's connection. Outside a
-    /// client's connection, it counts nothing.
-    pub fn new(path: &str) -> Charge {
-        let ends_with = |suffix: &str| {
-            let start = path.len().saturating_sub(suffix.len());
-            path.as_bytes()[start..].eq_ignore_ascii_case(suffix.as_bytes())
-        };
-        let is_renewal = RENEWAL_SUFFIXES.into_iter().any(ends_with);
+    /// Creates an empty charge for a request on the current task's connection. Outside a client's
+    /// connection, it counts nothing.
+    pub fn new(method: Option<&Method>) -> Charge {
+        let is_renewal = method.is_some_and(|method| method.request == Request::Renewal);
         Charge { client: Client::current(), is_renewal, id: None, bytes: 0 }
     }
 
-    /// Creates an empty charge for another buffer of the same request.
-    pub fn sibling(&self) -> Charge {
-        Charge { client: self.client.clone(), is_renewal: self.is_renewal, id: None, bytes: 0 }
+    /// Returns this charge, and leaves an empty one for another buffer of the same request.
+    pub fn take(&mut self) -> Charge {
+        let bytes = std::mem::take(&mut self.bytes);
+        Charge { client: self.client.clone(), is_renewal: self.is_renewal, id: self.id.take(), bytes }
     }
 
     /// Raises the charge to `bytes`. It never falls, because buffers keep their capacity.
@@ -198,10 +193,10 @@ impl Charge {
         }
     }
 
-    /// Keeps the charge for as long as a request's extensions exist.
-    pub fn hold_in(self, extensions: &mut Extensions) {
+    /// Moves the charge into a request's extensions.
+    pub fn hold_in(&mut self, extensions: &mut Extensions) {
         if self.id.is_some() {
-            extensions.insert(Arc::new(self));
+            extensions.insert(Arc::new(self.take()));
         }
     }
 

@@ -184,21 +184,22 @@ async fn exhausted_request_budget_admits_small_requests_and_renewals() {
     let budget = RequestBudget::new(CAPACITY, crate::metrics::Requests::new(&Default::default()));
 
     let requests = async {
-        let mut put = Charge::new("/etcdserverpb.KV/Put");
+        let charge = |path| Charge::new(crate::methods::Method::at(path));
+        let mut put = charge("/etcdserverpb.KV/Put");
         put.raise(CAPACITY).unwrap();
         put.complete();
-        assert_eq!(put.sibling().raise(FREE_BYTES), Ok(()));
-        assert_eq!(put.sibling().raise(FREE_BYTES + 1), Err(Exhausted));
+        assert_eq!(Charge::new(None).raise(FREE_BYTES), Ok(()));
+        assert_eq!(charge("/v1/keys/filebeat").raise(FREE_BYTES + 1), Err(Exhausted));
 
         for path in
             ["/tenure.v1.Sessions/Beat", "/v1/registry/heartbeat", "/etcdserverpb.Lease/LeaseKeepAlive"]
         {
-            assert_eq!(Charge::new(path).raise(CAPACITY / 4), Ok(()));
-            assert_eq!(Charge::new(path).raise(CAPACITY / 4 + 1), Err(Exhausted));
+            assert_eq!(charge(path).raise(CAPACITY / 4), Ok(()));
+            assert_eq!(charge(path).raise(CAPACITY / 4 + 1), Err(Exhausted));
         }
 
         // The bytes hold the charge.
-        let (mut next, bytes) = (put.sibling(), put.attach(Vec::new()));
+        let (mut next, bytes) = (Charge::new(None), put.attach(Vec::new()));
         assert_eq!(next.raise(CAPACITY), Err(Exhausted));
         drop(bytes);
         assert_eq!(next.raise(CAPACITY), Ok(()));

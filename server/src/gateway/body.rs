@@ -12,6 +12,7 @@ use tonic::codegen::http::header::EXPECT;
 use tonic::codegen::http::request::Parts;
 
 use crate::budget::Charge;
+use crate::methods;
 
 /// Number of bytes, and silence, after which the rest of a refused body is not read.
 const DROPPED_BYTES_MAX: usize = 64 << 20;
@@ -32,7 +33,12 @@ pub async fn read(head: &Parts, mut body: Body, bytes_max: usize) -> Result<Byte
         return Err(Unread::TooLarge);
     }
 
-    let result = collect(&mut body, Charge::new(head.uri.path()), bytes_max).await;
+    let charge = Charge::new(methods::Method::at(head.uri.path()));
+    let result = if announced > bytes_max {
+        Err(Unread::TooLarge)
+    } else {
+        collect(&mut body, charge, bytes_max).await
+    };
     let mut dropped_bytes = 0;
     while result.is_err()
         && dropped_bytes <= DROPPED_BYTES_MAX

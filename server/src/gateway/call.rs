@@ -1,12 +1,15 @@
 //! Executes one call: converts an HTTP request to the gRPC request that it maps to, and the
 //! response back.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
+use prost::Message;
 use prost_reflect::MessageDescriptor;
 use tonic::body::Body;
-use tonic::codegen::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, TE};
+use tonic::codegen::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, Method, Request, Response, Uri};
 use tonic::{Code, Status};
@@ -17,9 +20,11 @@ use super::parse::{Parsed, parse};
 use super::routes::Route;
 use super::split::{Malformed, Splitter};
 use super::text::Text;
-use super::{GrpcRoutes, errors, typed_response, unknown, with_hints};
+use super::{errors, typed_response, unknown, with_hints};
+use crate::api::{Api, Head};
 use crate::budget::{Charge, Exhausted};
-use crate::retry::ErrorKind;
+use crate::methods::{self, Rpc};
+use crate::retry::{self, ErrorKind};
 use crate::runtime::{bulk, simulation};
 use crate::transport::{Paced, RequestOrigin};
 
@@ -39,18 +44,19 @@ const INLINE_BYTES_MAX: usize = 16 << 10;
 /// Executes a JSON request as a call of the route's RPC, and returns the response as JSON. Unknown
 /// fields fail a strict request. In other unary requests they are ignored, and listed in a response
 /// header.
-pub async fn call<S: GrpcRoutes>(
+pub async fn call<F: Future<Output = Response<Body>>>(
     route: &Route,
-    service: S,
+    serve: impl FnOnce(Request<Body>) -> F,
     request: Request<Body>,
     body_bytes_max: usize,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     let strict = unknown::is_strict(&head.headers);
-    let charge = Charge::new(head.uri.path());
+    let charge = Charge::new(methods::Method::at(head.uri.path()));
     if route.client_streaming {
         let messages = StreamBody::new(Box::pin(request_frames(route, body, charge, body_bytes_max, strict)));
-        return forward(route, service, &head, Body::new(Paced::new(messages))).await;
+        let request = grpc_request(route.rpc, &head, Body::new(Paced::new(messages)));
+        return convert(route, serve(request).await).await;
     }
 
     let Parsed { bytes, unknown } = match read_unary(route, &head, body, body_bytes_max).await {
@@ -65,7 +71,7 @@ pub async fn call<S: GrpcRoutes>(
         Err(exhausted) => return unary_error(&exhausted.into()),
     };
 
-    let mut response = forward(route, service, &head, body).await;
+    let mut response = convert(route, serve(grpc_request(route.rpc, &head, body)).await).await;
     if let Some(names) = unknown::header_value(&unknown) {
         response.headers_mut().insert(unknown::UNKNOWN_FIELDS, names);
     }
@@ -79,51 +85,58 @@ fn charged_frame(message: impl AsRef<[u8]>, mut charge: Charge) -> Result<Bytes,
     Ok(charge.attach(frame(message.as_ref()).into()))
 }
 
-/// Calls the route's gRPC method, and converts the response to JSON.
-async fn forward<S: GrpcRoutes>(route: &Route, service: S, head: &Parts, messages: Body) -> Response<Body> {
-    let response = send(service, grpc_request(&route.method, head, messages)).await;
-    if let Some(status) = Status::from_header_map(response.headers())
-        && status.code() != Code::Ok
-    {
+/// Converts a gRPC response to JSON.
+async fn convert(route: &Route, response: Response<Body>) -> Response<Body> {
+    if let Some(status) = retry::error_in(response.headers()) {
         return if route.server_streaming { stream_error(&status) } else { unary_error(&status) };
     }
 
     to_json_response(route, response.into_body()).await
 }
 
-/// Sends a gRPC request to the in-process services.
-pub async fn send<S: GrpcRoutes>(mut service: S, request: Request<Body>) -> Response<Body> {
-    // `Service` requires `poll_ready` on each clone before a call, although the routes are always
-    // ready.
-    let Ok(()) = std::future::poll_fn(|context| service.poll_ready(context)).await;
-    let Ok(response) = service.call(request).await;
-    response
+/// Makes a unary call with the caller's credentials.
+pub async fn unary<R: Message + Default>(
+    api: &Arc<Api>,
+    rpc: Rpc,
+    head: &Parts,
+    request: &impl Message,
+) -> Result<R, Status> {
+    let message = Body::new(Full::from(frame(&request.encode_to_vec())));
+    let response = api.clone().serve(grpc_request(rpc, head, message)).await;
+    R::decode(read_message(response).await?)
+        .map_err(|error| ErrorKind::Interrupted.status(Code::Internal, error.to_string()))
 }
 
-/// Builds the gRPC request for an HTTP request. Forwards the credentials, the metadata headers and
-/// the connection's client certificate, so that the call is authenticated as the same user.
-pub fn grpc_request(method: &str, head: &Parts, messages: Body) -> Request<Body> {
+/// Builds the gRPC request for an HTTP request. It keeps the connection with its client certificate,
+/// so that the call is authenticated as the same user.
+pub fn grpc_request(rpc: Rpc, head: &Parts, messages: Body) -> Request<Body> {
     let mut request = Request::new(messages);
     *request.method_mut() = Method::POST;
-    *request.uri_mut() = Uri::try_from(method).expect("method paths are valid URIs");
-    if let Some(origin) = head.extensions.get::<RequestOrigin>() {
-        request.extensions_mut().insert(origin.clone());
-    }
+    *request.uri_mut() = Uri::from_static(rpc.signature().path);
+    *request.headers_mut() = metadata(head);
+    *request.extensions_mut() = head.extensions.clone();
+    request
+}
 
-    let headers = request.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    headers.insert(TE, HeaderValue::from_static("trailers"));
+/// Returns the head for a call whose handler belongs to the gateway.
+pub fn local_head(head: &Parts) -> Head {
+    let RequestOrigin { connection, .. } = head.extensions.get().cloned().unwrap_or_default();
+    Head { metadata: metadata(head), connection, _charge: None }
+}
+
+/// Returns the credentials and the metadata among the headers of an HTTP request.
+fn metadata(head: &Parts) -> HeaderMap {
+    let mut metadata = HeaderMap::new();
     for (name, value) in &head.headers {
         if FORWARDED_HEADERS.contains(name) {
-            headers.append(name.clone(), value.clone());
+            metadata.append(name.clone(), value.clone());
         } else if let Some(rest) = name.as_str().strip_prefix(METADATA_PREFIX)
             && let Ok(name) = HeaderName::try_from(rest)
         {
-            headers.append(name, value.clone());
+            metadata.append(name, value.clone());
         }
     }
-
-    request
+    metadata
 }
 
 /// Reads and parses the body of a unary request, on a blocking thread if it is large.
@@ -223,25 +236,20 @@ fn invalid(text: String) -> Status {
     ErrorKind::Refused.status(Code::InvalidArgument, text)
 }
 
-/// Returns the gRPC status in the headers or trailers of a response, unless it is absent or `Ok`.
-pub fn error_status(headers: &HeaderMap) -> Option<Status> {
-    Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)
-}
-
 /// Reads the encoded message from a unary gRPC response. A response without a message yields the
 /// empty message.
 ///
 /// # Errors
 /// Returns the gRPC status if the call failed.
-pub async fn read_message(response: Response<Body>) -> Result<Bytes, Status> {
-    if let Some(status) = error_status(response.headers()) {
+async fn read_message(response: Response<Body>) -> Result<Bytes, Status> {
+    if let Some(status) = retry::error_in(response.headers()) {
         return Err(status);
     }
 
     let mut body = response.into_body();
     let mut messages = Unframer::default();
     while let Some(frame) = body.frame().await.transpose()? {
-        if let Some(status) = frame.trailers_ref().and_then(error_status) {
+        if let Some(status) = frame.trailers_ref().and_then(retry::error_in) {
             return Err(status);
         }
         messages.push(&frame.into_data().unwrap_or_default());

@@ -22,16 +22,18 @@ use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http_body_util::{BodyExt, Limited};
+use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::header::{
     ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, LOCATION,
     REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
+use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, Method, Request, Response, StatusCode};
 use url::Url;
 
+use super::body::{self, Unread};
 use super::routes::Routes;
 use super::{Shared, json, stored, text_response, typed_response};
 use crate::config::Console;
@@ -124,8 +126,8 @@ pub async fn handle(shared: &Shared, request: Request<Body>) -> Response<Body> {
     let (head, body) = request.into_parts();
     let name = head.uri.path().strip_prefix(PATH).unwrap_or_default();
     match (name, &head.method) {
-        ("decode", &Method::POST) => json_response(decode(shared, body).await),
-        ("times", &Method::POST) => json_response(times(shared, body).await),
+        ("decode", &Method::POST) => json_response(decode(shared, &head, body).await),
+        ("times", &Method::POST) => json_response(times(shared, &head, body).await),
         (_, &Method::GET | &Method::HEAD) => match name {
             "settings" => json_response(Ok(settings_json(shared).to_string())),
             "status" => json_response(Ok(shared.monitor.status().await.to_string())),
@@ -146,25 +148,28 @@ fn json_response(result: Result<String, String>) -> Response<Body> {
     response
 }
 
+async fn read_body(head: &Parts, body: Body, bytes_max: usize) -> Result<bytes::Bytes, String> {
+    body::read(head, body, bytes_max).await.map_err(|error| match error {
+        Unread::TooLarge => format!("the request body exceeds the limit of {bytes_max} bytes"),
+        Unread::Failed(status) => format!("the request body is unreadable: {}", status.message()),
+    })
+}
+
 /// Maps a JSON array of revisions to an array of Unix milliseconds, with 0 for an unknown time.
-async fn times(shared: &Shared, body: Body) -> Result<String, String> {
-    let body = Limited::new(body, TIMES_BYTES_MAX).collect().await.map_err(|error| {
-        format!("the request body is unreadable or exceeds the limit of {TIMES_BYTES_MAX} bytes: {error}")
-    })?;
-    let revisions: Vec<i64> = serde_json::from_slice(&body.to_bytes())
-        .map_err(|error| format!("expected an array of revisions: {error}"))?;
+async fn times(shared: &Shared, head: &Parts, body: Body) -> Result<String, String> {
+    let body = read_body(head, body, TIMES_BYTES_MAX).await?;
+    let revisions: Vec<i64> =
+        serde_json::from_slice(&body).map_err(|error| format!("expected an array of revisions: {error}"))?;
 
     Ok(json!(shared.monitor.times(&revisions)).to_string())
 }
 
 /// Reads the body of a `/ui/decode` request and decodes its records on a blocking thread.
-async fn decode(shared: &Shared, body: Body) -> Result<String, String> {
-    let body =
-        Limited::new(body, shared.body_bytes_max).collect().await.map_err(|error| error.to_string())?;
+async fn decode(shared: &Shared, head: &Parts, body: Body) -> Result<String, String> {
+    let body = read_body(head, body, shared.body_bytes_max).await?;
     let routes = shared.routes.get().await.clone();
 
-    let records =
-        bulk::run(move || decode_records(&body.to_bytes(), &routes).map(|records| records.to_string()));
+    let records = bulk::run(move || decode_records(&body, &routes).map(|records| records.to_string()));
     records.await.map_err(|error| error.to_string())?
 }
 

@@ -8,14 +8,15 @@
 //! | `PUT`    | writes the body; `?ttl=30s` removes the key after that time                        |
 //! | `DELETE` | removes the key                                                                    |
 //!
-//! `If-Match` and `If-None-Match` are conditions of a transaction. All requests become gRPC calls
+//! `If-Match` and `If-None-Match` are conditions of a transaction. All requests become calls
 //! with the caller's credentials, so permissions, quota and limits are the same.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use http_body_util::{BodyStream, Full, StreamBody};
+use http_body_util::{BodyStream, StreamBody};
 use percent_encoding::percent_decode_str;
 use prost::Message;
 use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -39,20 +40,16 @@ use tonic::{Code, Status};
 
 use super::body::{self, Unread};
 use super::frames::{Unframer, frame};
-use super::{GrpcRoutes, call, errors, text_response};
-use crate::api;
-use crate::budget::Budget;
-use crate::retry::ErrorKind;
+use super::{call, errors, text_response};
+use crate::api::{self, Api};
+use crate::budget::Reservation;
+use crate::methods::{self, Rpc};
+use crate::node::Read;
+use crate::retry::{self, ErrorKind};
 
 pub const PATH: &str = "/v1/keys/";
 /// Maximum time that a request waits for a change. Proxies end longer ones.
 const WAIT_MAX: Duration = Duration::from_secs(600);
-
-const RANGE: &str = "/etcdserverpb.KV/Range";
-const TXN: &str = "/etcdserverpb.KV/Txn";
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
-const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
-const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 
 /// A value of `If-Match` or `If-None-Match`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,21 +71,19 @@ struct KeyRequest {
 }
 
 /// Serves a request for one key.
-pub async fn handle<S: GrpcRoutes>(
-    service: S,
-    request: Request<Body>,
-    budget: &Budget,
-    value_bytes_max: usize,
-) -> Response<Body> {
-    let (head, body) = request.into_parts();
+pub async fn handle(api: &Arc<Api>, request: Request<Body>) -> Response<Body> {
+    let (mut head, body) = request.into_parts();
+    // The caller never learns the ID of a lease, so it could not revoke one.
+    head.extensions.insert(api::LeaseForKeys);
+    let value_bytes_max = api.message_bytes_max();
     let key_request = match KeyRequest::parse(&head) {
         Ok(key_request) => key_request,
         Err(text) => return text_response(StatusCode::BAD_REQUEST, text),
     };
 
-    let client = KeyClient { service, head: &head };
+    let client = KeyClient { api, head: &head };
     let result = match head.method {
-        Method::GET | Method::HEAD => client.read(&key_request, budget).await,
+        Method::GET | Method::HEAD => client.read(&key_request).await,
         Method::PUT => match body::read(&head, body, value_bytes_max).await {
             Ok(value) => client.write(&key_request, value).await,
             Err(Unread::Failed(status)) if status.code() == Code::Unavailable => Err(status),
@@ -194,29 +189,27 @@ fn parse_etag(head: &Parts, name: &HeaderName) -> Result<Option<Tag>, String> {
 }
 
 /// gRPC calls on behalf of the caller.
-struct KeyClient<'a, S> {
-    service: S,
+struct KeyClient<'a> {
+    api: &'a Arc<Api>,
     head: &'a Parts,
 }
 
-impl<S: GrpcRoutes> KeyClient<'_, S> {
-    /// Makes a unary gRPC call with the caller's credentials.
-    async fn unary<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
-        let message = Body::new(Full::from(frame(&request.encode_to_vec())));
-        let mut request = call::grpc_request(method, self.head, message);
-        // The caller never learns the ID of a lease, so it could not revoke one.
-        if method == GRANT {
-            request.extensions_mut().insert(api::LeaseForKeys);
-        }
+impl KeyClient<'_> {
+    async fn unary<R: Message + Default>(&self, rpc: Rpc, request: &impl Message) -> Result<R, Status> {
+        call::unary(self.api, rpc, self.head, request).await
+    }
 
-        let response = call::send(self.service.clone(), request).await;
-        R::decode(call::read_message(response).await?)
-            .map_err(|error| ErrorKind::Interrupted.status(Code::Internal, error.to_string()))
+    /// Reads a range, whose share of the response budget then covers the HTTP response.
+    async fn range(&self, range: RangeRequest) -> Result<Read<RangeResponse>, Status> {
+        let store = self.api.store.clone();
+        let logged = range.clone();
+        let read = |author| async move { store.range(&author, &range).await };
+        self.api.call(methods::Method::of(Rpc::KvRange), call::local_head(self.head), &logged, read).await
     }
 
     /// Serves a GET. With `wait`, first waits for the key to differ from the caller's version.
-    async fn read(&self, request: &KeyRequest, budget: &Budget) -> Result<Response<Body>, Status> {
-        let range = self.range_after_wait(request).await?;
+    async fn read(&self, request: &KeyRequest) -> Result<Response<Body>, Status> {
+        let Read { response: range, reservation, .. } = self.range_after_wait(request).await?;
 
         let Some(record) = range.kvs.first() else { return Ok(not_found()) };
         if let Some(expected) = request.if_match
@@ -231,7 +224,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
             return Ok(with_etag(empty_response(StatusCode::NOT_MODIFIED), record.mod_revision));
         }
 
-        let mut response = Response::new(api::charged_body(record.value.clone(), budget));
+        let mut response = Response::new(api::reserved_body(record.value.clone(), reservation));
         let headers = response.headers_mut();
         headers.insert(CONTENT_LENGTH, record.value.len().into());
         // A browser must not run a value as a page or a script.
@@ -242,23 +235,22 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
 
     /// Reads the key. If the caller has its current version and has set `wait`, waits up to that
     /// long for a change. After a timeout, the returned record has only its `mod_revision`.
-    async fn range_after_wait(&self, request: &KeyRequest) -> Result<RangeResponse, Status> {
-        let mut range: RangeResponse = self.unary(RANGE, &request.range()).await?;
-        let Some(wait) = request.wait else { return Ok(range) };
-        if is_modified(request, &range) {
-            return Ok(range);
-        }
+    async fn range_after_wait(&self, request: &KeyRequest) -> Result<Read<RangeResponse>, Status> {
+        let mut read = self.range(request.range()).await?;
+        let Some(wait) = request.wait.filter(|_| !is_modified(request, &read.response)) else {
+            return Ok(read);
+        };
 
         // Keep only the revision during the wait, to save memory. The client already has the value.
         let revision_only = |kv: &KeyValue| KeyValue { mod_revision: kv.mod_revision, ..KeyValue::default() };
-        range.kvs = range.kvs.iter().map(revision_only).collect();
+        read.response.kvs = read.response.kvs.iter().map(revision_only).collect();
+        read.reservation = Reservation::default();
 
-        let next_revision = range.header.as_ref().map_or(0, |header| header.revision) + 1;
-        let waited = tokio::time::timeout(wait, self.next_change(request, next_revision)).await;
+        let waited = tokio::time::timeout(wait, self.next_change(request, read.revision.next().0)).await;
         // After a timeout, the first response is still current.
-        let Ok(changed) = waited else { return Ok(range) };
+        let Ok(changed) = waited else { return Ok(read) };
         changed?;
-        self.unary(RANGE, &request.range()).await
+        self.range(request.range()).await
     }
 
     /// Waits until the key is changed at this revision or later. Fails if the watch is cancelled or
@@ -272,8 +264,8 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         let requests = stream::iter([Ok::<_, Status>(first)]).chain(stream::pending());
         let message = Body::new(StreamBody::new(Box::pin(requests)));
 
-        let response = call::send(self.service.clone(), call::grpc_request(WATCH, self.head, message)).await;
-        if let Some(status) = call::error_status(response.headers()) {
+        let response = self.api.clone().serve(call::grpc_request(Rpc::Watch, self.head, message)).await;
+        if let Some(status) = retry::error_in(response.headers()) {
             return Err(status);
         }
 
@@ -287,7 +279,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
                 if update.canceled {
                     // A read fails with the proper status if the caller has lost its permission.
                     let count = RangeRequest { count_only: true, ..request.range() };
-                    self.unary::<RangeResponse>(RANGE, &count).await?;
+                    self.range(count).await?;
                     return Err(ErrorKind::Interrupted.status(Code::Unavailable, update.cancel_reason));
                 }
                 if !update.events.is_empty() {
@@ -305,7 +297,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
                 // Round up to whole seconds.
                 let ttl = ttl.as_millis().div_ceil(1_000).try_into().unwrap_or(i64::MAX);
                 let grant = LeaseGrantRequest { ttl, ..LeaseGrantRequest::default() };
-                self.unary::<LeaseGrantResponse>(GRANT, &grant).await?.id
+                self.unary::<LeaseGrantResponse>(Rpc::LeaseGrant, &grant).await?.id
             }
             // The lease ID 0 means no lease.
             None => 0,
@@ -316,7 +308,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         if lease != 0 && was_rejected(&outcome) {
             // Revoke the unused lease. Errors can be ignored, because the lease expires anyway.
             let revoke = LeaseRevokeRequest { id: lease };
-            let _ = self.unary::<LeaseRevokeResponse>(REVOKE, &revoke).await;
+            let _ = self.unary::<LeaseRevokeResponse>(Rpc::LeaseRevoke, &revoke).await;
         }
 
         let written = outcome?;
@@ -357,7 +349,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
             let read_revision = Operation::RequestRange(RangeRequest { keys_only: true, ..request.range() });
             txn.failure.push(RequestOp { request: Some(read_revision) });
         }
-        self.unary(TXN, &txn).await
+        self.unary(Rpc::KvTxn, &txn).await
     }
 }
 

@@ -10,12 +10,11 @@
 //! health is passing. The label `weight` is positive for those that receive traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use http_body_util::Full;
-use prost::Message;
 use tenure_proto::tenure::v1::{
-    Endpoint, Health, Instance, InstanceSelector, ListServicesRequest, LookupRequest, Protection,
-    ServiceRange, service_range,
+    Endpoint, Health, Instance, InstanceSelector, ListServicesRequest, LookupRequest, LookupResponse,
+    Protection, ServiceRange, service_range,
 };
 use tenure_recipes::Error;
 use tenure_recipes::registry::{Registry, traffic_shares};
@@ -25,8 +24,9 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Response, StatusCode};
 use tonic::{Code, Status};
 
-use super::frames::frame;
-use super::{GrpcRoutes, call, text_response, typed_response};
+use super::{call, text_response, typed_response};
+use crate::api::Api;
+use crate::methods::Rpc;
 use crate::node::{LocalStore, Node, registry};
 use crate::runtime::offload::{self, Lane};
 
@@ -37,8 +37,6 @@ const DEFAULT_ENDPOINT: &str = "metrics";
 const LABEL_PREFIX: &str = "__meta_tenure_";
 /// Maximum number of services that a query names.
 const SERVICES_MAX: usize = 256;
-/// The call that needs the same permission as the page.
-const LOOKUP: &str = "/tenure.v1.Registry/Lookup";
 
 #[derive(Clone)]
 pub struct Discovery {
@@ -144,18 +142,13 @@ impl Discovery {
 
 /// Checks that the caller may read the requested services, by making minimal `Lookup` calls with
 /// the caller's credentials.
-pub async fn authorize<S: GrpcRoutes>(service: S, head: &Parts) -> Result<(), Status> {
+pub async fn authorize(api: &Arc<Api>, head: &Parts) -> Result<(), Status> {
     // Let an invalid query through: the handler rejects it without revealing any data.
     let Ok(query) = Query::parse(head.uri.query().unwrap_or_default()) else { return Ok(()) };
 
     for range in query.ranges() {
         let lookup = LookupRequest { services: Some(range), limit: 1, ..LookupRequest::default() };
-        let message = Body::new(Full::from(frame(&lookup.encode_to_vec())));
-        let response = call::send(service.clone(), call::grpc_request(LOOKUP, head, message)).await;
-
-        if let Some(status) = call::error_status(response.headers()) {
-            return Err(status);
-        }
+        call::unary::<LookupResponse>(api, Rpc::RegistryLookup, head, &lookup).await?;
     }
     Ok(())
 }

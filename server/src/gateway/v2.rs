@@ -16,19 +16,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use http_body_util::Full;
-use prost::Message;
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::{ALLOW, HeaderValue, X_CONTENT_TYPE_OPTIONS};
-use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Request, Response, StatusCode};
 
-use super::frames::frame;
-use super::{GrpcRoutes, Shared, call, text_response, typed_response};
-use crate::node::{LocalStore, Node};
+use super::{Shared, text_response, typed_response};
+use crate::node::Node;
 use crate::raft::Leadership;
 use crate::transport::RequestOrigin;
 
@@ -45,7 +41,6 @@ const WRITES_MAX: usize = 128;
 
 /// A member's state for the v2 API.
 pub struct V2 {
-    store: LocalStore,
     cluster_id: u64,
     started_unix_ms: i64,
     leadership: watch::Receiver<Leadership>,
@@ -63,10 +58,8 @@ pub struct V2 {
 
 impl V2 {
     pub fn new(node: &Node, cluster_id: u64) -> V2 {
-        let store = node.local_store();
         V2 {
-            started_unix_ms: store.unix_ms(),
-            store,
+            started_unix_ms: node.local_store().unix_ms(),
             cluster_id,
             leadership: node.consensus.leadership(),
             applied: node.consensus.applied(),
@@ -80,14 +73,10 @@ impl V2 {
 }
 
 /// Serves a request below [`PATH`].
-pub(super) async fn handle<S: GrpcRoutes>(
-    shared: &Arc<Shared>,
-    service: S,
-    request: Request<Body>,
-) -> Response<Body> {
+pub(super) async fn handle(shared: &Arc<Shared>, request: Request<Body>) -> Response<Body> {
     let (head, body) = request.into_parts();
     if !shared.http.v2 {
-        let minute = shared.v2.store.unix_ms() / 60_000;
+        let minute = shared.api.store.unix_ms() / 60_000;
         if shared.v2.warned_minute.swap(minute, Ordering::Relaxed) != minute {
             let address = head.extensions.get::<RequestOrigin>().and_then(|origin| origin.connection.address);
             tracing::warn!(
@@ -105,14 +94,14 @@ pub(super) async fn handle<S: GrpcRoutes>(
     let is_read = matches!(head.method, Method::GET | Method::HEAD);
     let result = match (resource, rest) {
         ("keys", key) if is_read || matches!(head.method, Method::PUT | Method::POST | Method::DELETE) => {
-            keys::handle(shared, service, &head, key, body).await
+            keys::handle(shared, &head, key, body).await
         }
         ("keys", _) => Ok(not_allowed("HEAD,GET,PUT,POST,DELETE", "Method Not Allowed")),
         ("members" | "machines" | "stats", _) if !is_read => {
             Ok(not_allowed("GET,HEAD", "the v2 API cannot change members; use `tenure member` or the v3 API"))
         }
         ("members", "" | "leader") | ("machines", "") | ("stats", "self") => {
-            members::handle(&shared.v2, service, &head, path.trim_end_matches('/')).await
+            members::handle(shared, &head, path.trim_end_matches('/')).await
         }
         ("auth", _) => Ok(message(
             StatusCode::NOT_FOUND,
@@ -136,11 +125,6 @@ pub(super) async fn handle<S: GrpcRoutes>(
 pub async fn refuse(status: Status) -> Response<Body> {
     tokio::time::sleep(PATIENCE).await;
     error::Error::from(status).into_response()
-}
-
-/// Builds a unary gRPC call with the caller's credentials.
-fn grpc_request(method: &str, head: &Parts, message: &impl Message) -> Request<Body> {
-    call::grpc_request(method, head, Body::new(Full::from(frame(&message.encode_to_vec()))))
 }
 
 fn json_response(status: StatusCode, value: &serde_json::Value) -> Response<Body> {

@@ -6,6 +6,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -25,20 +26,12 @@ use super::routes::Routes;
 use super::{call, is_grpc, pages, v2};
 use crate::api::not_serving_status as not_serving;
 use crate::config::{Config, ETCD_COMPATIBILITY_VERSION};
+use crate::methods::{self, Rpc, WhileWaiting};
 use crate::metrics::Registry;
 use crate::process::readiness::Readiness;
 use crate::runtime::on_demand::OnDemand;
-use crate::transport::Staged;
+use crate::transport::{RequestOrigin, Staged};
 
-const STATUS: &str = "/etcdserverpb.Maintenance/Status";
-const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
-/// Paths of those methods in the JSON gateway.
-const JSON_PATHS: [&str; 4] = [
-    "/v3/maintenance/status",
-    "/v3/cluster/member/list",
-    "/v3beta/maintenance/status",
-    "/v3beta/cluster/member/list",
-];
 /// Header and metadata with the reason why this member waits.
 const WAITING: &str = "tenure-waiting";
 /// Maximum size of a request for the status or the member list, in bytes.
@@ -74,7 +67,16 @@ impl Service<Request<Body>> for Gate {
 
 impl Gate {
     async fn call_while_waiting(mut self, request: Request<Body>) -> Result<Response<Body>, Infallible> {
+        // Only gRPC clients take a completed handshake as a sign that this member serves.
+        let RequestOrigin { connection, .. } = request.extensions().get().cloned().unwrap_or_default();
+        if !is_grpc(&request) {
+            connection.is_held.store(false, Ordering::Relaxed);
+        }
+
         let path = request.uri().path();
+        if connection.is_held.load(Ordering::Relaxed) {
+            self.readiness.settled().await;
+        }
         if path == "/health" && self.readiness.is_delayed() && request.uri().query().is_none() {
             // Scripts that start a restored member count on each attempt to take its time.
             let _ = tokio::time::timeout(HEALTH_DELAY_MAX, self.readiness.serving_or_blocked()).await;
@@ -105,7 +107,8 @@ impl Gate {
 }
 
 fn is_diagnostic(path: &str) -> bool {
-    pages::is_monitoring_path(path) || [STATUS, MEMBER_LIST].contains(&path) || JSON_PATHS.contains(&path)
+    pages::is_monitoring_path(path)
+        || methods::Method::at(path).is_some_and(|method| method.while_waiting == WhileWaiting::Served)
 }
 
 fn refuse(request: &Request<Body>, message: String) -> Response<Body> {
@@ -153,9 +156,7 @@ impl Starting {
         if let Some(routes) = self.routes.as_ref().filter(|_| is_post)
             && let Some(route) = routes.get().await.find(uri.path())
         {
-            let starting = self.clone();
-            let service = Staged::new(move |request| starting.clone().call(request));
-            return call::call(route, service, request, REQUEST_BYTES_MAX).await;
+            return call::call(route, |request| self.clone().call(request), request, REQUEST_BYTES_MAX).await;
         }
         self.page(&uri)
     }
@@ -172,13 +173,13 @@ impl Starting {
         let (head, body) = request.into_parts();
         let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await.unwrap_or_default().to_bytes();
 
-        let response = match head.uri.path() {
-            STATUS => {
+        let response = match Rpc::from_path(head.uri.path()) {
+            Some(Rpc::MaintenanceStatus) => {
                 let version = ETCD_COMPATIBILITY_VERSION.into();
                 StatusResponse { header, version, errors: vec![message], ..StatusResponse::default() }
                     .encode_to_vec()
             }
-            MEMBER_LIST if !is_linearizable(&body) => {
+            Some(Rpc::ClusterMemberList) if !is_linearizable(&body) => {
                 MemberListResponse { header, members: self.members.clone() }.encode_to_vec()
             }
             _ => return not_serving(message).into_http(),

@@ -26,8 +26,9 @@ use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue, SEC_WEBSOCKET_PRO
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, Request, Response, StatusCode};
 
-use super::{GrpcRoutes, Shared, call, errors, text_response};
+use super::{Shared, call, errors, text_response};
 use crate::budget::{Charge, Client};
+use crate::methods;
 use crate::transport::{self, Paced};
 
 /// Buffer size per socket and direction, in bytes. Most sockets carry few and short messages.
@@ -44,7 +45,7 @@ pub fn is_upgrade(headers: &HeaderMap) -> bool {
 }
 
 /// Builds the WebSocket handshake response, and spawns a task that serves the RPC over the socket.
-pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Request<Body>) -> Response<Body> {
+pub fn accept(shared: &Arc<Shared>, mut request: Request<Body>) -> Response<Body> {
     let upgrade = hyper::upgrade::on(&mut request);
     let (mut head, _) = request.into_parts();
     let response = match create_response(&Request::from_parts(head.clone(), ())) {
@@ -62,7 +63,7 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
     }
 
     let client = Client::current();
-    let socket = Box::pin(serve_socket(shared.clone(), service, head, upgrade));
+    let socket = Box::pin(serve_socket(shared.clone(), head, upgrade));
     tokio::spawn(transport::run_client(client.address(), client.request_budget().cloned(), socket));
     response
 }
@@ -77,14 +78,14 @@ fn parse_protocol_token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Relays messages between a WebSocket and an RPC, until the RPC ends or the client disconnects.
-async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Parts, upgrade: OnUpgrade) {
+async fn serve_socket(shared: Arc<Shared>, head: Parts, upgrade: OnUpgrade) {
     // An error means that the client disconnected before the response was sent.
     let Ok(connection) = upgrade.await else { return };
     let Some(route) = shared.route(head.uri.path()).await else { return };
 
     // The library buffers a message until it is complete, so charge the bytes as it reads them.
     let (message_bytes, exhausted) = (AtomicUsize::new(0), Notify::new());
-    let mut charge = Some(Charge::new(head.uri.path()));
+    let mut charge = Some(Charge::new(methods::Method::at(head.uri.path())));
     let connection = InspectReader::new(TokioIo::new(connection), |bytes| {
         let length = message_bytes.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
         if charge.take_if(|charge| charge.raise(length).is_err()).is_some() {
@@ -132,7 +133,9 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
             Some((Ok::<_, Status>(http_body::Frame::data(chunk)), receiver))
         });
         let request = Request::from_parts(head, Body::new(StreamBody::new(Box::pin(frames))));
-        let response = call::call(route, service, request, shared.body_bytes_max).await;
+        let response =
+            call::call(route, |request| shared.api.clone().serve(request), request, shared.body_bytes_max)
+                .await;
         let body = match response.extensions().get::<Status>() {
             Some(status) => Body::new(errors::socket_message(status)),
             None => response.into_body(),

@@ -2,7 +2,6 @@
 //! classifies errors by what a recipe must know: whether the operation was certainly not done.
 //! Knows no recipe.
 
-use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, LazyLock};
 
@@ -225,17 +224,13 @@ impl LocalStore {
 
     /// Returns a store that writes on behalf of `author`. Fails if `author` lacks a permission in
     /// `claims`. The permissions are checked again when each write is applied.
-    pub async fn on_behalf(&self, author: &Author, claims: Claims) -> Result<Cow<'_, LocalStore>, Error> {
+    pub async fn on_behalf(&self, author: &Author, claims: Claims) -> Result<LocalStore, Error> {
         let owns_leases = false;
         self.with_caller(author, claims, owns_leases).await
     }
 
     /// Returns a store like [`LocalStore::on_behalf`], whose granted leases belong to `author`.
-    pub async fn for_lease_owner(
-        &self,
-        author: &Author,
-        claims: Claims,
-    ) -> Result<Cow<'_, LocalStore>, Error> {
+    pub async fn for_lease_owner(&self, author: &Author, claims: Claims) -> Result<LocalStore, Error> {
         let owns_leases = true;
         self.with_caller(author, claims, owns_leases).await
     }
@@ -250,13 +245,13 @@ impl LocalStore {
         author: &Author,
         claims: Claims,
         owns_leases: bool,
-    ) -> Result<Cow<'_, LocalStore>, Error> {
+    ) -> Result<LocalStore, Error> {
         let claims = if self.node.authorizer.is_enabled() {
             self.node.authorizer.check_claims(author, &claims).await?;
             claims
         } else if self.node.view.machine().level() < level::AUTH {
             // Commands cannot carry claims below this feature level.
-            return Ok(Cow::Borrowed(self));
+            return Ok(self.clone());
         } else if author.user.is_empty() {
             // Apply refuses an anonymous author whatever it claims, so the entry can stay small.
             Claims::default()
@@ -266,7 +261,14 @@ impl LocalStore {
 
         let caller = CallerContext { author: author.clone(), claims, owns_leases };
         let caller = if caller == **ANONYMOUS { ANONYMOUS.clone() } else { Arc::new(caller) };
-        Ok(Cow::Owned(LocalStore { caller: Some(caller), ..self.as_system() }))
+        Ok(LocalStore { caller: Some(caller), ..self.as_system() })
+    }
+
+    /// Checks that the caller still has the permissions with which this store was created. Without
+    /// a caller, it succeeds only while authentication is disabled.
+    pub async fn check_caller(&self) -> Result<(), Error> {
+        let caller = self.caller.as_ref().unwrap_or(&ANONYMOUS);
+        self.node.authorizer.check_claims(&caller.author, &caller.claims).await
     }
 
     /// Returns a store that acts as the cluster itself, whatever the caller's permissions are.

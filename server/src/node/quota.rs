@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use tenure_proto::internal::Command;
 use tenure_proto::internal::command::Operation;
-use tenure_state::{Machine, Refusal};
+use tenure_state::{Machine, Refusal, txn};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::error::Error;
@@ -98,9 +99,14 @@ impl Quota {
         self.when_full.is_some()
     }
 
-    /// Waits for a turn among the puts in flight, and then does [`Quota::check_space`]. The caller
-    /// must hold the permit until its write is applied.
-    pub async fn reserve(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Error> {
+    /// Waits for a turn among the puts in flight, and then does [`Quota::check_space`] for the puts
+    /// of a client's command. The caller must hold the permit until the command is applied.
+    pub async fn reserve(&self, command: &Command) -> Result<SemaphorePermit<'_>, Error> {
+        let bytes = match &command.operation {
+            Some(Operation::Put(put)) => put.key.len() + put.value.len(),
+            Some(Operation::Txn(request)) => txn::put_bytes(request),
+            _ => 0,
+        };
         let stored_bytes = if bytes == 0 { 0 } else { bytes as u64 + PUT_OVERHEAD };
         let permits = stored_bytes.min(self.in_flight_bytes_max.into()) as u32;
 
@@ -114,21 +120,40 @@ impl Quota {
             }
         };
 
-        self.check_space(bytes).await?;
+        if !self.fits(bytes) {
+            self.check_acceptable(command)?;
+            self.check_space(bytes).await?;
+        }
         Ok(permit)
+    }
+
+    /// Refuses a command that would store nothing anyway, so that it raises no alarm.
+    fn check_acceptable(&self, command: &Command) -> Result<(), Error> {
+        if prost::encoding::message::encoded_len(1, command) > self.writer.request_bytes_max() {
+            return Err(Error::TooLarge);
+        }
+
+        let machine = self.view.machine();
+        Ok(machine.access(command.author.as_ref())?.check_command(command, machine.leases())?)
+    }
+
+    fn fits(&self, bytes: usize) -> bool {
+        let is_within = |max| self.view.quota_bytes() + bytes as u64 + PUT_OVERHEAD <= max;
+        bytes == 0 || (self.bytes_max.is_none_or(is_within) && !self.view.is_out_of_space())
     }
 
     /// Checks that about `bytes` more data fits in the quota, after a compaction if that is allowed.
     /// If not, raises the NOSPACE alarm and fails with `NoSpace`.
     pub async fn check_space(&self, bytes: usize) -> Result<(), Error> {
-        let stored_bytes = bytes as u64 + PUT_OVERHEAD;
-        let fits = self.bytes_max.is_none_or(|max| self.view.quota_bytes() + stored_bytes <= max);
-        if bytes == 0 || (fits && !self.view.is_out_of_space()) {
+        if self.fits(bytes) {
             return Ok(());
+        }
+        if bytes > self.writer.request_bytes_max() {
+            return Err(Error::TooLarge);
         }
 
         // Boxed, to keep the future of every put small.
-        Box::pin(self.handle_full(stored_bytes)).await
+        Box::pin(self.handle_full(bytes as u64 + PUT_OVERHEAD)).await
     }
 
     /// Makes room for `bytes`, or refuses them.
@@ -192,7 +217,7 @@ fn low_water(quota_bytes: u64) -> u64 {
     quota_bytes / 10 * LOW_WATER_TENTHS
 }
 
-fn alarm_command(member: u64, action: AlarmAction) -> tenure_proto::internal::Command {
+fn alarm_command(member: u64, action: AlarmAction) -> Command {
     command(Operation::Alarm(AlarmRequest {
         action: action as i32,
         member_id: member,

@@ -13,6 +13,7 @@ use tenure_proto::internal::Command;
 use tenure_state::{Position, Response, Revision, level};
 
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use super::error::Error;
 use super::forwarding::PendingProposals;
@@ -87,20 +88,26 @@ impl Writer {
         let prepared = self.prepare(command);
 
         async move {
-            let (proposal, mut admitted) = prepared?;
+            let (proposal, admitted) = prepared?;
             self.gate.check(required).await?;
-            // A large proposal must first wait for room among the other large ones.
-            if admitted.is_large() {
-                let entered = tokio::time::timeout(
-                    self.limits.timeout,
-                    self.proposal_limit.enter_window(&mut admitted),
-                );
-                // Boxed, to keep the future of every small write small.
-                Box::pin(entered).await.map_err(|_| self.record_failure(Unavailable::TimedOut))?;
+            if !admitted.is_large() {
+                return self.propose(proposal, admitted).await;
             }
 
-            self.propose(proposal, admitted).await
+            // A task, because a caller that is not polled, such as a stream that its client does not
+            // read, would keep its turn. Dropping the set cancels the task.
+            let mut task = JoinSet::new();
+            task.spawn(self.clone().propose_large(proposal, admitted));
+            task.join_next().await.and_then(Result::ok).ok_or(Unavailable::Stopped)?
         }
+    }
+
+    /// Waits for room among the other large proposals, and then proposes.
+    async fn propose_large(self, proposal: Vec<u8>, mut admitted: Admitted) -> Result<Written, Error> {
+        let entered =
+            tokio::time::timeout(self.limits.timeout, self.proposal_limit.enter_window(&mut admitted));
+        entered.await.map_err(|_| self.record_failure(Unavailable::TimedOut))?;
+        self.propose(proposal, admitted).await
     }
 
     /// Writes a command that is not urgent, such as joining a lock's queue. The leader delays the

@@ -16,6 +16,7 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
 use super::{bulk, simulation};
+pub use crate::methods::Lane;
 
 /// Maximum number of keys that a job handles on its runtime thread: about a millisecond of work.
 const SMALL_KEYS: usize = 512;
@@ -25,22 +26,12 @@ const KEYS_PER_POLL: usize = 8_192;
 /// Permits to poll, by [`Lane`]. They are not those of [`bulk::run`], for which a job may wait.
 static LANES: LazyLock<[Semaphore; 3]> = LazyLock::new(|| std::array::from_fn(|_| Semaphore::new(*CORES)));
 static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
-/// Permits for large jobs of [`Lane::Listing`], held until they end.
+/// Permits for large jobs of [`Lane::Listing`], held until they end or are [`parked`].
 static LISTINGS: Semaphore = Semaphore::const_new(4);
 
 thread_local! {
     /// The account of the job that this thread is polling.
     static CURRENT: Cell<Option<Account>> = const { Cell::new(None) };
-}
-
-/// A queue of large jobs. Jobs wait only for those of their own lane.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lane {
-    Bulk,
-    /// Renewals, and calls that end or pass on a grant.
-    Urgent,
-    /// Reads that collect much in memory and wait for no client. Only a few are in progress.
-    Listing,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -50,6 +41,7 @@ struct Account {
     /// Keys by which the job's state has grown.
     retained: usize,
     is_large: bool,
+    is_parked: bool,
 }
 
 impl Account {
@@ -96,6 +88,17 @@ pub async fn charge(keys: usize) {
 /// Moves the current [`Job`] to blocking threads. Call it before work of unknown size.
 pub async fn leave_runtime() {
     charge(SMALL_KEYS + 1).await;
+}
+
+/// Awaits something that depends on other clients. The current [`Job`] must keep nothing large
+/// meanwhile, and gives up its place among the listings.
+pub async fn parked<F: Future + Unpin>(mut future: F) -> F::Output {
+    poll_fn(|context| {
+        let polled = future.poll_unpin(context);
+        CURRENT.set(CURRENT.get().map(|account| Account { is_parked: polled.is_pending(), ..account }));
+        polled
+    })
+    .await
 }
 
 /// Adjusts the number of keys that the current [`Job`] keeps in memory. A job that accumulates many
@@ -211,23 +214,29 @@ async fn produce<S: Stream<Item: Send> + Send + Unpin + 'static>(
     lane: Lane,
     mut stream: Large<S>,
 ) -> Produced<S> {
-    // A listing holds a second permit until its item is complete, which bounds the memory in use.
-    let _listing = if lane == Lane::Listing { acquire(&LISTINGS).await } else { None };
-
+    let mut listing = None;
     let woken = Arc::new(Woken::default());
     loop {
+        // A listing holds a second permit until its item is complete, which bounds the memory in use.
+        if lane == Lane::Listing && listing.is_none() {
+            listing = acquire(&LISTINGS).await;
+        }
+
         let permit = acquire(&LANES[lane as usize]).await;
         let waker = Waker::from(woken.clone());
         let poll = move || {
             let _permit = permit;
             let mut account = Account { is_large: true, ..Account::default() };
             let polled = account.poll(stream.get_mut(), &mut Context::from_waker(&waker));
-            (stream, polled)
+            (stream, polled, account.is_parked)
         };
 
         match simulation::blocking(poll).await {
-            Ok((returned, Poll::Ready(item))) => return (returned, item),
-            Ok((returned, Poll::Pending)) => stream = returned,
+            Ok((returned, Poll::Ready(item), _)) => return (returned, item),
+            Ok((returned, Poll::Pending, is_parked)) => {
+                stream = returned;
+                listing.take_if(|_| is_parked);
+            }
             // The runtime is shutting down, and will drop this task.
             Err(_) => return std::future::pending().await,
         }
@@ -319,6 +328,19 @@ mod tests {
         run(Lane::Urgent, charge(1_000)).await;
         drop(occupied);
         run(Lane::Bulk, charge(1_000)).await;
+    }
+
+    #[tokio::test]
+    async fn parked_listings_let_other_listings_run() {
+        for _ in 0..20 {
+            let (is_parked, has_parked) = oneshot::channel();
+            tokio::spawn(run(Lane::Listing, async {
+                leave_runtime().await;
+                is_parked.send(()).unwrap();
+                parked(std::future::pending::<()>()).await;
+            }));
+            tokio::time::timeout(std::time::Duration::from_secs(30), has_parked).await.unwrap().unwrap();
+        }
     }
 
     #[tokio::test]

@@ -15,7 +15,7 @@ use crate::api;
 use crate::checks::CheckResults;
 use crate::config::{Config, Listen, ListenAddress, ListenUrl};
 use crate::credentials::{Passwords, Tokens};
-use crate::gateway::{Gate, GatewayLayer, Monitor, MonitoringLayer, Pages, Starting, V2};
+use crate::gateway::{Gate, Gateway, Monitor, MonitoringLayer, Pages, Starting, V2};
 use crate::metrics::{Grpc, Requests};
 use crate::node::Node;
 use crate::process::readiness::Readiness;
@@ -44,7 +44,7 @@ pub struct Frontend {
     pub pages: Arc<Pages>,
     pub grpc: Arc<Grpc>,
     pub tokens: Arc<Tokens>,
-    pub audit: api::AuditLayer,
+    pub audit: Option<Arc<api::Audit>>,
     pub checks: CheckResults,
 }
 
@@ -107,34 +107,20 @@ pub fn open_services(
     // Detached, because responses are still being sent during shutdown.
     tokio::spawn(budget.clone().supervise());
 
-    let api_limits = api::Limits {
-        budget: budget.clone(),
-        request_bytes_max: config.limits.request_bytes_max,
-        txn_operations_max: config.limits.txn_ops_max,
-        revision_skip: config.recovery.revision_skip,
-    };
     let passwords = Passwords::new(config.auth.bcrypt_cost, &mut Rng::from_system());
     let credentials = api::Credentials::new(node, passwords, frontend.tokens);
 
-    let authentication = api::AuthenticationLayer::new(node, credentials.clone());
-    let Identity { cluster, member, .. } = *identity;
-    let services = api::services(node, cluster, member, &api_limits, credentials, frontend.checks, stopping);
+    let Frontend { pages, grpc, audit, checks, .. } = frontend;
+    let parts =
+        api::Parts { budget, metrics: grpc.clone(), audit, credentials, checks, stopping: stopping.clone() };
+    let api = api::Api::new(config, node, identity, parts);
 
-    let monitor = Arc::new(Monitor::new(node, frontend.grpc.clone()));
+    let monitor = Arc::new(Monitor::new(node, grpc));
     if config.http.has_console() {
         servers.spawn(monitor.clone().record_until(stopped(stopping.clone())));
     }
-    let gateway = GatewayLayer::new(
-        config.http.clone(),
-        frontend.pages,
-        monitor,
-        V2::new(node, cluster.0),
-        budget,
-        api_limits.message_bytes_max(),
-    );
-    let measured = api::MeasuredLayer::new(frontend.grpc);
-    let layers = api::Layers { measured, audit: frontend.audit, authentication, limited: api_limits.layer() };
-    ports.clients.advance(gateway.layer(services.behind(layers, stopping.clone())));
+    let v2 = V2::new(node, identity.cluster.0);
+    ports.clients.advance(Gateway::new(config.http.clone(), api, pages, monitor, v2));
 }
 
 /// A listener for clients, with TLS if its address has an `https` URL.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -14,8 +15,6 @@ pub struct RequestOrigin {
     pub connection: Arc<ConnectionInfo>,
     /// Anonymous until the API has authenticated the caller.
     pub caller: Caller,
-    /// The audit log has to be told who the caller is.
-    pub is_audited: bool,
 }
 
 /// The caller of a request.
@@ -33,6 +32,8 @@ pub enum Caller {
 pub struct ConnectionInfo {
     /// `None` for a Unix socket.
     pub address: Option<SocketAddr>,
+    /// Set while the HTTP/2 handshake is held back. Clearing it releases the handshake.
+    pub is_held: AtomicBool,
     /// Set by the handshake.
     common_name: OnceLock<String>,
     cached_token: Mutex<Option<CachedToken>>,

@@ -1,36 +1,63 @@
 //! Delays the HTTP/2 handshake of a connection. gRPC clients send calls to every member that has
-//! completed it, so a member that is only loading or catching up must not. HTTP/1 is not delayed.
+//! completed it, so a member that is only loading or catching up must not.
+//!
+//! Requests are still read meanwhile, and one that is not gRPC releases its connection.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-/// First bytes that an HTTP/2 client sends.
-const PREFACE: &[u8] = b"PRI ";
+use super::{ConnectionInfo, RequestOrigin};
+
+/// Size of the held output from which writes wait too.
+const HELD_BYTES_MAX: usize = 4 << 10;
 
 pub struct HeldHandshake<C> {
     connection: C,
-    /// Writes wait for this future.
-    release: Option<BoxFuture<'static, ()>>,
-    is_http2: bool,
+    hold: Option<Box<Hold>>,
 }
 
-impl<C> HeldHandshake<C> {
-    /// Wraps `connection`. If its client speaks HTTP/2, nothing is written until `release` completes.
-    pub fn new(connection: C, release: Option<BoxFuture<'static, ()>>) -> HeldHandshake<C> {
-        HeldHandshake { connection, release, is_http2: false }
-    }
+struct Hold {
+    release: BoxFuture<'static, ()>,
+    info: Arc<ConnectionInfo>,
+    output: Vec<u8>,
+}
 
-    fn poll_release(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        if let Some(release) = &mut self.release {
-            ready!(release.as_mut().poll(context));
-            self.release = None;
+impl<C: Connected<ConnectInfo = RequestOrigin>> HeldHandshake<C> {
+    /// Wraps `connection`, whose output is held back until `release` completes.
+    pub fn new(connection: C, release: Option<BoxFuture<'static, ()>>) -> HeldHandshake<C> {
+        let info = connection.connect_info().connection;
+        info.is_held.store(release.is_some(), Relaxed);
+        HeldHandshake {
+            connection,
+            hold: release.map(|release| Box::new(Hold { release, info, output: Vec::new() })),
         }
-        Poll::Ready(())
+    }
+}
+
+impl<C: AsyncWrite + Unpin> HeldHandshake<C> {
+    /// Sends the held output and ends the hold, if it was released.
+    fn poll_release(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Some(hold) = &mut self.hold else { return Poll::Ready(Ok(())) };
+        if hold.info.is_held.load(Relaxed) && hold.release.as_mut().poll(context).is_pending() {
+            return if hold.output.len() < HELD_BYTES_MAX { Poll::Ready(Ok(())) } else { Poll::Pending };
+        }
+
+        hold.info.is_held.store(false, Relaxed);
+        while !hold.output.is_empty() {
+            match ready!(Pin::new(&mut self.connection).poll_write(context, &hold.output))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => hold.output.drain(..written),
+            };
+        }
+        self.hold = None;
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -40,16 +67,7 @@ impl<C: AsyncRead + Unpin> AsyncRead for HeldHandshake<C> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.connection).poll_read(context, buffer))?;
-
-        if self.release.is_some() && !self.is_http2 {
-            self.is_http2 = buffer.filled()[before..].starts_with(PREFACE);
-            if !self.is_http2 {
-                self.release = None;
-            }
-        }
-        Poll::Ready(Ok(()))
+        Pin::new(&mut self.connection).poll_read(context, buffer)
     }
 }
 
@@ -59,24 +77,15 @@ impl<C: AsyncWrite + Unpin> AsyncWrite for HeldHandshake<C> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_release(context));
-        Pin::new(&mut self.connection).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_release(context));
-        Pin::new(&mut self.connection).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.connection.is_write_vectored()
+        ready!(self.poll_release(context))?;
+        match &mut self.hold {
+            Some(hold) => Pin::new(&mut hold.output).poll_write(context, bytes),
+            None => Pin::new(&mut self.connection).poll_write(context, bytes),
+        }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_release(context))?;
         Pin::new(&mut self.connection).poll_flush(context)
     }
 

@@ -21,6 +21,7 @@ use tonic::codegen::http::{HeaderMap, Request};
 
 use super::requests::RequestExecutor;
 use crate::budget::Charge;
+use crate::methods;
 
 /// Memory of one header besides its name and value, in bytes.
 pub const HEADER_BYTES: usize = 128;
@@ -32,8 +33,7 @@ const PIECE_BYTES: usize = 16 << 10;
 /// stream's flow-control window in bytes.
 pub fn charge(request: Request<Body>, window: usize, executor: &RequestExecutor) -> Request<Body> {
     let (mut head, body) = request.into_parts();
-    let mut charge = Charge::new(head.uri.path());
-    let backlog = Backlog::new(charge.sibling());
+    let mut charge = Charge::new(methods::Method::at(head.uri.path()));
 
     let head_bytes =
         header_bytes(&head.headers) + head.uri.path_and_query().map_or(0, |path| path.as_str().len());
@@ -43,7 +43,7 @@ pub fn charge(request: Request<Body>, window: usize, executor: &RequestExecutor)
     }
     charge.hold_in(&mut head.extensions);
 
-    Request::from_parts(head, read_ahead(body, backlog, window, executor))
+    Request::from_parts(head, read_ahead(body, Backlog::new(charge), window, executor))
 }
 
 fn header_bytes(headers: &HeaderMap) -> usize {
@@ -124,8 +124,7 @@ impl Backlog {
             self.wake_filler();
         }
 
-        let sibling = self.charge.sibling();
-        std::mem::replace(&mut self.charge, sibling).attach(std::mem::take(&mut self.bytes))
+        self.charge.take().attach(std::mem::take(&mut self.bytes))
     }
 
     fn wake_filler(&mut self) {

@@ -9,6 +9,7 @@ mod documents;
 mod flags_page;
 mod grammar;
 mod layers;
+mod permissions_page;
 mod workspace;
 
 use std::collections::BTreeSet;
@@ -291,21 +292,29 @@ fn document_links_resolve() {
 
 #[test]
 fn flags_page_is_up_to_date() {
-    let page = flags_page::page();
+    check_generated("docs/flags.md", &flags_page::page());
+}
+
+#[test]
+fn permissions_page_is_up_to_date() {
+    check_generated("docs/permissions.md", &permissions_page::page());
+}
+
+fn check_generated(path: &str, page: &str) {
     if std::env::var_os("TENURE_WRITE_DOCUMENTS").is_some() {
-        std::fs::write(root().join("docs/flags.md"), &page).unwrap();
+        std::fs::write(root().join(path), page).unwrap();
     }
 
     let mut violations =
-        Violations::new("regenerate it: TENURE_WRITE_DOCUMENTS=1 cargo test -p tenured --test tidy flags");
-    let written = read("docs/flags.md");
+        Violations::new("regenerate it: TENURE_WRITE_DOCUMENTS=1 cargo test --workspace --test tidy");
+    let written = read(path);
     for ((line, actual), expected) in numbered(&written).zip(page.lines()) {
         if actual != expected {
-            violations.add("docs/flags.md", line, &format!("should be: {expected}"));
+            violations.add(path, line, &format!("should be: {expected}"));
         }
     }
     if written.lines().count() != page.lines().count() {
-        violations.add("docs/flags.md", 1, "has the wrong number of lines");
+        violations.add(path, 1, "has the wrong number of lines");
     }
 
     violations.assert_none();

@@ -14,8 +14,8 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use crate::api::header::Headers;
-use crate::api::middleware::authentication;
-use crate::api::middleware::authentication::login::{Credentials, password_status};
+use crate::api::pipeline::authentication;
+use crate::api::pipeline::authentication::login::{Credentials, password_status};
 use crate::api::status;
 use crate::credentials::SignError;
 use crate::node::{Authorizer, View, Writer};

@@ -10,17 +10,17 @@ use tonic::{Code, Request, Response, Status};
 
 use super::queue_entry::{Queue, QueueGuard};
 use super::reserved;
+use crate::api::claims;
 use crate::api::header::Headers;
-use crate::api::middleware::authorization::claims;
-use crate::api::middleware::{authentication, preconditions};
+use crate::api::pipeline::{authentication, preconditions};
 use crate::api::status;
+use crate::api::store::ClientStore;
 use crate::api::streams::{self, ResponseStream};
-use crate::node::LocalStore;
 use crate::retry::ErrorKind;
 
 pub struct ElectionService {
     pub headers: Headers,
-    pub store: LocalStore,
+    pub store: ClientStore,
 }
 
 #[tonic::async_trait]
@@ -32,28 +32,30 @@ impl Election for ElectionService {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         let author = authentication::author(&request)?;
+        let charge = request.extensions().get().cloned();
         let CampaignRequest { name, lease, value } = request.into_inner();
         let (prefix, _) = line::keys(&name);
         reserved::check(&prefix)?;
         let claims = claims::with_session(claims::to_join_queue(&name), lease);
-        let store = self.store.for_lease_owner(&author, claims.clone()).await.map_err(status::from_error)?;
+        let store = self.store.open_as_lease_owner(&author, claims).await?;
 
-        let candidate =
-            QueueGuard::enqueue(&store, Queue::Election, name.clone(), lease, value.clone()).await;
-        let candidate = candidate.map_err(status::from_failure)?;
+        let candidate = QueueGuard::enqueue(&store, Queue::Election, name, lease, value.clone()).await;
+        let mut candidate = candidate.map_err(status::from_failure)?;
         let key = candidate.entry.key.clone();
         let rev = candidate.entry.create_revision;
 
         // A repeated campaign keeps its key but may change its value.
         if candidate.entry.value != value {
-            let proclaimed = election::proclaim(&*store, &key, rev, value).await;
+            let proclaimed = election::proclaim(&store, &key, rev, value.clone()).await;
             proclaimed.map_err(status::from_failure)?.ok_or_else(not_leader)?;
         }
+        drop(value);
 
-        let wait = async { candidate.wait().await.map_err(status::from_failure) };
-        match claims::while_permitted(&self.store, &author, &claims, wait).await? {
+        let wait = async { candidate.wait(charge).await.map_err(status::from_failure) };
+        match claims::while_permitted(&store, wait).await? {
             Turn::Front { .. } => {
-                let leader = LeaderKey { name, key, rev, lease: candidate.lease };
+                let leader =
+                    LeaderKey { name: candidate.entry.name.clone(), key, rev, lease: candidate.lease };
                 // Like etcd, the header shows the revision at which the candidacy began.
                 let header = Some(self.headers.at(Revision(candidate.entry.revision)));
                 candidate.keep();
@@ -70,20 +72,19 @@ impl Election for ElectionService {
         let author = authentication::author(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, .. } = checked(leader)?;
-        let store = claims::on_behalf(&self.store, &author, claims::to_write_key(&key)).await?;
+        let store = self.store.open(&author, claims::to_write_key(&key)).await?;
 
-        let proclaimed = election::proclaim(&*store, &key, rev, value).await;
+        let proclaimed = election::proclaim(&store, &key, rev, value).await;
         let revision = proclaimed.map_err(status::from_failure)?.ok_or_else(not_leader)?;
         Ok(Response::new(ProclaimResponse { header: Some(self.headers.at(Revision(revision))) }))
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
-        let author = authentication::author(&request)?;
-        let name = request.into_inner().name;
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_read_queue(&request.name)).await?;
+        let (kv, revision) = election::leader(&store, &request.name).await.map_err(status::from_failure)?;
+        claims::confirm(&store).await?;
 
-        let read = async { election::leader(&self.store, &name).await.map_err(status::from_failure) };
-        let (kv, revision) =
-            claims::authorized_read(&self.store, &author, &claims::to_read_queue(&name), read).await?;
         let kv = kv.ok_or_else(|| ErrorKind::Refused.status(Code::Unknown, "election: no leader"))?;
         Ok(Response::new(LeaderResponse { header: Some(self.headers.at(Revision(revision))), kv: Some(kv) }))
     }
@@ -96,12 +97,10 @@ impl Election for ElectionService {
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let requires_leader = preconditions::requires_leader(request.metadata());
-        let author = authentication::author(&request)?;
-        let name = request.into_inner().name;
-        let claims = claims::to_read_queue(&name);
-        self.store.authorizer().check_claims(&author, &claims).await.map_err(status::from_error)?;
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_read_queue(&request.name)).await?;
 
-        let observer = Observer::begin(self.store.clone(), name).await;
+        let observer = Observer::begin(store.clone(), request.name).await;
         let observer = observer.map_err(status::from_failure)?;
 
         // The stream ends after the first error.
@@ -120,16 +119,16 @@ impl Election for ElectionService {
             }
         });
 
-        let responses = claims::stream_while_permitted(&self.store, author, claims, responses);
+        let responses = claims::stream_while_permitted(store, responses);
         Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, responses)))
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let author = authentication::author(&request)?;
         let LeaderKey { key, rev, .. } = checked(request.into_inner().leader)?;
-        let store = claims::on_behalf(&self.store, &author, claims::to_write_key(&key)).await?;
+        let store = self.store.open(&author, claims::to_write_key(&key)).await?;
 
-        let revision = election::resign(&*store, &key, rev).await.map_err(status::from_failure)?;
+        let revision = election::resign(&store, &key, rev).await.map_err(status::from_failure)?;
         Ok(Response::new(ResignResponse { header: Some(self.headers.at(Revision(revision))) }))
     }
 }

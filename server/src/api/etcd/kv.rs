@@ -7,21 +7,20 @@ use tenure_grpc::etcdserverpb::kv_server::Kv;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::internal::command::Operation;
-use tenure_proto::internal::{Author, Command};
 use tenure_recipes::guard;
 use tenure_state::{Response as Outcome, Revision, check, txn};
-use tokio::sync::SemaphorePermit;
 use tonic::codegen::http::HeaderName;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 
 use super::reserved;
 use crate::api::header::Headers;
-use crate::api::middleware::{authentication, preconditions};
-use crate::api::{Delegate, reason, reply, status};
-use crate::budget::{Budget, Reservation};
-use crate::node::{Authorizer, Error, Quota, Read, Reader, Sweeper, Writer, Written};
-use crate::retry::{self, ErrorKind};
+use crate::api::pipeline::authentication;
+use crate::api::store::{ClientStore, unanswered_write};
+use crate::api::{reason, reply, status};
+use crate::budget::Reservation;
+use crate::node::{Read, Sweeper};
+use crate::retry::ErrorKind;
 use crate::runtime::bulk;
 
 /// Name of the metadata that carries guards. Static, because parsing it costs more than the lookup.
@@ -29,65 +28,29 @@ static GUARD: HeaderName = HeaderName::from_static("tenure-guard");
 
 pub struct KvService {
     pub headers: Headers,
-    pub reader: Reader,
-    pub writer: Writer,
-    pub authorizer: Authorizer,
-    pub quota: Quota,
+    pub store: ClientStore,
     pub sweeper: Sweeper,
-    pub budget: Budget,
     pub txn_operations_max: usize,
 }
 
 impl KvService {
-    /// Proposes a write and waits until it is applied. Then loads any large range results and
-    /// previous values, which the apply step defers. `space` is the write's share of the quota.
-    async fn write_and_read(
+    /// Wraps a write's response, after waiting for memory unless `reservation` covers it.
+    async fn reply<M: reply::Divisible>(
         &self,
-        command: Command,
-        space: Option<SemaphorePermit<'_>>,
-    ) -> Result<Read<Outcome>, Status> {
-        self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
-        self.reader.check_response_size(&self.budget, &command).await.map_err(status::from_error)?;
-
-        let written = self.writer.write(command).await.map_err(status::from_error)?;
-        drop(space);
-
-        let revision = written.revision;
-        self.reader.complete(Some(&self.budget), written).await.map_err(|error| match error {
-            // Avoid `Unavailable`: clients would retry a write that has already been applied.
-            Error::Budget(refused) => ErrorKind::Shed.status(
-                Code::Unknown,
-                format!("tenure: the write was applied at revision {revision}, but {refused}"),
-            ),
-            error => retry::after_start(status::from_error(error)),
-        })
-    }
-
-    /// Reads a range within the response budget, and sets the response header.
-    async fn read(&self, author: &Author, request: &RangeRequest) -> Result<Read<RangeResponse>, Status> {
-        let read = self.reader.range_within(Some(&self.budget), Some(author), request).await;
-        let mut read = read.map_err(status::from_error)?;
-        read.response.header = self.header(read.revision);
-        Ok(read)
-    }
-
-    /// Wraps a write's response, charging it to the memory budget unless `reservation` covers it.
-    fn reply<M: reply::Divisible>(&self, message: M, reservation: Reservation) -> Response<M> {
-        if reservation.is_counted() {
-            reply::unary(message, reservation)
-        } else {
-            reply::charged(message, &self.budget)
+        message: M,
+        revision: Revision,
+        mut reservation: Reservation,
+    ) -> Result<Response<M>, Status> {
+        if !reservation.is_counted() {
+            let reserved = self.store.budget().reserve(message.encoded_len()).await;
+            reservation = reserved.map_err(|refused| unanswered_write(revision, refused))?;
         }
+        Ok(reply::unary(message, reservation))
     }
 
     fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         Some(self.headers.at(revision))
     }
-}
-
-/// Builds a client's command. The guards are evaluated when its log entry is applied.
-fn new_command(author: Author, operation: Operation, guards: Vec<Compare>) -> Command {
-    Command { author: Some(author), guards, operation: Some(operation), ..Command::default() }
 }
 
 /// Parses the metadata `tenure-guard`. The request takes effect only if all guards hold.
@@ -124,40 +87,26 @@ async fn offload_if_large<T: Send + 'static>(
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        preconditions::check_range(metadata.as_ref(), &self.headers, request.serializable)?;
+        let (_, extensions, request) = request.into_parts();
         let author = authentication::author_in(&extensions)?;
-        if let Some(delegate) = extensions.get::<Delegate>() {
-            return delegate.run(author).await;
-        }
-
         check::range(&request).map_err(|refusal| status::from_refusal(&refusal))?;
 
-        let Read { response, reservation, .. } = self.read(author, &request).await?;
+        let Read { mut response, revision, reservation } = self.store.range(author, &request).await?;
+        response.header = self.header(revision);
         Ok(reply::unary(response, reservation))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let author = authentication::author(&request)?;
-        if let Some(delegate) = request.extensions().get::<Delegate>() {
-            return delegate.run(&author).await;
-        }
-
         let guards = parse_guards(request.metadata())?;
         let request = request.into_inner();
         check::put(&request).map_err(|refusal| status::from_refusal(&refusal))?;
         reserved::check(&request.key)?;
-        let _space =
-            self.quota.reserve(request.key.len() + request.value.len()).await.map_err(status::from_error)?;
 
-        let command = new_command(author, Operation::Put(request), guards);
-        self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
-        self.reader.check_response_size(&self.budget, &command).await.map_err(status::from_error)?;
-        let Written { response, revision, .. } =
-            self.writer.write(command).await.map_err(status::from_error)?;
-
+        let Read { response, revision, reservation } =
+            self.store.write(author, Operation::Put(request), guards).await?;
         let Outcome::Put(response) = response else { return Err(unexpected_response(&response)) };
-        Ok(reply::charged(PutResponse { header: self.header(revision), ..response }, &self.budget))
+        self.reply(PutResponse { header: self.header(revision), ..response }, revision, reservation).await
     }
 
     async fn delete_range(
@@ -165,10 +114,6 @@ impl Kv for KvService {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let author = authentication::author(&request)?;
-        if let Some(delegate) = request.extensions().get::<Delegate>() {
-            return delegate.run(&author).await;
-        }
-
         let guards = parse_guards(request.metadata())?;
         let request = request.into_inner();
         check::delete_range(&request).map_err(|refusal| status::from_refusal(&refusal))?;
@@ -179,8 +124,7 @@ impl Kv for KvService {
             Some(parts) => Operation::Txn(reserved::to_txn(parts)),
         };
 
-        let command = new_command(author, operation, guards);
-        let Read { response, revision, reservation } = self.write_and_read(command, None).await?;
+        let Read { response, revision, reservation } = self.store.write(author, operation, guards).await?;
         let response = match response {
             Outcome::DeleteRange(response) => response,
             Outcome::Txn(parts) => {
@@ -188,7 +132,8 @@ impl Kv for KvService {
             }
             other => return Err(unexpected_response(&other)),
         };
-        Ok(self.reply(DeleteRangeResponse { header: self.header(revision), ..response }, reservation))
+        self.reply(DeleteRangeResponse { header: self.header(revision), ..response }, revision, reservation)
+            .await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
@@ -200,20 +145,18 @@ impl Kv for KvService {
         // A read-only transaction bypasses the log, unless it has guards: those are checked on
         // apply.
         if txn::is_read_only(&request) && guards.is_empty() {
-            let read = self.reader.txn(Some(&self.budget), Some(&author), &request).await;
-            let Read { response, revision, reservation } = read.map_err(status::from_error)?;
+            let Read { response, revision, reservation } = self.store.read_txn(&author, &request).await?;
             return Ok(reply::unary(TxnResponse { header: self.header(revision), ..response }, reservation));
         }
 
-        let space = self.quota.reserve(txn::put_bytes(&request)).await.map_err(status::from_error)?;
         // Keep the client's transaction only if it had to be rewritten around reserved keys.
         let (proposed, original) = match reserved::exclude_from_txn(&request)? {
             None => (request, None),
             Some(rewritten) => (rewritten, Some(request)),
         };
 
-        let command = new_command(author, Operation::Txn(proposed), guards);
-        let Read { response, revision, reservation } = self.write_and_read(command, Some(space)).await?;
+        let Read { response, revision, reservation } =
+            self.store.write(author, Operation::Txn(proposed), guards).await?;
         let Outcome::Txn(mut response) = response else { return Err(unexpected_response(&response)) };
 
         // Deletions were split around reserved keys. Merge their responses to match the request.
@@ -224,7 +167,7 @@ impl Kv for KvService {
             };
             response = offload_if_large(&reservation, restore).await?;
         }
-        Ok(self.reply(TxnResponse { header: self.header(revision), ..response }, reservation))
+        self.reply(TxnResponse { header: self.header(revision), ..response }, revision, reservation).await
     }
 
     async fn compact(
@@ -236,9 +179,7 @@ impl Kv for KvService {
         let revision = Revision(request.revision);
         let physical = request.physical;
 
-        let command = new_command(author, Operation::Compact(request), Vec::new());
-        self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
-        let written = self.writer.write(command).await.map_err(status::from_error)?;
+        let written = self.store.write(author, Operation::Compact(request), Vec::new()).await?;
 
         // A physical compaction responds only after this member has deleted the old records.
         if physical {
@@ -274,7 +215,8 @@ impl Kv for KvService {
             return Err(ErrorKind::Refused.status(Code::Unimplemented, text));
         }
 
-        let Read { response, reservation, .. } = self.read(&author, &request).await?;
+        let Read { mut response, revision, reservation } = self.store.range(&author, &request).await?;
+        response.header = self.header(revision);
         Ok(reply::split(response, split_into_chunks, reservation))
     }
 }

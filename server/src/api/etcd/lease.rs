@@ -10,25 +10,19 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::header::Headers;
-use crate::api::middleware::{authentication, preconditions};
+use crate::api::pipeline::{authentication, preconditions};
+use crate::api::store::ClientStore;
 use crate::api::{reply, status, streams};
-use crate::budget::Budget;
-use crate::node::{Error, Leases, LocalStore, Quota, Renewed, View};
+use crate::node::{Error, Leases, Renewed};
 
 /// Maximum number of keepalives of one stream that share one leadership confirmation.
 const RENEWAL_BATCH_MAX: usize = 256;
 /// Maximum number of delayed renewals per stream. At this limit, no further requests are read.
 const DELAYED_RENEWALS_MAX: usize = 64;
-/// Size of a lease for the quota, in bytes; etcd's value.
-const LEASE_BYTES: usize = 64;
 
 pub struct LeaseService {
     pub headers: Headers,
-    pub leases: Leases,
-    pub store: LocalStore,
-    pub quota: Quota,
-    pub budget: Budget,
-    pub view: std::sync::Arc<View>,
+    pub store: ClientStore,
     pub stopping: watch::Receiver<bool>,
 }
 
@@ -45,13 +39,8 @@ impl Lease for LeaseService {
         let author = authentication::author(&request)?;
         let is_for_keys = request.extensions().get::<LeaseForKeys>().is_some();
         let LeaseGrantRequest { ttl, id } = request.into_inner();
-        self.quota.check_space(LEASE_BYTES).await.map_err(status::from_error)?;
 
-        let granted = if is_for_keys {
-            self.leases.grant_for_keys(Some(author), id, ttl).await
-        } else {
-            self.leases.grant(Some(author), id, ttl).await
-        };
+        let granted = self.store.grant_lease(author, id, ttl, is_for_keys).await;
         let (id, ttl, revision) = granted.map_err(status::from_error)?;
         let header = Some(self.headers.at(revision));
         Ok(Response::new(LeaseGrantResponse { header, id: id.0, ttl, error: String::new() }))
@@ -63,11 +52,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let author = authentication::author(&request)?;
         let id = LeaseId(request.into_inner().id);
-        let authorizer = self.store.authorizer();
-        let check = authorizer.check(&author, |access, machine| access.check_lease_id(id, machine.leases()));
-        check.await.map_err(status::from_error)?;
-
-        let revision = self.leases.revoke(Some(author), id).await.map_err(status::from_error)?;
+        let revision = self.store.revoke_lease(author, id).await.map_err(status::from_error)?;
         Ok(Response::new(LeaseRevokeResponse { header: Some(self.headers.at(revision)) }))
     }
 
@@ -85,7 +70,9 @@ impl Lease for LeaseService {
         let state = KeepAliveStream {
             requests: Some(request.into_inner().ready_chunks(RENEWAL_BATCH_MAX)),
             delayed: FuturesUnordered::new(),
-            caller: self.caller(author),
+            author,
+            store: self.store.clone(),
+            headers: self.headers.clone(),
         };
         let responses = stream::unfold(state, |mut state| async move {
             let responses = state.next().await?;
@@ -102,22 +89,23 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let author = authentication::author(&request)?;
         let LeaseTimeToLiveRequest { id, keys: with_keys } = request.into_inner();
-        let result = self.leases.time_to_live(Some(&author), LeaseId(id), with_keys).await;
-        let (lease, revision) = result.map_err(status::from_error)?;
 
-        let header = Some(self.headers.at(revision));
-        let response = match lease {
-            Some(lease) => LeaseTimeToLiveResponse {
-                header,
-                id,
-                ttl: lease.remaining_s,
-                granted_ttl: lease.granted_s,
-                keys: lease.keys,
-            },
-            // Like etcd, report an unknown lease with a TTL of -1.
-            None => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
+        let read = || async {
+            let (lease, revision) = self.store.time_to_live(&author, LeaseId(id), with_keys).await?;
+            let header = Some(self.headers.at(revision));
+            Ok(match lease {
+                Some(lease) => LeaseTimeToLiveResponse {
+                    header,
+                    id,
+                    ttl: lease.remaining_s,
+                    granted_ttl: lease.granted_s,
+                    keys: lease.keys,
+                },
+                // Like etcd, report an unknown lease with a TTL of -1.
+                None => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
+            })
         };
-        Ok(reply::charged(response, &self.budget))
+        reply::budgeted(self.store.budget(), read).await
     }
 
     async fn lease_leases(
@@ -125,25 +113,12 @@ impl Lease for LeaseService {
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let author = authentication::author(&request)?;
-        let (ids, revision) = self.leases.list(Some(&author)).await.map_err(status::from_error)?;
-
-        let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
-        Ok(reply::charged(
-            LeaseLeasesResponse { header: Some(self.headers.at(revision)), leases },
-            &self.budget,
-        ))
-    }
-}
-
-impl LeaseService {
-    fn caller(&self, author: Author) -> LeaseCaller {
-        LeaseCaller {
-            author,
-            store: self.store.clone(),
-            leases: self.leases.clone(),
-            headers: self.headers.clone(),
-            view: self.view.clone(),
-        }
+        let read = || async {
+            let (ids, revision) = self.store.list_leases(&author).await?;
+            let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
+            Ok(LeaseLeasesResponse { header: Some(self.headers.at(revision)), leases })
+        };
+        reply::budgeted(self.store.budget(), read).await
     }
 }
 
@@ -152,7 +127,9 @@ struct KeepAliveStream {
     /// `None` once the client has closed its side.
     requests: Option<ReadyChunks<Streaming<LeaseKeepAliveRequest>>>,
     delayed: FuturesUnordered<BoxFuture<'static, Responses>>,
-    caller: LeaseCaller,
+    author: Author,
+    store: ClientStore,
+    headers: Headers,
 }
 
 type Responses = Vec<Result<LeaseKeepAliveResponse, Status>>;
@@ -189,7 +166,7 @@ impl KeepAliveStream {
     /// If any lease is denied or the renewal fails, returns a single error for the whole batch.
     async fn renew_batch(&mut self, batch: Vec<Result<LeaseKeepAliveRequest, Status>>) -> Responses {
         // Like etcd, the header shows the revision before the renewal.
-        let header = self.caller.headers.at(self.caller.view.machine().revision());
+        let header = self.headers.at(self.store.revision());
 
         // An error of the request stream is sent after the responses that are ready.
         let mut stream_error = None;
@@ -202,18 +179,18 @@ impl KeepAliveStream {
         }
 
         // A denial keeps its status code. Other errors become `Unavailable`, so that clients retry.
-        match self.caller.store.authorize_renewal(&self.caller.author, &ids).await {
-            Ok(()) => {}
+        let leases = match self.store.open_to_renew(&self.author, &ids).await {
+            Ok((_, leases)) => leases,
             Err(error @ Error::Refused(_)) => return vec![Err(status::from_error(error))],
             Err(error) => return vec![Err(status::from_renewal_error(error))],
-        }
+        };
 
-        let Renewed { completed, delayed } = match self.caller.leases.renew(&ids).await {
+        let Renewed { completed, delayed } = match leases.renew(&ids).await {
             Ok(renewed) => renewed,
             Err(error) => return vec![Err(status::from_renewal_error(error))],
         };
         if !delayed.is_empty() {
-            self.delayed.push(Box::pin(self.caller.clone().renew_delayed(header, delayed)));
+            self.delayed.push(Box::pin(renew_delayed(leases.clone(), header, delayed)));
         }
 
         let mut responses: Responses =
@@ -223,25 +200,13 @@ impl KeepAliveStream {
     }
 }
 
-/// A caller, with the handles to authorize and renew its leases.
-#[derive(Clone)]
-struct LeaseCaller {
-    author: Author,
-    store: LocalStore,
-    leases: Leases,
-    headers: Headers,
-    view: std::sync::Arc<View>,
-}
-
-impl LeaseCaller {
-    /// Renews leases that could not be renewed immediately.
-    async fn renew_delayed(self, header: ResponseHeader, ids: Vec<LeaseId>) -> Responses {
-        match self.leases.renew_waiting(&ids).await {
-            Ok(ttls) => {
-                ids.into_iter().zip(ttls).map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect()
-            }
-            Err(error) => vec![Err(status::from_renewal_error(error))],
+/// Renews leases that could not be renewed immediately.
+async fn renew_delayed(leases: Leases, header: ResponseHeader, ids: Vec<LeaseId>) -> Responses {
+    match leases.renew_waiting(&ids).await {
+        Ok(ttls) => {
+            ids.into_iter().zip(ttls).map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect()
         }
+        Err(error) => vec![Err(status::from_renewal_error(error))],
     }
 }
 

@@ -9,16 +9,16 @@ use tonic::{Code, Request, Response, Status};
 
 use super::queue_entry::{Queue, QueueGuard};
 use super::reserved;
+use crate::api::claims;
 use crate::api::header::Headers;
-use crate::api::middleware::authentication;
-use crate::api::middleware::authorization::claims;
+use crate::api::pipeline::authentication;
 use crate::api::status;
-use crate::node::LocalStore;
+use crate::api::store::ClientStore;
 use crate::retry::ErrorKind;
 
 pub struct LockService {
     pub headers: Headers,
-    pub store: LocalStore,
+    pub store: ClientStore,
 }
 
 #[tonic::async_trait]
@@ -26,18 +26,19 @@ impl Lock for LockService {
     /// Joins the queue and waits for its front. A cancelled call leaves the queue again.
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let author = authentication::author(&request)?;
+        let charge = request.extensions().get().cloned();
         let LockRequest { name, lease } = request.into_inner();
 
         let (prefix, _) = line::keys(&name);
         reserved::check(&prefix)?;
         let claims = claims::with_session(claims::to_join_queue(&name), lease);
-        let store = self.store.for_lease_owner(&author, claims.clone()).await.map_err(status::from_error)?;
+        let store = self.store.open_as_lease_owner(&author, claims).await?;
 
-        let waiter = QueueGuard::enqueue(&store, Queue::Lock, name, lease, Bytes::new())
+        let mut waiter = QueueGuard::enqueue(&store, Queue::Lock, name, lease, Bytes::new())
             .await
             .map_err(status::from_failure)?;
-        let wait = async { waiter.wait().await.map_err(status::from_failure) };
-        match claims::while_permitted(&self.store, &author, &claims, wait).await? {
+        let wait = async { waiter.wait(charge).await.map_err(status::from_failure) };
+        match claims::while_permitted(&store, wait).await? {
             Turn::Front { revision } => {
                 let key = waiter.entry.key.clone();
                 waiter.keep();
@@ -56,8 +57,8 @@ impl Lock for LockService {
         }
         reserved::check(&key)?;
 
-        let store = claims::on_behalf(&self.store, &author, claims::to_write_key(&key)).await?;
-        let revision = lock::unlock(&*store, key).await.map_err(status::from_failure)?;
+        let store = self.store.open(&author, claims::to_write_key(&key)).await?;
+        let revision = lock::unlock(&store, key).await.map_err(status::from_failure)?;
         Ok(Response::new(UnlockResponse { header: Some(self.headers.at(Revision(revision))) }))
     }
 }

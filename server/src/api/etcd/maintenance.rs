@@ -21,7 +21,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use crate::api::header::Headers;
-use crate::api::middleware::authentication;
+use crate::api::pipeline::authentication;
 use crate::api::status;
 use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::Backups;

@@ -10,6 +10,8 @@ use tenure_recipes::etcd::lock::LEASE_TTL_S;
 use tenure_recipes::{Cause, Failure, Primitives};
 use tokio::sync::oneshot;
 
+use crate::api::grpc::QueuedCharge;
+use crate::budget::FREE_BYTES;
 use crate::node::LocalStore;
 
 /// Interval at which the call's own lease is renewed.
@@ -61,8 +63,13 @@ impl QueueGuard {
     }
 
     /// Waits until the entry is first in the queue or is removed. If the lease was granted for this
-    /// call, keeps the lease alive while waiting.
-    pub async fn wait(&self) -> Result<Turn, Failure> {
+    /// call, keeps the lease alive while waiting. The caller must have dropped its request.
+    pub async fn wait(&mut self, charge: Option<QueuedCharge>) -> Result<Turn, Failure> {
+        // Keep only the name. It is copied, because a slice would keep the whole request.
+        self.entry.name = Bytes::copy_from_slice(&self.entry.name);
+        self.entry.value = Bytes::new();
+        let _charge = charge.filter(|_| self.entry.name.len() > FREE_BYTES);
+
         if !self.owns_lease {
             return line::wait(&self.store, &self.entry).await;
         }

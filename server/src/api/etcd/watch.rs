@@ -17,8 +17,8 @@ use tenure_state::{CreateError, Delivery, Fatal, Revision, WatchId, WatchSpec};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::header::Headers;
-use crate::api::middleware::audit::StreamAudit;
-use crate::api::middleware::{authentication, preconditions};
+use crate::api::pipeline::audit::AuditedCall;
+use crate::api::pipeline::{authentication, preconditions};
 use crate::api::reply::{self, Item};
 use crate::api::status;
 use crate::api::streams::{self, ResponseStream};
@@ -55,7 +55,7 @@ impl Watch for WatchService {
         // An invalid token does not fail the stream; each of its watchers is denied instead.
         let author =
             authentication::author(&request).unwrap_or_else(|_| authentication::invalid_token_author());
-        let audit = StreamAudit::for_request(&request);
+        let audit = request.extensions().get().cloned();
         let state = StreamState {
             wants_heartbeats: request.metadata().contains_key("tenure-heartbeat"),
             requests: Some(request.into_inner()),
@@ -89,7 +89,7 @@ struct StreamState {
     headers: Headers,
     view: Arc<View>,
     delivered: Counter,
-    audit: StreamAudit,
+    audit: Option<Arc<AuditedCall>>,
 }
 
 impl StreamState {
@@ -180,8 +180,14 @@ impl StreamState {
         let key = String::from_utf8_lossy(&request.key);
         let range_end = String::from_utf8_lossy(&request.range_end);
         let range = || json!({ "key": key, "range_end": range_end });
-        self.audit.log_denial(range, &status);
+        self.log_denial(range, &status);
         status::to_go_string(&status)
+    }
+
+    fn log_denial(&self, request: impl FnOnce() -> serde_json::Value, status: &Status) {
+        if let Some(audit) = &self.audit {
+            audit.log_stream_denial(|| Some(request()), status);
+        }
     }
 
     /// Responds to the first unsent delivery, together with those that can share its frame.
@@ -224,7 +230,7 @@ impl StreamState {
             })),
             Next::Denied { watch_id, refusal } => {
                 let status = status::denied(refusal);
-                self.audit.log_denial(|| json!({ "watch_id": watch_id.0 }), &status);
+                self.log_denial(|| json!({ "watch_id": watch_id.0 }), &status);
                 Ok(Item::Ready(WatchResponse {
                     header: Some(self.headers.at(self.stream.watches().current())),
                     watch_id: watch_id.0,

@@ -86,7 +86,7 @@ async fn unpolled_response_is_freed_after_a_timeout() {
     let budget = Budget::new(1 << 20, 1 << 30, Responses::new(&Registry::default()));
     tokio::spawn(budget.clone().supervise());
     let value = Bytes::from(vec![7; 1_000]);
-    let response = charged(range(10_000, &value), &budget);
+    let response = budgeted(&budget, || async { Ok(range(10_000, &value)) }).await.unwrap();
     assert!(!value.is_unique());
 
     tokio::time::sleep(std::time::Duration::from_secs(120)).await;

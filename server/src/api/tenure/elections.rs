@@ -1,12 +1,11 @@
 //! The `tenure.v1.Elections` service.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use futures::{Stream, stream};
 use tenure_grpc::tenure_v1::elections_server::Elections as ElectionsApi;
 use tenure_proto::etcdserverpb::ResponseHeader;
-use tenure_proto::internal::{Author, Claims};
+use tenure_proto::internal::Author;
 use tenure_proto::tenure::v1::campaign_event::{self, Event as CampaignUpdate};
 use tenure_proto::tenure::v1::election_event::{self, Event};
 use tenure_proto::tenure::v1::transfer_event::Phase;
@@ -17,10 +16,11 @@ use tenure_state::Revision;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
 
+use crate::api::claims::{self, ELECTION};
 use crate::api::header::Headers;
-use crate::api::middleware::authorization::claims::{self, ELECTION};
-use crate::api::middleware::{authentication, preconditions};
+use crate::api::pipeline::{authentication, preconditions};
 use crate::api::reason;
+use crate::api::store::ClientStore;
 use crate::api::streams::{self, ResponseStream};
 use crate::node::LocalStore;
 use crate::runtime::offload::{self, Lane};
@@ -37,55 +37,35 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 type Elections = election::Elections<LocalStore>;
 
 pub struct ElectionsService {
-    headers: Headers,
-    store: LocalStore,
-    elections: Elections,
+    pub headers: Headers,
+    pub store: ClientStore,
+}
+
+fn elections(store: &LocalStore) -> Elections {
+    Elections::new(store.clone(), Root::server())
 }
 
 impl ElectionsService {
-    pub fn new(headers: Headers, store: LocalStore) -> ElectionsService {
-        let elections = Elections::new(store.clone(), Root::server());
-        ElectionsService { headers, store, elections }
-    }
-
-    /// Checks the caller's permissions, and returns an `Elections` handle that writes as the
-    /// caller.
-    async fn on_behalf(&self, author: &Author, claims: Claims) -> Result<Cow<'_, Elections>, Status> {
-        Ok(match claims::on_behalf(&self.store, author, claims).await? {
-            Cow::Borrowed(_) => Cow::Borrowed(&self.elections),
-            Cow::Owned(store) => Cow::Owned(Elections::new(store, Root::server())),
-        })
-    }
-
-    /// Checks that the caller may write the election `name` and use `session`. Returns an
-    /// `Elections` handle that writes as the caller.
-    async fn for_session(
-        &self,
-        author: &Author,
-        name: &str,
-        session: i64,
-    ) -> Result<Cow<'_, Elections>, Status> {
+    /// Checks that the caller may write the election `name` and use `session`. Returns a store
+    /// that writes as the caller.
+    async fn for_session(&self, author: &Author, name: &str, session: i64) -> Result<LocalStore, Status> {
         let claims = claims::with_session(claims::to_write(ELECTION, name), session);
-        self.on_behalf(author, claims).await
+        self.store.open(author, claims).await
     }
 
     /// Checks that the caller may act as the leader that holds the fencing token `token`. Returns
-    /// an `Elections` handle that writes as the caller.
-    async fn for_leader(
-        &self,
-        author: &Author,
-        name: &str,
-        token: i64,
-    ) -> Result<Cow<'_, Elections>, Status> {
-        if !self.store.authorizer().is_enabled() {
+    /// a store that writes as the caller.
+    async fn for_leader(&self, author: &Author, name: &str, token: i64) -> Result<LocalStore, Status> {
+        let store = self.for_session(author, name, 0).await?;
+        if !self.store.is_auth_enabled() {
             // No permissions are checked, so the session (0 for none) need not be looked up.
-            return self.for_session(author, name, 0).await;
+            return Ok(store);
         }
 
         // Look up the session that holds the token. A stale token maps to session 0 (none), and is
         // detected by the operation that follows.
         let request = ElectionLeaderRequest { name: name.to_owned(), detail: false };
-        let term = self.elections.leader(&request).await.map_err(reason::from_error)?.term;
+        let term = elections(&store).leader(&request).await.map_err(reason::from_error)?.term;
         let leader = term.filter(|term| term.token == token).and_then(|term| term.leader);
         self.for_session(author, name, leader.map_or(0, |leader| leader.session_id)).await
     }
@@ -102,10 +82,10 @@ impl ElectionsApi for ElectionsService {
         let author = authentication::author(&request)?;
         let request = request.into_inner();
 
-        let elections = self.for_session(&author, &request.name, request.session_id).await?;
-        self.store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
+        let store = self.for_session(&author, &request.name, request.session_id).await?;
+        store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 
-        let response = elections.stand(&request).await.map_err(reason::from_error)?;
+        let response = elections(&store).stand(&request).await.map_err(reason::from_error)?;
         Ok(Response::new(StandResponse { header: self.header(response.header), ..response }))
     }
 
@@ -116,9 +96,10 @@ impl ElectionsApi for ElectionsService {
         let author = authentication::author(&request)?;
         let name = &request.get_ref().name;
         let session = request.get_ref().session_id;
-        let elections = self.for_session(&author, name, session).await?;
+        let store = self.for_session(&author, name, session).await?;
 
-        let response = elections.update_candidate(request.get_ref()).await.map_err(reason::from_error)?;
+        let response =
+            elections(&store).update_candidate(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(UpdateCandidateResponse { header: self.header(response.header), ..response }))
     }
 
@@ -127,9 +108,9 @@ impl ElectionsApi for ElectionsService {
         request: Request<ElectionProclaimRequest>,
     ) -> Result<Response<ElectionProclaimResponse>, Status> {
         let author = authentication::author(&request)?;
-        let elections = self.for_leader(&author, &request.get_ref().name, request.get_ref().token).await?;
+        let store = self.for_leader(&author, &request.get_ref().name, request.get_ref().token).await?;
 
-        let response = elections.proclaim(request.get_ref()).await.map_err(reason::from_error)?;
+        let response = elections(&store).proclaim(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(ElectionProclaimResponse { header: self.header(response.header), ..response }))
     }
 
@@ -138,9 +119,9 @@ impl ElectionsApi for ElectionsService {
         request: Request<ElectionResignRequest>,
     ) -> Result<Response<ElectionResignResponse>, Status> {
         let author = authentication::author(&request)?;
-        let elections = self.for_leader(&author, &request.get_ref().name, request.get_ref().token).await?;
+        let store = self.for_leader(&author, &request.get_ref().name, request.get_ref().token).await?;
 
-        let response = elections.resign(request.get_ref()).await.map_err(reason::from_error)?;
+        let response = elections(&store).resign(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(ElectionResignResponse { header: self.header(response.header), ..response }))
     }
 
@@ -151,9 +132,9 @@ impl ElectionsApi for ElectionsService {
         let author = authentication::author(&request)?;
         let name = &request.get_ref().name;
         let session = request.get_ref().session_id;
-        let elections = self.for_session(&author, name, session).await?;
+        let store = self.for_session(&author, name, session).await?;
 
-        let response = elections.withdraw(request.get_ref()).await.map_err(reason::from_error)?;
+        let response = elections(&store).withdraw(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(WithdrawResponse { header: self.header(response.header), ..response }))
     }
 
@@ -161,11 +142,10 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<ElectionLeaderRequest>,
     ) -> Result<Response<ElectionLeaderResponse>, Status> {
-        let author = authentication::author(&request)?;
-        let claims = claims::to_read(ELECTION, &request.get_ref().name);
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_read(ELECTION, &request.name)).await?;
 
-        let read = async { self.elections.leader(request.get_ref()).await.map_err(reason::from_error) };
-        let response = claims::authorized_read(&self.store, &author, &claims, read).await?;
+        let response = claims::confirmed(&store, elections(&store).leader(&request).await).await?;
         Ok(Response::new(ElectionLeaderResponse { header: self.header(response.header), ..response }))
     }
 
@@ -173,19 +153,18 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<ElectionHistoryRequest>,
     ) -> Result<Response<ElectionHistoryResponse>, Status> {
-        let author = authentication::author(&request)?;
-        let claims = claims::to_read(ELECTION, &request.get_ref().name);
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_read(ELECTION, &request.name)).await?;
 
-        let read = async { self.elections.history(request.get_ref()).await.map_err(reason::from_error) };
-        let response = claims::authorized_read(&self.store, &author, &claims, read).await?;
+        let response = claims::confirmed(&store, elections(&store).history(&request).await).await?;
         Ok(Response::new(ElectionHistoryResponse { header: self.header(response.header), ..response }))
     }
 
     async fn depose(&self, request: Request<DeposeRequest>) -> Result<Response<DeposeResponse>, Status> {
         let author = authentication::author(&request)?;
-        let elections = self.on_behalf(&author, claims::to_administer()).await?;
+        let store = self.store.open(&author, claims::to_administer()).await?;
 
-        let response = elections.depose(request.get_ref()).await.map_err(reason::from_error)?;
+        let response = elections(&store).depose(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(DeposeResponse { header: self.header(response.header), ..response }))
     }
 
@@ -194,9 +173,9 @@ impl ElectionsApi for ElectionsService {
         request: Request<DeleteElectionRequest>,
     ) -> Result<Response<DeleteElectionResponse>, Status> {
         let author = authentication::author(&request)?;
-        let elections = self.on_behalf(&author, claims::to_administer()).await?;
+        let store = self.store.open(&author, claims::to_administer()).await?;
 
-        let response = elections.delete(request.get_ref()).await.map_err(reason::from_error)?;
+        let response = elections(&store).delete(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(DeleteElectionResponse { header: self.header(response.header), ..response }))
     }
 
@@ -210,9 +189,9 @@ impl ElectionsApi for ElectionsService {
             Some(_) => claims::to_administer(),
             None => claims::to_read(ELECTION, &request.get_ref().name),
         };
-        let elections = self.on_behalf(&author, claims).await?;
+        let store = self.store.open(&author, claims).await?;
 
-        let response = elections.policy(request.get_ref()).await.map_err(reason::from_error)?;
+        let response = elections(&store).policy(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(ElectionPolicyResponse { header: self.header(response.header), ..response }))
     }
 
@@ -220,11 +199,10 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<ListElectionsRequest>,
     ) -> Result<Response<ListElectionsResponse>, Status> {
-        let author = authentication::author(&request)?;
-        let claims = claims::to_list(ELECTION, &request.get_ref().prefix);
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_list(ELECTION, &request.prefix)).await?;
 
-        let read = async { self.elections.list(request.get_ref()).await.map_err(reason::from_error) };
-        let response = claims::authorized_read(&self.store, &author, &claims, read).await?;
+        let response = claims::confirmed(&store, elections(&store).list(&request).await).await?;
         Ok(Response::new(ListElectionsResponse { header: self.header(response.header), ..response }))
     }
 
@@ -241,19 +219,19 @@ impl ElectionsApi for ElectionsService {
             return Err(reason::invalid("withdraw_on_disconnect cannot be combined with acquisition_id"));
         }
 
-        let elections = self.for_session(&author, &request.name, request.session_id).await?;
-        let claims = claims::to_write(ELECTION, &request.name);
-        self.store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
+        let store = self.for_session(&author, &request.name, request.session_id).await?;
+        let observer = self.for_session(&author, &request.name, 0).await?;
+        store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 
         let candidacy = if request.withdraw_on_disconnect {
-            Candidacy::start_detached(elections.into_owned(), self.elections.clone(), request).await
+            Candidacy::start_detached(elections(&store), elections(&store.as_system()), request).await
         } else {
-            Candidacy::start(&elections, &request).await
+            Candidacy::start(&elections(&store), &request).await
         };
         let candidacy = candidacy.map_err(reason::from_error)?;
 
         let events = campaign_events(self.headers.clone(), candidacy);
-        let events = claims::stream_while_permitted(&self.store, author, claims, events);
+        let events = claims::stream_while_permitted(observer, events);
         Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, events)))
     }
 
@@ -264,13 +242,13 @@ impl ElectionsApi for ElectionsService {
         request: Request<ElectionObserveRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let requires_leader = preconditions::requires_leader(request.metadata());
-        let author = authentication::author(&request)?;
-        let claims = claims::to_read(ELECTION, &request.get_ref().name);
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_read(ELECTION, &request.name)).await?;
 
-        let observation = self.elections.observe(request.get_ref()).await.map_err(reason::from_error)?;
+        let observation = elections(&store).observe(&request).await.map_err(reason::from_error)?;
 
         let events = election_events(self.headers.clone(), observation);
-        let events = claims::stream_while_permitted(&self.store, author, claims, events);
+        let events = claims::stream_while_permitted(store, events);
         Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, events)))
     }
 
@@ -289,9 +267,9 @@ impl ElectionsApi for ElectionsService {
         } else {
             claims::to_write(ELECTION, &request.get_ref().name)
         };
-        let elections = self.on_behalf(&author, claims).await?;
+        let store = self.store.open(&author, claims).await?;
 
-        let transfer = elections.transfer(request.get_ref()).await.map_err(reason::from_error)?;
+        let transfer = elections(&store).transfer(request.get_ref()).await.map_err(reason::from_error)?;
 
         let events = transfer_events(self.headers.clone(), transfer);
         Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, events)))

@@ -1,7 +1,5 @@
 //! The `tenure.v1.Jobs` service.
 
-use std::borrow::Cow;
-
 use tenure_grpc::tenure_v1::jobs_server::Jobs;
 use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::internal::Author;
@@ -11,10 +9,11 @@ use tenure_recipes::job::{self, Latest, RunState, Runner, Slot, Start};
 use tenure_recipes::{Root, lock};
 use tonic::{Request, Response, Status};
 
+use crate::api::claims;
 use crate::api::header::Headers;
-use crate::api::middleware::authentication;
-use crate::api::middleware::authorization::claims;
+use crate::api::pipeline::authentication;
 use crate::api::reason;
+use crate::api::store::ClientStore;
 use crate::node::LocalStore;
 
 /// The longest period, as on the command line. A longer one is probably given in milliseconds.
@@ -22,7 +21,7 @@ const PERIOD_MAX_S: i64 = 366 * 86_400;
 
 pub struct JobsService {
     headers: Headers,
-    store: LocalStore,
+    store: ClientStore,
     root: Root,
 }
 
@@ -52,7 +51,7 @@ impl Jobs for JobsService {
 
         let slot = slot_of(&trigger.unwrap_or_default())?;
         let runner = Runner { host, pid, token, unix_ms: self.store.unix_ms() };
-        let start = job::start(&*store, &self.root, &name, &slot, &runner).await;
+        let start = job::start(&store, &self.root, &name, &slot, &runner).await;
 
         let (started, latest, warning) = match start.map_err(reason::from_error)? {
             Start::Started(run) => (true, Latest { run, is_interrupted: false }, String::new()),
@@ -70,7 +69,7 @@ impl Jobs for JobsService {
         let request = request.into_inner();
         let store = self.store_for_holder(&author, &request.name, request.token).await?;
 
-        let finished = job::finish(&*store, &self.root, &request, self.store.unix_ms()).await;
+        let finished = job::finish(&store, &self.root, &request, self.store.unix_ms()).await;
         let latest = Latest { run: finished.map_err(reason::from_error)?, is_interrupted: false };
         Ok(Response::new(FinishJobResponse { header: self.header(), run: Some(run_message(latest)) }))
     }
@@ -86,30 +85,24 @@ impl Jobs for JobsService {
 }
 
 impl JobsService {
-    pub fn new(headers: Headers, store: LocalStore) -> JobsService {
+    pub fn new(headers: Headers, store: ClientStore) -> JobsService {
         JobsService { headers, store, root: Root::server() }
     }
 
     async fn read(&self, author: &Author, name: &str) -> Result<Option<Latest>, Status> {
-        let inspect = async { job::inspect(&self.store, &self.root, name).await.map_err(reason::from_error) };
-        claims::authorized_read(&self.store, author, &claims::to_read_job(name), inspect).await
+        let store = self.store.open(author, claims::to_read_job(name)).await?;
+        claims::confirmed(&store, job::inspect(&store, &self.root, name).await).await
     }
 
     /// Checks that the caller may run the job and use the session that holds `token`. Returns a
     /// store that writes as the caller.
-    async fn store_for_holder(
-        &self,
-        author: &Author,
-        name: &str,
-        token: i64,
-    ) -> Result<Cow<'_, LocalStore>, Status> {
+    async fn store_for_holder(&self, author: &Author, name: &str, token: i64) -> Result<LocalStore, Status> {
         let claims = claims::to_run_job(name);
-        let find =
-            async { lock::holder(&self.store, &self.root, name, token).await.map_err(reason::from_error) };
-        let holder = claims::authorized_read(&self.store, author, &claims, find).await?;
+        let store = self.store.open(author, claims.clone()).await?;
+        let holder = lock::holder(&store, &self.root, name, token).await.map_err(reason::from_error)?;
 
         let claims = claims::with_session(claims, holder.map_or(0, |owner| owner.session));
-        claims::on_behalf(&self.store, author, claims).await
+        self.store.open(author, claims).await
     }
 
     fn header(&self) -> Option<ResponseHeader> {

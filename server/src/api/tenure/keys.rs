@@ -7,13 +7,13 @@ use tenure_state::check;
 use tonic::{Request, Response, Status};
 
 use crate::api::header::Headers;
-use crate::api::middleware::authentication;
+use crate::api::pipeline::authentication;
 use crate::api::status;
-use crate::node::Reader;
+use crate::api::store::ClientStore;
 
 pub struct KeysService {
     pub headers: Headers,
-    pub reader: Reader,
+    pub store: ClientStore,
 }
 
 #[tonic::async_trait]
@@ -27,8 +27,7 @@ impl Keys for KeysService {
         let range = RangeRequest { key, range_end, limit, ..RangeRequest::default() };
         check::range(&range).map_err(|refusal| status::from_refusal(&refusal))?;
 
-        let (mut response, revision) =
-            self.reader.last_changes(&author, &range).await.map_err(status::from_error)?;
+        let (mut response, revision) = self.store.last_changes(&author, &range).await?;
         response.header = Some(self.headers.at(revision));
         Ok(Response::new(response))
     }

@@ -3,7 +3,6 @@
 mod pending;
 mod streams;
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use tenure_grpc::tenure_v1::locks_server::Locks;
@@ -19,12 +18,13 @@ use tenure_recipes::lock::{self, LockRequest, Owner, Waited};
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
+use crate::api::claims::{self, LOCK};
+use crate::api::grpc::QueuedCharge;
 use crate::api::header::Headers;
-use crate::api::middleware::authentication;
-use crate::api::middleware::authorization::claims::{self, LOCK};
+use crate::api::pipeline::authentication;
+use crate::api::store::ClientStore;
 use crate::api::streams::ResponseStream;
 use crate::api::{reason, reply, status};
-use crate::budget::Budget;
 use crate::node::LocalStore;
 use pending::{Outcome, PendingAcquire};
 
@@ -34,8 +34,7 @@ const LEAVE_NAMES_MAX: usize = 128;
 #[derive(Clone)]
 pub struct LocksService {
     pub headers: Headers,
-    pub store: LocalStore,
-    budget: Budget,
+    pub store: ClientStore,
     root: Root,
 }
 
@@ -50,21 +49,22 @@ impl Locks for LocksService {
         request: Request<AcquireLockRequest>,
     ) -> Result<Response<AcquireLockResponse>, Status> {
         let author = authentication::author(&request)?;
-        self.acquire_as(&author, request.into_inner()).await.map(Response::new)
+        let charge = request.extensions().get::<QueuedCharge>().cloned();
+        self.acquire_as(&author, request.into_inner(), charge).await.map(Response::new)
     }
 
     async fn follow(
         &self,
         request: Request<FollowLockRequest>,
     ) -> Result<Response<Self::FollowStream>, Status> {
-        let author = authentication::author(&request)?;
-        let FollowLockRequest { name, session_id, owner_id } = request.into_inner();
-        let claims = claims::to_read(LOCK, &name);
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_read(LOCK, &request.name)).await?;
+        let FollowLockRequest { name, session_id, owner_id } = request;
         let owner = Owner { session: session_id, id: owner_id };
 
-        let progress = lock::follow(&self.store, &self.root, &name, &owner).map_err(reason::from_error)?;
-        let events = streams::follow(self.headers.clone(), self.store.clone(), name, progress);
-        Ok(Response::new(claims::stream_while_permitted(&self.store, author, claims, events)))
+        let progress = lock::follow(&store, &self.root, &name, &owner).map_err(reason::from_error)?;
+        let events = streams::follow(self.headers.clone(), store.clone(), name, progress);
+        Ok(Response::new(claims::stream_while_permitted(store, events)))
     }
 
     async fn release(
@@ -85,9 +85,9 @@ impl Locks for LocksService {
         let owner = Owner { session: session_id, id: owner_id };
 
         let claims = claims::to_hold(&author, names.iter().map(String::as_str), session_id);
-        let store = claims::on_behalf(&self.store, &author, claims).await?;
+        let store = self.store.open(&author, claims).await?;
 
-        let result = lock::leave(&*store, &self.root, &names, &owner, self.store.unix_ms()).await;
+        let result = lock::leave(&store, &self.root, &names, &owner, self.store.unix_ms()).await;
         let left = result.map_err(reason::from_error)?;
         Ok(Response::new(LeaveLockResponse { header: self.header(), left }))
     }
@@ -101,11 +101,11 @@ impl Locks for LocksService {
         let mode =
             LockMode::try_from(mode).map_err(|_| reason::invalid(format!("invalid lock mode {mode}")))?;
 
-        let owner = self.resolve_owner(&name, token, session_id, owner_id).await?;
+        let owner = self.resolve_owner(&author, &name, token, session_id, owner_id).await?;
         let store = self.store_for_owner(&author, &name, owner.as_ref()).await?;
 
         let unix_ms = self.store.unix_ms();
-        let converted = lock::convert(&*store, &self.root, &name, token, mode, owner.as_ref(), unix_ms).await;
+        let converted = lock::convert(&store, &self.root, &name, token, mode, owner.as_ref(), unix_ms).await;
         let (outcome, grant, revision) = match converted.map_err(reason::from_error)? {
             lock::Converted::Granted { grant, revision } => (ConvertOutcome::Granted, Some(grant), revision),
             lock::Converted::Busy { grant, revision } => (ConvertOutcome::Busy, Some(grant), revision),
@@ -123,63 +123,54 @@ impl Locks for LocksService {
         &self,
         request: Request<InspectLockRequest>,
     ) -> Result<Response<InspectLockResponse>, Status> {
-        let author = authentication::author(&request)?;
-        let InspectLockRequest { name, limit } = request.into_inner();
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_read(LOCK, &request.name)).await?;
 
-        let inspect =
-            async { lock::inspect(&self.store, &self.root, &name, limit).await.map_err(reason::from_error) };
-        let inspected =
-            claims::authorized_read(&self.store, &author, &claims::to_read(LOCK, &name), inspect).await?;
-
-        let lock::Inspected { lock, holders, waiters, policy, revision } = inspected;
-        let header = self.header_at(revision);
-        let lock = Some(lock);
-        let policy = Some(policy);
-        Ok(reply::charged(InspectLockResponse { header, lock, holders, waiters, policy }, &self.budget))
+        let read = || async {
+            let inspected = lock::inspect(&store, &self.root, &request.name, request.limit).await;
+            let lock::Inspected { lock, holders, waiters, policy, revision } =
+                claims::confirmed(&store, inspected).await?;
+            let header = self.header_at(revision);
+            Ok(InspectLockResponse { header, lock: Some(lock), holders, waiters, policy: Some(policy) })
+        };
+        reply::budgeted(self.store.budget(), read).await
     }
 
     async fn list(&self, request: Request<ListLocksRequest>) -> Result<Response<ListLocksResponse>, Status> {
-        let author = authentication::author(&request)?;
-        let ListLocksRequest { prefix, after, limit } = request.into_inner();
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_list(LOCK, &request.prefix)).await?;
 
-        let list = async {
-            lock::list(&self.store, &self.root, &prefix, &after, limit).await.map_err(reason::from_failure)
+        let read = || async {
+            let listed = lock::list(&store, &self.root, &request.prefix, &request.after, request.limit).await;
+            let (locks, more, revision) = claims::confirmed(&store, listed).await?;
+            Ok(ListLocksResponse { header: self.header_at(revision), locks, more })
         };
-        let claims = claims::to_list(LOCK, &prefix);
-        let (locks, more, revision) = claims::authorized_read(&self.store, &author, &claims, list).await?;
-        Ok(reply::charged(ListLocksResponse { header: self.header_at(revision), locks, more }, &self.budget))
+        reply::budgeted(self.store.budget(), read).await
     }
 
     async fn watch(
         &self,
         request: Request<WatchLocksRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let author = authentication::author(&request)?;
-        let WatchLocksRequest { name, prefix } = request.into_inner();
-        let watch = lock::watch(&self.store, &self.root, &name, prefix).map_err(reason::from_error)?;
-        let claims = if prefix { claims::to_list(LOCK, &name) } else { claims::to_read(LOCK, &name) };
+        let to_select = if request.get_ref().prefix { claims::to_list } else { claims::to_read };
+        let (store, request) = self.store.open_for(request, |request| to_select(LOCK, &request.name)).await?;
 
+        let watch =
+            lock::watch(&store, &self.root, &request.name, request.prefix).map_err(reason::from_error)?;
         let events = streams::watch(self.headers.clone(), watch);
-        Ok(Response::new(claims::stream_while_permitted(&self.store, author, claims, events)))
+        Ok(Response::new(claims::stream_while_permitted(store, events)))
     }
 
     async fn check_token(
         &self,
         request: Request<CheckLockTokenRequest>,
     ) -> Result<Response<CheckLockTokenResponse>, Status> {
-        let author = authentication::author(&request)?;
-        let CheckLockTokenRequest { name, token, session_id, owner_id } = request.into_inner();
-        let owner = explicit_owner(session_id, owner_id);
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_read(LOCK, &request.name)).await?;
+        let owner = explicit_owner(request.session_id, request.owner_id);
 
-        let check = async {
-            lock::check(&self.store, &self.root, &name, token, owner.as_ref())
-                .await
-                .map_err(reason::from_error)
-        };
-        let claims = claims::to_read(LOCK, &name);
-        let checked = claims::authorized_read(&self.store, &author, &claims, check).await?;
-
-        let lock::Checked { current, floor, revision } = checked;
+        let checked = lock::check(&store, &self.root, &request.name, request.token, owner.as_ref()).await;
+        let lock::Checked { current, floor, revision } = claims::confirmed(&store, checked).await?;
         Ok(Response::new(CheckLockTokenResponse { header: self.header_at(revision), current, floor }))
     }
 
@@ -187,13 +178,12 @@ impl Locks for LocksService {
         &self,
         request: Request<LockTokenFloorRequest>,
     ) -> Result<Response<Self::TokenFloorStream>, Status> {
-        let author = authentication::author(&request)?;
-        let name = request.into_inner().name;
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_read(LOCK, &request.name)).await?;
 
-        let floor = lock::floor(&self.store, &self.root, &name).map_err(reason::from_error)?;
+        let floor = lock::floor(&store, &self.root, &request.name).map_err(reason::from_error)?;
         let floors = streams::floor(self.headers.clone(), floor);
-        let claims = claims::to_read(LOCK, &name);
-        Ok(Response::new(claims::stream_while_permitted(&self.store, author, claims, floors)))
+        Ok(Response::new(claims::stream_while_permitted(store, floors)))
     }
 
     async fn request_release(
@@ -204,11 +194,11 @@ impl Locks for LocksService {
         let RequestLockReleaseRequest { name, token, reason, by, session_id, owner_id } =
             request.into_inner();
         let owner = explicit_owner(session_id, owner_id);
-        let store = claims::on_behalf(&self.store, &author, claims::to_write(LOCK, &name)).await?;
+        let store = self.store.open(&author, claims::to_write(LOCK, &name)).await?;
 
         let notice = ReleaseRequested { reason, by };
         let requested =
-            lock::request_release(&*store, &self.root, &name, token, owner.as_ref(), &notice).await;
+            lock::request_release(&store, &self.root, &name, token, owner.as_ref(), &notice).await;
         let requested = requested.map_err(reason::from_error)?;
         Ok(Response::new(RequestLockReleaseResponse { header: self.header(), asked: requested }))
     }
@@ -221,18 +211,18 @@ impl Locks for LocksService {
         let BreakLockRequest { name, token, reason, by, skip_delay, session_id, owner_id } =
             request.into_inner();
         let owner = explicit_owner(session_id, owner_id);
-        let store = claims::on_behalf(&self.store, &author, claims::to_administer()).await?;
+        let store = self.store.open(&author, claims::to_administer()).await?;
 
         let break_request = lock::BreakRequest { reason, by, skip_delay, unix_ms: self.store.unix_ms() };
         let broken =
-            lock::break_grant(&*store, &self.root, &name, token, owner.as_ref(), &break_request).await;
+            lock::break_grant(&store, &self.root, &name, token, owner.as_ref(), &break_request).await;
         let broken = broken.map_err(reason::from_error)?.is_some();
         // Only now are the texts known to be within their limits.
         let lock::BreakRequest { reason, by, .. } = break_request;
         tracing::info!(name, token, reason, by, "breaking a lock at an operator's request");
 
         // Report how long the revoked grant may still block its successors.
-        let max_wait_s = lock::revocation_wait_s(&self.store, &self.root, &name, token, owner.as_ref()).await;
+        let max_wait_s = lock::revocation_wait_s(&store, &self.root, &name, token, owner.as_ref()).await;
         let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
         Ok(Response::new(BreakLockResponse { header: self.header(), broken, max_wait_s }))
     }
@@ -245,34 +235,36 @@ impl Locks for LocksService {
         let LockPolicyRequest { name, set } = request.into_inner();
 
         if let Some(policy) = &set {
-            let store = claims::on_behalf(&self.store, &author, claims::to_administer()).await?;
-            lock::set_policy(&*store, &self.root, &name, policy).await.map_err(reason::from_error)?;
+            let store = self.store.open(&author, claims::to_administer()).await?;
+            lock::set_policy(&store, &self.root, &name, policy).await.map_err(reason::from_error)?;
         }
 
-        let read = async { lock::policy(&self.store, &self.root, &name).await.map_err(reason::from_error) };
-        let claims = claims::to_read(LOCK, &name);
-        let (policy, revision) = claims::authorized_read(&self.store, &author, &claims, read).await?;
+        let store = self.store.open(&author, claims::to_read(LOCK, &name)).await?;
+        let (policy, revision) =
+            claims::confirmed(&store, lock::policy(&store, &self.root, &name).await).await?;
         Ok(Response::new(LockPolicyResponse { header: self.header_at(revision), policy: Some(policy) }))
     }
 }
 
 impl LocksService {
-    pub fn new(headers: Headers, store: LocalStore, budget: Budget) -> LocksService {
-        LocksService { headers, store, budget, root: Root::server() }
+    pub fn new(headers: Headers, store: ClientStore) -> LocksService {
+        LocksService { headers, store, root: Root::server() }
     }
 
+    /// Acquires locks. `charge` covers the request until that is known to be small.
     pub async fn acquire_as(
         &self,
         author: &Author,
         request: AcquireLockRequest,
+        charge: impl Send,
     ) -> Result<AcquireLockResponse, Status> {
         let names = request.locks.iter().map(|spec| spec.name.as_str());
         let claims = claims::to_hold(author, names.clone(), request.session_id);
         // The recipe orders its grants by name, but the response has the order of the request.
         let order: Vec<String> =
             if names.len() > 1 { names.map(str::to_owned).collect() } else { Vec::new() };
-        let store = claims::on_behalf(&self.store, author, claims.clone()).await?;
-        self.store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
+        let store = self.store.open(author, claims).await?;
+        store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 
         let wait = parse_wait(request.wait_ms)?;
         let keep_place = request.keep_place;
@@ -286,19 +278,20 @@ impl LocksService {
             notify: request.notify,
         };
         let request = request.checked().map_err(reason::from_refusal)?;
+        drop(charge);
 
         // A wait of zero makes a single attempt, and `None` waits without limit.
         let may_queue = wait != Some(Duration::ZERO);
         let mut pending = PendingAcquire::new(&store, request, may_queue, keep_place);
         let acquire = async { pending.acquire(wait).await.map_err(reason::from_error) };
-        let outcome = claims::while_permitted(&self.store, author, &claims, acquire).await;
+        let outcome = claims::while_permitted(&store, acquire).await;
 
         // After an error, such as a revoked permission, leave the queue regardless of `keep_place`.
         // A client that only has to log in again keeps its place for the retry.
         if outcome.as_ref().is_err_and(|error| status::needed_login(error.message()).is_none()) {
             pending.keep_place = false;
         }
-        self.respond(&order, outcome?, pending).await
+        self.respond(&store, &order, outcome?, pending).await
     }
 
     pub async fn release_as(
@@ -307,12 +300,12 @@ impl LocksService {
         request: ReleaseLockRequest,
     ) -> Result<ReleaseLockResponse, Status> {
         let ReleaseLockRequest { name, token, session_id, owner_id, acquisition_id } = request;
-        let owner = self.resolve_owner(&name, token, session_id, owner_id).await?;
+        let owner = self.resolve_owner(author, &name, token, session_id, owner_id).await?;
         let store = self.store_for_owner(author, &name, owner.as_ref()).await?;
 
         let unix_ms = self.store.unix_ms();
         let released =
-            lock::release_tracked(&*store, &self.root, &name, token, owner.as_ref(), acquisition_id, unix_ms)
+            lock::release_tracked(&store, &self.root, &name, token, owner.as_ref(), acquisition_id, unix_ms)
                 .await;
 
         let (outcome, header) = match released.map_err(reason::from_error)? {
@@ -326,16 +319,18 @@ impl LocksService {
     /// looks up the holder of `token`, because the permission check needs the owner's session.
     async fn resolve_owner(
         &self,
+        author: &Author,
         name: &str,
         token: i64,
         session: i64,
         id: String,
     ) -> Result<Option<Owner>, Status> {
         let explicit = explicit_owner(session, id);
-        if explicit.is_some() || !self.store.authorizer().is_enabled() {
+        if explicit.is_some() || !self.store.is_auth_enabled() {
             return Ok(explicit);
         }
-        lock::holder(&self.store, &self.root, name, token).await.map_err(reason::from_error)
+        let store = self.store_for_owner(author, name, None).await?;
+        lock::holder(&store, &self.root, name, token).await.map_err(reason::from_error)
     }
 
     /// Checks that the caller may write the lock `name` and use the owner's session. Returns a
@@ -345,15 +340,16 @@ impl LocksService {
         author: &Author,
         name: &str,
         owner: Option<&Owner>,
-    ) -> Result<Cow<'_, LocalStore>, Status> {
+    ) -> Result<LocalStore, Status> {
         let claims = claims::to_hold(author, [name], owner.map_or(0, |owner| owner.session));
-        claims::on_behalf(&self.store, author, claims).await
+        self.store.open(author, claims).await
     }
 
     /// Builds the response to an `Acquire` call. After a timeout, first leaves the queue unless the
     /// caller set `keep_place`. `names` lists the locks in request order.
     async fn respond(
         &self,
+        store: &LocalStore,
         names: &[String],
         outcome: Outcome,
         mut pending: PendingAcquire,
@@ -361,16 +357,16 @@ impl LocksService {
         let response = match outcome {
             Outcome::Granted { grants, revision } => self.granted_response(names, grants, revision),
             Outcome::Busy { obstacle, revision } => {
-                let summary = self.summary(&obstacle).await?;
+                let summary = self.summary(store, &obstacle).await?;
                 blocked_response(self.header_at(revision), AcquireOutcome::Busy, summary)
             }
             Outcome::TimedOut { waiter } if pending.keep_place => {
                 let name = &waiter.locks[0].name;
-                let ahead = lock::ahead(&self.store, &self.root, name, &waiter.number)
+                let ahead = lock::ahead(store, &self.root, name, &waiter.number)
                     .await
                     .map_err(reason::from_failure)?;
                 let header = self.header();
-                let summary = self.summary(name).await?;
+                let summary = self.summary(store, name).await?;
                 AcquireLockResponse { ahead, ..blocked_response(header, AcquireOutcome::Queued, summary) }
             }
             Outcome::TimedOut { waiter } => {
@@ -378,7 +374,7 @@ impl LocksService {
                 match Box::pin(pending.leave_queue()).await.map_err(reason::from_failure)? {
                     Waited::Granted { grants, revision } => self.granted_response(names, grants, revision),
                     Waited::Gone { revision } => {
-                        let summary = self.summary(&waiter.locks[0].name).await?;
+                        let summary = self.summary(store, &waiter.locks[0].name).await?;
                         blocked_response(self.header_at(revision), AcquireOutcome::TimedOut, summary)
                     }
                 }
@@ -400,8 +396,8 @@ impl LocksService {
         AcquireLockResponse { header, outcome, grants, ..Default::default() }
     }
 
-    async fn summary(&self, name: &str) -> Result<LockSummary, Status> {
-        lock::summary(&self.store, &self.root, name).await.map_err(reason::from_failure)
+    async fn summary(&self, store: &LocalStore, name: &str) -> Result<LockSummary, Status> {
+        lock::summary(store, &self.root, name).await.map_err(reason::from_failure)
     }
 
     fn header(&self) -> Option<ResponseHeader> {

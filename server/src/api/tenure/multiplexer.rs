@@ -1,90 +1,88 @@
 //! The `tenure.v1.Multiplexer` service. Each message of a stream is a unary call, which reaches its
-//! handler through [`Direct`]. tonic puts the responses that are ready together into one frame.
-
-mod methods;
+//! handler through the pipeline. tonic puts the responses that are ready together into one frame.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
-use std::pin::Pin;
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::future::{AbortHandle, Abortable, BoxFuture};
 use futures::stream::{self, BoxStream, FuturesUnordered};
-use futures::{FutureExt, Stream, StreamExt};
-use tenure_grpc::tenure_v1::multiplexer_server::{Multiplexer, MultiplexerServer};
-use tenure_proto::tenure::v1::multiplexed_request::Method;
+use futures::{FutureExt, StreamExt};
+use prost::Message;
+use tenure_grpc::tenure_v1::multiplexer_server::Multiplexer;
+use tenure_proto::tenure::v1::multiplexed_request::Method as MethodId;
 use tenure_proto::tenure::v1::{MultiplexedRequest, MultiplexedResponse};
-use tokio::sync::watch;
-use tonic::body::Body;
-use tonic::codegen::Service;
-use tonic::codegen::http::{HeaderName, HeaderValue, Request, Response};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::PollSender;
+use tonic::codegen::http::{HeaderName, HeaderValue};
 use tonic::{Code, Status, Streaming};
 
-use crate::api::middleware::direct::{Call, Direct, Head, Outcome};
-use crate::api::middleware::limited::RequestLimits;
-use crate::api::reason;
+use super::locks::LocksService;
+use super::sessions::SessionService;
+use crate::api::local::Head;
+use crate::api::pipeline::{Admitted, Pipeline};
+use crate::api::{reason, status};
 use crate::budget::Charge;
+use crate::methods::{Method, Rpc};
 use crate::retry::{self, ErrorKind};
 use crate::transport::{self, RequestOrigin};
-pub use methods::Handlers;
 
-const PATH: &str = "/tenure.v1.Multiplexer/Run";
 /// Maximum number of calls in progress on one stream.
 const CALLS_MAX: usize = 1_024;
 /// Maximum number of metadata entries of a call, and of the stream.
 const METADATA_MAX: usize = 32;
 const STREAM_METADATA_MAX: usize = 1_024;
+/// Number of responses that wait for the client before the stream starts no further call.
+const UNREAD_MAX: usize = 64;
 
-/// Serves the multiplexer's streams, and passes all other requests to `S`.
+/// The encoded response of a call, or its error.
+type Outcome = Result<Bytes, Status>;
+type Handler = fn(Arc<MultiplexerService>, Admitted, Bytes) -> BoxFuture<'static, Outcome>;
+
 #[derive(Clone)]
-pub struct Multiplexed<S> {
-    service: S,
-    server: MultiplexerServer<Handler>,
-    limits: RequestLimits,
+pub struct MultiplexerService {
+    pub pipeline: Arc<Pipeline>,
+    pub locks: LocksService,
+    pub sessions: SessionService,
+    /// Streams end when this becomes true, once their calls have finished.
+    pub stopping: watch::Receiver<bool>,
 }
 
-impl<S> Multiplexed<S> {
-    /// Wraps `service`. Streams end when `stopping` becomes true, once their calls have finished.
-    pub fn new(service: S, direct: Direct<Handlers>, stopping: watch::Receiver<bool>) -> Multiplexed<S> {
-        let limits = direct.layers.limited.requests.clone();
-        let server = MultiplexerServer::new(Handler { direct: Arc::new(direct), stopping })
-            .max_decoding_message_size(usize::MAX)
-            .max_encoding_message_size(usize::MAX);
-        Multiplexed { service, server, limits }
+/// Returns the method that `id` stands for, if there is one.
+fn find(id: MethodId) -> Option<(&'static Method, Handler)> {
+    // A macro, because each handler has its own types of request, response and future.
+    macro_rules! method {
+        ($rpc:ident, $service:ident.$handler:ident $(, $charge:ident)?) => {
+            Some((Method::of(Rpc::$rpc), |services, admitted, message| {
+                Box::pin(async move {
+                    let author = admitted.caller.author().map_err(status::denied)?;
+                    let response = services.$service.$handler(author, decode(message)? $(, admitted.$charge)?).await?;
+                    Ok(response.encode_to_vec().into())
+                })
+            }))
+        };
+    }
+
+    match id {
+        MethodId::Acquire => method!(LocksAcquire, locks.acquire_as, charge),
+        MethodId::Release => method!(LocksRelease, locks.release_as),
+        MethodId::Beat => method!(SessionsBeat, sessions.beat_as),
+        MethodId::EndAcquisitions => method!(SessionsEndAcquisitions, sessions.end_acquisitions_as),
+        MethodId::Cancel | MethodId::Unspecified => None,
     }
 }
 
-impl<S> Service<Request<Body>> for Multiplexed<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = futures::future::Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if request.uri().path() == PATH {
-            let (request, _) = self.limits.apply(request);
-            return self.server.call(request).right_future();
-        }
-        self.service.call(request).left_future()
-    }
-}
-
-struct Handler {
-    direct: Arc<Direct<Handlers>>,
-    stopping: watch::Receiver<bool>,
+/// Decodes a request. The error is the one that tonic returns for a unary call.
+fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    M::decode(message).map_err(|error| ErrorKind::Refused.status(Code::Internal, error.to_string()))
 }
 
 #[tonic::async_trait]
-impl Multiplexer for Handler {
+impl Multiplexer for MultiplexerService {
     type RunStream = BoxStream<'static, Result<MultiplexedResponse, Status>>;
 
     async fn run(
@@ -102,24 +100,40 @@ impl Multiplexer for Handler {
         let mut stopping = self.stopping.clone();
         // Ignore the error: a dropped sender also means shutdown.
         let stopped = async move { drop(stopping.wait_for(|stop| *stop).await) };
-        let calls = Calls {
-            direct: self.direct.clone(),
+        let (sender, mut receiver) = mpsc::channel(UNREAD_MAX);
+        let mut calls = Calls {
+            service: Arc::new(self.clone()),
             stream_head: head.clone(),
             last_head: (BTreeMap::new(), head),
             input: Input::Open { requests: Box::new(requests), stopped: stopped.boxed() },
             running: FuturesUnordered::new(),
             aborts: HashMap::new(),
+            // A first response with the unused id 0 tells the client that the stream is ready.
+            unsent: VecDeque::from([MultiplexedResponse::default()]),
+            output: PollSender::new(sender.clone()),
         };
 
-        // A first response with the unused id 0 tells the client that the stream is ready.
-        let ready = stream::iter([Ok(MultiplexedResponse::default())]);
-        Ok(tonic::Response::new(ready.chain(calls).boxed()))
+        // The calls have a task, so that they end and free what they hold even if the client does not
+        // read. It is cancelled with the response stream.
+        let mut task = JoinSet::new();
+        task.spawn(transport::beside_client(async move {
+            let result = poll_fn(move |context| calls.poll(context)).await;
+            if let Err(status) = result {
+                // An error means that the client is gone.
+                let _ = sender.send(Err(status)).await;
+            }
+        }));
+        let responses = stream::poll_fn(move |context| {
+            let _task = &task;
+            receiver.poll_recv(context)
+        });
+        Ok(tonic::Response::new(responses.boxed()))
     }
 }
 
-/// The calls of one stream. They run while the stream's responses are polled.
+/// The calls of one stream.
 struct Calls {
-    direct: Arc<Direct<Handlers>>,
+    service: Arc<MultiplexerService>,
     /// The stream's metadata, which each call inherits.
     stream_head: Arc<Head>,
     /// The metadata of the latest call as it was sent, and merged with that of the stream.
@@ -128,6 +142,8 @@ struct Calls {
     running: FuturesUnordered<BoxFuture<'static, MultiplexedResponse>>,
     /// Cancels the running calls, by id.
     aborts: HashMap<u64, AbortHandle>,
+    unsent: VecDeque<MultiplexedResponse>,
+    output: PollSender<Result<MultiplexedResponse, Status>>,
 }
 
 enum Input {
@@ -139,26 +155,25 @@ enum Input {
     Closed(Option<Status>),
 }
 
-impl Stream for Calls {
-    type Item = Result<MultiplexedResponse, Status>;
-
-    /// Returns the response of a finished or refused call, and starts new calls in the meantime.
-    /// Once the input is closed, the stream ends after the last running call.
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+impl Calls {
+    /// Sends the responses of finished or refused calls, and starts new calls while the client reads.
+    /// Once the input is closed, completes after the last running call.
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
         loop {
             if let Poll::Ready(Some(response)) = self.running.poll_next_unpin(context) {
                 self.aborts.remove(&response.id);
-                return Poll::Ready(Some(Ok(response)));
-            }
+                self.unsent.push_back(response);
+            } else {
+                ready!(self.poll_send(context));
+                match &mut self.input {
+                    Input::Closed(_) if !self.running.is_empty() => return Poll::Pending,
+                    Input::Closed(error) => return Poll::Ready(error.take().map_or(Ok(()), Err)),
+                    Input::Open { .. } => {}
+                }
 
-            let is_idle = self.running.is_empty();
-            if let Input::Closed(error) = &mut self.input {
-                return if is_idle { Poll::Ready(error.take().map(Err)) } else { Poll::Pending };
-            }
-
-            let Some(request) = std::task::ready!(self.poll_request(context))? else { continue };
-            if let Some(refusal) = self.accept(request)? {
-                return Poll::Ready(Some(Ok(refusal)));
+                let Some(request) = ready!(self.poll_request(context))? else { continue };
+                let refusal = self.accept(request)?;
+                self.unsent.extend(refusal);
             }
 
             // Yield if a burst of requests has used up the connection's time slice.
@@ -168,9 +183,18 @@ impl Stream for Calls {
             }
         }
     }
-}
 
-impl Calls {
+    /// Passes all unsent responses on. If the client is gone, they are dropped with the task.
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while !self.unsent.is_empty()
+            && ready!(self.output.poll_reserve(context)).is_ok()
+            && let Some(response) = self.unsent.pop_front()
+        {
+            let _ = self.output.send_item(Ok(response));
+        }
+        Poll::Ready(())
+    }
+
     /// Returns the next request. Closes the input and returns `None` if there will be no more.
     fn poll_request(
         &mut self,
@@ -183,7 +207,7 @@ impl Calls {
         }
 
         // Drop the reason, which would tell the client that the running calls were not executed.
-        let request = std::task::ready!(requests.poll_next_unpin(context))
+        let request = ready!(requests.poll_next_unpin(context))
             .transpose()
             .map_err(|status| retry::restate(&status, status.code(), status.message(), None))?;
         if request.is_none() {
@@ -196,7 +220,7 @@ impl Calls {
     /// stream must end.
     fn accept(&mut self, request: MultiplexedRequest) -> Result<Option<MultiplexedResponse>, Status> {
         let id = request.id;
-        if request.method() == Method::Cancel {
+        if request.method() == MethodId::Cancel {
             if let Some(abort) = self.aborts.get(&id) {
                 abort.abort();
             }
@@ -219,8 +243,7 @@ impl Calls {
 
         let (abort, registration) = AbortHandle::new_pair();
         entry.insert(abort);
-        let reply = self.direct.clone().run(call);
-        let call = Abortable::new(reply, registration).map(move |outcome| match outcome {
+        let call = Abortable::new(call, registration).map(move |outcome| match outcome {
             Ok(result) => response(id, result),
             Err(_aborted) => response(
                 id,
@@ -232,8 +255,11 @@ impl Calls {
     }
 
     /// Prepares a new call. Fails if the call is invalid or exceeds a limit.
-    fn prepare(&mut self, request: MultiplexedRequest) -> Result<Call<Handlers>, Status> {
-        let Some(method) = methods::find(request.method()) else {
+    fn prepare(
+        &mut self,
+        request: MultiplexedRequest,
+    ) -> Result<impl Future<Output = Outcome> + use<>, Status> {
+        let Some((method, handler)) = find(request.method()) else {
             return Err(ErrorKind::Refused
                 .status(Code::Unimplemented, format!("unknown multiplexed method {}", request.method)));
         };
@@ -245,10 +271,19 @@ impl Calls {
         }
 
         if request.metadata != self.last_head.0 {
-            let head = self.merge_metadata(&request.metadata, Charge::new(method.path))?;
+            let head = self.merge_metadata(&request.metadata, Charge::new(Some(method)))?;
             self.last_head = (request.metadata, Arc::new(head));
         }
-        Ok(Call { method, head: self.last_head.1.clone(), message: request.message })
+
+        let service = self.service.clone();
+        let head = self.last_head.1.clone();
+        Ok(async move {
+            let pipeline = service.pipeline.clone();
+            let handle = move |admitted, message| handler(service, admitted, message);
+            let response = pipeline.run_local(method, head, request.message, handle).await?;
+            pipeline.limits.check_response(method, response.len())?;
+            Ok(response)
+        })
     }
 
     /// Returns the head of a call with metadata of its own.

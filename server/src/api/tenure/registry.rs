@@ -1,6 +1,5 @@
 //! The `tenure.v1.Registry` service.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::time::Duration;
@@ -13,21 +12,21 @@ use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::watch_instances_response::{Bookmark, Event, Reset, SnapshotEnd, SnapshotPart};
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::Primitives;
-use tenure_recipes::registry::{Delta, Follow, Registry as Recipe, Update};
+use tenure_recipes::registry::{Delta, Follow, Update};
 use tenure_state::{Revision, level};
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use crate::api::claims::{self, SERVICE};
 use crate::api::header::Headers;
-use crate::api::middleware::authorization::claims::{self, SERVICE};
-use crate::api::middleware::{authentication, preconditions};
+use crate::api::pipeline::{authentication, preconditions};
 use crate::api::reason::from_error as to_status;
+use crate::api::store::ClientStore;
 use crate::api::streams::{self, ResponseStream};
-use crate::api::{reason, reply, status};
-use crate::budget::Budget;
+use crate::api::{reason, reply};
 use crate::checks::{CheckResults, LATEST_MAX};
-use crate::node::{LocalStore, registry};
+use crate::node::LocalStore;
 use crate::retry::ErrorKind;
 use crate::runtime::offload;
 
@@ -36,24 +35,18 @@ const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub struct RegistryService {
-    headers: Headers,
-    store: LocalStore,
-    registry: Recipe<LocalStore>,
-    checks: CheckResults,
-    budget: Budget,
-    stopping: watch::Receiver<bool>,
+    pub headers: Headers,
+    pub store: ClientStore,
+    pub checks: CheckResults,
+    pub stopping: watch::Receiver<bool>,
 }
 
-/// Calls a method of the recipe with the given claims, and replaces the response's header with this
+/// Calls a method of the recipe on an opened store, and replaces the response's header with this
 /// member's.
 macro_rules! call_recipe {
-    ($service:ident, $method:ident, $request:ident, $claims:ident) => {{
-        let author = authentication::author(&$request)?;
-        let registry = $service.on_behalf(&author, $claims.clone()).await?;
-        let mut response = registry.$method($request.into_inner()).await.map_err(to_status)?;
-
-        // This member may have been behind when the permission was checked.
-        $service.authorize(&author, &$claims).await?;
+    ($service:ident, $store:ident.$method:ident($request:expr)) => {{
+        let result = $service.store.registry(&$store).$method($request).await;
+        let mut response = claims::confirmed(&$store, result).await?;
         response.header = $service.header(response.header);
         response
     }};
@@ -65,14 +58,15 @@ impl Registry for RegistryService {
         &self,
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
-        let registration = request.get_ref().registration.clone().unwrap_or_default();
-        if registration.remote {
-            self.require_level(level::REMOTE_INSTANCES, "health checks").await?;
-        }
+        let Registration { service, session, remote, .. } =
+            request.get_ref().registration.clone().unwrap_or_default();
+        let claims = claims::with_session(claims::to_write(SERVICE, &service), session);
+        let (store, request) = self.store.open_for(request, |_| claims).await?;
 
-        let claims =
-            claims::with_session(claims::to_write(SERVICE, &registration.service), registration.session);
-        Ok(Response::new(call_recipe!(self, register, request, claims)))
+        if remote {
+            self.require_level(&store, level::REMOTE_INSTANCES, "health checks").await?;
+        }
+        Ok(Response::new(call_recipe!(self, store.register(request))))
     }
 
     type HeartbeatStream = ResponseStream<HeartbeatResponse>;
@@ -111,21 +105,27 @@ impl Registry for RegistryService {
         &self,
         request: Request<DeregisterRequest>,
     ) -> Result<Response<DeregisterResponse>, Status> {
-        let claims = claims::to_write(SERVICE, &request.get_ref().service);
-        Ok(Response::new(call_recipe!(self, deregister, request, claims)))
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_write(SERVICE, &request.service)).await?;
+        Ok(Response::new(call_recipe!(self, store.deregister(request))))
     }
 
     async fn set_instance(
         &self,
         request: Request<SetInstanceRequest>,
     ) -> Result<Response<SetInstanceResponse>, Status> {
-        let claims = claims::to_write(SERVICE, &request.get_ref().service);
-        Ok(Response::new(call_recipe!(self, set_instance, request, claims)))
+        let (store, request) =
+            self.store.open_for(request, |request| claims::to_write(SERVICE, &request.service)).await?;
+        Ok(Response::new(call_recipe!(self, store.set_instance(request))))
     }
 
     async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
-        let claims = read_claims(request.get_ref().services.as_ref());
-        Ok(reply::charged(call_recipe!(self, lookup, request, claims), &self.budget))
+        let (store, request) =
+            self.store.open_for(request, |request| read_claims(request.services.as_ref())).await?;
+        reply::budgeted(self.store.budget(), || async {
+            Ok(call_recipe!(self, store.lookup(request.clone())))
+        })
+        .await
     }
 
     type WatchStream = ResponseStream<WatchInstancesResponse>;
@@ -136,10 +136,10 @@ impl Registry for RegistryService {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let requires_leader = preconditions::requires_leader(request.metadata());
         let coalesce = Duration::from_millis(u64::from(request.get_ref().coalesce_ms));
-        let author = authentication::author(&request)?;
-        let claims = read_claims(request.get_ref().services.as_ref());
+        let (store, request) =
+            self.store.open_for(request, |request| read_claims(request.services.as_ref())).await?;
 
-        let follow = self.registry.follow(request.into_inner()).map_err(to_status)?;
+        let follow = self.store.registry(&store).follow(request).map_err(to_status)?;
         let watch = InstancesWatch {
             service: self.clone(),
             follow,
@@ -154,7 +154,7 @@ impl Registry for RegistryService {
             Some((response, next_state))
         });
 
-        let responses = claims::stream_while_permitted(&self.store, author, claims, responses);
+        let responses = claims::stream_while_permitted(store, responses);
         Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, responses)))
     }
 
@@ -164,39 +164,46 @@ impl Registry for RegistryService {
         &self,
         request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
-        let prefix = request.get_ref().prefix.clone();
         let author = authentication::author(&request)?;
-        let list_claims = claims::to_list(SERVICE, &prefix);
+        let request = request.into_inner();
+        let prefix = &request.prefix;
 
         // Clients read the policy of one service as a page of one. Without permission to list, fall
         // back to the permission for that service, and hide the others that share the prefix.
-        let is_single = request.get_ref().limit == 1 && !prefix.is_empty();
-        let needs_exact_match = is_single && self.authorize(&author, &list_claims).await.is_err();
-        let claims = if needs_exact_match { claims::to_read(SERVICE, &prefix) } else { list_claims };
-        let mut response = call_recipe!(self, list_services, request, claims);
+        let mut opened = self.store.open(&author, claims::to_list(SERVICE, prefix)).await;
+        let needs_exact_match = opened.is_err() && request.limit == 1 && !prefix.is_empty();
         if needs_exact_match {
-            response.services.retain(|service| service.name == prefix);
-            response.more = false;
+            opened = self.store.open(&author, claims::to_read(SERVICE, prefix)).await;
         }
+        let store = opened?;
 
-        self.redact_check_headers(&author, &mut response).await;
-        Ok(reply::charged(response, &self.budget))
+        let read = || async {
+            let mut response = call_recipe!(self, store.list_services(request.clone()));
+            if needs_exact_match {
+                response.services.retain(|service| service.name == *prefix);
+                response.more = false;
+            }
+            self.redact_check_headers(&author, &mut response).await;
+            Ok(response)
+        };
+        reply::budgeted(self.store.budget(), read).await
     }
 
     async fn set_service_policy(
         &self,
         request: Request<SetServicePolicyRequest>,
     ) -> Result<Response<SetServicePolicyResponse>, Status> {
-        if let Some(check) = request.get_ref().policy.as_ref().and_then(|policy| policy.check.as_ref()) {
-            self.require_level(level::REMOTE_INSTANCES, "health checks").await?;
+        let (store, request) = self.store.open_for(request, |_| claims::to_administer()).await?;
+        if let Some(check) = request.policy.as_ref().and_then(|policy| policy.check.as_ref()) {
+            self.require_level(&store, level::REMOTE_INSTANCES, "health checks").await?;
             if has_options(check) {
-                self.require_level(level::CHECK_OPTIONS, "URLs, HTTPS and headers in health checks").await?;
+                self.require_level(&store, level::CHECK_OPTIONS, "URLs, HTTPS and headers in health checks")
+                    .await?;
             }
         }
-        self.store.check_space(request.get_ref().encoded_len()).await.map_err(reason::from_failure)?;
+        store.check_space(request.encoded_len()).await.map_err(reason::from_failure)?;
 
-        let claims = claims::to_administer();
-        Ok(Response::new(call_recipe!(self, set_policy, request, claims)))
+        Ok(Response::new(call_recipe!(self, store.set_policy(request))))
     }
 
     async fn inspect_checks(
@@ -212,7 +219,7 @@ impl Registry for RegistryService {
         }
 
         let claims = claims::to_read(SERVICE, &request.service);
-        self.authorize(&author, &claims).await?;
+        self.store.open(&author, claims).await?;
 
         let header = Some(self.headers.at(self.store.revision()));
         let checks = self.checks.latest(request).await.map_err(reason::from_failure)?;
@@ -223,27 +230,12 @@ impl Registry for RegistryService {
         &self,
         request: Request<EndProtectionRequest>,
     ) -> Result<Response<EndProtectionResponse>, Status> {
-        let claims = claims::to_administer();
-        Ok(Response::new(call_recipe!(self, end_protection, request, claims)))
+        let (store, request) = self.store.open_for(request, |_| claims::to_administer()).await?;
+        Ok(Response::new(call_recipe!(self, store.end_protection(request))))
     }
 }
 
 impl RegistryService {
-    pub fn new(
-        headers: Headers,
-        store: LocalStore,
-        checks: CheckResults,
-        budget: Budget,
-        stopping: watch::Receiver<bool>,
-    ) -> RegistryService {
-        let registry = registry::open(store.clone());
-        RegistryService { headers, store, registry, checks, budget, stopping }
-    }
-
-    async fn authorize(&self, author: &Author, claims: &Claims) -> Result<(), Status> {
-        self.store.authorizer().check_claims(author, claims).await.map_err(status::from_error)
-    }
-
     /// Clears the values of health check headers, which may hold credentials, unless the caller may
     /// set policies.
     async fn redact_check_headers(&self, author: &Author, response: &mut ListServicesResponse) {
@@ -251,21 +243,21 @@ impl RegistryService {
             response.services.iter_mut().filter_map(|service| service.policy.as_mut()?.check.as_mut());
         let header_values: Vec<&mut String> = checks.flat_map(|check| check.headers.values_mut()).collect();
         let must_redact =
-            !header_values.is_empty() && self.authorize(author, &claims::to_administer()).await.is_err();
+            !header_values.is_empty() && self.store.open(author, claims::to_administer()).await.is_err();
         if must_redact {
             header_values.into_iter().for_each(String::clear);
         }
     }
 
     /// Checks that all members support the feature level that `feature` needs.
-    async fn require_level(&self, level: u32, feature: &str) -> Result<(), Status> {
-        if self.store.has_level(level) {
+    async fn require_level(&self, store: &LocalStore, level: u32, feature: &str) -> Result<(), Status> {
+        if store.has_level(level) {
             return Ok(());
         }
 
         // This member may not have applied the new feature level yet, so catch up and check again.
-        self.store.authorizer().catch_up().await.map_err(status::from_error)?;
-        if self.store.has_level(level) {
+        self.store.catch_up().await?;
+        if store.has_level(level) {
             return Ok(());
         }
 
@@ -279,18 +271,6 @@ impl RegistryService {
         Some(self.headers.at(Revision(recipe_header.map_or(0, |header| header.revision))))
     }
 
-    /// Checks the caller's permissions, and returns a registry handle that writes as the caller.
-    async fn on_behalf(
-        &self,
-        author: &Author,
-        claims: Claims,
-    ) -> Result<Cow<'_, Recipe<LocalStore>>, Status> {
-        Ok(match claims::on_behalf(&self.store, author, claims).await? {
-            Cow::Borrowed(_) => Cow::Borrowed(&self.registry),
-            Cow::Owned(store) => Cow::Owned(self.registry.on(store)),
-        })
-    }
-
     /// Authorizes and processes a batch of heartbeats.
     async fn process_heartbeats(
         &self,
@@ -300,16 +280,15 @@ impl RegistryService {
         // Count the batch as work, so that a large one moves to a blocking thread.
         offload::charge(request.heartbeats.len()).await;
 
-        let mut registry = Cow::Borrowed(&self.registry);
-        if self.store.authorizer().is_enabled() {
+        if self.store.is_auth_enabled() {
             let services: BTreeSet<&str> = request.heartbeats.iter().map(|beat| &*beat.service).collect();
             let claims = claims::to_write_all(SERVICE, services);
-            self.authorize(author, &claims).await?;
-
-            // An instance may be on a session, which only its owner may renew. The claims are left
-            // out, because each write would carry those of the whole batch.
-            registry = self.on_behalf(author, Claims::default()).await?;
+            self.store.open(author, claims).await?;
         }
+
+        // An instance may be on a session, which only its owner may renew. The claims are left
+        // out, because each write would carry those of the whole batch.
+        let registry = self.store.registry(&self.store.open(author, Claims::default()).await?);
 
         // The header shows the revision before the renewal, as in a lease's keepalive.
         let header = Some(self.headers.at(self.store.revision()));

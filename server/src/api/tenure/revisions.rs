@@ -9,7 +9,7 @@ use tenure_state::raise::{self, REQUESTED_MAX, Skip};
 use tonic::{Code, Request, Response, Status};
 
 use crate::api::header::Headers;
-use crate::api::middleware::authentication;
+use crate::api::pipeline::authentication;
 use crate::api::status;
 use crate::node::{Members, Node, Writer};
 use crate::retry::ErrorKind;

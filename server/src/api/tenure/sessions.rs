@@ -17,9 +17,10 @@ use tenure_state::{Access, LeaseId, Machine, Revision};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::api::claims;
 use crate::api::header::Headers;
-use crate::api::middleware::authorization::claims;
-use crate::api::middleware::{authentication, preconditions};
+use crate::api::pipeline::{authentication, preconditions};
+use crate::api::store::ClientStore;
 use crate::api::streams::{self, ResponseStream};
 use crate::api::{reason, status};
 use crate::node::{LocalStore, Renewed};
@@ -38,7 +39,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct SessionService {
     pub headers: Headers,
-    pub store: LocalStore,
+    pub store: ClientStore,
     pub stopping: watch::Receiver<bool>,
 }
 
@@ -49,17 +50,16 @@ impl Sessions for SessionService {
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
         let author = authentication::author(&request)?;
-        let store =
-            self.store.for_lease_owner(&author, Claims::default()).await.map_err(status::from_error)?;
+        let store = self.store.open_as_lease_owner(&author, Claims::default()).await?;
 
         let OpenSessionRequest { ttl, labels, client_key } = request.into_inner();
         let operation =
             session::OpenRequest { ttl_s: ttl, labels, client_key, unix_ms: self.store.unix_ms() };
-        let opened = session::open(&*store, &Root::server(), self.store.next_lease_id(), &operation).await;
+        let opened = session::open(&store, &Root::server(), store.next_lease_id(), &operation).await;
         let session::Opened { session, existed, revision } = opened.map_err(reason::from_error)?;
 
         let header = Some(self.headers.at(Revision(revision)));
-        let tracks_acquisitions = self.store.tracks_acquisitions();
+        let tracks_acquisitions = store.tracks_acquisitions();
         Ok(Response::new(OpenSessionResponse {
             header,
             session: Some(session),
@@ -114,19 +114,20 @@ impl Sessions for SessionService {
 
         // Catch up first: the permission check passes for a session that this member does not know
         // yet.
-        self.store.authorizer().catch_up().await.map_err(status::from_error)?;
-        self.authorize(&author, session).await?;
+        self.store.catch_up().await?;
+        let store = self.store.open(&author, claims::with_session(Claims::default(), session)).await?;
 
-        let reports = acquisitions::follow(&self.store, &Root::server(), session);
-        let responses = stream::unfold(Some((self.clone(), reports)), move |state| async move {
-            let (service, mut reports) = state?;
-            let response = service.next_report(session, &mut reports).await.map_err(reason::from_failure);
-            let continues = response.as_ref().is_ok_and(|response| response.ended.is_none());
-            Some((response, continues.then_some((service, reports))))
-        });
+        let reports = acquisitions::follow(&store, &Root::server(), session);
+        let responses =
+            stream::unfold(Some((self.clone(), store.clone(), reports)), move |state| async move {
+                let (service, store, mut reports) = state?;
+                let response =
+                    service.next_report(&store, session, &mut reports).await.map_err(reason::from_failure);
+                let continues = response.as_ref().is_ok_and(|response| response.ended.is_none());
+                Some((response, continues.then_some((service, store, reports))))
+            });
 
-        let claims = claims::with_session(Claims::default(), session);
-        Ok(Response::new(claims::stream_while_permitted(&self.store, author, claims, responses)))
+        Ok(Response::new(claims::stream_while_permitted(store, responses)))
     }
 
     async fn end_acquisitions(
@@ -145,19 +146,19 @@ impl Sessions for SessionService {
         let id = request.into_inner().session;
 
         // The writes below have no author, so the check must not rely on an outdated state.
-        self.store.authorizer().catch_up().await.map_err(status::from_error)?;
-        self.check_may_acknowledge(&author, id).await?;
+        self.store.catch_up().await?;
+        let store = self.open_to_acknowledge(&author, id).await?.as_system();
 
         // Resign and acknowledge revocations first, so that successors need not wait.
-        self.resign(id).await.map_err(reason::from_error)?;
+        resign(&store, id).await.map_err(reason::from_error)?;
         let unix_ms = self.store.unix_ms();
-        acquisitions::acknowledge_all(&self.store, &Root::server(), id, unix_ms)
+        acquisitions::acknowledge_all(&store, &Root::server(), id, unix_ms)
             .await
             .map_err(reason::from_error)?;
 
         // The record of the session's end outlives the session, so it needs another lease.
-        let end_record_lease = self.store.next_lease_id();
-        let closed = session::close(&self.store, &Root::server(), end_record_lease, id, unix_ms).await;
+        let end_record_lease = store.next_lease_id();
+        let closed = session::close(&store, &Root::server(), end_record_lease, id, unix_ms).await;
         let closed = closed.map_err(reason::from_error)?;
         Ok(Response::new(CloseSessionResponse { header: self.header(), closed }))
     }
@@ -165,11 +166,12 @@ impl Sessions for SessionService {
     async fn get(&self, request: Request<GetSessionRequest>) -> Result<Response<GetSessionResponse>, Status> {
         let author = authentication::author(&request)?;
         let id = request.into_inner().session;
-        let found = self.find(id).await.map_err(reason::from_failure)?;
+        let store = self.store.open(&author, Claims::default()).await?;
+        let found = find(&store, id).await.map_err(reason::from_failure)?;
 
         // The response reveals the lease's keys, so it needs a permission check. Check after the
         // read, which has brought this member up to date.
-        let authorizer = self.store.authorizer();
+        let authorizer = store.authorizer();
         let with_keys = true;
         let may_read = |access: Access<'_>, machine: &Machine| {
             access.check_time_to_live(LeaseId(id), with_keys, machine.leases())
@@ -182,15 +184,11 @@ impl Sessions for SessionService {
         &self,
         request: Request<ListSessionsRequest>,
     ) -> Result<Response<ListSessionsResponse>, Status> {
-        let author = authentication::author(&request)?;
-        let ListSessionsRequest { limit, after } = request.into_inner();
-        let limit = if limit == 0 { DEFAULT_PAGE_SIZE } else { limit };
+        let (store, request) = self.store.open_for(request, |_| claims::to_list("session", "")).await?;
+        let limit = if request.limit == 0 { DEFAULT_PAGE_SIZE } else { request.limit };
 
-        let list = async {
-            session::list(&self.store, &Root::server(), after, limit).await.map_err(reason::from_error)
-        };
-        let claims = claims::to_list("session", "");
-        let (sessions, next, revision) = claims::authorized_read(&self.store, &author, &claims, list).await?;
+        let listed = session::list(&store, &Root::server(), request.after, limit).await;
+        let (sessions, next, revision) = claims::confirmed(&store, listed).await?;
 
         let header = Some(self.headers.at(Revision(revision)));
         Ok(Response::new(ListSessionsResponse { header, sessions, next }))
@@ -201,22 +199,22 @@ impl Sessions for SessionService {
         request: Request<KillSessionRequest>,
     ) -> Result<Response<KillSessionResponse>, Status> {
         let author = authentication::author(&request)?;
-        let store = claims::on_behalf(&self.store, &author, claims::to_administer()).await?;
+        let store = self.store.open(&author, claims::to_administer()).await?;
         let KillSessionRequest { session, reason, by, skip_delay } = request.into_inner();
         let end_record =
             Ended { session, reason, by, skip_delay, unix_ms: self.store.unix_ms(), ..Ended::default() };
 
         // Spawn a task, so that cancelling the call cannot leave the session half killed.
-        let store = store.into_owned();
+        let owned = store.clone();
         let task = tokio::spawn(async move {
-            let end_record_lease = store.next_lease_id();
-            acquisitions::kill(&store, &Root::server(), end_record_lease, &end_record).await
+            let end_record_lease = owned.next_lease_id();
+            acquisitions::kill(&owned, &Root::server(), end_record_lease, &end_record).await
         });
         let outcome = task.await.map_err(|_| reason::stopping())?;
         let killed = outcome.map_err(reason::from_error)?;
 
         // Report how long the session's revoked grants may still block their successors.
-        let max_wait_s = revocation::session_wait_s(&self.store, &Root::server(), session).await;
+        let max_wait_s = revocation::session_wait_s(&store, &Root::server(), session).await;
         let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
         Ok(Response::new(KillSessionResponse { header: self.header(), killed, max_wait_s }))
     }
@@ -227,9 +225,8 @@ impl SessionService {
         let (mut response, delayed) = self.renew(author, &request).await?;
 
         // A unary call has only one response, so it waits for the delayed renewals too.
-        if !delayed.is_empty() {
-            let late = self.renew_delayed(delayed, requested_reporting(&request)).await?;
-            response.beats.extend(late.beats);
+        if let Some(delayed) = delayed {
+            response.beats.extend(delayed.await?.beats);
         }
         Ok(response)
     }
@@ -240,43 +237,38 @@ impl SessionService {
         request: EndAcquisitionsRequest,
     ) -> Result<EndAcquisitionsResponse, Status> {
         let EndAcquisitionsRequest { session, acquisition_ids } = request;
-        self.check_may_acknowledge(author, session).await?;
+        let store = self.open_to_acknowledge(author, session).await?;
 
         // One id is enough to check that the cluster supports acquisition ids. 0 means no id.
         let any_id = acquisition_ids.first().copied().unwrap_or(0);
-        self.store.check_acquisition_id(any_id).await.map_err(reason::from_failure)?;
+        store.check_acquisition_id(any_id).await.map_err(reason::from_failure)?;
 
-        let store =
-            claims::on_behalf(&self.store, author, claims::with_session(Claims::default(), session)).await?;
         let ended =
-            acquisitions::end(&*store, &Root::server(), session, &acquisition_ids, store.unix_ms()).await;
+            acquisitions::end(&store, &Root::server(), session, &acquisition_ids, store.unix_ms()).await;
         ended.map_err(reason::from_error)?;
         Ok(EndAcquisitionsResponse { header: self.header() })
-    }
-
-    /// Checks that the caller may use this session.
-    async fn authorize(&self, author: &Author, session: i64) -> Result<(), Status> {
-        let may_use =
-            |access: Access<'_>, machine: &Machine| access.check_lease_id(LeaseId(session), machine.leases());
-        self.store.authorizer().check(author, may_use).await.map_err(status::from_error)
     }
 
     /// Checks that the caller may acknowledge a session's revoked grants. The user who opened the
     /// session may. Others need access to it, and write permission for each lock or election
     /// concerned. A killed session has no recorded owner, so only these permissions protect it.
-    async fn check_may_acknowledge(&self, author: &Author, session: i64) -> Result<(), Status> {
+    async fn open_to_acknowledge(&self, author: &Author, session: i64) -> Result<LocalStore, Status> {
         let mut required = claims::with_session(Claims::default(), session);
-        if self.store.authorizer().is_enabled() && !self.store.authorizer().has_opened(author, session) {
-            let barriers = acquisitions::barriers(&self.store, &Root::server(), session).await;
+        let store = self.store.open(author, required.clone()).await?;
+
+        if self.store.is_auth_enabled() && !store.authorizer().has_opened(author, session) {
+            let barriers = acquisitions::barriers(&store, &Root::server(), session).await;
             let barriers = barriers.map_err(reason::from_failure)?;
             required.keys.extend(barriers.iter().flat_map(|key| claims::to_write_key(key).keys));
+            self.store.open(author, required).await?;
         }
-        self.store.authorizer().check_claims(author, &required).await.map_err(status::from_error)
+        Ok(store)
     }
 
     /// Returns the next message of a `Follow` stream: a report, the session's end, or a heartbeat.
     async fn next_report(
         &self,
+        store: &LocalStore,
         session: i64,
         reports: &mut Reports<LocalStore>,
     ) -> Result<FollowSessionResponse, Failure> {
@@ -287,7 +279,7 @@ impl SessionService {
 
         let report = reports.read().await?;
         // Only a session that has ended has no report.
-        let ended = if report.is_none() { Some(self.end_record(session).await) } else { None };
+        let ended = if report.is_none() { Some(end_record(store, session).await) } else { None };
         Ok(FollowSessionResponse { header: self.header(), report, ended })
     }
 
@@ -295,26 +287,14 @@ impl SessionService {
         Some(self.headers.at(self.store.revision()))
     }
 
-    /// Withdraws a session's candidates from all elections. Called before the lease is revoked, so
-    /// that each successor takes over in the same revision and the history records why the term
-    /// ended.
-    async fn resign(&self, session: i64) -> Result<(), Error> {
-        let with_keys = true;
-        let Some(lease) = self.store.lease(session, with_keys).await? else { return Ok(()) };
-        for key in lease.keys {
-            election::leave(&self.store, &Root::server(), &key).await?;
-        }
-        Ok(())
-    }
-
     /// Renews the requested sessions. Returns a response for the renewals that completed
-    /// immediately, and the IDs of the sessions whose renewal is delayed. Fails without renewing
+    /// immediately, and the renewal of the others. Fails without renewing
     /// any session if the request is invalid or the caller may not use all of them.
     async fn renew(
         &self,
         author: &Author,
         request: &BeatRequest,
-    ) -> Result<(BeatResponse, Vec<LeaseId>), Status> {
+    ) -> Result<(BeatResponse, Option<Delayed>), Status> {
         if request.sessions.len() > BEATS_MAX {
             let text = format!(
                 "too many sessions in one message ({}); the limit is {BEATS_MAX}",
@@ -330,104 +310,121 @@ impl SessionService {
             }
         }
         let sessions: Vec<LeaseId> = request.sessions.iter().copied().map(LeaseId).collect();
-        self.store.authorize_renewal(author, &sessions).await.map_err(status::from_error)?;
+        let (store, _) = self.store.open_to_renew(author, &sessions).await.map_err(status::from_error)?;
 
         // The header shows the revision before the renewal, as in a lease's keepalive.
         let header = self.header();
         let Renewed { completed, delayed } =
-            self.store.renew(&request.sessions).await.map_err(reason::from_failure)?;
-        let response = self.respond(header, completed, requested_reporting(request)).await?;
-        Ok((response, delayed))
-    }
-
-    /// Renews sessions that could not be renewed immediately.
-    async fn renew_delayed(
-        &self,
-        sessions: Vec<LeaseId>,
-        reporting: Reporting,
-    ) -> Result<BeatResponse, Status> {
-        let header = self.header();
-        let ttls = self.store.renew_waiting(&sessions).await.map_err(reason::from_failure)?;
-        self.respond(header, sessions.into_iter().zip(ttls).collect(), reporting).await
-    }
-
-    /// Builds the response for renewed sessions and their TTLs, with reports if requested.
-    async fn respond(
-        &self,
-        header: Option<ResponseHeader>,
-        renewed: Vec<(LeaseId, i64)>,
-        reporting: Reporting,
-    ) -> Result<BeatResponse, Status> {
-        // Reports need a store that is recent enough for these sessions.
-        let mut report_store = None;
-        if let Some(known_revision) = reporting
-            && !renewed.is_empty()
-        {
-            let sessions: Vec<LeaseId> = renewed.iter().map(|(id, _)| *id).collect();
-            report_store =
-                Some(self.store.for_reports(&sessions, known_revision).await.map_err(reason::from_failure)?);
+            store.renew(&request.sessions).await.map_err(reason::from_failure)?;
+        let response = respond(store, header, completed, requested_reporting(request)).await?;
+        if delayed.is_empty() {
+            return Ok((response, None));
         }
 
-        let descriptions =
-            stream::iter(renewed).map(|(id, ttl)| self.describe_renewal(id.0, ttl, report_store.as_ref()));
-        let beats = descriptions
-            .buffered(CONCURRENT_REPORTS_MAX)
-            .try_collect()
-            .await
-            .map_err(reason::from_failure)?;
-        Ok(BeatResponse { header, beats, tracks_acquisitions: self.store.tracks_acquisitions() })
-    }
-
-    /// Builds the result of one session's renewal. If `report_store` is given, includes a report of
-    /// the session's acquisitions.
-    ///
-    /// Must be called after the renewal. If a grant is revoked too late to appear in the report,
-    /// its successor then waits for the renewed TTL.
-    async fn describe_renewal(
-        &self,
-        session: i64,
-        ttl: i64,
-        report_store: Option<&LocalStore>,
-    ) -> Result<Beat, Failure> {
-        if ttl > 0 {
-            let Some(store) = report_store else { return Ok(Beat { session, ttl, ..Beat::default() }) };
-            if let Some(report) = acquisitions::report(store, &Root::server(), session).await? {
-                return Ok(Beat { session, ttl, report: Some(report), ended: None });
-            }
-        }
-
-        // A TTL of 0 or a missing report means that the session has ended.
-        Ok(Beat { session, ended: Some(self.end_record(session).await), ..Beat::default() })
-    }
-
-    /// Returns the record of why a session ended. Falls back to `Expired` if the record is missing
-    /// or unreadable, because the client must still learn that the session is gone.
-    async fn end_record(&self, session: i64) -> Ended {
-        let expired = Ended { session, how: ended::How::Expired.into(), ..Ended::default() };
-        session::ended(&self.store, &Root::server(), session).await.ok().flatten().unwrap_or(expired)
-    }
-
-    /// Looks up a session and its attached keys. For an ended session, returns why it ended.
-    async fn find(&self, id: i64) -> Result<GetSessionResponse, Failure> {
-        let root = Root::server();
-        let with_keys = true;
-        let Some(lease) = self.store.lease(id, with_keys).await? else {
-            return Ok(GetSessionResponse { ended: Some(self.end_record(id).await), ..Default::default() });
-        };
-
-        // A plain lease has no session record.
-        let recorded = session::get(&self.store, &root, id).await?;
-        let session = recorded.unwrap_or(Session { id, ttl: lease.granted_s, ..Session::default() });
-        let keys = lease.keys.into_iter();
-        let belongings = keys.filter_map(|key| session::belonging(&root, key)).collect();
-        Ok(GetSessionResponse {
-            session: Some(session),
-            remaining: lease.remaining_s,
-            belongings,
-            ..GetSessionResponse::default()
-        })
+        let late = renew_delayed(store.clone(), header, delayed, requested_reporting(request));
+        Ok((response, Some(Box::pin(late))))
     }
 }
+
+/// Withdraws a session's candidates from all elections. Called before the lease is revoked, so
+/// that each successor takes over in the same revision and the history records why the term
+/// ended.
+async fn resign(store: &LocalStore, session: i64) -> Result<(), Error> {
+    let with_keys = true;
+    let Some(lease) = store.lease(session, with_keys).await? else { return Ok(()) };
+    for key in lease.keys {
+        election::leave(store, &Root::server(), &key).await?;
+    }
+    Ok(())
+}
+
+/// Renews sessions that could not be renewed immediately.
+async fn renew_delayed(
+    store: LocalStore,
+    header: Option<ResponseHeader>,
+    sessions: Vec<LeaseId>,
+    reporting: Reporting,
+) -> Result<BeatResponse, Status> {
+    let ttls = store.renew_waiting(&sessions).await.map_err(reason::from_failure)?;
+    respond(&store, header, sessions.into_iter().zip(ttls).collect(), reporting).await
+}
+
+/// Builds the response for renewed sessions and their TTLs, with reports if requested.
+async fn respond(
+    store: &LocalStore,
+    header: Option<ResponseHeader>,
+    renewed: Vec<(LeaseId, i64)>,
+    reporting: Reporting,
+) -> Result<BeatResponse, Status> {
+    // Reports need a store that is recent enough for these sessions.
+    let mut report_store = None;
+    if let Some(known_revision) = reporting
+        && !renewed.is_empty()
+    {
+        let sessions: Vec<LeaseId> = renewed.iter().map(|(id, _)| *id).collect();
+        report_store =
+            Some(store.for_reports(&sessions, known_revision).await.map_err(reason::from_failure)?);
+    }
+
+    let descriptions =
+        stream::iter(renewed).map(|(id, ttl)| describe_renewal(store, id.0, ttl, report_store.as_ref()));
+    let beats =
+        descriptions.buffered(CONCURRENT_REPORTS_MAX).try_collect().await.map_err(reason::from_failure)?;
+    Ok(BeatResponse { header, beats, tracks_acquisitions: store.tracks_acquisitions() })
+}
+
+/// Builds the result of one session's renewal. If `report_store` is given, includes a report of
+/// the session's acquisitions.
+///
+/// Must be called after the renewal. If a grant is revoked too late to appear in the report,
+/// its successor then waits for the renewed TTL.
+async fn describe_renewal(
+    store: &LocalStore,
+    session: i64,
+    ttl: i64,
+    report_store: Option<&LocalStore>,
+) -> Result<Beat, Failure> {
+    if ttl > 0 {
+        let Some(store) = report_store else { return Ok(Beat { session, ttl, ..Beat::default() }) };
+        if let Some(report) = acquisitions::report(store, &Root::server(), session).await? {
+            return Ok(Beat { session, ttl, report: Some(report), ended: None });
+        }
+    }
+
+    // A TTL of 0 or a missing report means that the session has ended.
+    Ok(Beat { session, ended: Some(end_record(store, session).await), ..Beat::default() })
+}
+
+/// Returns the record of why a session ended. Falls back to `Expired` if the record is missing
+/// or unreadable, because the client must still learn that the session is gone.
+async fn end_record(store: &LocalStore, session: i64) -> Ended {
+    let expired = Ended { session, how: ended::How::Expired.into(), ..Ended::default() };
+    session::ended(store, &Root::server(), session).await.ok().flatten().unwrap_or(expired)
+}
+
+/// Looks up a session and its attached keys. For an ended session, returns why it ended.
+async fn find(store: &LocalStore, id: i64) -> Result<GetSessionResponse, Failure> {
+    let root = Root::server();
+    let with_keys = true;
+    let Some(lease) = store.lease(id, with_keys).await? else {
+        return Ok(GetSessionResponse { ended: Some(end_record(store, id).await), ..Default::default() });
+    };
+
+    // A plain lease has no session record.
+    let recorded = session::get(store, &root, id).await?;
+    let session = recorded.unwrap_or(Session { id, ttl: lease.granted_s, ..Session::default() });
+    let keys = lease.keys.into_iter();
+    let belongings = keys.filter_map(|key| session::belonging(&root, key)).collect();
+    Ok(GetSessionResponse {
+        session: Some(session),
+        remaining: lease.remaining_s,
+        belongings,
+        ..GetSessionResponse::default()
+    })
+}
+
+/// Renewals that could not be completed immediately.
+type Delayed = BoxFuture<'static, Result<BeatResponse, Status>>;
 
 /// The client's known revision, if it wants reports.
 type Reporting = Option<i64>;
@@ -441,7 +438,7 @@ fn requested_reporting(request: &BeatRequest) -> Reporting {
 struct KeepAliveStream {
     /// `None` once the client has closed its side.
     requests: Option<Streaming<BeatRequest>>,
-    delayed: FuturesUnordered<BoxFuture<'static, Result<BeatResponse, Status>>>,
+    delayed: FuturesUnordered<Delayed>,
     service: SessionService,
     author: Author,
 }
@@ -474,11 +471,7 @@ impl KeepAliveStream {
     /// Renews sessions. Returns the results that are ready, and queues the delayed renewals.
     async fn handle_request(&mut self, request: &BeatRequest) -> Result<BeatResponse, Status> {
         let (response, delayed) = self.service.renew(&self.author, request).await?;
-        if !delayed.is_empty() {
-            let service = self.service.clone();
-            let reporting = requested_reporting(request);
-            self.delayed.push(Box::pin(async move { service.renew_delayed(delayed, reporting).await }));
-        }
+        self.delayed.extend(delayed);
         Ok(response)
     }
 }

@@ -1,5 +1,7 @@
 //! The errors of the v2 API. Clients depend on their codes, texts and HTTP statuses.
 
+use std::sync::Arc;
+
 use serde_json::json;
 use tenure_recipes::Failure;
 use tenure_recipes::v2::{self, Conflict};
@@ -50,7 +52,8 @@ impl Kind {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{status}")]
 pub struct Error {
     kind: Kind,
     index: i64,
@@ -59,13 +62,16 @@ pub struct Error {
 }
 
 impl Error {
-    /// Returns the result for the audit log and the metrics. It omits causes that may quote values.
-    pub fn to_status(&self) -> Status {
-        match self.kind {
+    /// Returns the result for the audit log and the metrics, with this error as its source. The text
+    /// omits causes that may quote values.
+    pub fn into_status(self) -> Status {
+        let mut status = match self.kind {
             UNAUTHORIZED | INTERNAL | INVALID_FIELD => self.status.clone(),
             Kind(_, StatusCode::NOT_FOUND, message) => ErrorKind::Refused.status(Code::NotFound, message),
             Kind(_, _, message) => ErrorKind::Refused.status(Code::Aborted, message),
-        }
+        };
+        status.set_source(Arc::new(self));
+        status
     }
 
     pub fn into_response(self) -> Response<Body> {
@@ -88,6 +94,12 @@ impl Error {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Error {
+        if let Some(error) =
+            std::error::Error::source(&status).and_then(|source| source.downcast_ref::<Error>())
+        {
+            return error.clone();
+        }
+
         let is_denied = status.code() == Code::PermissionDenied || api::lacks_credentials(&status);
         Error { kind: if is_denied { UNAUTHORIZED } else { INTERNAL }, index: 0, status }
     }

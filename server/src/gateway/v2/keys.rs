@@ -1,5 +1,4 @@
-//! Serves `/v2/keys`. Each request is one call of the KV service with a [`Delegate`], which runs the
-//! recipe on behalf of the caller.
+//! Serves `/v2/keys`. Each request passes the pipeline, and runs the recipe on behalf of its caller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,25 +6,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http_body_util::{BodyStream, StreamBody};
-use parking_lot::Mutex;
 use serde_json::json;
-use tenure_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::internal::{Author, Claims, KeyClaim};
 use tenure_recipes::v2::{self, Action, Event, Path, Watcher, Write};
-use tenure_recipes::{Cause, Failure};
+use tenure_recipes::{Cause, Failure, Outage};
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 use tonic::codegen::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use tonic::codegen::http::request::Parts;
-use tonic::codegen::http::{Method, Request, Response, StatusCode};
+use tonic::codegen::http::{Method, Response, StatusCode};
 
 use super::error::{Error, INVALID_FIELD, INVALID_FORM};
 use super::form::Operation;
-use super::{JSON, PATIENCE, WRITES_MAX, grpc_request};
-use crate::api::{self, Delegate};
-use crate::budget::Refused;
+use super::{JSON, PATIENCE, WRITES_MAX};
+use crate::api;
+use crate::budget::{Refused, Reservation};
 use crate::gateway::body::{self, Unread};
-use crate::gateway::{GrpcRoutes, Shared, call};
+use crate::gateway::{Shared, call};
+use crate::methods::{V2_DELETE, V2_READ, V2_WRITE};
 use crate::node::LocalStore;
 use crate::runtime::offload::{self, Job, Lane};
 
@@ -35,9 +34,8 @@ const SMALL_READ_BYTES: usize = 256 << 10;
 /// Number of bytes that take as long to parse or encode as a key takes to handle.
 const BYTES_PER_KEY: usize = 128;
 
-pub async fn handle<S: GrpcRoutes>(
+pub async fn handle(
     shared: &Arc<Shared>,
-    service: S,
     head: &Parts,
     key: &str,
     body: Body,
@@ -51,30 +49,24 @@ pub async fn handle<S: GrpcRoutes>(
     let operation =
         offload::run(Lane::Bulk, parse(head.method.clone(), key.to_owned(), query, form.clone())).await?;
 
-    let mut request = describe(head, operation.path());
-    let outcome = Arc::new(Mutex::new(None));
-    let work = Arc::new((shared.clone(), operation, outcome.clone()));
-    request.extensions_mut().insert(Delegate(Arc::new(move |author| {
-        let work = work.clone();
-        Box::pin(async move {
-            let (shared, operation, outcome) = &*work;
-            let result = execute(shared, author, operation).await;
-            let status = result.as_ref().map(|_| ()).map_err(Error::to_status);
-            *outcome.lock() = Some(result);
-            status
-        })
-    })));
+    let (key, range_end) = operation.path().subtree();
+    let (method, range_end) = match head.method {
+        Method::PUT | Method::POST => (&V2_WRITE, Bytes::new()),
+        Method::DELETE => (&V2_DELETE, range_end.into()),
+        _ => (&V2_READ, range_end.into()),
+    };
+    // The audit log shows these fields, which are the same in all requests of the KV service.
+    let logged = RangeRequest { key: key.into(), range_end, ..RangeRequest::default() };
 
-    // There is no outcome if the middleware has refused or cancelled the call.
-    let refusal = call::read_message(call::send(service, request).await).await.err();
-    let outcome = outcome.lock().take();
-    outcome.unwrap_or_else(|| Err(refusal.unwrap_or_else(api::stopping_status).into()))
+    let owned = shared.clone();
+    let run = |author| async move { execute(owned, author, &operation).await.map_err(Error::into_status) };
+    Ok(shared.api.call(method, call::local_head(head), &logged, run).await?)
 }
 
 /// Reads the body. Like etcd, ignores it unless it is the form of a PUT or POST.
 async fn read_form(shared: &Shared, head: &Parts, body: Body) -> Result<Bytes, Error> {
     // An escaped byte takes three.
-    let bytes_max = shared.message_bytes_max.saturating_mul(3);
+    let bytes_max = shared.api.message_bytes_max().saturating_mul(3);
     let bytes = body::read(head, body, bytes_max).await.map_err(|error| match error {
         Unread::Failed(status) => status.into(),
         Unread::TooLarge => INVALID_FORM
@@ -91,30 +83,9 @@ async fn parse(method: Method, key: String, query: String, form: Bytes) -> Resul
     Operation::parse(&method, &key, &query, &form)
 }
 
-/// Returns the call by which the audit log and the metrics know a request.
-fn describe(head: &Parts, path: &Path) -> Request<Body> {
-    let (key, range_end) = path.subtree();
-    match head.method {
-        Method::PUT | Method::POST => grpc_request(
-            "/etcdserverpb.KV/Put",
-            head,
-            &PutRequest { key: key.into(), ..PutRequest::default() },
-        ),
-        Method::DELETE => {
-            let delete = DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false };
-            grpc_request("/etcdserverpb.KV/DeleteRange", head, &delete)
-        }
-        _ => {
-            let range =
-                RangeRequest { key: key.into(), range_end: range_end.into(), ..RangeRequest::default() };
-            grpc_request("/etcdserverpb.KV/Range", head, &range)
-        }
-    }
-}
-
 /// Executes an operation. Repeats it for [`PATIENCE`] while it certainly had no effect.
 async fn execute(
-    shared: &Arc<Shared>,
+    shared: Arc<Shared>,
     author: Author,
     operation: &Operation,
 ) -> Result<Response<Body>, Error> {
@@ -125,9 +96,7 @@ async fn execute(
         matches!(operation, Operation::Write { .. }).then(|| KeyClaim { write: true, ..read.clone() });
     let claims = Claims { keys: write.into_iter().chain([read]).collect(), ..Claims::default() };
 
-    let store =
-        shared.v2.store.on_behalf(&author, claims.clone()).await.map_err(api::node_status)?.into_owned();
-    let caller = Caller { shared: shared.clone(), store, author, claims };
+    let caller = Caller { store: shared.api.store.open(&author, claims).await?, shared };
 
     let mut patience = std::pin::pin!(sleep(PATIENCE));
     loop {
@@ -154,33 +123,22 @@ async fn execute(
             (&result, operation),
             (Err(v2::Error::Refused { .. }), _) | (Ok(_), Operation::Get { .. } | Operation::Wait { .. })
         ) {
-            caller.authorize().await?;
+            api::confirm_claims(&caller.store).await?;
         }
         return Ok(result?);
     }
 }
 
-/// The author of a request, with a store that writes on its behalf.
+/// A store that writes on behalf of a request's author.
 #[derive(Clone)]
 struct Caller {
     shared: Arc<Shared>,
     store: LocalStore,
-    author: Author,
-    claims: Claims,
 }
 
 impl Caller {
-    async fn authorize(&self) -> Result<(), Error> {
-        Ok(self
-            .store
-            .authorizer()
-            .check_claims(&self.author, &self.claims)
-            .await
-            .map_err(api::node_status)?)
-    }
-
     async fn get(&self, path: &Path, recursive: bool) -> Result<Response<Body>, v2::Error> {
-        let budget = &self.shared.budget;
+        let budget = self.shared.api.store.budget();
         let read = |bytes_max| {
             let store = self.store.clone();
             let path = path.clone();
@@ -190,21 +148,25 @@ impl Caller {
             })
         };
 
-        let (_turn, (index, text)) = match read(SMALL_READ_BYTES).await {
-            Err(v2::Error::TooLarge) => {
-                let turn = self.shared.v2.large_reads.acquire().await.ok();
-                // The nodes and their text are in memory together.
-                (turn, read(budget.bytes_max() / 2).await?)
-            }
-            result => (None, result?),
+        let build = || async {
+            let (index, text) = match read(SMALL_READ_BYTES).await {
+                Err(v2::Error::TooLarge) => {
+                    let _turn = self.shared.v2.large_reads.acquire().await;
+                    // The nodes and their text are in memory together.
+                    read(budget.bytes_max() / 2).await?
+                }
+                result => result?,
+            };
+            let bytes = text.len();
+            Ok(((index, text), bytes))
         };
-
-        // Wait for room in the budget. The body then takes that room.
-        drop(budget.reserve(text.len()).await.map_err(|refused| match refused {
+        let to_error = |refused| match refused {
             Refused::TooLarge(_) => v2::Error::TooLarge,
             Refused::Congested => Failure::contended(refused.to_string()).into(),
-        })?);
-        Ok(self.complete_response(StatusCode::OK, index, text))
+        };
+
+        let ((index, text), reservation) = budget.reserve_built(build, to_error).await?;
+        Ok(self.complete_response(StatusCode::OK, index, text, reservation))
     }
 
     async fn write(&self, write: &Write, omits_nodes: bool) -> Result<Response<Body>, v2::Error> {
@@ -216,12 +178,13 @@ impl Caller {
         } else {
             &state.dependent_writes[crc32c::crc32c(write.path.to_string().as_bytes()) as usize % WRITES_MAX]
         };
-        let _turn = timeout(PATIENCE, turns.acquire())
+        let turn = timeout(PATIENCE, turns.acquire())
             .await
             .map_err(|_| Failure::Unavailable(Cause::Overloaded.into()))?;
 
         let store = &self.store;
         let event = v2::write(store, write, || store.next_lease_id(), store.unix_ms()).await?;
+        drop(turn);
 
         let status = if event.prev_node.is_none() { StatusCode::CREATED } else { StatusCode::OK };
         let index = event.index;
@@ -230,7 +193,13 @@ impl Caller {
         } else {
             offload::run(Lane::Bulk, encode(event)).await
         };
-        Ok(self.complete_response(status, index, text))
+
+        // The write was applied, so its response is never too large.
+        let budget = self.shared.api.store.budget();
+        let reserved = budget.reserve(text.len().min(budget.bytes_max())).await;
+        let reservation = reserved
+            .map_err(|refused| Failure::Unknown(Outage::new(Cause::Overloaded, refused.to_string())))?;
+        Ok(self.complete_response(status, index, text, reservation))
     }
 
     /// Starts a watch, whose headers are sent at once. Any later failure ends the body, as in etcd;
@@ -252,21 +221,27 @@ impl Caller {
                 let event = watcher.next(|| caller.store.unix_ms()).await.ok()?;
                 offload::charge(1).await;
                 if let Some(event) = event {
-                    caller.authorize().await.ok()?;
+                    api::confirm_claims(&caller.store).await.ok()?;
                     return Some((encode(event).await, (caller, watcher)));
                 }
             }
         });
 
-        let budget = self.shared.budget.clone();
+        // Like any watch, this holds one event at a time, outside the response budget.
         let lines = Job::new(Lane::Bulk, lines.boxed()).take(if is_stream { usize::MAX } else { 1 });
-        let frames = lines.flat_map(move |line| BodyStream::new(api::charged_body(line, &budget)));
+        let frames = lines.flat_map(|line| BodyStream::new(api::reserved_body(line, Reservation::default())));
         Ok(self.response(index, Body::new(StreamBody::new(frames))))
     }
 
-    fn complete_response(&self, status: StatusCode, index: i64, text: Bytes) -> Response<Body> {
+    fn complete_response(
+        &self,
+        status: StatusCode,
+        index: i64,
+        text: Bytes,
+        reservation: Reservation,
+    ) -> Response<Body> {
         let length = text.len();
-        let mut response = self.response(index, api::charged_body(text, &self.shared.budget));
+        let mut response = self.response(index, api::reserved_body(text, reservation));
         *response.status_mut() = status;
         response.headers_mut().insert(CONTENT_LENGTH, length.into());
         response

@@ -1,29 +1,22 @@
 //! Describes the cluster to v2 clients, with the result of a `MemberList` call.
 
-use prost::Message;
 use serde_json::{Value, json};
 use tenure_proto::etcdserverpb::{Member, MemberListRequest, MemberListResponse};
 use tenure_recipes::v2::format_time;
-use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Response, StatusCode};
 
 use super::error::Error;
-use super::{V2, grpc_request, json_response, message};
-use crate::gateway::{GrpcRoutes, call, text_response};
-use crate::retry::ErrorKind;
+use super::{json_response, message};
+use crate::gateway::{Shared, call, text_response};
+use crate::methods::Rpc;
 
 /// Serves `page`, which is `machines`, `members`, `members/leader` or `stats/self`.
-pub async fn handle<S: GrpcRoutes>(
-    state: &V2,
-    service: S,
-    head: &Parts,
-    page: &str,
-) -> Result<Response<Body>, Error> {
-    let request = grpc_request("/etcdserverpb.Cluster/MemberList", head, &MemberListRequest::default());
-    let list = MemberListResponse::decode(call::read_message(call::send(service, request).await).await?)
-        .map_err(|error| ErrorKind::Interrupted.status(Code::Internal, error.to_string()))?;
+pub async fn handle(shared: &Shared, head: &Parts, page: &str) -> Result<Response<Body>, Error> {
+    let state = &shared.v2;
+    let list: MemberListResponse =
+        call::unary(&shared.api, Rpc::ClusterMemberList, head, &MemberListRequest::default()).await?;
 
     // Clients send requests to all listed members, and a learner would refuse them.
     let mut voters = list.members.iter().filter(|member| !member.is_learner);

@@ -71,7 +71,7 @@ impl<S> Connected for TlsSocket<S> {
     type ConnectInfo = RequestOrigin;
 
     fn connect_info(&self) -> RequestOrigin {
-        RequestOrigin { connection: self.info.clone(), caller: Caller::Anonymous, is_audited: false }
+        RequestOrigin { connection: self.info.clone(), caller: Caller::Anonymous }
     }
 }
 

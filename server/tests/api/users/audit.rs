@@ -84,9 +84,13 @@ async fn refusals_are_logged_with_their_requests() {
     log.wait_for("Auth/UserAdd", denied(json!({ "name": "friend" })));
 
     // Refused after the response has started.
+    let root = User::login(&server, "root").await;
+    root.change(Change::Allow("app", "/_tenure/lock/", "/_tenure/lock0")).await;
     let watch = app.request(WatchLocksRequest { name: "job".into(), prefix: false });
     let mut events = LocksClient::new(app.channel.clone()).watch(watch).await.unwrap().into_inner();
-    events.message().await.unwrap_err();
+    events.message().await.unwrap();
+    root.change(Change::Forbid("app", "/_tenure/lock/", "/_tenure/lock0")).await;
+    assert_eq!(events.message().await.unwrap_err().code(), tonic::Code::PermissionDenied);
     log.wait_for("Locks/Watch", denied(json!({ "name": "job" })));
 
     // Large values hide no keys.

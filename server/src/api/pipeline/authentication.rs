@@ -1,35 +1,28 @@
-//! Authentication: identifies the caller by token, password or client certificate, then has
-//! [`authorization`] check the method's requirement. Services find the caller in the request's
-//! extensions. While authentication is disabled, requests pass unchanged.
+//! Identifies the caller by token, password or client certificate, and checks the method's access.
+//! Services find the caller in the request's extensions.
 
 pub mod login;
 mod token_leases;
 
-use std::convert::Infallible;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use tenure_proto::internal::Author;
+use tenure_proto::internal::{Author, Claims};
 use tenure_state::AuthRefusal;
 use tenure_state::auth::BY_CERTIFICATE;
 use tokio::sync::watch;
-use tonic::body::Body;
-use tonic::codegen::Service;
 use tonic::codegen::http::header::AUTHORIZATION;
-use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
+use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue};
 use tonic::{Code, Extensions, Status};
-use tower_layer::Layer;
 
 pub use self::login::Credentials;
 use self::token_leases::TokenLeases;
 use super::audit::AuditedCall;
-use super::authorization::{self, Requirement};
-use crate::api::status;
+use crate::api::{claims, status};
 use crate::credentials::{LastUse, Token};
+use crate::methods::{Access, Method};
 use crate::node::{Authorizer, Error, Node};
 use crate::raft::Unavailable;
 use crate::transport::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
@@ -61,7 +54,7 @@ impl Caller {
 }
 
 /// Identifies callers by their tokens and certificates.
-struct Authenticator {
+pub struct Authenticator {
     authorizer: Authorizer,
     credentials: Credentials,
     token_leases: TokenLeases,
@@ -74,56 +67,58 @@ fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
 }
 
 impl Authenticator {
-    /// Identifies the caller from the connection's certificate or cached token. This fast path
-    /// serves nearly all requests. Returns `None` if the request must take the slow path.
-    fn identify_cached(
-        &self,
-        path: &str,
-        headers: &HeaderMap,
-        connection: &ConnectionInfo,
-        is_audited: bool,
-    ) -> Option<Caller> {
-        // Only the slow path checks method requirements and reports the caller to the audit log.
-        if is_audited || authorization::requirement(path) != Requirement::Permission {
-            return None;
+    pub fn new(node: &Node, credentials: Credentials) -> Authenticator {
+        let token_leases = TokenLeases::new(node);
+        Authenticator {
+            authorizer: node.authorizer(),
+            credentials,
+            token_leases,
+            applied: node.consensus.applied(),
         }
-
-        let Some(token) = token_header(headers) else {
-            return Some(caller_without_token(headers, connection));
-        };
-
-        let now_ms = self.credentials.tokens.coarse_ms();
-        connection.cached_author(token, now_ms).map(Caller::User)
     }
 
-    /// Identifies the caller, reports it to the audit log, and checks the method's requirement.
-    async fn identify_and_check(
+    /// Identifies the caller, reports it to the audit log, and checks the method's access.
+    pub async fn admit(
         &self,
-        path: &str,
+        method: &Method,
         headers: &HeaderMap,
         connection: &ConnectionInfo,
-        audit: Option<&AuditedCall>,
+        audit: Option<&Arc<AuditedCall>>,
     ) -> Result<Caller, Status> {
-        let caller = self.identify(headers, connection, audit).await?;
+        if !self.authorizer.is_enabled() {
+            return Ok(Caller::Anonymous);
+        }
+
+        // The rare paths are boxed, to keep the future of every other call small.
+        let caller = match token_header(headers) {
+            None => caller_without_token(headers, connection),
+            Some(token) => match connection.cached_author(token, self.credentials.tokens.coarse_ms()) {
+                Some(author) => Caller::User(author),
+                None => Box::pin(self.identify(token, connection, audit)).await?,
+            },
+        };
         if let Some(audit) = audit {
             audit.set_caller(&caller);
         }
 
-        authorization::check_method(&self.authorizer, path, &caller).await.map_err(status::from_error)?;
+        let claims = match method.access {
+            Access::Anyone | Access::Permission(_) => return Ok(caller),
+            Access::User => Claims::default(),
+            Access::Root => claims::to_administer(),
+        };
+        let author = caller.author().map_err(status::denied)?;
+        Box::pin(self.authorizer.check_claims(author, &claims)).await.map_err(status::from_error)?;
         Ok(caller)
     }
 
-    /// Identifies the caller by password or token, or by certificate if the request has neither.
-    /// Caches a valid token on the connection. A wrong password is an error, whereas an invalid
-    /// token yields [`Caller::InvalidToken`].
+    /// Identifies the caller by password or token. Caches a valid token on the connection. A wrong
+    /// password is an error, whereas an invalid token yields [`Caller::InvalidToken`].
     async fn identify(
         &self,
-        headers: &HeaderMap,
+        token: &HeaderValue,
         connection: &ConnectionInfo,
-        audit: Option<&AuditedCall>,
+        audit: Option<&Arc<AuditedCall>>,
     ) -> Result<Caller, Status> {
-        let Some(token) = token_header(headers) else { return Ok(caller_without_token(headers, connection)) };
-
         if let Some((name, password)) = parse_basic_auth(token.as_bytes()) {
             if let Some(audit) = audit {
                 audit.set_password_user(&name);
@@ -205,122 +200,6 @@ fn caller_without_token(headers: &HeaderMap, connection: &ConnectionInfo) -> Cal
     Caller::User(Arc::new(Author { user: name.to_owned(), auth_revision: BY_CERTIFICATE }))
 }
 
-/// Layer that adds [`Authenticated`] to the services.
-#[derive(Clone)]
-pub struct AuthenticationLayer {
-    authenticator: Arc<Authenticator>,
-}
-
-impl AuthenticationLayer {
-    pub fn new(node: &Node, credentials: Credentials) -> AuthenticationLayer {
-        let authorizer = node.authorizer();
-        let applied = node.consensus.applied();
-        let token_leases = TokenLeases::new(node);
-        let authenticator = Authenticator { authorizer, credentials, token_leases, applied };
-        AuthenticationLayer { authenticator: Arc::new(authenticator) }
-    }
-
-    /// Returns the caller of a call that is not an HTTP request, or refuses the call.
-    pub(super) async fn admit(
-        &self,
-        path: &str,
-        headers: &HeaderMap,
-        connection: &ConnectionInfo,
-        audit: Option<&AuditedCall>,
-    ) -> Result<Caller, Status> {
-        if !self.authenticator.authorizer.is_enabled() {
-            return Ok(Caller::Anonymous);
-        }
-
-        match self.authenticator.identify_cached(path, headers, connection, audit.is_some()) {
-            Some(caller) => Ok(caller),
-            // Boxed, to keep the future of every other call small.
-            None => Box::pin(self.authenticator.identify_and_check(path, headers, connection, audit)).await,
-        }
-    }
-}
-
-#[derive(Clone)]
-pub struct Authenticated<S> {
-    service: S,
-    authenticator: Arc<Authenticator>,
-}
-
-impl<S> Layer<S> for AuthenticationLayer {
-    type Service = Authenticated<S>;
-
-    fn layer(&self, service: S) -> Authenticated<S> {
-        Authenticated { service, authenticator: self.authenticator.clone() }
-    }
-}
-
-impl<S> Service<Request<Body>> for Authenticated<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Unpin + Send,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture<S::Future>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture<S::Future> {
-        if !self.authenticator.authorizer.is_enabled() {
-            return ResponseFuture::Direct(self.service.call(request));
-        }
-
-        if let Some(RequestOrigin { connection, is_audited, .. }) = request.extensions().get()
-            && let Some(caller) = self.authenticator.identify_cached(
-                request.uri().path(),
-                request.headers(),
-                connection,
-                *is_audited,
-            )
-        {
-            request.extensions_mut().get_or_insert_default::<RequestOrigin>().caller = caller;
-            return ResponseFuture::Direct(self.service.call(request));
-        }
-
-        let service = self.service.clone();
-        let authenticator = self.authenticator.clone();
-        ResponseFuture::Authenticated(Box::pin(authenticate_and_call(service, authenticator, request)))
-    }
-}
-
-/// Identifies the caller, checks the method's requirement and calls the service. Reports the caller
-/// to the audit log. A refused request gets an error response, and never reaches the service.
-async fn authenticate_and_call<S>(
-    mut service: S,
-    authenticator: Arc<Authenticator>,
-    request: Request<Body>,
-) -> Result<Response<Body>, Infallible>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-{
-    let (mut head, body) = request.into_parts();
-    let connection = head.extensions.get_or_insert_default::<RequestOrigin>().connection.clone();
-    let audit = head.extensions.get::<Arc<AuditedCall>>().cloned();
-
-    let admitted =
-        authenticator.identify_and_check(head.uri.path(), &head.headers, &connection, audit.as_deref());
-    let caller = match admitted.await {
-        Ok(caller) => caller,
-        Err(denial) => {
-            if let Some(audit) = &audit {
-                audit.read_refused_request(body).await;
-            }
-            return Ok(denial.into_http());
-        }
-    };
-
-    head.extensions.get_or_insert_default::<RequestOrigin>().caller = caller;
-    std::future::poll_fn(|context| service.poll_ready(context)).await?;
-    service.call(Request::from_parts(head, body)).await
-}
-
 /// Returns whether a call failed because its credentials are missing or wrong.
 pub fn lacks_credentials(status: &Status) -> bool {
     let text = status.message();
@@ -340,29 +219,6 @@ fn parse_basic_auth(value: &[u8]) -> Option<(String, String)> {
     let text = String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?;
     let (name, password) = text.split_once(':')?;
     Some((name.to_owned(), password.to_owned()))
-}
-
-type BoxedFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
-
-/// The future of a response.
-pub enum ResponseFuture<F> {
-    /// Authentication is off, or the caller is known.
-    Direct(F),
-    Authenticated(BoxedFuture),
-}
-
-impl<F> Future for ResponseFuture<F>
-where
-    F: Future<Output = Result<Response<Body>, Infallible>> + Unpin,
-{
-    type Output = F::Output;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        match &mut *self {
-            ResponseFuture::Direct(future) => Pin::new(future).poll(context),
-            ResponseFuture::Authenticated(future) => future.as_mut().poll(context),
-        }
-    }
 }
 
 /// Returns a placeholder author for a stream with an invalid token. Permission checks reject it as

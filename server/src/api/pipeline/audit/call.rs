@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
@@ -10,27 +9,23 @@ use serde_json::{Value as Json, json};
 use tenure_proto::internal::Author;
 use tenure_state::auth::BY_CERTIFICATE;
 use tenure_state::{Access, LeaseId, LeaseOwner};
-use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::Audit;
-use super::methods::{self, AUTHENTICATE, Class};
-use super::request::{LOGGED_BYTES_MAX, Recording, Rendered};
-use crate::api::middleware::authentication::lacks_credentials;
+use super::request::{Recording, Rendered};
+use crate::api::pipeline::authentication::lacks_credentials;
 use crate::config::AuditedCalls;
+use crate::methods::{Audit as Class, Method, Rpc};
 use crate::process::logging::AuditLog;
 use crate::transport::Caller;
 
-/// Maximum time for which a refusal waits for its request, which the audit log is to show.
-const REFUSED_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum length of a method's path or a claimed user name in an entry, in characters.
+/// Maximum length of a claimed user name in an entry, in characters.
 const NAME_LENGTH_MAX: usize = 256;
 
-/// One call on a member with an audit log. It travels in the request's extensions.
+/// One call on a member with an audit log. A client stream has it in its extensions.
 pub struct AuditedCall {
     pub(super) audit: Arc<Audit>,
-    path: String,
-    class: Class,
+    method: &'static Method,
     address: Option<SocketAddr>,
     state: Mutex<State>,
 }
@@ -45,7 +40,7 @@ struct State {
 }
 
 /// Returns whether a call failed authentication or authorization.
-pub(super) fn is_denial(status: &Status) -> bool {
+fn is_denial(status: &Status) -> bool {
     status.code() == Code::PermissionDenied || lacks_credentials(status)
 }
 
@@ -64,11 +59,13 @@ pub fn log_startup_change(log: &AuditLog, member: &str, flag: &str, method: &str
 }
 
 impl AuditedCall {
-    pub(super) fn new(audit: Arc<Audit>, path: &str, address: Option<SocketAddr>) -> AuditedCall {
-        // Reflection is the only served method without a descriptor.
-        let class = audit.methods.get(path).map_or(Class::Read, |method| method.class);
-        let path = path.chars().take(NAME_LENGTH_MAX).collect();
-        AuditedCall { audit, path, class, address, state: Mutex::default() }
+    pub(super) fn new(
+        audit: Arc<Audit>,
+        method: &'static Method,
+        address: Option<SocketAddr>,
+    ) -> AuditedCall {
+        let request = Recording::new(audit.descriptors.get_message_by_name(method.rpc.signature().input));
+        AuditedCall { audit, method, address, state: Mutex::new(State { request, ..State::default() }) }
     }
 
     /// Notes that the call carries a password for this user, which is not verified yet.
@@ -87,20 +84,8 @@ impl AuditedCall {
         let login = (name.clone(), self.address.map(|address| address.ip()));
         if self.audit.recent_logins.entry(login).or_insert(()).is_fresh() {
             let request = Rendered { json: json!({ "name": name }), is_truncated: false };
-            self.write(AUTHENTICATE, request, &Status::ok(""));
+            self.write(Rpc::Authenticate, request, &Status::ok(""));
         }
-    }
-
-    /// Reads the start of a request that was refused before its handler could read it.
-    pub async fn read_refused_request(&self, mut body: Body) {
-        let is_enough = || {
-            let state = self.state.lock();
-            state.request.is_complete() || state.request.received() >= LOGGED_BYTES_MAX
-        };
-        let read = async { while !is_enough() && matches!(body.frame().await, Some(Ok(_))) {} };
-
-        // After a timeout, the entry has the part that has arrived.
-        let _ = tokio::time::timeout(REFUSED_REQUEST_TIMEOUT, read).await;
     }
 
     /// Records a request that has arrived without gRPC's prefix.
@@ -114,18 +99,18 @@ impl AuditedCall {
     /// Records the next bytes of the request body, before the handler sees them. Once a request
     /// that acts on a session is complete, also notes whether the session may belong to another
     /// user.
-    pub(super) fn record(&self, data: &[u8]) {
+    pub fn record(&self, data: &[u8]) {
         let mut state = self.state.lock();
         let was_complete = state.request.is_complete();
         state.request.push(data);
 
         // The owner must be looked up now, because the call may remove the session.
-        if matches!(self.class, Class::Session | Class::Acquisition)
+        if matches!(self.method.audit, Class::Session | Class::Acquisition)
             && !was_complete
             && state.request.is_complete()
             && let Caller::User(author) = &state.caller
         {
-            let leases = methods::named_leases(&self.render(&state.request).json);
+            let leases = named_leases(&state.request.render().json);
             state.concerns_other_user = self.may_belong_to_other_user(author, &leases);
         }
     }
@@ -136,7 +121,7 @@ impl AuditedCall {
         if leases.is_empty() {
             // The call names a fencing token or an instance. Of these calls, log those of the role
             // `root`, which alone may use the token of another user.
-            return self.class == Class::Session && machine.access(Some(author)) == Ok(Access::Full);
+            return self.method.audit == Class::Session && machine.access(Some(author)) == Ok(Access::Full);
         }
 
         leases.iter().any(|id| {
@@ -147,12 +132,12 @@ impl AuditedCall {
 
     /// Returns whether the call is logged whatever its result and `--audit-log-calls` are.
     fn is_administrative(&self) -> bool {
-        self.class == Class::Administrative || self.state.lock().concerns_other_user
+        self.method.audit == Class::Admin || self.state.lock().concerns_other_user
     }
 
     /// Returns whether the call runs to its end if its caller leaves, so that its result is logged.
     pub(super) fn outlives_caller(&self) -> bool {
-        self.class != Class::Acquisition && self.is_administrative()
+        self.method.audit != Class::Acquisition && self.is_administrative()
     }
 
     /// Logs the call if `--audit-log-calls` selects it. Failed logins, denials and administrative
@@ -160,36 +145,35 @@ impl AuditedCall {
     pub(super) fn log_result(&self, status: &Status) {
         let is_selected = match self.audit.calls {
             AuditedCalls::None => false,
-            AuditedCalls::Writes => self.class != Class::Read,
+            AuditedCalls::Writes => self.method.audit != Class::Read,
             AuditedCalls::All => true,
         };
         // `set_caller` clears the claimed user once its password is verified.
         let is_failed_login = self.state.lock().claimed_user.is_some();
 
         if is_selected || is_failed_login || is_denial(status) || self.is_administrative() {
-            let request = self.render(&self.state.lock().request);
-            self.write(&self.path, request, status);
+            let request = self.state.lock().request.render();
+            self.write(self.method.rpc, request, status);
         }
     }
 
-    /// Logs a denial within a stream. Without `request`, logs the stream's first message, unless
-    /// more have followed, because any of them may have been denied.
-    pub(super) fn log_stream_denial(&self, request: Option<Json>, status: &Status) {
-        let request = match (request, &self.state.lock().request) {
+    /// Logs an error within a stream if it is a denial. Without `request`, logs the stream's first
+    /// message, unless more have followed, because any of them may have been denied.
+    pub fn log_stream_denial(&self, request: impl FnOnce() -> Option<Json>, status: &Status) {
+        if !is_denial(status) {
+            return;
+        }
+
+        let request = match (request(), &self.state.lock().request) {
             (Some(json), _) => Rendered { json, is_truncated: false },
             (None, recording) if recording.has_more() => Rendered::default(),
-            (None, recording) => self.render(recording),
+            (None, recording) => recording.render(),
         };
-        self.write(&self.path, request, status);
-    }
-
-    fn render(&self, recording: &Recording) -> Rendered {
-        let method = self.audit.methods.get(&self.path);
-        method.map(|method| recording.render(&method.request)).unwrap_or_default()
+        self.write(self.method.rpc, request, status);
     }
 
     /// Appends one entry to the audit log.
-    fn write(&self, path: &str, request: Rendered, status: &Status) {
+    fn write(&self, rpc: Rpc, request: Rendered, status: &Status) {
         let state = self.state.lock();
         let (user, known_by) = match &state.caller {
             Caller::User(author) if author.auth_revision == BY_CERTIFICATE => {
@@ -205,7 +189,7 @@ impl AuditedCall {
             "user": user,
             "known_by": known_by,
             "address": self.address.map(|address| address.to_string()),
-            "method": path.trim_start_matches('/'),
+            "method": rpc.signature().path.trim_start_matches('/'),
             "request": request.json,
             "code": format!("{:?}", status.code()),
         });
@@ -221,4 +205,16 @@ impl AuditedCall {
 
         self.audit.log.write(entry);
     }
+}
+
+/// Returns the leases that a request of [`Class::Session`] or [`Class::Acquisition`] names.
+fn named_leases(request: &Json) -> Vec<i64> {
+    let fields = ["/ID", "/lease", "/session", "/session_id", "/leader/lease", "/registration/session"];
+    let in_fields = fields.iter().filter_map(|field| request.pointer(field)?.as_i64());
+
+    // The key of an etcd lock or election ends with its lease, in hexadecimal.
+    let in_keys = ["/key", "/leader/key"].iter().filter_map(|field| {
+        i64::from_str_radix(request.pointer(field)?.as_str()?.rsplit('/').next()?, 16).ok()
+    });
+    in_fields.chain(in_keys).collect()
 }

@@ -73,7 +73,8 @@ mod tests {
     use super::*;
 
     fn input_of(path: &str) -> MessageDescriptor {
-        crate::api::middleware::methods::by_path()[path].input()
+        let name = crate::methods::Rpc::from_path(path).unwrap().signature().input;
+        crate::methods::descriptors().get_message_by_name(name).unwrap()
     }
 
     #[test]

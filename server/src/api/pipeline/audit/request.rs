@@ -12,7 +12,7 @@ const SECRET_FIELDS: &[&str] = &["password", "hashedPassword", "value"];
 /// Maximum number of bytes that are recorded of a message.
 const RECORDED_BYTES_MAX: usize = 4 << 20;
 /// Maximum encoded size of the logged fields of a message.
-pub const LOGGED_BYTES_MAX: usize = 64 << 10;
+const LOGGED_BYTES_MAX: usize = 64 << 10;
 /// Maximum nesting of logged messages.
 const DEPTH_MAX: usize = 32;
 /// Size of a gRPC message's prefix: a compression flag and a big-endian length.
@@ -21,7 +21,11 @@ const PREFIX_BYTES: usize = 5;
 /// The start of a request body.
 #[derive(Default)]
 pub struct Recording {
+    /// `None` for reflection.
+    descriptor: Option<MessageDescriptor>,
     bytes: Vec<u8>,
+    /// The result of [`Recording::filter`], once `bytes` has been cut back to the prefix.
+    filtered: Option<(Vec<u8>, bool)>,
     /// Number of bytes that were received, recorded or not.
     received: usize,
 }
@@ -35,16 +39,27 @@ pub struct Rendered {
 }
 
 impl Recording {
+    pub fn new(descriptor: Option<MessageDescriptor>) -> Recording {
+        Recording { descriptor, ..Recording::default() }
+    }
+
     /// Adds the next bytes of the body. Those after the first message are only counted.
     pub fn push(&mut self, data: &[u8]) {
+        let was_complete = self.is_complete();
         self.received = self.received.saturating_add(data.len());
+        if was_complete {
+            return;
+        }
+
         let wanted = self.message_end().unwrap_or(usize::MAX).min(RECORDED_BYTES_MAX);
         let missing = wanted.saturating_sub(self.bytes.len());
         self.bytes.extend_from_slice(&data[..missing.min(data.len())]);
-    }
 
-    pub fn received(&self) -> usize {
-        self.received
+        // The call may wait for long, when no budget covers its request any more.
+        if self.is_complete() && self.bytes.len() > LOGGED_BYTES_MAX {
+            self.filtered = self.filter();
+            self.bytes = self.bytes[..PREFIX_BYTES].to_vec();
+        }
     }
 
     /// Returns whether the first message has arrived completely.
@@ -64,17 +79,25 @@ impl Recording {
 
     /// Renders as much of the first message as was recorded and fits into an entry. Returns an
     /// empty result if the message is compressed or its prefix is incomplete.
-    pub fn render(&self, descriptor: &MessageDescriptor) -> Rendered {
+    pub fn render(&self) -> Rendered {
+        let filtered = self.filtered.clone().or_else(|| self.filter());
+        let Some(((fields, is_truncated), descriptor)) = filtered.zip(self.descriptor.clone()) else {
+            return Rendered::default();
+        };
+
+        let decoded = DynamicMessage::decode(descriptor, fields.as_slice());
+        Rendered { json: decoded.map_or(Json::Null, |message| message_to_json(&message)), is_truncated }
+    }
+
+    /// Returns the encoded fields that may be logged, and whether they are truncated.
+    fn filter(&self) -> Option<(Vec<u8>, bool)> {
         // The first byte of gRPC's prefix is the compression flag.
         let is_uncompressed = self.bytes.first() == Some(&0);
-        let Some(end) = self.message_end().filter(|_| is_uncompressed) else { return Rendered::default() };
+        let end = self.message_end().filter(|_| is_uncompressed)?;
         let message = &self.bytes[PREFIX_BYTES..end.min(self.bytes.len())];
 
         let mut filter = Filter { budget: LOGGED_BYTES_MAX, is_truncated: self.bytes.len() < end };
-        let filtered = filter.message(message, descriptor, 0);
-        let decoded = DynamicMessage::decode(descriptor.clone(), filtered.as_slice());
-        let json = decoded.map_or(Json::Null, |message| message_to_json(&message));
-        Rendered { json, is_truncated: filter.is_truncated }
+        Some((filter.message(message, self.descriptor.as_ref()?, 0), filter.is_truncated))
     }
 }
 

@@ -5,7 +5,6 @@
 //! - Using it needs WRITE on its keys, and a session of the caller's own.
 //! - Acting against other users, and setting policies, needs the role `root`.
 
-use std::borrow::Cow;
 use std::future::Future;
 
 use bytes::Bytes;
@@ -16,8 +15,8 @@ use tenure_recipes::job::Record;
 use tenure_recipes::{Root, check};
 use tonic::Status;
 
-use crate::api::status;
 use crate::api::streams::ResponseStream;
+use crate::api::{reason, status};
 use crate::node::LocalStore;
 use crate::retry;
 
@@ -115,53 +114,40 @@ fn write_claim<K: Into<Bytes>>((start, end): (K, K)) -> KeyClaim {
     KeyClaim { key: start.into(), range_end: end.into(), write: true }
 }
 
-/// Checks that `author` has the permissions in `claims`, and returns a store that writes as
-/// `author`.
-pub async fn on_behalf<'a>(
-    store: &'a LocalStore,
-    author: &Author,
-    claims: Claims,
-) -> Result<Cow<'a, LocalStore>, Status> {
-    store.on_behalf(author, claims).await.map_err(status::from_error)
+/// Checks the permissions of an opened store again after a read. A lagging member catches up during
+/// the read, and may only then learn of a revoked permission.
+pub async fn confirm(store: &LocalStore) -> Result<(), Status> {
+    store.check_caller().await.map_err(status::from_error)
 }
 
-/// Runs a read, checking permissions before and after it. The second check is needed because a
-/// lagging member catches up during the read, and may only then learn of a revoked permission.
-pub async fn authorized_read<T>(
+/// Returns the result of a recipe's read, after [`confirm`].
+pub async fn confirmed<T>(
     store: &LocalStore,
-    author: &Author,
-    claims: &Claims,
-    call: impl Future<Output = Result<T, Status>>,
+    result: Result<T, impl Into<tenure_recipes::Error>>,
 ) -> Result<T, Status> {
-    store.authorizer().check_claims(author, claims).await.map_err(status::from_error)?;
-    let response = call.await?;
-    store.authorizer().check_claims(author, claims).await.map_err(status::from_error)?;
+    let response = result.map_err(|error| reason::from_error(error.into()))?;
+    confirm(store).await?;
     Ok(response)
 }
 
 /// Runs a long-running call, and cancels it with an error if the caller loses the permission.
 pub async fn while_permitted<T>(
     store: &LocalStore,
-    author: &Author,
-    claims: &Claims,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     tokio::select! {
         biased;
-        denied = wait_for_denial(store, author, claims) => Err(retry::after_start(denied)),
+        denied = wait_for_denial(store) => Err(retry::after_start(denied)),
         response = call => response,
     }
 }
 
 /// Forwards a stream's responses until the caller loses the permission.
 pub fn stream_while_permitted<T: Send + 'static>(
-    store: &LocalStore,
-    author: Author,
-    claims: Claims,
+    store: LocalStore,
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> ResponseStream<T> {
-    let store = store.clone();
-    let denied = Box::pin(async move { wait_for_denial(&store, &author, &claims).await });
+    let denied = Box::pin(async move { wait_for_denial(&store).await });
 
     // The state becomes `None` after the denial, which ends the stream.
     let state = Some((Box::pin(responses), denied));
@@ -177,11 +163,11 @@ pub fn stream_while_permitted<T: Send + 'static>(
 
 /// Waits until a change of users or roles revokes the permission, and returns the error status.
 /// Also returns if the permission is missing from the start, or if checking it fails.
-async fn wait_for_denial(store: &LocalStore, author: &Author, claims: &Claims) -> Status {
+async fn wait_for_denial(store: &LocalStore) -> Status {
     let mut changes = store.auth_changes();
     loop {
-        if let Err(error) = store.authorizer().check_claims(author, claims).await {
-            return status::from_error(error);
+        if let Err(error) = confirm(store).await {
+            return error;
         }
 
         if changes.changed().await.is_err() {

@@ -1,0 +1,131 @@
+//! Rejects calls that this member must not serve: a call for another cluster, any call on a learner,
+//! a call that requires a leader while there is none, and a call with an invalid API version.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use tenure_proto::etcdserverpb::RangeRequest;
+use tonic::codegen::http::{HeaderMap, HeaderName};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+
+use crate::api::header::Headers;
+use crate::api::reason;
+use crate::methods::{Method, ServedBy};
+use crate::node::View;
+use crate::retry::ErrorKind;
+
+// Static, because parsing a name costs more than looking it up.
+static API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+static CLUSTER_ID: HeaderName = HeaderName::from_static("tenure-cluster-id");
+static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+
+pub struct Preconditions {
+    pub headers: Headers,
+    pub view: Arc<View>,
+}
+
+impl Preconditions {
+    pub fn check(&self, method: &Method, metadata: &HeaderMap, message: &Bytes) -> Result<(), Status> {
+        self.check_cluster(metadata)?;
+        check_member(method, metadata, message, &self.headers)
+    }
+
+    /// Rejects a call that names another cluster. The ID 0 means that the client knows none yet.
+    fn check_cluster(&self, metadata: &HeaderMap) -> Result<(), Status> {
+        let own = self.headers.cluster_id();
+        for value in metadata.get_all(&CLUSTER_ID) {
+            let Some(expected) = value.to_str().ok().and_then(|text| u64::from_str_radix(text, 16).ok())
+            else {
+                return Err(reason::invalid(format!(
+                    "tenure: the tenure-cluster-id metadata must be a hexadecimal 64-bit number, got {value:?}"
+                )));
+            };
+            if expected != own && expected != 0 {
+                return Err(reason::cluster_changed(expected, own, self.view.machine().revision()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that this member may serve the method in its current state.
+fn check_member(
+    method: &Method,
+    metadata: &HeaderMap,
+    message: &Bytes,
+    headers: &Headers,
+) -> Result<(), Status> {
+    let is_served = match method.served_by {
+        ServedBy::Always => return Ok(()),
+        ServedBy::Members => true,
+        _ if !headers.is_learner() => true,
+        ServedBy::Replicas => RangeRequest::decode(message.clone()).is_ok_and(|range| range.serializable),
+        ServedBy::Voters => false,
+    };
+    if !is_served {
+        return Err(ErrorKind::NotServed
+            .status(Code::FailedPrecondition, "etcdserver: rpc not supported for learner"));
+    }
+
+    if let Some(version) = metadata.get(&API_VERSION)
+        && std::str::from_utf8(version.as_bytes()).is_err()
+    {
+        return Err(
+            ErrorKind::Refused.status(Code::InvalidArgument, "etcdserver: invalid client api version")
+        );
+    }
+
+    if has_leader_flag(metadata) && headers.leadership().lost {
+        return Err(no_leader());
+    }
+    Ok(())
+}
+
+/// Returns whether the call must fail while this member has no leader.
+pub fn requires_leader(metadata: &MetadataMap) -> bool {
+    has_leader_flag(metadata.as_ref())
+}
+
+fn has_leader_flag(metadata: &HeaderMap) -> bool {
+    metadata.get(&HAS_LEADER).is_some_and(|value| value == "true")
+}
+
+pub fn no_leader() -> Status {
+    ErrorKind::NotServed.status(Code::Unavailable, "etcdserver: no leader")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::methods::Rpc;
+    use crate::raft::Leadership;
+
+    /// Returns the methods that a member without a leader serves, except those of gRPC itself.
+    fn served_methods(is_learner: bool, metadata: &HeaderMap, serializable: bool) -> String {
+        let (_, leadership) = tokio::sync::watch::channel(Leadership { lost: true, ..Leadership::default() });
+        let headers = Headers::new(1, 1, leadership, Arc::new(is_learner.into()));
+        let message = RangeRequest { serializable, ..RangeRequest::default() }.encode_to_vec().into();
+
+        let rpcs = Rpc::ALL.iter().filter(|rpc| !rpc.signature().service.starts_with("grpc."));
+        let served = rpcs.filter(|rpc| check_member(Method::of(**rpc), metadata, &message, &headers).is_ok());
+        let mut names: Vec<_> = served.map(|rpc| rpc.signature().name).collect();
+        names.sort_unstable();
+        names.join(" ")
+    }
+
+    #[test]
+    fn learner_admits_only_the_listed_methods() {
+        let served = |serializable| served_methods(true, &HeaderMap::new(), serializable);
+        assert_eq!(served(false), "AuthStatus Defragment Run Snapshot Status");
+        assert_eq!(served(true), "AuthStatus Defragment Range Run Snapshot Status");
+    }
+
+    #[test]
+    fn call_that_requires_a_leader_fails_without_one() {
+        let metadata = HeaderMap::from_iter([(HAS_LEADER.clone(), "true".parse().unwrap())]);
+        assert_eq!(served_methods(false, &metadata, true), "AuthStatus Run");
+        assert!(served_methods(false, &HeaderMap::new(), true).contains("Put"));
+    }
+}

@@ -1,0 +1,191 @@
+//! The store as handlers see it. Its handles are private, and every way to the data takes the caller
+//! and checks its permissions, so a handler that forgets its check does not compile.
+
+use std::sync::Arc;
+
+use tenure_proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use tenure_proto::internal::command::Operation;
+use tenure_proto::internal::{Author, Claims, Command};
+use tenure_proto::tenure::v1::LastChangesResponse;
+use tenure_recipes::registry::Registry;
+use tenure_state::{LeaseId, Response, Revision};
+use tonic::{Code, Status};
+
+use super::pipeline::authentication;
+use super::status;
+use crate::budget::{Budget, Refused};
+use crate::node::{Error, Leases, LocalStore, Node, Quota, Read, Reader, TimeToLive, Writer, registry};
+use crate::retry::{self, ErrorKind};
+
+/// Size of a lease for the quota, in bytes; etcd's value.
+const LEASE_BYTES: usize = 64;
+
+#[derive(Clone)]
+pub struct ClientStore(Arc<Handles>);
+
+struct Handles {
+    store: LocalStore,
+    registry: Registry<LocalStore>,
+    reader: Reader,
+    writer: Writer,
+    leases: Leases,
+    quota: Quota,
+    budget: Budget,
+}
+
+impl ClientStore {
+    pub fn new(node: &Node, budget: Budget) -> ClientStore {
+        ClientStore(Arc::new(Handles {
+            store: node.local_store(),
+            registry: registry::open(node.local_store()),
+            reader: node.reader.clone(),
+            writer: node.writer.clone(),
+            leases: node.leases.clone(),
+            quota: node.quota.clone(),
+            budget,
+        }))
+    }
+
+    /// Checks that `author` has the permissions in `claims`, and returns a store for recipes that
+    /// writes as `author`.
+    pub async fn open(&self, author: &Author, claims: Claims) -> Result<LocalStore, Status> {
+        self.0.store.on_behalf(author, claims).await.map_err(status::from_error)
+    }
+
+    /// Does [`ClientStore::open`] for the caller of a request, with claims from its message.
+    pub async fn open_for<M>(
+        &self,
+        request: tonic::Request<M>,
+        claims: impl FnOnce(&M) -> Claims,
+    ) -> Result<(LocalStore, M), Status> {
+        let (_, extensions, message) = request.into_parts();
+        Ok((self.open(authentication::author_in(&extensions)?, claims(&message)).await?, message))
+    }
+
+    /// Does [`ClientStore::open`] for a recipe whose new leases belong to `author`.
+    pub async fn open_as_lease_owner(&self, author: &Author, claims: Claims) -> Result<LocalStore, Status> {
+        self.0.store.for_lease_owner(author, claims).await.map_err(status::from_error)
+    }
+
+    /// Checks that `author` may renew these leases, and returns the handles for that.
+    pub async fn open_to_renew(
+        &self,
+        author: &Author,
+        ids: &[LeaseId],
+    ) -> Result<(&LocalStore, &Leases), Error> {
+        self.0.store.authorize_renewal(author, ids).await?;
+        Ok((&self.0.store, &self.0.leases))
+    }
+
+    /// Returns the registry on a store that was opened for a caller.
+    pub fn registry(&self, store: &LocalStore) -> Registry<LocalStore> {
+        self.0.registry.on(store.clone())
+    }
+
+    pub async fn range(&self, author: &Author, range: &RangeRequest) -> Result<Read<RangeResponse>, Status> {
+        self.0.reader.range_within(Some(self.budget()), Some(author), range).await.map_err(status::from_error)
+    }
+
+    pub async fn read_txn(&self, author: &Author, txn: &TxnRequest) -> Result<Read<TxnResponse>, Status> {
+        self.0.reader.txn(Some(self.budget()), Some(author), txn).await.map_err(status::from_error)
+    }
+
+    pub async fn last_changes(
+        &self,
+        author: &Author,
+        range: &RangeRequest,
+    ) -> Result<(LastChangesResponse, Revision), Status> {
+        self.0.reader.last_changes(author, range).await.map_err(status::from_error)
+    }
+
+    /// Proposes a write and waits until it is applied, which checks its permissions and guards. Then
+    /// loads any large range results and previous values, which the apply step defers.
+    pub async fn write(
+        &self,
+        author: Author,
+        operation: Operation,
+        guards: Vec<Compare>,
+    ) -> Result<Read<Response>, Status> {
+        let Handles { store, reader, writer, quota, budget, .. } = &*self.0;
+        let command =
+            Command { author: Some(author), guards, operation: Some(operation), ..Command::default() };
+        store.authorizer().check_proposal(&command).await.map_err(status::from_error)?;
+        reader.check_response_size(budget, &command).await.map_err(status::from_error)?;
+
+        let space = quota.reserve(&command).await.map_err(status::from_error)?;
+        let written = writer.write(command).await.map_err(status::from_error)?;
+        drop(space);
+
+        let revision = written.revision;
+        reader.complete(Some(budget), written).await.map_err(|error| match error {
+            Error::Budget(refused) => unanswered_write(revision, refused),
+            error => retry::after_start(status::from_error(error)),
+        })
+    }
+
+    /// Grants a lease that ends with its last key if `is_for_keys`. Returns its ID and TTL.
+    pub async fn grant_lease(
+        &self,
+        author: Author,
+        id: i64,
+        ttl_s: i64,
+        is_for_keys: bool,
+    ) -> Result<(LeaseId, i64, Revision), Error> {
+        self.0.quota.check_space(LEASE_BYTES).await?;
+        if is_for_keys {
+            self.0.leases.grant_for_keys(Some(author), id, ttl_s).await
+        } else {
+            self.0.leases.grant(Some(author), id, ttl_s).await
+        }
+    }
+
+    pub async fn revoke_lease(&self, author: Author, id: LeaseId) -> Result<Revision, Error> {
+        self.0
+            .store
+            .authorizer()
+            .check(&author, |access, machine| access.check_lease_id(id, machine.leases()))
+            .await?;
+        self.0.leases.revoke(Some(author), id).await
+    }
+
+    pub async fn time_to_live(
+        &self,
+        author: &Author,
+        id: LeaseId,
+        with_keys: bool,
+    ) -> Result<(Option<TimeToLive>, Revision), Status> {
+        self.0.leases.time_to_live(Some(author), id, with_keys).await.map_err(status::from_error)
+    }
+
+    pub async fn list_leases(&self, author: &Author) -> Result<(Vec<LeaseId>, Revision), Status> {
+        self.0.leases.list(Some(author)).await.map_err(status::from_error)
+    }
+
+    /// Waits until this member has applied everything committed so far.
+    pub async fn catch_up(&self) -> Result<(), Status> {
+        self.0.store.authorizer().catch_up().await.map_err(status::from_error)
+    }
+
+    pub fn is_auth_enabled(&self) -> bool {
+        self.0.store.authorizer().is_enabled()
+    }
+
+    pub fn revision(&self) -> Revision {
+        self.0.store.revision()
+    }
+
+    pub fn unix_ms(&self) -> i64 {
+        self.0.store.unix_ms()
+    }
+
+    pub fn budget(&self) -> &Budget {
+        &self.0.budget
+    }
+}
+
+/// Returns the error for an applied write whose response gets no memory. It avoids `Unavailable`,
+/// after which clients would repeat the write.
+pub fn unanswered_write(revision: Revision, refused: Refused) -> Status {
+    let text = format!("tenure: the write was applied at revision {revision}, but {refused}");
+    ErrorKind::Shed.status(Code::Unknown, text)
+}
