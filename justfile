@@ -66,12 +66,13 @@ spelling:
 release *flags:
     server/packages/release {{ flags }}
 
-# Checks advisories, the packages in dist/, Kubernetes, `cargo install`, upgrades from older releases, types for macOS, and arm64 unless the release was quick. Needs root.
+# Checks advisories, the packages in dist/, Kubernetes, `cargo install`, upgrades from older releases, speed, types for macOS, and arm64 unless the release was quick. Needs root.
 check-release: advisories
     server/packages/checks/packages.sh dist
     server/packages/checks/kubernetes-storage.sh dist
     server/packages/checks/install-from-git.py
     server/packages/checks/older-releases.sh
+    server/packages/checks/speed.sh
     server/packages/checks/macos.sh
     server/packages/checks/arm64.sh
 

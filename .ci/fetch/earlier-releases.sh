@@ -2,18 +2,24 @@
 # Prints a folder with the binaries of each given release. The first run builds them from the
 # repository's history into the cache, which takes a few minutes.
 #
-#   earlier-releases.sh COMMIT...
+#   earlier-releases.sh [--release] COMMIT...
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
+profile=dev output=debug prefix="$cache/tenure"
+if [ "$1" = --release ]; then
+  profile=release output=release prefix="$cache/tenure-optimised"
+  shift
+fi
+
 work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT
 
-# Builds the server and the command line of a commit into $cache/tenure-COMMIT, unless they exist.
+# Builds the server and the command line of a commit into $prefix-COMMIT, unless they exist.
 build_release() {
   local commit="$1"
-  if [ -d "$cache/tenure-$commit" ]; then return; fi
+  if [ -d "$prefix-$commit" ]; then return; fi
   require_commit "$commit"
 
   # The releases share their compiled dependencies. Cargo tells their own crates apart only by the
@@ -22,14 +28,14 @@ build_release() {
   git archive "$commit" | tar --extract --touch --directory="$work/$commit"
   cargo build --locked --manifest-path "$work/$commit/Cargo.toml" --target-dir "$work/target" \
     --config 'profile.dev.debug=false' --config 'profile.dev.package."*".opt-level=0' \
-    --bin tenured --bin tenure
+    --profile "$profile" --bin tenured --bin tenure
 
   # A folder that an interrupted run has half filled must not count as complete.
-  install -D --target-directory="$cache/tenure-$commit.new" "$work/target/debug/tenured" "$work/target/debug/tenure"
-  mv "$cache/tenure-$commit.new" "$cache/tenure-$commit"
+  install -D --target-directory="$prefix-$commit.new" "$work/target/$output/tenured" "$work/target/$output/tenure"
+  mv "$prefix-$commit.new" "$prefix-$commit"
 }
 
 for commit in "$@"; do
   build_release "$commit"
-  echo "$cache/tenure-$commit"
+  echo "$prefix-$commit"
 done
