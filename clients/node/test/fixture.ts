@@ -68,9 +68,9 @@ export function suspend(t: TestContext, ms: number): void {
 }
 
 /** Runs a program with the client `db`, and returns its output once it has exited by itself. */
-export async function program(code: string): Promise<string> {
+export async function program(code: string, env: NodeJS.ProcessEnv = {}): Promise<string> {
   const source = `import { Tenure } from "tenure-client"; const db = new Tenure(); ${code}`;
-  const options = { cwd: ROOT, timeout: 60_000 };
+  const options = { cwd: ROOT, timeout: 60_000, env: { ...process.env, ...env } };
   return (await execute(process.execPath, ["--input-type=module", "--eval", source], options)).stdout;
 }
 

@@ -9,7 +9,7 @@ import { createInterface } from "node:readline";
 import { test, type TestContext } from "node:test";
 
 import { RefusedError, type TenureOptions, UntrustedError } from "../src/index.js";
-import { connect, execute, FIRST, folder, post, ROOT, until } from "./fixture.js";
+import { connect, execute, FIRST, folder, post, program, ROOT, until } from "./fixture.js";
 
 /** Starts a member. Returns its port, and a function that kills and restarts it. */
 async function startMember(
@@ -47,13 +47,13 @@ async function startMember(
   return [port!, restart];
 }
 
-/** Writes PATH.pem and PATH.key: a CA, or a certificate for members.invalid that `issuer` signs. */
-async function certify(path: string, issuer?: string): Promise<void> {
+/** Writes PATH.pem and PATH.key: a CA, or a certificate for `name` that `issuer` signs. */
+async function certify(path: string, issuer?: string, name = "DNS:members.invalid"): Promise<void> {
   const words = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes".split(" ");
   words.push("-subj", `/CN=${path.split("/").at(-1)}`, "-out", `${path}.pem`, "-keyout", `${path}.key`);
   if (issuer) {
     words.push("-CA", `${issuer}.pem`, "-CAkey", `${issuer}.key`, "-addext", "basicConstraints=CA:FALSE");
-    words.push("-addext", "subjectAltName=DNS:members.invalid");
+    words.push("-addext", `subjectAltName=${name}`);
   }
   await execute("openssl", words);
 }
@@ -97,6 +97,32 @@ test("TLS verifies the endpoint's name, fails at once, and reloads changed files
   copyFileSync(good.certFile, bad.certFile);
   copyFileSync(good.keyFile, bad.keyFile);
   await db.locks.request("a", (lock) => lock.kv.put("a", ""));
+});
+
+test("without caFile, the client trusts the CAs that Node trusts", async (t) => {
+  const home = folder(t);
+  await certify(`${home}/ca`);
+  await certify(`${home}/other-ca`);
+  await certify(`${home}/member`, `${home}/ca`, "IP:127.0.0.1");
+  const [port] = await startMember(t, "https", [
+    `--cert-file=${home}/member.pem`,
+    `--key-file=${home}/member.key`,
+  ]);
+  const read = (env: NodeJS.ProcessEnv): Promise<string> =>
+    program(`process.stdout.write(await db.kv.get("a").then(() => "trusted", (error) => error.name))`, {
+      TENURE_ENDPOINTS: `https://127.0.0.1:${port}`,
+      ...env,
+    });
+  const extra = { NODE_EXTRA_CA_CERTS: `${home}/ca.pem` };
+
+  assert.equal(await read({}), "UntrustedError");
+  assert.equal(await read(extra), "trusted");
+  assert.equal(
+    await read({ ...extra, TENURE_CERT: `${home}/member.pem`, TENURE_KEY: `${home}/member.key` }),
+    "trusted",
+  );
+  assert.equal(await read({ NODE_OPTIONS: "--use-openssl-ca", SSL_CERT_FILE: `${home}/ca.pem` }), "trusted");
+  assert.equal(await read({ ...extra, TENURE_CACERT: `${home}/other-ca.pem` }), "UntrustedError");
 });
 
 test("renewals and streams log in again when their token is no longer valid", async (t) => {

@@ -14,7 +14,7 @@ export interface TenureOptions {
   ttlMs?: number;
   /** Time for a call with all its attempts. Default: 10 s. */
   timeoutMs?: number;
-  /** Path of the trusted CAs' PEM file. Enables TLS. Default: `TENURE_CACERT`. */
+  /** Path of the trusted CAs' PEM file. Enables TLS. Default: `TENURE_CACERT`, or else Node's CAs. */
   caFile?: string;
   /** Path of the client's certificate. Enables TLS. Default: `TENURE_CERT`. */
   certFile?: string;
@@ -82,7 +82,8 @@ export class Settings {
       if (this.#tls?.content !== content) {
         // Node would ignore a CA that it cannot parse.
         if (ca) new X509Certificate(ca);
-        const options = { ca, cert, key, allowPartialTrustChain: true };
+        // The flag lets `caFile` be an intermediate CA, but makes Node drop NODE_EXTRA_CA_CERTS.
+        const options = { ca, cert, key, allowPartialTrustChain: Boolean(ca) };
         this.#tls = { content, context: createSecureContext(options) };
       }
     } catch (error) {
