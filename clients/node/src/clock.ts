@@ -1,5 +1,16 @@
 // Time in milliseconds. No timer of the library keeps the process alive, except that of `keepAlive`.
 
+// Test frameworks replace the globals of these names.
+import { performance } from "node:perf_hooks";
+import {
+  clearImmediate,
+  clearInterval,
+  clearTimeout,
+  setImmediate,
+  setInterval,
+  setTimeout,
+} from "node:timers";
+
 /** Node fires longer timers at once. */
 const TIMER_MAX_MS = 2 ** 31 - 1;
 /** The least jump of the wall clock that counts as a suspend. */
@@ -38,6 +49,39 @@ export function after(delayMs: number, action: () => void): () => void {
 
   arm(delayMs);
   return () => clearTimeout(timer);
+}
+
+/**
+ * Works like `after`, but lets the event loop read its sockets first. When a blocked loop continues,
+ * its timers fire before it sees the responses that have arrived in time.
+ */
+export function afterReading(delayMs: number, action: () => void): () => void {
+  let cancel = after(delayMs, () => {
+    const immediate = setImmediate(action);
+    cancel = () => clearImmediate(immediate);
+  });
+  return () => cancel();
+}
+
+/** Measures the time since its creation, and tells the process's own work from waiting. */
+export class Stopwatch {
+  readonly started = now();
+  readonly #idleAtStart = idleTime();
+
+  /** The time in which the event loop could have read a response. */
+  get idleMs(): number {
+    return idleTime() - this.#idleAtStart;
+  }
+
+  /** The remainder, which does not count against the server. */
+  get busyMs(): number {
+    return Math.max(now() - this.started - this.idleMs, 0);
+  }
+}
+
+function idleTime(): number {
+  // Other runtimes may lack this figure.
+  return performance.nodeTiming?.idleTime ?? now();
 }
 
 /** Keeps the process alive while the application waits for `work`. */

@@ -1,6 +1,6 @@
 // Waiting and cancellation. An AbortSignal is slow to create, and warns about an eleventh listener.
 
-import { after } from "./clock.js";
+import { after, afterReading } from "./clock.js";
 
 /** An event that happens at most once. */
 export class Latch {
@@ -64,14 +64,14 @@ export function onAny(stops: Stops, listener: (reason: unknown) => void): () => 
 }
 
 /** Waits until a latch is set or the time is over. Returns whether one is set. */
-export async function waitAny(latches: Stops, timeoutMs = Infinity): Promise<boolean> {
+export async function waitAny(latches: Stops, timeoutMs = Infinity, timer = after): Promise<boolean> {
   if (isStopped(latches)) return true;
 
   const cleanups: (() => void)[] = [];
   await new Promise<unknown>((resolve) => {
     cleanups.push(
       onAny(latches, resolve),
-      after(timeoutMs, () => resolve(undefined)),
+      timer(timeoutMs, () => resolve(undefined)),
     );
   });
   for (const cleanup of cleanups) cleanup();
@@ -84,7 +84,7 @@ export async function join<T>(work: Promise<T>, stops: Stops, timeoutMs = Infini
   const settle = (): void => settled.set();
   work.then(settle, settle);
 
-  await waitAny([settled, ...stops], timeoutMs);
+  await waitAny([settled, ...stops], timeoutMs, afterReading);
   throwIfStopped(stops);
   return settled.isSet ? work : undefined;
 }

@@ -67,6 +67,10 @@ export function suspend(t: TestContext, ms: number): void {
   t.mock.method(Date, "now", () => read() + ms);
 }
 
+export function block(ms: number): void {
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+}
+
 /** Runs a program with the client `db`, and returns its output once it has exited by itself. */
 export async function program(code: string, env: NodeJS.ProcessEnv = {}): Promise<string> {
   const source = `import { Tenure } from "tenure-client"; const db = new Tenure(); ${code}`;

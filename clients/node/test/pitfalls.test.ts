@@ -2,10 +2,11 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 
 import { ClosedError, type Held, LostError, StaleError } from "../src/index.js";
 import {
+  block,
   connect,
   ENDPOINTS,
   fault,
@@ -115,11 +116,32 @@ test("a process stays while it waits, also for 31 days, and exits when it is idl
 
 test("a blocked event loop fails the check and the request", async (t) => {
   const request = connect(t, ENDPOINTS, { ttlMs: 2000 }).locks.request(unique(), (lock) => {
-    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, lock.remainingMs + 10);
+    block(lock.remainingMs + 10);
     assert.throws(() => lock.check(), LostError);
     return "a result that must not count";
   });
   await assert.rejects(request, LostError);
+});
+
+test("work in synchronous steps of a quarter of the TTL keeps its lock", async (t) => {
+  await connect(t, ENDPOINTS, { ttlMs: 6000 }).locks.request(unique(), async (lock) => {
+    for (let step = 0; step < 6; step++) {
+      block(1500);
+      await setImmediate();
+      lock.check();
+    }
+  });
+});
+
+test("a blocked event loop does not use up the timeout of a call", async (t) => {
+  const { kv } = connect(t, ENDPOINTS, { timeoutMs: 1500 });
+  const write = kv.put(unique(), "");
+
+  // The first block precedes the request, and the second its response.
+  block(1600);
+  for (let turn = 0; turn < 3; turn++) await setImmediate();
+  block(1600);
+  assert.ok((await write) > 0n);
 });
 
 for (const failure of ["hangs", "is refused"]) {

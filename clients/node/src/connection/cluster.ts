@@ -2,7 +2,7 @@
 
 import { setImmediate } from "node:timers/promises";
 
-import { backoff, now } from "../clock.js";
+import { backoff, now, Stopwatch } from "../clock.js";
 import {
   ClusterChangedError,
   OutcomeUnknownError,
@@ -70,7 +70,8 @@ export class Cluster {
 
   /** Sends a request until a member serves it or the client's timeout has passed. */
   async call<T = object>(path: string, request: object, options: CallOptions = {}): Promise<T & Message> {
-    const giveUp = now() + this.settings.timeoutMs;
+    const stopwatch = new Stopwatch();
+    const giveUp = stopwatch.started + this.settings.timeoutMs;
     const slots = options.isRelease ? this.#releaseSlots : this.#slots;
     const stops = [...(options.stops ?? [])];
     if (options.timeline) stops.push(options.timeline.ended);
@@ -81,7 +82,7 @@ export class Cluster {
       throw new UnavailableError("timed out behind other calls of this client");
     }
     try {
-      return await this.#retry<T>(path, request, options, stops, giveUp);
+      return await this.#retry<T>(path, request, options, stops, giveUp + stopwatch.busyMs);
     } finally {
       slots.giveBack();
     }
@@ -90,12 +91,14 @@ export class Cluster {
   /** Sends a request once, outside all queues. After a `Fault`, the next call goes where it should. */
   async attempt<T>(path: string, request: object, attempt: Attempt): Promise<T & Message> {
     const timeline = this.timeline;
+    const preparation = new Stopwatch();
     const member = await this.members.pick(attempt);
     let login = timeline.login;
 
     try {
       if (this.settings.credentials) login ??= await this.#awaitLogin(member, timeline, attempt);
-      const response = await this.#exchange(member, timeline, path, request, { ...login }, attempt);
+      const limits = { ...attempt, giveUp: attempt.giveUp + preparation.busyMs };
+      const response = await this.#exchange(member, timeline, path, request, { ...login }, limits);
       this.lastFailure = "no response";
       return response as T & Message;
     } catch (error) {
@@ -153,7 +156,11 @@ export class Cluster {
 
     for (let attempts = 1; now() < giveUp; attempts++) {
       // A full turn of the event loop notices closed connections, on which the outcome would be unknown.
-      if (options.atMostOnce) await setImmediate().then(() => setImmediate());
+      if (options.atMostOnce) {
+        const turn = new Stopwatch();
+        await setImmediate().then(() => setImmediate());
+        giveUp += turn.busyMs;
+      }
       throwIfStopped(stops);
 
       try {

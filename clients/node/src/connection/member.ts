@@ -4,7 +4,7 @@ import http from "node:http";
 import net from "node:net";
 import tls from "node:tls";
 
-import { after, now } from "../clock.js";
+import { afterReading, now, Stopwatch } from "../clock.js";
 import { Latch, onAny, type Stops, throwIfStopped } from "../latch.js";
 import { authority, type Endpoint } from "./endpoint.js";
 import { Fault, type Reply } from "./response.js";
@@ -16,7 +16,7 @@ const CONNECT_MS = 3000;
 const BODY_MAX = 256 << 20;
 
 export interface Limits {
-  /** The time at which the attempt fails. */
+  /** The time at which the attempt fails. While it progresses, the process's own work is added. */
   giveUp: number;
   /** The longest time without data. */
   patienceMs: number;
@@ -52,6 +52,7 @@ export class Member {
     throwIfStopped(stops);
     const headers = { ...exchange.headers, host: this.name, "content-type": "application/json" };
     const request = http.request({ agent: this.#agent, method: "POST", path, headers });
+    const stopwatch = new Stopwatch();
     let isSent = false;
     let cancelTimer = (): void => {};
     let unsubscribe = (): void => {};
@@ -60,7 +61,8 @@ export class Member {
       return await new Promise<Reply>((resolve, reject) => {
         const expectData = (ms: number): void => {
           cancelTimer();
-          cancelTimer = after(Math.min(ms, giveUp - now()), () => reject(new Fault("no response", isSent)));
+          const leftMs = giveUp + stopwatch.busyMs - now();
+          cancelTimer = afterReading(Math.min(ms, leftMs), () => reject(new Fault("no response", isSent)));
         };
         const onConnected = (): void => {
           isSent = true;
@@ -77,7 +79,10 @@ export class Member {
         request.on("socket", (socket) => {
           socket.unref();
           if (!socket.connecting) return onConnected();
-          expectData(Math.min(exchange.patienceMs, CONNECT_MS));
+
+          const expectHandshake = (): void => expectData(Math.min(exchange.patienceMs, CONNECT_MS));
+          expectHandshake();
+          socket.once("connect", expectHandshake);
           socket.once(this.endpoint.tlsName ? "secureConnect" : "connect", onConnected);
         });
         request.on("response", (response) => {

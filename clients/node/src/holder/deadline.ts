@@ -1,4 +1,4 @@
-import { now } from "../clock.js";
+import { now, type Stopwatch } from "../clock.js";
 
 /** The share by which the server's clock may run faster than this one. */
 const DRIFT = 0.05;
@@ -10,6 +10,9 @@ const MARGIN_MIN_MS = 200;
  * receiving the request, so a holder that counts from sending it stops first.
  */
 export class Deadline {
+  readonly sent: number;
+  /** The time for which the process's own work may have delayed the confirmation. */
+  readonly lagMs: number;
   /** The time at which holders are told to stop. */
   readonly stopAt: number;
   /** The time from which the server may have ended the session. */
@@ -18,11 +21,13 @@ export class Deadline {
 
   constructor(
     readonly ttlMs: number,
-    readonly sent: number,
+    request: Stopwatch,
     previous?: Deadline,
   ) {
-    this.#roundTripMs = Math.max(now() - sent, previous ? (previous.#roundTripMs * 7) / 8 : 0);
-    this.endAt = sent + ttlMs;
+    this.sent = request.started;
+    this.lagMs = request.busyMs;
+    this.#roundTripMs = Math.max(request.idleMs, previous ? (previous.#roundTripMs * 7) / 8 : 0);
+    this.endAt = this.sent + ttlMs;
     this.stopAt = this.endAt - ttlMs * DRIFT - clamp(2 * this.#roundTripMs, MARGIN_MIN_MS, ttlMs / 4);
   }
 

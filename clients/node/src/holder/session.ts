@@ -3,7 +3,7 @@
 
 import { randomUUID } from "node:crypto";
 
-import { backoff, now, renewalInterval } from "../clock.js";
+import { backoff, now, renewalInterval, Stopwatch } from "../clock.js";
 import type { Cluster } from "../connection/cluster.js";
 import type { Timeline } from "../connection/timeline.js";
 import { isOutage, LostError, RefusedError } from "../errors.js";
@@ -68,8 +68,8 @@ export class Session {
     type Opened = { session?: { id: string; ttl: string }; tracks_acquisitions?: boolean };
     const request = { ttl: cluster.settings.ttlSeconds, labels: IDENTITY, client_key: randomUUID() };
     // A repeated request renews the session, so the last attempt counts.
-    let sent = 0;
-    const options = { stops: [cluster.closing], onAttempt: () => void (sent = now()) };
+    let sent = new Stopwatch();
+    const options = { stops: [cluster.closing], onAttempt: () => void (sent = new Stopwatch()) };
     const { session, tracks_acquisitions } = await cluster.call<Opened>(
       "/v1/sessions/open",
       request,
@@ -183,8 +183,7 @@ export class Session {
 
   async #renew(): Promise<void> {
     while (this.remainingMs()) {
-      const due = this.#deadline.sent + renewalInterval(this.#deadline.ttlMs);
-      while (this.remainingMs() && now() < due) await waitAny([this.loss], Math.min(due - now(), TICK_MS));
+      await this.#awaitRenewalTime();
 
       this.#renewalFailure = "no response";
       for (let failures = 0; this.remainingMs(); failures++) {
@@ -200,11 +199,28 @@ export class Session {
     }
   }
 
+  /** A renewal takes several turns of the event loop, so it starts earlier while these are slow. */
+  async #awaitRenewalTime(): Promise<void> {
+    const { sent, ttlMs } = this.#deadline;
+    const due = sent + renewalInterval(ttlMs);
+    let { lagMs } = this.#deadline;
+
+    while (this.remainingMs() && now() + 2 * lagMs < due) {
+      const wakeAt = Math.min(due, now() + Math.min(TICK_MS, ttlMs / 12));
+      await waitAny([this.loss], wakeAt - now());
+      lagMs = now() - wakeAt;
+    }
+  }
+
   async #beat(): Promise<void> {
-    const sent = now();
+    const sent = new Stopwatch();
     const known = this.#knownRevision;
     const request = { sessions: [this.id], report: true, known_revision: String(known) };
-    const limits = { giveUp: sent + this.#deadline.attemptMs, patienceMs: Infinity, stops: [this.loss] };
+    const limits = {
+      giveUp: sent.started + this.#deadline.attemptMs,
+      patienceMs: Infinity,
+      stops: [this.loss],
+    };
     const beat = (await this.cluster.attempt<{ beats?: News[] }>("/v1/sessions/beat", request, limits))
       .beats?.[0];
     if (!beat) throw new Error("the response contains no renewal");
