@@ -129,7 +129,12 @@ export class Acquisition implements Tracked {
     this.stopped.set();
     const isHeld = token > 0n && this.remainingMs() > 0;
     if (!this.loss.isSet) this.loss.set(new LostError(`${this.subject} was released`));
-    if (this.#attempts === 0 || (this.isEntered && session.isOverdue)) return this.ended.set();
+    if (this.#attempts === 0) return this.ended.set();
+
+    // The application had the grant when the session missed its deadline, so its requests to other
+    // systems may still be in flight. The lock delay covers those, but an explicit end would count as
+    // a release and cancel it, so the grant is left to expire. One that was never used needs no delay.
+    if (this.isEntered && session.isOverdue) return this.ended.set();
 
     // Unlike EndAcquisitions, releases run concurrently.
     if (isHeld && claim.kind === "lock") {
