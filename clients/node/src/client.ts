@@ -58,8 +58,9 @@ export class Tenure implements AsyncDisposable {
   }
 
   /**
-   * Ends all waits and registrations, and aborts the signals of all grants. Their code gets `graceMs`
-   * to stop, by default 5 s. A grant that is still in use then is not released, but left to expire.
+   * Ends all waits and registrations, and aborts the signals of all grants. Waits up to `graceMs`,
+   * by default 5 s, for their code to stop. Until it has, also after this call, its grants are renewed
+   * and calls for keys and services work.
    */
   async close(options: { graceMs?: number } = {}): Promise<void> {
     validate.options(options, ["graceMs"]);
@@ -74,11 +75,9 @@ export class Tenure implements AsyncDisposable {
   }
 
   async #close(graceMs: number): Promise<void> {
-    const reason = new ClosedError("the client was closed");
-    this.#cluster.closing.set(reason);
+    this.#cluster.closing.set(new ClosedError("the client was closed"));
 
     const removals = [...this.#registrations].map((registration) => registration.deregister());
     await Promise.all([this.#holder.close(graceMs), ...removals]);
-    this.#cluster.closed.set(reason);
   }
 }

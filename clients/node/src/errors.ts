@@ -8,7 +8,7 @@ export class BusyError extends TenureError {
   override name = "BusyError";
 }
 
-/** The grant or its session has ended. Work under it must stop. */
+/** The grant or its session has ended, or the client is closing. Work under it must stop. */
 export class LostError extends TenureError {
   override name = "LostError";
 }

@@ -31,6 +31,8 @@ interface Start {
   priority: number;
   linger: number;
   freeze: boolean;
+  oblivious: boolean;
+  slot: number;
   write_after: number | null;
 }
 
@@ -52,13 +54,16 @@ class Job {
   constructor(readonly command: Start) {}
 
   async run(db: Tenure): Promise<void> {
-    const { names, mode, job, candidate, priority, permits, delay } = this.command;
+    const { names, mode, job, candidate, priority, permits, delay, slot } = this.command;
     const common = { signal: this.#cancellation.signal, labels: { job } };
 
     try {
       if (mode === "term") {
         await using term = await db.election(names[0]).lead("", { ...common, id: candidate, priority });
         await this.#work(term);
+      } else if (slot) {
+        const options = { ...common, lockDelayMs: delay * 1000, slot: new Date(slot * 1000), retry: true };
+        await db.locks.once(names[0], options, (lock) => this.#work(lock));
       } else {
         const options = {
           ...common,
@@ -86,14 +91,28 @@ class Job {
 
   async #work(held: Held): Promise<void> {
     this.#emit("enter", { token: held.token });
+    if (this.command.oblivious) return this.#workObliviously(held);
+
     held.onReleaseRequested(() => this.#emit("asked"));
     if (this.command.freeze && !hasFrozen) {
       hasFrozen = true;
       process.kill(process.pid, "SIGSTOP");
     }
 
-    if (this.command.write_after !== null) void this.#addToSet(held, this.command.write_after);
+    if (this.command.write_after !== null) {
+      void this.#report(this.#addToSet(held, this.command.write_after));
+    }
     while (this.#tick(held)) await sleep(TICK_S * 1000);
+    this.#emit("exit");
+  }
+
+  async #workObliviously(held: Held): Promise<void> {
+    const tick = (): void => this.#emit("tick", { until: now() + held.remainingMs / 1000 });
+    tick();
+    while (this.#stopAt > 0) await sleep(TICK_S * 1000);
+
+    await this.#report(held.kv.put(held.name, this.command.job));
+    tick();
     this.#emit("exit");
   }
 
@@ -115,12 +134,16 @@ class Job {
     return now() < this.#stopAt;
   }
 
-  async #addToSet({ kv, name }: Held, pauseSeconds: number): Promise<void> {
+  async #addToSet({ kv, name }: Held, pauseSeconds: number): Promise<bigint> {
+    const found = await kv.get(name);
+    this.#emit("read");
+    await sleep(pauseSeconds * 1000);
+    return kv.put(name, `${found?.value ?? ""} ${this.command.job}`);
+  }
+
+  async #report(write: Promise<bigint>): Promise<void> {
     try {
-      const found = await kv.get(name);
-      this.#emit("read");
-      await sleep(pauseSeconds * 1000);
-      this.#emit("wrote", { token: await kv.put(name, `${found?.value ?? ""} ${this.command.job}`) });
+      this.#emit("wrote", { token: await write });
     } catch (error) {
       if (error instanceof StaleError) this.#emit("refused");
       else this.#emit(error instanceof TenureError ? "unsure" : "crash", { text: String(error) });
@@ -149,7 +172,9 @@ for await (const line of createInterface(process.stdin)) {
     const options = { ttlMs: ttl * 1000, timeoutMs: timeout * 1000, caFile: cacert, user, password };
     clients.set(command.client, new Tenure(endpoints, options));
   } else if (command.op === "close") {
-    void clients.get(command.client)?.close();
+    const emit = (): void =>
+      console.log(JSON.stringify({ time: now(), job: command.client, kind: "closed" }));
+    void clients.get(command.client)?.close().then(emit);
     clients.delete(command.client);
   } else if (command.op === "start") {
     const job = new Job(command);

@@ -98,7 +98,7 @@ test("closing ends waiters, but does not free the lock of running code", async (
 
   await assert.rejects(running, LostError);
   await other.locks.acquire(name, { waitMs: 30_000 });
-  await assert.rejects(db.kv.get(name), ClosedError);
+  await until(() => db.kv.get(name).catch((error: unknown) => error instanceof ClosedError));
 });
 
 test("a process stays while it waits, also for 31 days, and exits when it is idle", async (t) => {

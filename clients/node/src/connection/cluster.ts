@@ -50,9 +50,9 @@ interface Attempt extends Limits {
 
 export class Cluster {
   readonly members: Members;
-  /** The application has called `close`: waiters and background work end. */
+  /** The application has called `close`: waiters end, and holders are asked to stop. */
   readonly closing = new Latch();
-  /** Holders have had their time to stop: all calls but releases end. */
+  /** The last holder has stopped: all calls but releases end. */
   readonly closed = new Latch();
   lastFailure = "no response";
   readonly #pin = new Pin();

@@ -6,10 +6,7 @@ import { type Message, revisionOf } from "../connection/response.js";
 import { BusyError, isOutage, isRefusal, LostError } from "../errors.js";
 import { Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { describe } from "../text.js";
-import { describeEnd, type Session, type Tracked } from "./session.js";
-
-/** Time for which an error waits for the confirmation of the end. */
-export const BRIEFLY_MS = 1000;
+import { BRIEFLY_MS, describeEnd, type Session, type Tracked } from "./session.js";
 
 interface Guard {
   token: string;
@@ -32,6 +29,8 @@ export class Acquisition implements Tracked {
   readonly subject: string;
   /** The grant may no longer be relied on. */
   readonly loss = new Latch();
+  /** The code should stop: the grant is lost, or it is still valid but the client is closing. */
+  readonly stopRequest = new Latch();
   readonly stopped = new Latch();
   readonly ended = new Latch();
   /** 0 until it is granted. */
@@ -39,6 +38,8 @@ export class Acquisition implements Tracked {
   guard = "";
   /** The application has received the grant. */
   isEntered = false;
+  /** A job's code has returned, and the grant is only kept to record its result. */
+  hasReturned = false;
   /** The pending request to release or hand over, with its reason or successor. */
   asked: { key: string; text: string } | undefined;
   readonly listeners = new Set<(text: string) => void>();
@@ -46,6 +47,7 @@ export class Acquisition implements Tracked {
   readonly #identity: object;
   /** The attempts that may have left a trace at the server. */
   #attempts = 0;
+  #hasNoticedStop = false;
   #queued: { revision: bigint; changed: Latch } | undefined;
 
   constructor(
@@ -58,6 +60,8 @@ export class Acquisition implements Tracked {
     const owner = isLock ? { owner_id: this.#id } : { candidate_id: claim.candidate };
     this.#identity = { session_id: session.id, acquisition_id: this.#id, ...owner };
     this.stopped.onSet(session.loss.onSet((reason) => this.lose(describe(reason))));
+    this.stopped.onSet(session.cluster.closing.onSet(() => this.shouldStop()));
+    this.loss.onSet((reason) => this.stopRequest.set(reason));
   }
 
   remainingMs(): number {
@@ -65,6 +69,25 @@ export class Acquisition implements Tracked {
     // A listener of another grant may ask before the session's loss has reached this one.
     if (!left) this.lose(describe(this.session.loss.reason));
     return this.loss.isSet ? 0 : left;
+  }
+
+  /** Brings `stopRequest` up to date, and returns whether it is set. */
+  shouldStop(): boolean {
+    if (this.remainingMs() && this.session.cluster.closing.isSet) {
+      this.stopRequest.set(new LostError(`work under ${this.subject} must stop: the client was closed`));
+    }
+    return this.stopRequest.isSet;
+  }
+
+  /** Records that the code may have learned of `stopRequest`, and so may return before its work is done. */
+  noticeStop(): void {
+    if (!this.hasReturned) this.#hasNoticedStop = true;
+  }
+
+  /** Returns the reason why code that returns now does not count as complete, if there is one. */
+  interruption(): unknown {
+    if (!this.remainingMs()) return this.loss.reason;
+    return this.#hasNoticedStop ? this.stopRequest.reason : undefined;
   }
 
   lose(reason: string): void {

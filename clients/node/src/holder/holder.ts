@@ -1,11 +1,11 @@
 // A client's sessions, and the wait for a grant across outages and expired sessions.
 
 import { after, backoff, now } from "../clock.js";
-import { ATTEMPT_MS, type Cluster } from "../connection/cluster.js";
+import type { Cluster } from "../connection/cluster.js";
 import { isOutage, isRefusal, LostError, UnavailableError } from "../errors.js";
 import { join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
-import { Acquisition, BRIEFLY_MS, type Claim } from "./acquisition.js";
-import { Session } from "./session.js";
+import { Acquisition, type Claim } from "./acquisition.js";
+import { BRIEFLY_MS, Session } from "./session.js";
 
 /** Time that the cluster gets after a wait limit. Shorter limits count as this long, to pass a frozen member. */
 const OVERRUN_MS = 2000;
@@ -65,24 +65,25 @@ export class Holder {
     return enter(acquisition);
   }
 
-  /** Ends the sessions, which `closing` has marked as lost, unless code still runs after `graceMs`. */
+  /** Ends the sessions and then all calls, once no code runs. After `graceMs`, does so in the background. */
   async close(graceMs: number): Promise<void> {
+    const { closing, closed, settings } = this.cluster;
     const giveUp = now() + graceMs;
-    const closings = this.#sessions.map(async (session) => {
-      const acquisitions = [...session.acquisitions.values()];
-      const stopped = await Promise.all(acquisitions.map((one) => waitAny([one.stopped], giveUp - now())));
-      if (session.isOverdue || session.timeline.ended.isSet) return;
+    const grants = this.#sessions
+      .flatMap((one) => [...one.acquisitions.values()])
+      .filter((one) => one.isEntered);
+    const ending = Promise.all(this.#sessions.map((one) => one.close())).then(() =>
+      closed.set(closing.reason),
+    );
 
-      const running = acquisitions[stopped.indexOf(false)];
-      if (running) throw new Error(`${running.subject} has not been released`);
-      await join(session.release("/v1/sessions/close", { session: session.id }), [], ATTEMPT_MS + BRIEFLY_MS);
-    });
-
-    for (const result of await Promise.allSettled(closings)) {
-      if (result.status === "rejected") {
-        this.cluster.settings.warn("the session is left to expire", result.reason);
-      }
+    for (const { stopped, subject } of grants) {
+      if (await waitAny([stopped], giveUp - now())) continue;
+      return settings.warn(
+        "closing continues in the background",
+        new Error(`${subject} has not been released`),
+      );
     }
+    await ending;
   }
 
   async #session(stops: Stops): Promise<Session> {

@@ -4,14 +4,16 @@
 import { randomUUID } from "node:crypto";
 
 import { backoff, now, renewalInterval, Stopwatch } from "../clock.js";
-import type { Cluster } from "../connection/cluster.js";
+import { ATTEMPT_MS, type Cluster } from "../connection/cluster.js";
 import type { Timeline } from "../connection/timeline.js";
 import { isOutage, LostError, RefusedError } from "../errors.js";
-import { Latch, onAny, waitAny } from "../latch.js";
+import { join, Latch, onAny, waitAny } from "../latch.js";
 import { describe } from "../text.js";
 import { Deadline } from "./deadline.js";
 import { IDENTITY } from "./identity.js";
 
+/** Time for which an error waits for the confirmation of an end. */
+export const BRIEFLY_MS = 1000;
 /** Longest sleep before the clock is read again, because timers stop during a suspend. */
 const TICK_MS = 500;
 /** The stream of reports has a heartbeat every 5 s. */
@@ -43,6 +45,7 @@ interface News {
 export interface Tracked {
   /** Equal for requests that would get in each other's way. */
   readonly subject: string;
+  readonly isEntered: boolean;
   /** No code runs under it any more. */
   readonly stopped: Latch;
   /** Nothing is left to send. */
@@ -92,7 +95,7 @@ export class Session {
   ) {
     this.#deadline = deadline;
     this.timeline = cluster.timeline;
-    this.loss.onSet(onAny([this.timeline.ended, cluster.closing], (reason) => this.lose(describe(reason))));
+    this.loss.onSet(onAny([this.timeline.ended, cluster.closed], (reason) => this.lose(describe(reason))));
 
     void this.#watchDeadline();
     void this.#renew();
@@ -153,6 +156,17 @@ export class Session {
   /** Sends a request that gives up something of this session. */
   release<T>(path: string, request: object): Promise<T> {
     return this.cluster.call<T>(path, request, { timeline: this.timeline, isRelease: true });
+  }
+
+  /** Keeps renewing until no code runs under the session's grants, and then ends it. */
+  async close(): Promise<void> {
+    for (const { stopped } of this.acquisitions.values()) await waitAny([stopped]);
+    this.lose("the client was closed");
+    if (this.isOverdue || this.timeline.ended.isSet) return;
+
+    await join(this.release("/v1/sessions/close", { session: this.id }), [], ATTEMPT_MS + BRIEFLY_MS).catch(
+      (error: unknown) => this.cluster.settings.warn("the session is left to expire", error),
+    );
   }
 
   async #endBatches(): Promise<void> {

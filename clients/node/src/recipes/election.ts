@@ -56,9 +56,8 @@ export class Election {
     const work = validate.callback("the callback", typeof second === "function" ? second : third);
     validate.options(options, CANDIDATE_OPTIONS);
 
-    const { closing } = this.#holder.cluster;
-    throwIfStopped([closing]);
-    await keepAlive(this.#campaign(this.#claim(value, options), [...stopsOf(options.signal), closing], work));
+    throwIfStopped([this.#holder.cluster.closing]);
+    await keepAlive(this.#campaign(this.#claim(value, options), stopsOf(options.signal), work));
   }
 
   /** Waits for one term, which the caller must release. Fails with `BusyError` after `waitMs`. */
@@ -93,29 +92,31 @@ export class Election {
       : { id: term.leader.id, value: term.value ?? "", token: BigInt(term.token) };
   }
 
-  async #campaign(claim: Claim, stops: Stops, work: Work): Promise<void> {
+  async #campaign(claim: Claim, callerStops: Stops, work: Work): Promise<void> {
+    const stops = [...callerStops, this.#holder.cluster.closing];
+
     for (let failures = 0; !isStopped(stops); failures++) {
       let wasElected = false;
-      let wasLost = false;
+      let wasToldToStop = false;
       const serve = async (term: Held): Promise<void> => {
         const elected = now();
         wasElected = true;
         try {
           await work(term);
         } finally {
-          wasLost = !term.remainingMs;
+          wasToldToStop = !term.remainingMs || isStopped(stops);
           if (now() - elected > STABLE_TERM_MS) failures = 0;
         }
       };
 
       try {
         await this.#holder.acquire(claim, undefined, stops, (granted) => {
-          granted.stopped.onSet(onAny(stops, () => granted.lose("the campaign was stopped")));
+          granted.stopped.onSet(onAny(callerStops, () => granted.lose("the campaign was stopped")));
           return runUnder(granted, serve);
         });
       } catch (error) {
         if (isStopped(stops) && (!wasElected || error instanceof LostError)) return;
-        if (!wasLost && !this.#isTemporary(error)) throw error;
+        if (!wasToldToStop && !this.#isTemporary(error)) throw error;
         this.#holder.cluster.settings.warn(`a campaign or term in ${this.name} has ended`, error);
       }
       await waitAny(stops, backoff(failures));

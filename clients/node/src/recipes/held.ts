@@ -1,6 +1,7 @@
 import { keepAlive } from "../clock.js";
-import { type Acquisition, BRIEFLY_MS } from "../holder/acquisition.js";
-import { signalOf } from "../latch.js";
+import type { Acquisition } from "../holder/acquisition.js";
+import { observedSignal } from "../holder/observed.js";
+import { BRIEFLY_MS } from "../holder/session.js";
 import * as validate from "../validate.js";
 import { parseGuard } from "./guard.js";
 import { Keys } from "./keys.js";
@@ -14,6 +15,7 @@ export class Held implements AsyncDisposable {
   readonly guard: string;
   readonly #acquisition: Acquisition;
   #signal: AbortSignal | undefined;
+  #isReleased = false;
 
   /** @internal */
   constructor(acquisition: Acquisition) {
@@ -23,10 +25,14 @@ export class Held implements AsyncDisposable {
     this.guard = acquisition.guard;
   }
 
-  /** Aborts with a `LostError` when the grant ends. A blocked event loop delays it, unlike `check`. */
+  /**
+   * Aborts with a `LostError` when the grant ends or the client is closed. A blocked event loop delays
+   * it, unlike `check`.
+   */
   get signal(): AbortSignal {
-    this.#acquisition.remainingMs();
-    return (this.#signal ??= signalOf(this.#acquisition.loss));
+    const acquisition = this.#acquisition;
+    acquisition.shouldStop();
+    return (this.#signal ??= observedSignal(acquisition.stopRequest, () => acquisition.noticeStop()));
   }
 
   /** Keys whose writes succeed only while the grant lasts. */
@@ -35,14 +41,19 @@ export class Held implements AsyncDisposable {
     return new Keys(cluster, parseGuard(this.guard), timeline);
   }
 
-  /** The time for which the grant may be relied on without another renewal; 0 once it has ended. */
+  /**
+   * The time for which the grant may be relied on without another renewal; 0 once it has ended. Closing
+   * the client does not end it, so use `check` or `signal` to learn when to stop.
+   */
   get remainingMs(): number {
     return this.#acquisition.remainingMs();
   }
 
-  /** Throws `LostError` if the grant has ended. Reads the clock, and sends no request. */
+  /** Throws `LostError` if the grant has ended or the client is closed. Sends no request. */
   check(): void {
-    if (!this.remainingMs) throw this.#acquisition.loss.reason;
+    if (!this.#acquisition.shouldStop()) return;
+    this.#acquisition.noticeStop();
+    throw this.#acquisition.loss.reason ?? this.#acquisition.stopRequest.reason;
   }
 
   /**
@@ -68,14 +79,17 @@ export class Held implements AsyncDisposable {
    */
   async release(): Promise<boolean> {
     const wasValid = this.remainingMs > 0;
+    this.#isReleased = true;
     await keepAlive(this.#acquisition.finish());
     return wasValid;
   }
 
-  /** Releases the grant, and throws `LostError` if it was lost before. */
+  /** Releases the grant, and throws `LostError` if it was lost or a closing has stopped its code. */
   async [Symbol.asyncDispose](): Promise<void> {
-    const { stopped, loss } = this.#acquisition;
-    if (!stopped.isSet && !(await this.release())) throw loss.reason;
+    if (this.#isReleased) return;
+    const interruption = this.#acquisition.interruption();
+    await this.release();
+    if (interruption) throw interruption;
   }
 }
 
@@ -92,7 +106,7 @@ export async function runUnder<T>(
     await acquisition.finish(BRIEFLY_MS);
     // Node's own functions wrap the reason of a signal.
     const { name, cause } = Object(error) as Partial<Error>;
-    throw name === "AbortError" && cause === acquisition.loss.reason ? cause : error;
+    throw name === "AbortError" && cause === acquisition.stopRequest.reason ? cause : error;
   }
 
   await held[Symbol.asyncDispose]();

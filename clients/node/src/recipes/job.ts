@@ -131,9 +131,14 @@ export class Job {
 
     const run = runOf(decision);
     let failure: string | undefined;
-    held.check();
+    // The slot is now used, so the work gets its turn even if the client is closing.
+    if (!granted.remainingMs()) throw granted.loss.reason;
     try {
-      return { ran: true, run, value: await work(held, run) };
+      const value = await work(held, run);
+      granted.hasReturned = true;
+      const interruption = granted.interruption();
+      if (interruption) failure = shorten(describe(interruption));
+      return { ran: true, run, value };
     } catch (error) {
       failure = shorten(describe(error));
       throw error;

@@ -52,7 +52,7 @@ export class Resolver {
     const request = { services: { service }, selector: { routable: true } };
     void cluster.follow<Event>("/v1/registry/watch", request, {
       silenceMs: SILENCE_MS,
-      stops: [this.closed, cluster.closing],
+      stops: [this.closed, cluster.closed],
       onMessage: (event) => this.#apply(event),
       onBreak: (error) => {
         this.#snapshot = [];
@@ -64,7 +64,7 @@ export class Resolver {
 
   /** @internal Waits for the first state. The stream ends if all callers give up before it. */
   async ready(callerStops: Stops): Promise<void> {
-    const stops = [...callerStops, this.#cluster.closing, this.closed];
+    const stops = [...callerStops, this.#cluster.closed, this.closed];
     this.#waiters++;
     try {
       await waitAny([this.#known, ...stops], this.#cluster.settings.timeoutMs);

@@ -39,7 +39,7 @@ async function tick(): Promise<void> {
 
 setInterval(() => void tick().catch((error: unknown) => console.error(String(error))), PERIOD_MS);
 await db.election("workers/main").run("", async (term) => {
-  while (term.remainingMs) {
+  while (!term.signal.aborted) {
     log("leads", term.token);
     await sleep(50);
   }
