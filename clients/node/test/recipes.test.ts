@@ -29,6 +29,7 @@ test("invalid arguments fail without a request", async (t) => {
         { permits: 3, of: 2 },
         { mode: "exclusive", of: 2 },
         { waitMs: -1 },
+        { holdAtMostMs: 0 },
         { lockDelayMs: "1" },
         { signal: {} },
       ],

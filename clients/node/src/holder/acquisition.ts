@@ -20,9 +20,15 @@ interface Response extends Message {
   guard?: Guard;
 }
 
+export interface HoldLimit {
+  ms: number;
+  /** The lock delay, if the request has its own. */
+  delaySeconds: number | undefined;
+}
+
 /** The parts of an acquisition that differ between locks and terms. */
 export type Claim =
-  | { kind: "lock"; name: string; fields: object }
+  | { kind: "lock"; name: string; fields: object; limit?: HoldLimit }
   | { kind: "term"; name: string; fields: object; candidate: string };
 
 export class Acquisition implements Tracked {
@@ -40,6 +46,8 @@ export class Acquisition implements Tracked {
   isEntered = false;
   /** A job's code has returned, and the grant is only kept to record its result. */
   hasReturned = false;
+  /** The time at which `holdAtMostMs` ends the grant. */
+  heldUntil = Infinity;
   /** The pending request to release or hand over, with its reason or successor. */
   asked: { key: string; text: string } | undefined;
   readonly listeners = new Set<(text: string) => void>();
@@ -68,7 +76,10 @@ export class Acquisition implements Tracked {
     const left = this.session.remainingMs();
     // A listener of another grant may ask before the session's loss has reached this one.
     if (!left) this.lose(describe(this.session.loss.reason));
-    return this.loss.isSet ? 0 : left;
+
+    const allowed = this.hasReturned ? Infinity : this.heldUntil - now();
+    if (allowed <= 0) this.lose("it was held for longer than holdAtMostMs");
+    return this.loss.isSet ? 0 : Math.min(left, allowed);
   }
 
   /** Brings `stopRequest` up to date, and returns whether it is set. */

@@ -5,6 +5,7 @@ import type { Cluster } from "../connection/cluster.js";
 import { isOutage, isRefusal, LostError, UnavailableError } from "../errors.js";
 import { join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { Acquisition, type Claim } from "./acquisition.js";
+import { enforce } from "./limit.js";
 import { BRIEFLY_MS, Session } from "./session.js";
 
 /** Time that the cluster gets after a wait limit. Shorter limits count as this long, to pass a frozen member. */
@@ -62,6 +63,7 @@ export class Holder {
     }
 
     acquisition.isEntered = true;
+    if (claim.kind === "lock" && claim.limit) void enforce(acquisition, claim.limit);
     return enter(acquisition);
   }
 

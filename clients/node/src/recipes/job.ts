@@ -135,8 +135,8 @@ export class Job {
     if (!granted.remainingMs()) throw granted.loss.reason;
     try {
       const value = await work(held, run);
-      granted.hasReturned = true;
       const interruption = granted.interruption();
+      granted.hasReturned = true;
       if (interruption) failure = shorten(describe(interruption));
       return { ran: true, run, value };
     } catch (error) {

@@ -15,6 +15,11 @@ interface CommonOptions {
   waitMs?: number;
   /** Time for which the lock stays free after a loss, rounded up to seconds. Default: its policy's. */
   lockDelayMs?: number;
+  /**
+   * Ends the grant with `LostError` after this time. If the work does not stop, the lock is released
+   * after another 2 s plus the lock delay, and only fencing protects the data. Default: no limit.
+   */
+  holdAtMostMs?: number;
   /** Text for operators. */
   labels?: Readonly<Record<string, string>>;
 }
@@ -35,7 +40,7 @@ export interface OnceOptions extends CommonOptions, Schedule {}
 type Waiting = LockOptions & { ifAvailable?: false };
 type Work<Lock, T> = (lock: Lock) => T | PromiseLike<T>;
 
-const COMMON_OPTIONS = ["signal", "waitMs", "lockDelayMs", "labels"] as const;
+const COMMON_OPTIONS = ["signal", "waitMs", "lockDelayMs", "holdAtMostMs", "labels"] as const;
 const PERMITS_MAX = 1_000_000;
 
 /** Locks and semaphores, in the style of the Web Locks API. They are fair, and not reentrant. */
@@ -122,7 +127,10 @@ function claimOf(name: string, options: LockOptions): Claim {
     delay_s: validate.seconds("lockDelayMs", options.lockDelayMs, 0, 3_600_000),
     labels: withIdentity(validate.labels(options.labels)),
   };
-  return { kind: "lock", name, fields };
+  if (options.holdAtMostMs === undefined) return { kind: "lock", name, fields };
+
+  const ms = validate.number("holdAtMostMs", options.holdAtMostMs, 1, Infinity);
+  return { kind: "lock", name, fields, limit: { ms, delaySeconds: fields.delay_s } };
 }
 
 function modeOf({ mode, permits, of }: LockOptions): object {
