@@ -43,7 +43,7 @@ export class Tenure implements AsyncDisposable {
     return registration;
   }
 
-  /** Returns the service's resolver, which all callers share until the client is closed. */
+  /** Returns the service's resolver, which all callers share until each has closed it. */
   async resolve(service: string, options: AbortOptions = {}): Promise<Resolver> {
     const stops = stopsIn(options);
     let resolver = this.#resolvers.get(validate.text("service", service));

@@ -6,6 +6,7 @@ import type { ServerResponse } from "node:http";
 import { test } from "node:test";
 
 import {
+  ClosedError,
   ClusterChangedError,
   LostError,
   OutcomeUnknownError,
@@ -114,6 +115,25 @@ test("a cluster without tracked acquisitions is refused", async (t) => {
     response.end('{"header":{},"session":{"id":"1","ttl":"15"}}'),
   );
   await assert.rejects(connect(t, endpoint).locks.acquire("a"), { reason: "UNTRACKED" });
+});
+
+test("a resolver's connection ends with its last user, and all connections with the client", async (t) => {
+  const sockets: ServerResponse["socket"][] = [];
+  const db = connect(t, await proxy(t, (_, response) => void sockets.push(response.socket)));
+  const service = unique();
+  const [first, second] = await Promise.all([db.resolve(service), db.resolve(service)]);
+
+  first.close();
+  await db.register(service, { port: 80 });
+  await until(() => second.pick());
+  second.close();
+  await until(() => sockets[0]!.destroyed);
+  assert.throws(() => second.pick(), ClosedError);
+
+  assert.equal((await db.resolve(service)).pick()?.port, 80);
+  await db.locks.request(service, () => {});
+  await db.close();
+  await until(() => sockets.every((socket) => socket!.destroyed));
 });
 
 test("a resolver keeps its instances after a refusal, and retries", async (t) => {

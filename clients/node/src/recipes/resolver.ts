@@ -1,6 +1,6 @@
 import { now } from "../clock.js";
 import type { Cluster } from "../connection/cluster.js";
-import { UnavailableError } from "../errors.js";
+import { ClosedError, UnavailableError } from "../errors.js";
 import { Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 
 /** The stream has a heartbeat every 10 s. */
@@ -31,7 +31,7 @@ interface Event {
 }
 
 /** The instances of a service, kept up to date. During an outage, the last known ones remain. */
-export class Resolver {
+export class Resolver implements AsyncDisposable {
   /** @internal */
   readonly closed = new Latch();
   readonly #cluster: Cluster;
@@ -41,7 +41,8 @@ export class Resolver {
   #snapshot: Instance[] = [];
   #receivers: readonly Instance[] | undefined;
   #heard = now();
-  #waiters = 0;
+  /** The calls of `resolve` that are pending, or whose result has not been closed. */
+  #users = 0;
 
   /** @internal */
   constructor(cluster: Cluster, service: string) {
@@ -62,23 +63,37 @@ export class Resolver {
     });
   }
 
-  /** @internal Waits for the first state. The stream ends if all callers give up before it. */
+  /** @internal Adds a user, and waits for the first state. */
   async ready(callerStops: Stops): Promise<void> {
     const stops = [...callerStops, this.#cluster.closed, this.closed];
-    this.#waiters++;
+    this.#users++;
     try {
       await waitAny([this.#known, ...stops], this.#cluster.settings.timeoutMs);
       throwIfStopped(stops);
       if (!this.#known.isSet) {
         throw new UnavailableError(`cannot resolve ${this.#service}: ${this.#cluster.lastFailure}`);
       }
-    } finally {
-      if (--this.#waiters === 0 && !this.#known.isSet) this.closed.set();
+    } catch (error) {
+      this.close();
+      throw error;
     }
+  }
+
+  /**
+   * Gives up the result of one call of `resolve`. When all are given up, the connection is closed, and
+   * `all` and `pick` throw `ClosedError`.
+   */
+  close(): void {
+    if (--this.#users === 0) this.closed.set(new ClosedError(`the resolver of ${this.#service} was closed`));
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.close();
   }
 
   /** The instances that receive traffic, ordered by id. Weight 0 counts only if all have it. */
   get all(): readonly Instance[] {
+    throwIfStopped([this.closed]);
     if (!this.#receivers) {
       const routable = [...this.#instances.values()].sort((a, b) => (a.id < b.id ? -1 : 1));
       const weighted = routable.filter((instance) => instance.weight > 0);
