@@ -46,12 +46,17 @@ export interface Tracked {
   /** Equal for requests that would get in each other's way. */
   readonly subject: string;
   readonly isEntered: boolean;
+  readonly loss: Latch;
   /** No code runs under it any more. */
   readonly stopped: Latch;
   /** Nothing is left to send. */
   readonly ended: Latch;
   applyReport(): void;
 }
+
+const SESSIONS = Symbol.for("tenure-client.sessions");
+/** Lets the test server wait for a holder. It is global, because test frameworks reload modules. */
+export const liveSessions = ((globalThis as { [SESSIONS]?: Set<Session> })[SESSIONS] ??= new Set());
 
 export class Session {
   readonly timeline: Timeline;
@@ -96,6 +101,8 @@ export class Session {
     this.#deadline = deadline;
     this.timeline = cluster.timeline;
     this.loss.onSet(onAny([this.timeline.ended, cluster.closed], (reason) => this.lose(describe(reason))));
+    liveSessions.add(this);
+    this.loss.onSet(() => liveSessions.delete(this));
 
     void this.#watchDeadline();
     void this.#renew();

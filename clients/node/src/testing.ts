@@ -1,0 +1,132 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+// The module `tenure-client/testing`: a real server for the tests of applications.
+
+import { Tenure } from "./client.js";
+import { keepAlive } from "./clock.js";
+import { Cluster } from "./connection/cluster.js";
+import { Settings, type TenureOptions } from "./connection/settings.js";
+import { ClosedError, RefusedError } from "./errors.js";
+import { liveSessions } from "./holder/session.js";
+import { waitAny } from "./latch.js";
+import { freeEndpoint, ServerProcess } from "./testing/process.js";
+import { describe } from "./text.js";
+import * as validate from "./validate.js";
+
+const POLL_MS = 10;
+const START_ATTEMPTS = 5;
+/** Overrides the environment variables, which are meant for another cluster. */
+const NO_CREDENTIALS = { caFile: "", certFile: "", keyFile: "", user: "" };
+
+export interface TestServerOptions {
+  /** The path of the server. Default: `TENURED`, or else `tenured` on the `PATH`. */
+  binary?: string;
+  /** Further flags of the server. */
+  flags?: readonly string[];
+}
+
+interface Grant {
+  session_id: string;
+  owner_id?: string;
+  token: string;
+}
+
+interface Inspection {
+  holders?: Grant[];
+  lock?: { revoked?: Grant[] };
+}
+
+/** A cluster of one member on a free port of 127.0.0.1. It does not keep the process alive. */
+export class TestServer implements AsyncDisposable {
+  /** `HOST:PORT`, for `new Tenure` or `TENURE_ENDPOINTS`. */
+  readonly endpoint: string;
+  readonly #process: ServerProcess;
+  readonly #operator: Cluster;
+  readonly #clients: Tenure[] = [];
+
+  static async start(options: TestServerOptions = {}): Promise<TestServer> {
+    validate.options(options, ["binary", "flags"]);
+    const binary = validate.text("binary", options.binary ?? (process.env.TENURED || "tenured"), 1, Infinity);
+    const flags = [options.flags ?? []].flat().map((flag) => validate.text("a flag", flag, 0, Infinity));
+
+    for (let attempt = 1; ; attempt++) {
+      const server = new ServerProcess(binary, flags, await freeEndpoint());
+      try {
+        await server.start();
+        return new TestServer(server);
+      } catch (error) {
+        await server.remove();
+        // Another process can take the port before the server does.
+        if (attempt === START_ATTEMPTS || !describe(error).includes("in use")) throw error;
+      }
+    }
+  }
+
+  private constructor(server: ServerProcess) {
+    this.endpoint = server.endpoint;
+    this.#process = server;
+    this.#operator = new Cluster(new Settings(this.endpoint, NO_CREDENTIALS));
+  }
+
+  /** Returns a new client, which is closed with the server. */
+  client(options: TenureOptions = {}): Tenure {
+    const client = new Tenure(this.endpoint, { ...NO_CREDENTIALS, ...options });
+    this.#clients.push(client);
+    return client;
+  }
+
+  /**
+   * Takes a lock from its holders, and lets successors start without a delay. When it resolves, the
+   * holders' signals have aborted. A holder in another process is awaited until it releases the lock
+   * or its TTL has passed, and its lock delay applies. Rejects with `RefusedError` if the lock is not held.
+   */
+  async breakLock(name: string, reason = "broken by a test"): Promise<void> {
+    validate.text("reason", reason, 0);
+    const { holders = [] } = await keepAlive(this.#inspect(validate.text("name", name)));
+    if (holders.length === 0) throw new RefusedError(`cannot break lock ${name}: it is not held`);
+
+    await keepAlive(Promise.all(holders.map((grant) => this.#break(name, grant, reason))));
+  }
+
+  /** Starts an outage by killing the server. Holders lose their grants if it lasts for their TTL. */
+  stop(): Promise<void> {
+    return this.#process.kill();
+  }
+
+  /** Starts the server again with the same port and data, after stopping it if necessary. */
+  restart(): Promise<void> {
+    return this.#process.start();
+  }
+
+  /** Closes the clients from `client`, stops the server, and deletes its data. */
+  async close(): Promise<void> {
+    await Promise.all(this.#clients.splice(0).map((client) => client.close({ graceMs: 0 })));
+    this.#operator.closed.set(new ClosedError("the test server was closed"));
+    await this.#process.remove();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  #inspect(name: string): Promise<Inspection> {
+    return this.#operator.call<Inspection>("/v1/locks/inspect", { name, limit: 1000 });
+  }
+
+  async #break(name: string, { session_id, owner_id, token }: Grant, reason: string): Promise<void> {
+    const { clusterId } = this.#operator.timeline;
+    const session = [...liveSessions].find(
+      (one) => one.id === session_id && one.timeline.clusterId === clusterId,
+    );
+    const isUnaware = async (): Promise<boolean> => {
+      if (!session) {
+        return (await this.#inspect(name)).lock?.revoked?.some((one) => one.token === token) ?? false;
+      }
+      const acquisition = session.acquisitions.get(owner_id ?? "");
+      return acquisition !== undefined && !acquisition.loss.isSet;
+    };
+
+    const request = { name, session_id, owner_id, token, reason };
+    await this.#operator.call("/v1/locks/break", { ...request, skip_delay: session !== undefined });
+    while (await isUnaware()) await waitAny([], POLL_MS);
+  }
+}
