@@ -2,11 +2,19 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { BusyError, LostError, StaleError, Tenure } from "../src/index.js";
-import { connect, execute, fault, post, proxy, ROOT, unique, until } from "./fixture.js";
+import { connect, execute, fault, post, program, proxy, ROOT, unique, until } from "./fixture.js";
 
 test("the example runs", async () => {
   const { stdout } = await execute(process.execPath, [`${ROOT}/dist/examples/tour.js`]);
   assert.match(stdout, /^imported with token \d+\nreporting for .*\n.* found 127.0.0.1:8080\nleading with/);
+});
+
+test("require needs no support for ES modules, and yields the same classes as import", async () => {
+  const flag = "--no-experimental-require-module";
+  const code = `import { createRequire } from "node:module";
+    console.log(db instanceof createRequire(process.cwd() + "/")("tenure-client").Tenure);`;
+  const env = { NODE_OPTIONS: process.allowedNodeEnvironmentFlags.has(flag) ? flag : "" };
+  assert.equal(await program(code, env), "true\n");
 });
 
 test("invalid arguments fail without a request", async (t) => {

@@ -2,37 +2,14 @@
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
-import { copyFileSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 
-import { execute, fault, folder, ROOT, until } from "../fixture.js";
+import { fault, until } from "../fixture.js";
+import { eventsIn, install } from "./install.js";
 
 test("jobs, the election and discovery survive the loss of the Raft leader and a worker", async (t) => {
-  const cwd = folder(t);
-  const tarball = (await execute(`${ROOT}/package`, [cwd])).stdout.trim();
-  writeFileSync(`${cwd}/package.json`, '{"type":"module"}');
-  await execute("npm", ["install", "--offline", "--no-audit", `./${tarball}`], { cwd });
-
-  // Compiling there checks the package's declarations too.
-  copyFileSync(`${ROOT}/test/acceptance/worker.ts`, `${cwd}/worker.ts`);
-  const flags = [
-    "--strict",
-    "--module",
-    "nodenext",
-    "--target",
-    "es2022",
-    "--types",
-    "node",
-    "--typeRoots",
-    `${ROOT}/node_modules/@types`,
-  ];
-  await execute(`${ROOT}/node_modules/.bin/tsc`, [...flags, "worker.ts"], { cwd });
-
-  writeFileSync(`${cwd}/events`, "");
-  const events = (...kinds: string[]): { pid: number; kind: string; value: string }[] =>
-    [...readFileSync(`${cwd}/events`, "utf8").matchAll(/(\d+) (\w+) (.*)\n/g)]
-      .map(([, pid, kind = "", value = ""]) => ({ pid: Number(pid), kind, value }))
-      .filter(({ kind }) => kinds.includes(kind));
+  const cwd = await install(t, "worker.ts");
+  const events = eventsIn(cwd);
   let workers = [1, 2, 3].map(() => spawn(process.execPath, ["worker.js"], { cwd, stdio: "inherit" }));
   t.after(() => workers.forEach((worker) => worker.kill("SIGKILL")));
 
