@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Checks the TypeScript library and its benchmark: types, format, linters, and tests against three
-# members with faults. Needs Node.js 20.19 or later.
+# Checks the TypeScript library and its benchmark: types, format, linters, the interface of the
+# latest release, and tests against three members with faults. Needs Node.js 20.19 or later.
 #
-#   node.sh [--long] [SERVER]    --long adds a failover of workers that use the installed tarball
+#   node.sh [--long] [SERVER]    --long adds the installed tarball: a failover, Jest and NestJS
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
@@ -16,6 +16,7 @@ server="$(realpath "${1:-$binaries/tenured}")"
 export TENURE_BIN="${server%/*}"
 require_binary "$server"
 require_binary "$TENURE_BIN/tenure"
+require_commit "$latest_release"
 .ci/fetch/install.sh openssl
 
 rm -rf clients/node/dist
@@ -23,5 +24,10 @@ bench/node/run --check
 
 cd clients/node
 npm run --silent lint
+./compare "$latest_release" || die "the library must keep the interface of the latest release; see docs/compatibility.md"
 ../conformance/cluster.py run "$server" npm test --silent
-if $long; then ../conformance/cluster.py run "$server" node dist/test/acceptance/failover.js; fi
+
+if $long; then
+  ../conformance/cluster.py run "$server" node dist/test/acceptance/failover.js
+  ../conformance/cluster.py run "$server" node dist/test/acceptance/frameworks.js
+fi
