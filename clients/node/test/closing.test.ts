@@ -90,6 +90,12 @@ const JOBS: [string, string, (lock: Held, close: () => Promise<void>) => Promise
     },
   ],
   [
+    "listens to a derived signal",
+    "FAILED",
+    ({ signal }, close) =>
+      Promise.allSettled([sleep(60_000, null, { signal: AbortSignal.any([signal]) }), close()]),
+  ],
+  [
     "derives a signal late",
     "FAILED",
     ({ signal }, close) => close().then(() => AbortSignal.any([signal]).aborted),

@@ -4,13 +4,31 @@ import { getEventListeners } from "node:events";
 
 import type { Latch } from "../latch.js";
 
+let seesDerivedSignals: boolean | undefined;
+
 /** Returns a signal that aborts with `latch`. Calls `onNoticed` whenever code may have learned of that. */
 export function observedSignal(latch: Latch, onNoticed: () => void): AbortSignal {
+  const { signal, abort } = observedController(onNoticed);
+  latch.onSet((reason) => {
+    seesDerivedSignals ??= isDerivedUseNoticed(true) && isDerivedUseNoticed(false);
+    if (!seesDerivedSignals) onNoticed();
+    abort(reason);
+  });
+  return signal;
+}
+
+function observedController(onNoticed: () => void): {
+  signal: AbortSignal;
+  abort: (reason?: unknown) => void;
+} {
   const controller = new AbortController();
   const { signal } = controller;
+  const properties = Reflect.ownKeys(signal).length;
 
-  latch.onSet((reason) => {
-    if (getEventListeners(signal, "abort").length > 0 || mayHaveDependents(signal)) onNoticed();
+  const abort = (reason?: unknown): void => {
+    // `AbortSignal.any` adds no listener to its source. It adds a property, or reads `aborted` later.
+    const mayHaveDependents = Reflect.ownKeys(signal).length > properties;
+    if (mayHaveDependents || getEventListeners(signal, "abort").length > 0) onNoticed();
     controller.abort(reason);
 
     for (const name of ["aborted", "reason", "throwIfAborted"]) {
@@ -20,22 +38,18 @@ export function observedSignal(latch: Latch, onNoticed: () => void): AbortSignal
       };
       Object.defineProperty(signal, name, { get, configurable: true });
     }
-  });
-  return signal;
+  };
+  return { signal, abort };
 }
 
-let dependencyMarks: (string | symbol)[] | undefined;
+/** Tests this runtime's `AbortSignal.any`. If it leaves no trace, every abort must count as noticed. */
+function isDerivedUseNoticed(listens: boolean): boolean {
+  if (!AbortSignal.any) return false;
+  let isNoticed = false;
+  const { signal, abort } = observedController(() => (isNoticed = true));
+  const derived = AbortSignal.any([signal]);
 
-/**
- * `AbortSignal.any` adds no listener to its sources, but Node adds a property. In a runtime that
- * leaves no such mark, every signal may have dependents.
- */
-function mayHaveDependents(signal: AbortSignal): boolean {
-  if (!dependencyMarks) {
-    const probe = new AbortController().signal;
-    const before = Reflect.ownKeys(probe);
-    AbortSignal.any?.([probe]);
-    dependencyMarks = Reflect.ownKeys(probe).filter((key) => !before.includes(key));
-  }
-  return dependencyMarks.length === 0 || dependencyMarks.some((key) => key in signal);
+  if (listens) derived.addEventListener("abort", () => {}, { once: true });
+  abort();
+  return (listens || derived.aborted) && isNoticed;
 }
