@@ -1,6 +1,6 @@
 // An application that uses the installed package, and appends what it does to a shared log.
 
-import { appendFileSync } from "node:fs";
+import { appendFileSync, openSync } from "node:fs";
 import { createServer } from "node:http";
 import { once } from "node:events";
 import type { AddressInfo } from "node:net";
@@ -10,8 +10,11 @@ import { Tenure } from "tenure-client";
 
 const PERIOD_MS = 1000;
 
+// Opening it for each line would recreate it while the test removes the folder.
+const events = openSync("events", "a");
+
 function log(kind: string, value: string | number | bigint): void {
-  appendFileSync("events", `${process.pid} ${kind} ${value}\n`);
+  appendFileSync(events, `${process.pid} ${kind} ${value}\n`);
 }
 
 const db = new Tenure(undefined, { ttlMs: 8000 });

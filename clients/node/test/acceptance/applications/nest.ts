@@ -1,6 +1,6 @@
 // A NestJS application with a scheduled job that outlasts the TTL. It appends its events to a log.
 
-import { appendFileSync } from "node:fs";
+import { appendFileSync, openSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Injectable, Module, type OnModuleDestroy } from "@nestjs/common";
@@ -10,8 +10,11 @@ import { ClosedError, Tenure } from "tenure-client";
 
 const TTL_MS = 3000;
 
+// Opening it for each line would recreate it while the test removes the folder.
+const events = openSync("events", "a");
+
 function log(kind: string, value: unknown): void {
-  appendFileSync("events", `${process.pid} ${kind} ${String(value)}\n`);
+  appendFileSync(events, `${process.pid} ${kind} ${String(value)}\n`);
 }
 
 @Injectable()
