@@ -12,7 +12,7 @@ mod holder_protocol;
 mod http;
 mod keys;
 mod leftovers;
-mod reference;
+pub mod reference;
 mod transcript;
 mod users;
 mod v2;

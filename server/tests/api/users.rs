@@ -1,6 +1,7 @@
 //! Tests RBAC on real servers: the permissions that each method needs, and the effect of changes on
 //! open calls and streams. `server/tests/gateway/users.rs` compares the responses with etcd's.
 
+mod access;
 mod audit;
 mod callers;
 mod enabling;
@@ -11,12 +12,10 @@ mod records;
 mod revocations;
 mod settings;
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use futures::stream;
-use prost_reflect::DescriptorPool;
 use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::lease_client::LeaseClient;
@@ -33,97 +32,11 @@ use tenure_proto::tenure::v1::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::client::Grpc;
-use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Status, Streaming};
-use tonic_prost::ProstCodec;
 
 use callers::{Change, User, basic_auth, enable_auth, start_server};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Time after which a stream without a message counts as silent.
-const SILENCE: Duration = Duration::from_millis(300);
-
-/// Returns the paths of all methods of the client port.
-fn methods() -> Vec<String> {
-    let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
-    let services = pool.services().filter(|service| !service.full_name().starts_with("tenure.internal"));
-    let methods = services.flat_map(|service| {
-        service
-            .methods()
-            .map(|method| format!("/{}/{}", service.full_name(), method.name()))
-            .collect::<Vec<_>>()
-    });
-    // The multiplexer admits everyone to its stream, and has each call checked.
-    methods.filter(|method| method != "/tenure.v1.Multiplexer/Run").collect()
-}
-
-/// Calls a method with an empty message. Returns true if it answers with a message in time.
-async fn responds(user: &User, method: &str, timeout: Duration) -> bool {
-    let mut client = Grpc::new(user.channel.clone());
-    client.ready().await.unwrap();
-    let path: PathAndQuery = method.parse().unwrap();
-
-    let call = async {
-        let codec = ProstCodec::<(), ()>::default();
-        let mut response = client.server_streaming(user.request(()), path, codec).await?.into_inner();
-        Ok::<_, Status>(response.message().await?.is_some())
-    };
-    matches!(tokio::time::timeout(timeout, call).await, Ok(Ok(true)))
-}
-
-/// Methods that accept an empty message without authentication: the public ones, and a transaction
-/// that touches no key.
-const PUBLIC_METHODS: &[&str] = &["Auth/AuthStatus", "Health/Check", "Health/List", "Health/Watch", "KV/Txn"];
-/// Methods that answer an empty message of a user without any role.
-const AUTHENTICATED_METHODS: &[&str] = &[
-    "Cluster/MemberList",
-    "Lease/LeaseGrant",
-    "Lease/LeaseKeepAlive",
-    "Lease/LeaseTimeToLive",
-    "Maintenance/Alarm",
-    "Maintenance/Status",
-    "Registry/Beat",
-    "Registry/Heartbeat",
-    "Sessions/Beat",
-    "Sessions/Get",
-    "Sessions/KeepAlive",
-];
-
-#[tokio::test]
-async fn grpc_methods_reject_unauthorized_callers() {
-    let server = start_server(&[]);
-    let anonymous = User::anonymous(&server).await;
-    anonymous.put("secret").await.unwrap();
-    let mut leases = LeaseClient::new(anonymous.channel.clone());
-    leases.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
-    let put = PutRequest { key: "secret".into(), lease: 7, ..PutRequest::default() };
-    KvClient::new(anonymous.channel.clone()).put(put).await.unwrap();
-    enable_auth(&server).await;
-
-    let methods = methods();
-    assert!(methods.len() > 80, "{methods:?}");
-    let limited = User::login(&server, "nobody").await;
-    let public: BTreeSet<&str> = PUBLIC_METHODS.iter().copied().collect();
-    let authenticated = PUBLIC_METHODS.iter().chain(AUTHENTICATED_METHODS).copied().collect();
-    let health = PUBLIC_METHODS.iter().copied().filter(|method| method.starts_with("Health")).collect();
-
-    for (user, caller, allowed) in [
-        (&anonymous, "anonymous", public),
-        (&limited, "user without roles", authenticated),
-        (&anonymous.with_token("wrong.1"), "invalid token", health),
-    ] {
-        let mut responding = BTreeSet::new();
-        for method in &methods {
-            let name = method.rsplit_once('.').map_or(method.as_str(), |(_, name)| name);
-            let timeout = if allowed.contains(name) { TIMEOUT } else { SILENCE };
-            if responds(user, method, timeout).await {
-                responding.insert(name);
-            }
-        }
-        assert_eq!(responding, allowed, "{caller}");
-    }
-}
 
 /// A watch stream whose requests can be sent one by one.
 async fn open_watch_stream(user: &User) -> (mpsc::Sender<WatchRequest>, Streaming<WatchResponse>) {
@@ -490,67 +403,6 @@ async fn changes_to_other_users_do_not_fail_requests() {
     stop.send_replace(true);
     for worker in workers {
         worker.await.unwrap().unwrap();
-    }
-}
-
-/// Returns the paths of all methods that have one over HTTP.
-fn paths() -> Vec<String> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto");
-    let mut paths = Vec::new();
-    for part in ["etcd", "tenure/v1"] {
-        for file in std::fs::read_dir(dir.join(part)).unwrap() {
-            let text = std::fs::read_to_string(file.unwrap().path()).unwrap();
-            let found = text.split("post: \"").skip(1).filter_map(|rest| rest.split('"').next());
-            paths.extend(found.map(str::to_owned));
-        }
-    }
-    paths
-}
-
-/// Sends an empty message over HTTP. Returns the part of the response that arrives before the
-/// connection is idle for `timeout`.
-fn send(port: u16, method: &str, path: &str, token: Option<&str>, timeout: Duration) -> String {
-    let headers = &token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
-    let request = tenure_harness::http::Request { method, path, host: "127.0.0.1", headers, body: "{}" };
-
-    // Streams do not end by themselves.
-    let response = request.send_until(port, timeout, |_| false);
-    response.map(|response| format!("{}\r\n\r\n{}", response.head, response.body)).unwrap_or_default()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn http_routes_reject_unauthorized_callers() {
-    let server = start_server(&[]);
-    User::anonymous(&server).await.put("secret").await.unwrap();
-    enable_auth(&server).await;
-    let limited = User::login(&server, "nobody").await.token.unwrap();
-    let root = User::login(&server, "root").await.token.unwrap();
-    let port = server.launch.client_port;
-
-    let is_success = |response: &str| response.starts_with("HTTP/1.1 200") && response.contains("revision");
-    let paths = paths();
-    assert!(is_success(&send(port, "POST", "/v3/auth/user/list", Some(root.to_str().unwrap()), TIMEOUT)));
-    assert!(paths.len() > 80, "{paths:?}");
-
-    for token in [None, Some("wrong.1"), Some(limited.to_str().unwrap())] {
-        for (method, status) in [("GET", "200"), ("PUT", "204"), ("DELETE", "204")] {
-            let response = send(port, method, "/v1/keys/secret", token, TIMEOUT);
-            assert!(
-                !response.starts_with(&format!("HTTP/1.1 {status}")),
-                "{method} of {token:?}: {response}"
-            );
-        }
-
-        for path in &paths {
-            let response = send(port, "POST", path, token, SILENCE);
-            assert!(!response.contains("c2VjcmV0"), "{path} leaks a key to {token:?}: {response}");
-            let public = ["/v3/auth/status", "/v3/kv/txn"].contains(&path.as_str());
-            let is_user = token.is_some_and(|token| token != "wrong.1");
-            assert!(
-                !is_success(&response) || is_user || (public && token.is_none()),
-                "{path} answers {token:?}: {response}"
-            );
-        }
     }
 }
 

@@ -13,7 +13,7 @@ mod metrics_page;
 mod openapi;
 mod reasons;
 mod schema;
-mod services;
+pub mod services;
 mod sources;
 
 use sources::{read, root};
