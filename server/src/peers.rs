@@ -422,8 +422,9 @@ mod tests {
 
         let error = peers(0xd, 2).caller(call.metadata()).expect_err("the cluster ID differs");
         assert_eq!(error.message(), "etcdserver: cluster ID mismatch");
-        assert!(peers(0xc, 3).caller(call.metadata()).is_err());
-        assert!(peers(0xc, 3).caller(&MetadataMap::new()).is_err());
+        let code = |metadata: &MetadataMap| peers(0xc, 3).caller(metadata).map_err(|error| error.code());
+        assert_eq!(code(call.metadata()), Err(Code::FailedPrecondition));
+        assert_eq!(code(&MetadataMap::new()), Err(Code::InvalidArgument));
     }
 
     #[test]

@@ -124,7 +124,7 @@ fn assert_authenticates_by_common_name(program: &Path) {
         let cert = path_string(&cert);
         let key = path_string(&key);
         let tls_flags = ["--endpoints", &url, "--cacert", &cacert, "--cert", &cert, "--key", &key];
-        succeeds(program, &[&tls_flags[..], arguments].concat())
+        Program::start(program, &[&tls_flags[..], arguments].concat()).finish(TIMEOUT)
     };
     for setup in [
         "user add root --no-password",
@@ -135,13 +135,15 @@ fn assert_authenticates_by_common_name(program: &Path) {
         "user grant-role app app",
         "auth enable",
     ] {
-        assert!(etcdctl("root", &setup.split(' ').collect::<Vec<_>>()), "{setup}");
+        assert_eq!(etcdctl("root", &setup.split(' ').collect::<Vec<_>>()).code(), 0, "{setup}");
     }
 
-    assert!(etcdctl("root", &["put", "other", "1"]));
-    assert!(etcdctl("app", &["put", "/app/a", "1"]));
-    assert!(!etcdctl("app", &["put", "other", "1"]));
-    assert!(!etcdctl("stranger", &["put", "/app/a", "1"]));
+    assert_eq!(etcdctl("root", &["put", "other", "1"]).code(), 0);
+    assert_eq!(etcdctl("app", &["put", "/app/a", "1"]).code(), 0);
+    for (user, key) in [("app", "other"), ("stranger", "/app/a")] {
+        let error = etcdctl(user, &["put", key, "1"]).stderr;
+        assert!(error.contains("etcdserver: permission denied"), "{user}: {error}");
+    }
 
     let range =
         |key: &str| post_range(server.launch.client_port, &ca, "app", &format!(r#"{{"key":"{key}"}}"#));
@@ -158,7 +160,7 @@ fn post_range(port: u16, ca: &CertificateAuthority, user: &str, body: &str) -> S
 }
 
 /// Sends an HTTP request over TLS and returns the response.
-fn send_https(
+pub fn send_https(
     port: u16,
     ca: &CertificateAuthority,
     pair: Option<(PathBuf, PathBuf)>,

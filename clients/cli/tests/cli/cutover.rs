@@ -118,7 +118,7 @@ fn migration_overwrites_permissions_and_policies_only_on_request() {
     assert!(target.err(&migrate).1.contains("lock licences has a different policy"));
     target.ok("user add app --no-password --role app:readwrite:app/ --role view:read:shared/");
     assert!(target.err(&migrate).1.contains("permission of role app"));
-    target.err("get key");
+    assert!(target.err("get key").1.contains("key key not found"));
 
     target.ok(&format!("{migrate} --keep-others"));
     assert_eq!(target.ok("policy lock licences"), source.ok("policy lock licences"));

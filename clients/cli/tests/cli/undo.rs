@@ -46,7 +46,7 @@ fn undo_previews_then_reverts_a_put_and_can_be_undone() {
 
     let report: Value = serde_json::from_str(&member.ok(&format!("undo {created} --yes -o json"))).unwrap();
     assert_eq!(report["keys"][0]["action"], "delete");
-    member.err("get other");
+    assert!(member.err("get other").1.contains("key other not found"));
 }
 
 #[tokio::test]
@@ -146,7 +146,7 @@ fn undo_by_a_limited_user_covers_only_its_keys() {
     let text = printed(&output);
     assert!(!output.status.success() && text.contains("no permission") && !text.contains("secret"), "{text}");
     assert_eq!(member.ok("get app/a --user app:of-app"), "1\n");
-    member.err("get shared/b --user root:of-root");
+    assert!(member.err("get shared/b --user root:of-root").1.contains("key shared/b not found"));
 
     let (_, stderr) = member.err(&format!("undo {deleted} --prefix secret/ --user app:of-app"));
     assert!(stderr.contains("permission denied"), "{stderr}");
@@ -168,5 +168,5 @@ fn undo_rejects_revisions_that_it_cannot_revert() {
 
     member.ok(&format!("compact {deleted}"));
     assert!(member.err(&format!("undo {deleted} --yes")).1.contains("compacted"));
-    member.err("get a");
+    assert!(member.err("get a").1.contains("key a not found"));
 }

@@ -70,6 +70,11 @@ async fn call(acceptor: &Arc<Acceptor>, connector: &Connector) -> io::Result<[u8
     Ok(response)
 }
 
+async fn assert_refused(acceptor: &Arc<Acceptor>, connector: &Connector, reason: &str) {
+    let error = call(acceptor, connector).await.unwrap_err();
+    assert!(error.to_string().contains(reason), "{error}");
+}
+
 #[tokio::test]
 async fn address_serves_both_plain_and_tls_connections() {
     let dir = TempDir::new().unwrap();
@@ -101,11 +106,11 @@ async fn certificates_must_be_signed_by_the_trusted_ca() {
     assert_eq!(call(&acceptor, &trusted).await.unwrap(), *b"hello");
 
     let untrusted = connector(pair(&other_ca, "caller", 2), &ca);
-    assert!(call(&acceptor, &untrusted).await.is_err());
+    assert_refused(&acceptor, &untrusted, "UnknownCA").await;
 
     // The caller also verifies the member's certificate.
     let distrusting = connector(pair(&ca, "caller", 3), &other_ca);
-    assert!(call(&acceptor, &distrusting).await.is_err());
+    assert_refused(&acceptor, &distrusting, "UnknownIssuer").await;
 }
 
 #[tokio::test]
@@ -117,7 +122,7 @@ async fn revoked_certificate_is_rejected() {
     let acceptor = acceptor(&tls);
 
     assert!(call(&acceptor, &connector(pair(&ca, "caller", 6), &ca)).await.is_ok());
-    assert!(call(&acceptor, &connector(pair(&ca, "caller", 7), &ca)).await.is_err());
+    assert_refused(&acceptor, &connector(pair(&ca, "caller", 7), &ca), "CertificateRevoked").await;
 }
 
 #[tokio::test]
@@ -133,7 +138,7 @@ async fn only_allowed_certificate_names_are_accepted() {
     for tls in [by_hostname, by_common_name] {
         let acceptor = acceptor(&tls);
         assert!(call(&acceptor, &connector(b.clone(), &ca)).await.is_ok());
-        assert!(call(&acceptor, &connector(c.clone(), &ca)).await.is_err());
+        assert_refused(&acceptor, &connector(c.clone(), &ca), "AccessDenied").await;
     }
 }
 

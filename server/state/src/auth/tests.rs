@@ -44,6 +44,13 @@ fn denied(refusal: AuthRefusal) -> Outcome {
     Err(Refusal::Auth(refusal))
 }
 
+/// Returns whether a permission was missing. Panics on any other error.
+#[track_caller]
+fn is_denied(outcome: Outcome) -> bool {
+    assert!(outcome.is_ok() || outcome == denied(AuthRefusal::PermissionDenied), "{outcome:?}");
+    outcome.is_err()
+}
+
 fn put(key: &str) -> Operation {
     Operation::Put(PutRequest { key: key.to_owned().into(), ..PutRequest::default() })
 }
@@ -238,9 +245,9 @@ fn rights_of_lease_owners_wait_for_their_feature_level() {
     for (level, is_active) in [(level::OWNER_RIGHTS - 1, false), (level::OWNER_RIGHTS, true)] {
         let mut solo = server_at_level(level);
         run(&mut solo, "root", grant(1)).unwrap();
-        assert_eq!(run(&mut solo, "app", attach("/app/a", 1)).is_err(), is_active, "another's empty lease");
+        assert_eq!(is_denied(run(&mut solo, "app", attach("/app/a", 1))), is_active, "another's empty lease");
         apply_as(&mut solo, None, grant(2)).unwrap();
-        assert_eq!(run(&mut solo, "app", attach("/app/a", 2)).is_err(), is_active, "the server's lease");
+        assert_eq!(is_denied(run(&mut solo, "app", attach("/app/a", 2))), is_active, "the server's lease");
 
         // A session with a lock for which its owner has no permission.
         run(&mut solo, "app", grant(3)).unwrap();
@@ -253,14 +260,14 @@ fn rights_of_lease_owners_wait_for_their_feature_level() {
         let lease = machine.leases().get(crate::LeaseId(3)).unwrap();
         let forfeited: Vec<&[u8]> = access.forfeited_keys(lease).map(|key| &key[..]).collect();
         assert_eq!(forfeited, Vec::from_iter(is_active.then_some(holder.as_bytes())));
-        assert_eq!(run(&mut solo, "app", revoke(3)).is_ok(), is_active);
+        assert_eq!(is_denied(run(&mut solo, "app", revoke(3))), !is_active);
 
         // Sessions without an owner are protected by their grants, but not by ended ones.
         for (id, role, is_usable) in [(4, "ended", is_active), (5, "holder", false)] {
             apply_as(&mut solo, None, grant(id)).unwrap();
             apply_as(&mut solo, None, attach(&format!("/_tenure/session/{id}"), id)).unwrap();
             apply_as(&mut solo, None, attach(&format!("/_tenure/lock/a/{role}/{id}/o"), id)).unwrap();
-            assert_eq!(run(&mut solo, "app", revoke(id)).is_ok(), is_usable, "{role}");
+            assert_eq!(is_denied(run(&mut solo, "app", revoke(id))), !is_usable, "{role}");
         }
     }
 }
@@ -273,13 +280,13 @@ fn rules_for_lease_owners_wait_for_their_feature_level() {
     for (level, is_active) in [(level::LEASE_OWNERS - 1, false), (level::LEASE_OWNERS, true)] {
         let mut solo = server_at_level(level);
         run(&mut solo, "root", grant(1)).unwrap();
-        assert_eq!(run(&mut solo, "app", revoke(1)).is_err(), is_active, "another user's empty lease");
+        assert_eq!(is_denied(run(&mut solo, "app", revoke(1))), is_active, "another user's empty lease");
 
         // A session as earlier versions opened it while authentication was off.
         let record = PutRequest { key: "/_tenure/session/2".into(), lease: 2, ..PutRequest::default() };
         apply_as(&mut solo, None, grant(2)).unwrap();
         apply_as(&mut solo, None, Operation::Put(record)).unwrap();
-        assert_eq!(run(&mut solo, "app", revoke(2)).is_ok(), is_active, "a session without an owner");
+        assert_eq!(is_denied(run(&mut solo, "app", revoke(2))), !is_active, "a session without an owner");
     }
 }
 
