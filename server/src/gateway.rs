@@ -4,6 +4,7 @@
 //!
 //! | file         | content                                                                    |
 //! |--------------|----------------------------------------------------------------------------|
+//! | `browsers`   | refuses the requests of foreign web pages                                  |
 //! | `routes`     | maps paths to RPCs, as declared in the descriptors                         |
 //! | `body`       | reads a unary request's body within the request budget                     |
 //! | `parse`      | converts JSON requests to protobuf                                         |
@@ -26,6 +27,7 @@
 //! | `waiting`    | responds while this member does not serve clients yet                      |
 
 mod body;
+mod browsers;
 mod call;
 mod console;
 mod errors;
@@ -55,10 +57,9 @@ use http_body::Body as _;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::{
-    ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_TYPE, HOST, HeaderName, HeaderValue, ORIGIN, VARY,
+    ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_TYPE, HeaderName, HeaderValue, ORIGIN, VARY,
 };
 use tonic::codegen::http::request::Parts;
-use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tonic::codegen::{BoxFuture, Service};
 
@@ -123,29 +124,11 @@ fn is_grpc(request: &Request<Body>) -> bool {
 
 /// Checks the host and origin of a non-gRPC request, routes it, and adds the CORS headers.
 async fn handle(shared: &Arc<Shared>, request: Request<Body>) -> Response<Body> {
-    if !shared.http.hosts.allows(host(&request)) {
-        return unknown_host(host(&request));
+    if let Some(refusal) = browsers::refusal(shared, &request) {
+        return refusal;
     }
 
     let origin = request.headers().get(ORIGIN).cloned();
-    if let Some(origin) = &origin {
-        let origin_text = String::from_utf8_lossy(origin.as_bytes());
-        let host = host(&request);
-        if !shared.http.allows_origin(&origin_text, host)
-            && !console::is_member_origin(shared, &origin_text, host)
-        {
-            return forbidden_origin(origin);
-        }
-    }
-
-    // Browsers can read these paths without `Origin`, so guard them against DNS rebinding.
-    let needs_known_host = shared.is_key_request(&request)
-        || shared.is_console_request(&request)
-        || (shared.http.v2 && request.uri().path().starts_with(v2::PATH));
-    if needs_known_host && !shared.http.is_trusted_host(host(&request)) {
-        return unknown_host(host(&request));
-    }
-
     let mut response = dispatch(shared, request).await;
 
     if let Some(origin) = origin {
@@ -234,28 +217,6 @@ impl Shared {
     async fn route(&self, path: &str) -> Option<&routes::Route> {
         if self.http.gateway && routes::may_exist(path) { self.routes.get().await.find(path) } else { None }
     }
-}
-
-/// Returns the request's `Host` header or URI authority, or an empty string if it has neither.
-fn host(request: &Request<Body>) -> &str {
-    let header = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-    header.or_else(|| request.uri().authority().map(Authority::as_str)).unwrap_or_default()
-}
-
-/// Rejects a host name that is not allowed, with status 421 like etcd.
-fn unknown_host(host: &str) -> Response<Body> {
-    let text =
-        format!("host name {host:?} is not allowed; use a name in --host-whitelist, or add this one to it\n");
-    text_response(StatusCode::MISDIRECTED_REQUEST, text)
-}
-
-/// Rejects a cross-origin request that `--cors` does not allow.
-fn forbidden_origin(origin: &HeaderValue) -> Response<Body> {
-    let text = format!(
-        "cross-origin requests from {origin:?} are not allowed; if you trust that site, add it to --cors \
-         (--cors=* lets any site that a user on this network visits change data)\n"
-    );
-    text_response(StatusCode::FORBIDDEN, text)
 }
 
 /// Adds the CORS headers that allow `origin` to read the response.

@@ -24,6 +24,6 @@ mod renewal;
 mod requests;
 mod responses;
 mod sessions;
-mod tls;
+pub mod tls;
 mod users;
 mod watch_bursts;

@@ -93,7 +93,7 @@ fn defaults_match_etcd() {
     assert_eq!(config.warning_unary_request_duration, Duration::from_millis(300));
     assert_eq!((config.value_cache_bytes, config.runtime_threads), (128 << 20, None));
     assert!(!config.memory_locked && !config.listen.reuse_port && config.http.gateway);
-    assert_eq!((config.http.origins, config.http.hosts), (Origins::SameOrigin, Hosts::Any));
+    assert_eq!((config.http.origins, config.http.hosts), (Origins::SameOrigin, Hosts::Listed(Vec::new())));
     assert_eq!((config.log.format, &config.log.outputs), (Format::Json, &vec![Output::Stderr]));
 }
 
@@ -165,7 +165,9 @@ fn cors_and_host_whitelist_are_parsed_and_validated() {
                       --enable-grpc-gateway=false --socket-reuse-port --experimental-memory-mlock");
     let origins = ["https://a.example.com", "http://b:3000"].map(str::to_owned).to_vec();
     assert_eq!(config.http.origins, Origins::Listed(origins));
-    assert!(config.http.hosts.allows("db.example.com:2379") && !config.http.hosts.allows("localhost"));
+    assert!(
+        config.http.is_trusted_host("db.example.com:2379") && !config.http.is_trusted_host("example.com")
+    );
     assert!(!config.http.gateway && config.listen.reuse_port && config.memory_locked);
 
     let expected = "invalid value \"example.com\" for --cors: URL scheme must be http or https: example.com; \

@@ -9,6 +9,7 @@ mod compare;
 mod console;
 mod hints;
 mod holder_protocol;
+mod hosts;
 mod http;
 mod keys;
 mod leftovers;

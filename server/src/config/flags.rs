@@ -247,8 +247,10 @@ pub(super) struct HttpFlags {
     /// Comma-separated origins allowed for CORS, as scheme://host:port (`*`: all) [default: none].
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ORIGINS", value_parser = parse_origins)]
     pub cors: Origins,
-    /// Host names accepted in plain HTTP requests, separated by commas (`*`: any).
-    #[arg(long, default_value = "*", value_name = "HOSTS", value_parser = parse_hosts)]
+    /// Host names accepted in plain HTTP requests, separated by commas (`*`: any). IP addresses,
+    /// localhost and the names in --advertise-client-urls are always accepted [default: other names
+    /// are refused for web pages, /ui/, /v1/keys/ and /v2/].
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "HOSTS", value_parser = parse_hosts)]
     pub host_whitelist: Hosts,
 }
 

@@ -27,31 +27,14 @@ impl Http {
         self.gateway && self.console != Some(Console::Off)
     }
 
-    /// Returns whether a request with these `Origin` and `Host` headers is allowed. Either `--cors`
-    /// must permit the origin, or it must be a same-origin request to a trusted host name.
-    pub fn allows_origin(&self, origin: &str, host: &str) -> bool {
-        let origin = origin.to_ascii_lowercase();
-        match &self.origins {
-            Origins::All => true,
-            Origins::Listed(listed) if listed.contains(&origin) => true,
-            Origins::Listed(_) | Origins::SameOrigin => {
-                let same_origin = origin
-                    .split_once("://")
-                    .is_some_and(|(_, origin_host)| origin_host.eq_ignore_ascii_case(host));
-                same_origin && self.is_trusted_host(host)
-            }
-        }
-    }
-
-    /// Returns whether a `Host` header is `localhost`, an IP address or a configured name of this
-    /// member. Other names are not trusted, to prevent DNS rebinding attacks.
-    pub fn is_trusted_host(&self, host: &str) -> bool {
-        let host = without_port(host).to_ascii_lowercase();
-        let is_listed = matches!(&self.hosts, Hosts::Listed(names) if names.contains(&host));
-        host == "localhost"
+    /// Returns whether a `Host` header is safe from DNS rebinding, by which a foreign page reaches
+    /// this member under a name of its own. A browser never omits the header.
+    pub fn is_trusted_host(&self, authority: &str) -> bool {
+        let Hosts::Listed(names) = &self.hosts else { return true };
+        let host = host_name(authority);
+        matches!(host.as_str(), "" | "localhost")
             || host.parse::<IpAddr>().is_ok()
-            || self.advertised_hosts.contains(&host)
-            || is_listed
+            || names.iter().chain(&self.advertised_hosts).any(|name| name.trim_end_matches('.') == host)
     }
 }
 
@@ -76,30 +59,21 @@ pub enum Origins {
     Listed(Vec<String>),
 }
 
-/// Host names that requests may be addressed to.
+/// Host names that requests may be addressed to, besides the member's own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Hosts {
     Any,
-    /// Names without ports in lower case, and IPv6 addresses without brackets.
+    /// Names without ports in lower case.
     Listed(Vec<String>),
 }
 
-impl Hosts {
-    /// Returns whether a request may be addressed to `authority`, a host with or without a port.
-    pub fn allows(&self, authority: &str) -> bool {
-        match self {
-            Hosts::Any => true,
-            Hosts::Listed(names) => names.contains(&without_port(authority).to_ascii_lowercase()),
-        }
-    }
-}
-
-/// Returns the host of `HOST[:PORT]`, without the brackets of an IPv6 address.
-fn without_port(authority: &str) -> &str {
-    match authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+/// Returns the host of `HOST[:PORT]` in lower case, without brackets or a final dot.
+fn host_name(authority: &str) -> String {
+    let host = match authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,
         None => authority.rsplit_once(':').map_or(authority, |(host, _)| host),
-    }
+    };
+    host.trim_end_matches('.').to_ascii_lowercase()
 }
 
 /// Parses `--cors`. An empty list allows only the same origin.
@@ -121,7 +95,7 @@ pub(super) fn parse_origins(text: &str) -> Result<Origins, String> {
     Ok(if origins.is_empty() { Origins::SameOrigin } else { Origins::Listed(origins) })
 }
 
-/// Parses `--host-whitelist`. An empty list allows any host.
+/// Parses `--host-whitelist`.
 pub(super) fn parse_hosts(text: &str) -> Result<Hosts, String> {
     let mut hosts = Vec::new();
     for host in split_list(text) {
@@ -132,11 +106,11 @@ pub(super) fn parse_hosts(text: &str) -> Result<Hosts, String> {
                     "invalid host {host:?}; expected a name or address such as db.example.com"
                 ));
             }
-            _ => hosts.push(host.trim_matches(['[', ']']).to_ascii_lowercase()),
+            _ => hosts.push(host_name(host)),
         }
     }
 
-    Ok(if hosts.is_empty() { Hosts::Any } else { Hosts::Listed(hosts) })
+    Ok(Hosts::Listed(hosts))
 }
 
 /// Splits a comma-separated list into trimmed, non-empty items.
@@ -164,52 +138,5 @@ mod tests {
         for invalid in ["example.com", "ftp://a", "http://a/path", "http://"] {
             assert!(parse_origins(invalid).is_err(), "{invalid}");
         }
-    }
-
-    #[test]
-    fn cross_origin_requests_require_a_listed_origin() {
-        let http = |cors: &str, names: &str| Http {
-            gateway: true,
-            v2: false,
-            console: None,
-            origins: parse_origins(cors).unwrap(),
-            hosts: parse_hosts(names).unwrap(),
-            advertised_hosts: vec!["node-1.example.com".to_owned()],
-        };
-
-        let default = http("", "*");
-        for host in ["127.0.0.1:2379", "localhost:2379", "[::1]:2379", "Node-1.example.com:2379", "10.0.0.1"]
-        {
-            assert!(default.allows_origin(&format!("http://{host}"), host), "{host}");
-            assert!(!default.allows_origin("http://evil.example", host), "{host}");
-            assert!(!default.allows_origin("null", host), "{host}");
-        }
-
-        // A page of another program on the same machine.
-        assert!(!default.allows_origin("http://127.0.0.1:8000", "127.0.0.1:2379"));
-        // The page's host name resolves to this member but is not configured as its name.
-        assert!(!default.allows_origin("http://evil.example:2379", "evil.example:2379"));
-        assert!(http("", "evil.example").allows_origin("http://evil.example:2379", "evil.example:2379"));
-
-        let listed = http("https://app.example.com", "*");
-        assert!(listed.allows_origin("https://App.example.com", "10.0.0.1:2379"));
-        assert!(listed.allows_origin("http://10.0.0.1:2379", "10.0.0.1:2379"));
-        assert!(!listed.allows_origin("http://app.example.com", "10.0.0.1:2379"));
-        assert!(http("*", "*").allows_origin("http://evil.example", "10.0.0.1:2379"));
-    }
-
-    #[test]
-    fn hosts_are_compared_without_ports() {
-        assert_eq!(parse_hosts("").unwrap(), Hosts::Any);
-        assert_eq!(parse_hosts("a,*").unwrap(), Hosts::Any);
-
-        let listed = parse_hosts("Db.example.com,127.0.0.1,[::1]").unwrap();
-        for allowed in ["db.example.com", "DB.example.com:2379", "127.0.0.1:1", "[::1]:2379", "[::1]"] {
-            assert!(listed.allows(allowed), "{allowed}");
-        }
-        for refused in ["", "example.com", "evil.db.example.com:2379", "[::2]:1", "127.0.0.2"] {
-            assert!(!listed.allows(refused), "{refused}");
-        }
-        assert!(parse_hosts("http://a").is_err());
     }
 }

@@ -228,7 +228,7 @@ fn parse_origin(url: &str) -> Option<String> {
 /// Returns whether `page_origin` belongs to a cluster member. A console served by another member
 /// makes cross-origin requests when it fails over to this one. `host` is the request's target host.
 pub fn is_member_origin(shared: &Shared, page_origin: &str, host: &str) -> bool {
-    if !shared.http.has_console() || !shared.http.is_trusted_host(host) {
+    if !shared.http.has_console() {
         return false;
     }
 

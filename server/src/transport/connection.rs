@@ -35,6 +35,7 @@ pub struct ConnectionInfo {
     /// Set while the HTTP/2 handshake is held back. Clearing it releases the handshake.
     pub is_held: AtomicBool,
     /// Set by the handshake.
+    tls: OnceLock<()>,
     common_name: OnceLock<String>,
     cached_token: Mutex<Option<CachedToken>>,
 }
@@ -75,6 +76,15 @@ impl ConnectionInfo {
     /// Replaces the cached token.
     pub fn cache_token(&self, token: CachedToken) {
         *self.cached_token.lock() = Some(token);
+    }
+
+    pub fn is_plain_tcp(&self) -> bool {
+        self.address.is_some() && self.tls.get().is_none()
+    }
+
+    /// Records that the TLS handshake is complete.
+    pub fn set_tls(&self) {
+        self.tls.get_or_init(|| ());
     }
 
     /// Records the common name once the certificate was verified.

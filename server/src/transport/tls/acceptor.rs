@@ -200,6 +200,7 @@ impl Acceptor {
             let certificate = Certificate::parse(certificate).map_err(io::Error::other)?;
             info.set_common_name(certificate.common_name().unwrap_or_default());
         }
+        info.set_tls();
         Ok(Opened::Tls(Box::new(stream)))
     }
 
