@@ -6,6 +6,7 @@ mod audit;
 mod callers;
 mod enabling;
 mod etcd_regressions;
+mod guessing;
 mod multiplexer;
 mod ownership;
 mod records;
@@ -248,7 +249,8 @@ async fn passwords_and_tokens_are_never_stored_or_logged() {
     let wrong = format!("{PASSWORD}!");
     assert_eq!(auth.authenticate(login(&wrong)).await.unwrap_err().code(), Code::InvalidArgument);
     root.with_token(&token).put("/app/a").await.unwrap();
-    assert!(root.with_token(&format!("{token}x")).put("/app/a").await.is_err());
+    let altered = root.with_token(&format!("{token}x"));
+    assert_eq!(altered.put("/app/a").await.unwrap_err().code(), Code::Unauthenticated);
 
     let mut maintenance = MaintenanceClient::new(root.channel.clone());
     let mut backup = maintenance.snapshot(root.request(SnapshotRequest {})).await.unwrap().into_inner();

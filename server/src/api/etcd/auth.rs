@@ -22,6 +22,7 @@ use crate::node::{Authorizer, View, Writer};
 use crate::raft::Unavailable;
 use crate::retry::ErrorKind;
 use crate::runtime::ids::Rng;
+use crate::transport::RequestOrigin;
 
 /// Metadata of the status response with the caller's name.
 const USER_METADATA: &str = "tenure-user-bin";
@@ -171,9 +172,11 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
+        let address =
+            request.extensions().get::<RequestOrigin>().and_then(|origin| origin.connection.address);
         let AuthenticateRequest { name, password } = request.into_inner();
         let header = self.catch_up().await?;
-        let content = self.credentials.verify(name, password).await?;
+        let content = self.credentials.verify(name, password, address).await?;
 
         let key = self.ensure_signing_key().await?;
         let token = self.credentials.tokens.issue(&content, &key).map_err(|SignError| {

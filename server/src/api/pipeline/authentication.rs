@@ -123,7 +123,7 @@ impl Authenticator {
             if let Some(audit) = audit {
                 audit.set_password_user(&name);
             }
-            let payload = self.credentials.verify(name, password).await?;
+            let payload = self.credentials.verify(name, password, connection.address).await?;
             return Ok(Caller::User(Arc::new(payload.author)));
         }
 

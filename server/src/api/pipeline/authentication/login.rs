@@ -1,5 +1,6 @@
 //! Verifies a user's name and password, for the Auth service and for calls that carry both.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -36,7 +37,12 @@ impl Credentials {
     }
 
     /// Verifies a user's password, and returns the payload for a new token.
-    pub async fn verify(&self, name: String, password: String) -> Result<Token, Status> {
+    pub async fn verify(
+        &self,
+        name: String,
+        password: String,
+        address: Option<SocketAddr>,
+    ) -> Result<Token, Status> {
         let LoginState { password_hash, no_password, auth_revision, index } = self.read_login_state(&name)?;
         if no_password {
             return Err(ErrorKind::Refused.status(
@@ -45,8 +51,9 @@ impl Credentials {
             ));
         }
 
+        let address = address.map(|address| address.ip());
         let is_correct =
-            self.passwords.verify(&name, password, password_hash).await.map_err(password_status)?;
+            self.passwords.verify(&name, password, password_hash, address).await.map_err(password_status)?;
         if !is_correct {
             return Err(ErrorKind::Refused.status(
                 Code::InvalidArgument,
