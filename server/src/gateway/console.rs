@@ -22,7 +22,6 @@ use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::header::{

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
 use tenure_proto::internal::Author;
