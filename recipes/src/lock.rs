@@ -41,12 +41,12 @@ pub use keys::Owner;
 pub use leave::{abandon, leave, release, release_tracked};
 pub use policy::{policy, set_policy};
 pub use progress::{AcquireProgress, AcquireState, follow};
-pub use reconcile::{reconcile, reconcile_after};
+pub use reconcile::{has_due_grants, reconcile, reconcile_after};
 pub use request::LockRequest;
 pub use revoke::{BreakRequest, break_grant, revocation_wait_s};
 pub(crate) use revoke::{revoke_forfeited, revoke_killed};
 pub(crate) use token::require_exclusive;
-pub use token::{Checked, Floor, check, floor, holder, request_release};
+pub use token::{Checked, Floor, check, floor, holder, holder_matching, request_release};
 pub use wait::{Waited, wait, wait_unless_left};
 pub use watch_many::{LockUpdate, LocksWatch, watch};
 

@@ -179,7 +179,7 @@ const RECIPES: Recipes = &[
     },
     Recipe {
         kind: "lock",
-        items_for_events: reconciler::locks_with_deletions,
+        items_for_events: reconciler::due_locks,
         item_for_key: reconciler::parse_name,
         reconcile: |store, name, keys| {
             Box::pin(async move {

@@ -152,10 +152,10 @@ impl<P: Primitives> Conversion<'_, P> {
         }
 
         // The lock is held exclusively, so this may be a retried upgrade, which passes the token
-        // from before the upgrade.
+        // from before the upgrade. A grant that was never upgraded stores 0 in its place.
         let any_token = None;
         let grants = find(primitives, root, name, any_token, owner, freshness).await?;
-        Ok(grants.into_iter().rfind(|held| held.holding.converted_from == token))
+        Ok(grants.into_iter().rfind(|held| token != 0 && held.holding.converted_from == token))
     }
 
     /// Builds the transaction that converts `held`. Also returns whether the lock must be

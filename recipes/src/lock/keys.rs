@@ -5,10 +5,23 @@ pub use crate::key::hexadecimal;
 use crate::key::{Hexadecimal, Root};
 
 /// Identity of an acquisition: a session, and an id that the client chose within it.
+///
+/// Beside a token, an owner may be incomplete: session 0 or an empty id then matches any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner {
     pub session: i64,
     pub id: String,
+}
+
+impl Owner {
+    pub(super) fn is_complete(&self) -> bool {
+        self.session != 0 && !self.id.is_empty()
+    }
+
+    /// Returns whether a holder agrees with each field that is set.
+    pub(super) fn matches(&self, session: i64, id: &str) -> bool {
+        (self.session == 0 || self.session == session) && (self.id.is_empty() || self.id == id)
+    }
 }
 
 /// Builds the keys of one lock.

@@ -19,8 +19,7 @@ use crate::step::{Step, TxnOutcome};
 use crate::tracking;
 
 /// Releases the grant with this token and no other. Returns the revision, or `None` if the grant
-/// had already ended. `owner` is needed to tell shared holders with equal tokens apart, and saves a
-/// search.
+/// had already ended. `owner` must match the holder, and saves a search if it is complete.
 pub async fn release<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -228,11 +227,12 @@ impl<P: Primitives> Call<'_, P> {
                 .await;
         };
         let owner = Owner { session: id.session, id: id.owner.clone() };
-        if self.owner.is_some_and(|requested| *requested != owner) {
+        if self.owner.is_some_and(|requested| !requested.matches(owner.session, &owner.id)) {
             return Ok(None);
         }
 
-        let holding = if optimistic {
+        // The transaction cannot verify token 0, which is the creation revision of a missing key.
+        let holding = if optimistic && self.token != 0 {
             LockHolding {
                 mode: LockMode::Exclusive.into(),
                 acquisition_id: id.acquisition_id,
@@ -255,8 +255,8 @@ impl<P: Primitives> Call<'_, P> {
     }
 }
 
-/// Finds the holder with this token. Fails if several shared holders have the same token and
-/// `owner` does not say which is meant.
+/// Finds the holder with this token. Fails if several match, which is possible because versions up
+/// to 0.3.0 give equal tokens to the waiters that they admit together.
 pub(super) async fn find_by_token<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -276,8 +276,8 @@ pub(super) async fn find_by_token<P: Primitives>(
     Ok(found.pop())
 }
 
-/// Returns the lock's grants with this `token`, or else all. If `owner` is set, reads only that
-/// owner's keys.
+/// Returns the lock's grants with this `token`, or else all. If `owner` is set, returns only those
+/// that match it.
 pub(super) async fn find<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -297,7 +297,7 @@ pub(super) async fn find<P: Primitives>(
     let keys = Keys::new(root, name);
     let mut reads = Reads::default();
     for upgraded in [ORIGINAL, UPGRADED] {
-        reads = match owner {
+        reads = match owner.filter(|owner| owner.is_complete()) {
             Some(owner) => reads.key(keys.holder(owner, upgraded)),
             None => reads.range_with(keys.holders(upgraded), filter.clone()),
         };
@@ -306,8 +306,10 @@ pub(super) async fn find<P: Primitives>(
 
     let mut holders = Vec::new();
     for kv in found.into_kvs() {
-        if let Some((_, Part::Holder { owner, upgraded })) = part(root, &kv.key) {
-            let held = Grant { owner, upgraded, token: kv.create_revision, holding: decode(&kv)? };
+        if let Some((_, Part::Holder { owner: holder, upgraded })) = part(root, &kv.key)
+            && owner.is_none_or(|owner| owner.matches(holder.session, &holder.id))
+        {
+            let held = Grant { owner: holder, upgraded, token: kv.create_revision, holding: decode(&kv)? };
             if token.is_none_or(|token| held.token == token) {
                 holders.push(held);
             }

@@ -1,6 +1,9 @@
 //! Plans one transition of a lock, or of several locks that waiters request together: the owners
 //! that leave, and the waiters that are granted the lock in the same revision.
 //!
+//! A transition grants each lock at most once, because its revision becomes the fencing token, which
+//! must identify one grant. If another waiter could proceed, it sets `more` in the lock's record.
+//!
 //! ```text
 //!   state ── line ──► [ 5 ][ 7 ]······[ 12 ][ 12 ]·····►     the queue, ordered by the revision that each waiter
 //!            (4)       head                                  had read before it joined
@@ -36,8 +39,9 @@ use crate::reads::Freshness;
 use crate::step::Step;
 use crate::tracking;
 
-/// Maximum number of grants from one queue per transaction; later ones are left to the next.
-const GRANTS_MAX: usize = 16;
+/// Number of waiters of one queue that can matter to a transition: one that leaves, one that is
+/// granted the lock, and the next.
+const FRONT_MAX: usize = 3;
 /// Maximum number of conditions or changes per transaction. etcd allows 128.
 const SIZE_MAX: usize = 96;
 /// Conditions or changes to reserve for each lock that is granted to a waiter.
@@ -63,6 +67,8 @@ struct PlannedLock {
     has_more: bool,
     /// Number of waiters at the head that this transition removes.
     removed: usize,
+    /// This transition grants the lock.
+    is_granted: bool,
     /// Owner that leaves the queue.
     leaving: Option<Owner>,
     /// Waiter at the head that cannot be granted all its locks.
@@ -113,8 +119,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         stored: StoredRecord,
         freshness: Freshness,
     ) -> Result<&mut LockRecord, Failure> {
-        // Most transitions grant the lock to at most one waiter. Further waiters are read on
-        // demand.
+        // Most transitions need only the first waiter. Further waiters are read on demand.
         let (front, has_more) = self.read_front(name, &stored.record.line, 1, freshness).await?;
 
         let record = stored.record.clone();
@@ -124,6 +129,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             front,
             has_more,
             removed: 0,
+            is_granted: false,
             leaving: None,
             blocked: None,
             freshness,
@@ -201,6 +207,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             LockHolding { mode: spec.mode, permits: spec.permits, labels: BTreeMap::new(), ..template };
         self.step.put_bytes(key, encode_holding(&holding, labels), owner.session);
         self.add_holder(&spec.name, owner, &holding, spec.capacity, upgraded);
+        self.lock_mut(&spec.name).is_granted = true;
     }
 
     /// Adds a holder to the lock's record. For a non-exclusive holder, also writes a mark key
@@ -252,7 +259,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         self.step.require_created(entry.key.clone(), entry.create_revision);
     }
 
-    /// Grants the lock to waiters in queue order until one is blocked. A waiter that requested
+    /// Grants the lock to its first waiter, unless that one is blocked. A waiter that requested
     /// several locks is granted all of them together.
     pub async fn promote(&mut self, name: &str) -> Result<(), Failure> {
         // The other locks whose queues remain to be served.
@@ -264,7 +271,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         Ok(())
     }
 
-    /// Grants one lock to its waiters. Adds the other locks whose queues they leave to `due`.
+    /// Serves the queue of one lock. Adds the other locks whose queues a waiter leaves to `due`.
     async fn serve_queue(&mut self, name: &str, due: &mut BTreeSet<String>) -> Result<(), Failure> {
         self.record(name).more = false;
         self.lock_mut(name).blocked = None;
@@ -289,6 +296,12 @@ impl<'a, P: Primitives> Plan<'a, P> {
                 record.more |= exceeds_capacity(name, record, &entry.queued.locks);
                 self.require_waiter(&entry);
                 self.lock_mut(name).blocked = Some(entry);
+                break;
+            }
+
+            // A second grant in this revision would get the token of the first.
+            if names.iter().any(|name| self.lock_mut(name).is_granted) {
+                self.record(name).more = true;
                 break;
             }
 
@@ -448,9 +461,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
         self.lock_mut(name).removed += 1;
     }
 
-    /// Returns the first waiter that the plan has not removed. Returns `None` if there is none, the
-    /// lock is held exclusively or delayed, or the transaction's grant limit is reached. In the
-    /// last case, sets `more` in the record, which leaves further grants to the next transaction.
+    /// Returns the first waiter that the plan has not removed. Returns `None` if there is none, or
+    /// the lock is held exclusively or delayed.
     async fn next_waiter(&mut self, name: &str) -> Result<Option<QueueEntry>, Failure> {
         let lock = self.lock_mut(name);
         let taken = lock.record.holders > 0 && lock.record.mode() == LockMode::Exclusive;
@@ -458,13 +470,9 @@ impl<'a, P: Primitives> Plan<'a, P> {
             return Ok(None);
         }
 
-        // All waiters read so far are removed. Read further, up to the limit per transaction.
+        // All waiters read so far are removed.
         let needs_read = lock.removed == lock.front.len() && lock.has_more;
         if needs_read {
-            if lock.front.len() > GRANTS_MAX {
-                lock.record.more = true;
-                return Ok(None);
-            }
             // If the queue has changed since the first read, the transaction will fail anyway.
             let is_extended = self.extend_front(name).await?;
             if !is_extended {
@@ -482,7 +490,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         let lock = self.lock_mut(name);
         let queue_start = lock.stored.record.line.clone();
         let freshness = lock.freshness;
-        let (front, has_more) = self.read_front(name, &queue_start, GRANTS_MAX + 1, freshness).await?;
+        let (front, has_more) = self.read_front(name, &queue_start, FRONT_MAX, freshness).await?;
 
         let lock = self.lock_mut(name);
         if !front.starts_with(&lock.front) {

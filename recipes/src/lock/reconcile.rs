@@ -1,6 +1,7 @@
 //! Completes transitions that became due without a call: a session ended, or a lock delay is over.
 //! Any client or member that notices may do this; a second attempt finds nothing to do.
 
+use prost::Message;
 use tenure_proto::tenure::v1::{LockMark, LockRecord};
 
 use super::claim::QueuePlace;
@@ -18,8 +19,26 @@ use crate::session;
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::revocation::remaining_s;
 
+/// Number of successive grants after which a call leaves the rest of the queue to the reconciler, so
+/// that its duration does not grow with the queue.
+const GRANTS_MAX: usize = 128;
+
+/// The field `more` of a [`LockRecord`], which can be decoded without an allocation.
+#[derive(Message)]
+struct DueGrants {
+    #[prost(bool, tag = "9")]
+    more: bool,
+}
+
+/// Returns whether this value of a lock's `state` key leaves waiters to a later [`reconcile`].
+pub fn has_due_grants(record: &[u8]) -> bool {
+    DueGrants::decode(record).is_ok_and(|record| record.more)
+}
+
 /// Runs a lock's due transitions: removes lost holders, starts or ends the lock delay, and promotes
 /// waiters. Safe to call at any time. `unix_ms` is the displayed start time of new grants.
+///
+/// A long queue of shared waiters takes several calls; see [`has_due_grants`].
 pub async fn reconcile<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -40,7 +59,7 @@ pub async fn reconcile_after<P: Primitives>(
     run_transitions_for(primitives, root, name, Suspects::from_keys(root, keys), unix_ms).await.map(|_| ())
 }
 
-/// Runs a lock's due transitions until none is left. Returns whether any was due.
+/// Runs a lock's due transitions like [`reconcile`]. Returns whether any was due.
 pub(super) async fn run_due_transitions<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -60,12 +79,24 @@ async fn run_transitions_for<P: Primitives>(
 ) -> Result<bool, Failure> {
     let mut freshness = Freshness::Serializable;
     let mut changed = false;
+    let mut grants = 0;
+    let mut last_grant_revision = 0;
 
     for _ in 0..ATTEMPTS_MAX {
         let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), freshness).await?;
         if !stored.exists() {
             return Ok(changed);
         }
+
+        // Count writes of the record, not attempts: only a write wakes the reconciler again.
+        if stored.record.more && stored.mod_revision != last_grant_revision {
+            last_grant_revision = stored.mod_revision;
+            grants += 1;
+            if grants > GRANTS_MAX {
+                return Ok(changed);
+            }
+        }
+
         // A first waiter that wants more permits than the lock has would block the queue forever.
         // `Plan::promote` sets `more` when it meets one.
         if stored.record.more {

@@ -252,14 +252,17 @@ async fn find_barrier<P: Primitives>(
     token: i64,
     owner: Option<&Owner>,
 ) -> Result<Option<KeyValue>, Failure> {
-    let reads = match owner {
+    let reads = match owner.filter(|owner| owner.is_complete()) {
         Some(owner) => Reads::default().key(keys.revoked(owner)),
         None => Reads::default().full_range(keys.all_revoked()),
     };
 
     let mut found = reads.run(primitives, Freshness::Serializable).await?;
     for kv in found.take() {
-        if decode::<LockHolder>(&kv)?.token == token {
+        let holder: LockHolder = decode(&kv)?;
+        if holder.token == token
+            && owner.is_none_or(|owner| owner.matches(holder.session_id, &holder.owner_id))
+        {
             return Ok(Some(kv));
         }
     }

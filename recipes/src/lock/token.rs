@@ -61,8 +61,19 @@ pub async fn holder<P: Primitives>(
     name: &str,
     token: i64,
 ) -> Result<Option<Owner>, Error> {
+    holder_matching(primitives, root, name, token, None).await
+}
+
+/// Returns the holder with this token, provided that it matches `owner`.
+pub async fn holder_matching<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    token: i64,
+    owner: Option<&Owner>,
+) -> Result<Option<Owner>, Error> {
     crate::check::name("lock", name)?;
-    let found = find_by_token(primitives, root, name, token, None, Freshness::Linearizable).await?;
+    let found = find_by_token(primitives, root, name, token, owner, Freshness::Linearizable).await?;
     Ok(found.map(|held| held.owner))
 }
 

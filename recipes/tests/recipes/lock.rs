@@ -9,4 +9,5 @@ pub mod fixture;
 mod inspection;
 mod late;
 mod model;
+mod tokens;
 mod tracked;

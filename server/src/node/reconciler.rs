@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tenure_proto::etcdserverpb::RangeRequest;
-use tenure_recipes::{Failure, Primitives, Root};
+use tenure_recipes::{Failure, Primitives, Root, lock};
 use tenure_state::{Delivery, Event, Interval, Key, Piece, Revision, WatchSpec};
 use tokio::sync::watch;
 
@@ -300,9 +300,20 @@ pub fn elections_with_deletions(store: &LocalStore, events: &[&Event]) -> BTreeS
     prefixes.filter(|prefix| store.may_have_keys_below(prefix)).filter_map(parse_name).collect()
 }
 
-/// Returns the locks that may need a transition after `events`. Skips a lock whose record was
+/// Returns the locks that may need a transition after `events`. These include locks with further
+/// waiters to admit, because the call that admitted the first may end before the last.
+pub fn due_locks(_: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
+    let records = events.iter().filter(|event| !event.record_id.tombstone && event.key.ends_with(b"/state"));
+    let unfinished = records.filter(|event| lock::has_due_grants(&event.key_value().value));
+
+    let mut names = locks_with_deletions(events);
+    names.extend(unfinished.filter_map(|event| parse_name(&event.key)));
+    names
+}
+
+/// Returns the locks that have lost a key outside a transition. Skips a lock whose record was
 /// deleted, since it has neither holders nor waiters.
-pub fn locks_with_deletions(_: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
+fn locks_with_deletions(events: &[&Event]) -> BTreeSet<String> {
     // Most revisions change one lock together with its record, and need no sets.
     if let Some(lock_prefix) = events.iter().find_map(|event| event.key.strip_suffix(b"state"))
         && events.iter().all(|event| name_prefix(&event.key) == Some(lock_prefix))

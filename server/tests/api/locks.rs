@@ -298,3 +298,46 @@ async fn each_release_grants_exactly_one_of_many_waiters() {
     );
     assert_eq!(clients[0].release("x", held.token).await, Released::Released);
 }
+
+#[tokio::test]
+async fn session_or_owner_id_alone_must_match_the_holder() {
+    let server = Server::start();
+    let mut client = Client::connect(&server).await;
+    client.open_session(1).await;
+
+    for (session_id, id, matches) in [(2, "", false), (0, "b", false), (1, "", true), (0, "a", true)] {
+        let LockGrant { name, token, .. } = client.hold(exclusive("x", 1, "a")).await;
+        let check = CheckLockTokenRequest { name: name.clone(), token, session_id, owner_id: id.into() };
+        assert_eq!(client.locks.check_token(check).await.unwrap().into_inner().current, matches);
+
+        let release = ReleaseLockRequest { name, token, session_id, owner_id: id.into(), acquisition_id: 0 };
+        client.locks.release(release).await.unwrap();
+        assert_eq!(client.inspect("x").await.holders.is_empty(), matches);
+    }
+}
+
+/// The releasing call serves only the queue of `x`, and one run of the reconciler only a part of `y`.
+#[tokio::test]
+async fn reconciler_admits_the_readers_that_a_release_leaves_waiting() {
+    let server = Server::start();
+    let mut client = Client::connect(&server).await;
+    client.open_session(1).await;
+    let writer = client.hold(exclusive("x", 1, "writer")).await;
+
+    let shared =
+        |name: &str| LockSpec { name: name.into(), mode: LockMode::Shared.into(), ..Default::default() };
+    for reader in 0..140 {
+        let locks = if reader == 0 { vec![shared("x"), shared("y")] } else { vec![shared("y")] };
+        let request = AcquireLockRequest {
+            locks,
+            wait_ms: Some(1),
+            keep_place: true,
+            ..exclusive("", 1, &reader.to_string())
+        };
+        assert_eq!(client.acquire(request).await.unwrap().outcome(), Outcome::Queued);
+    }
+
+    client.release("x", writer.token).await;
+    client.wait_for_waiters("y", 0).await;
+    assert_eq!(client.inspect("y").await.lock.unwrap().holder_count, 140);
+}

@@ -317,8 +317,10 @@ async fn locks_and_sessions_enforce_permissions() {
     // Knowing another user's token is not enough to end its grant or its session.
     let mut locks = LocksClient::new(app.channel.clone());
     let release = ReleaseLockRequest { name: "jobs/nightly".into(), token, ..ReleaseLockRequest::default() };
-    let error = locks.release(app.request(release.clone())).await.unwrap_err();
-    assert_eq!(error.code(), Code::PermissionDenied);
+    for owner_id in ["", "me"] {
+        let release = app.request(ReleaseLockRequest { owner_id: owner_id.into(), ..release.clone() });
+        assert_eq!(locks.release(release).await.unwrap_err().code(), Code::PermissionDenied);
+    }
     let break_request =
         BreakLockRequest { name: "jobs/nightly".into(), token, ..BreakLockRequest::default() };
     assert_eq!(locks.r#break(app.request(break_request)).await.unwrap_err().code(), Code::PermissionDenied);

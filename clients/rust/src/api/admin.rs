@@ -97,8 +97,8 @@ impl Admin {
         ResponseStream(feed.across_clusters(|_| {}))
     }
 
-    /// Streams the lowest valid fencing token of a lock whenever that token increases. A storage
-    /// service can fence off all former holders by rejecting lower tokens.
+    /// Streams the lowest valid fencing token of a lock whenever that token increases. Lower
+    /// tokens have ended, but a higher one may have too, so this does not fence writes.
     pub fn lock_token_floor(
         &self,
         request: LockTokenFloorRequest,

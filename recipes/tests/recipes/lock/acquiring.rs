@@ -124,7 +124,7 @@ fn readers_share_and_do_not_overtake_waiting_writer() {
     fixture.release("x", write_grant.token);
     fixture.tasks.settle();
     let tokens = late.map(|task| task.done()[0].token);
-    assert_eq!(tokens[0], tokens[1], "adjacent readers are granted together");
+    assert_eq!(tokens[0] + 1, tokens[1], "adjacent readers are granted in successive revisions");
     assert!(
         tokens[0] > write_grant.token && write_grant.token > second.token,
         "tokens rise in the order of grants"

@@ -216,6 +216,8 @@ impl LockSnapshot {
         assert!(modes.len() <= 1, "two modes at once: {}", context());
         let exclusive = modes.contains(&LockMode::Exclusive.into());
         assert!(!exclusive || self.holders.len() == 1, "two exclusive holders: {}", context());
+        let tokens: BTreeSet<i64> = self.holders.iter().map(|(.., token)| *token).collect();
+        assert_eq!(tokens.len(), self.holders.len(), "two holders share a token: {}", context());
 
         let record = self.record.clone().unwrap_or_default();
         if modes.contains(&LockMode::Permits.into()) {

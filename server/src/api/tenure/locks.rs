@@ -315,7 +315,7 @@ impl LocksService {
         Ok(ReleaseLockResponse { header, outcome: outcome.into() })
     }
 
-    /// Returns the lock owner given in the request. If there is none and authentication is enabled,
+    /// Returns the owner given in the request. If it has no session and authentication is enabled,
     /// looks up the holder of `token`, because the permission check needs the owner's session.
     async fn resolve_owner(
         &self,
@@ -326,11 +326,12 @@ impl LocksService {
         id: String,
     ) -> Result<Option<Owner>, Status> {
         let explicit = explicit_owner(session, id);
-        if explicit.is_some() || !self.store.is_auth_enabled() {
+        if session != 0 || !self.store.is_auth_enabled() {
             return Ok(explicit);
         }
         let store = self.store_for_owner(author, name, None).await?;
-        lock::holder(&store, &self.root, name, token).await.map_err(reason::from_error)
+        let holder = lock::holder_matching(&store, &self.root, name, token, explicit.as_ref()).await;
+        Ok(holder.map_err(reason::from_error)?.or(explicit))
     }
 
     /// Checks that the caller may write the lock `name` and use the owner's session. Returns a
@@ -426,7 +427,7 @@ fn parse_wait(wait_ms: Option<i64>) -> Result<Option<Duration>, Status> {
     Ok(wait_ms.map(Duration::from_millis))
 }
 
-/// Builds an owner from a request's optional fields. Returns `None` if either field is unset.
+/// Builds an owner from a request's optional fields. Returns `None` if both are unset.
 fn explicit_owner(session: i64, id: String) -> Option<Owner> {
-    (session != 0 && !id.is_empty()).then_some(Owner { session, id })
+    (session != 0 || !id.is_empty()).then_some(Owner { session, id })
 }

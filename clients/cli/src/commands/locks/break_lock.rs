@@ -30,10 +30,10 @@ pub struct Break {
     /// Reason to report to the holder and to observers
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
-    /// Session ID in hexadecimal, to select among shared holders with the same token
+    /// Revoke the grant only if it belongs to this session, in hexadecimal
     #[arg(long, value_name = "SESSION", value_parser = crate::arguments::parse_id, requires = "owner")]
     session: Option<i64>,
-    /// Owner ID, to select among shared holders with the same token
+    /// Revoke the grant only if it has this owner ID
     #[arg(long, value_name = "ID", requires = "session")]
     owner: Option<String>,
     /// Grant the lock immediately, without waiting for the holder to stop or for the lock delay

@@ -581,8 +581,8 @@ type LockGrant struct {
 	Name    string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Mode    LockMode               `protobuf:"varint,2,opt,name=mode,proto3,enum=tenure.client.tenure.v1.LockMode" json:"mode,omitempty"`
 	Permits uint32                 `protobuf:"varint,3,opt,name=permits,proto3" json:"permits,omitempty"`
-	// Fencing token: the revision of the grant. Later grants of the same lock have greater tokens;
-	// shared holders admitted in the same revision have equal tokens.
+	// Fencing token: the revision of the grant. Each later grant of the same lock has a greater
+	// token. Servers up to 0.3.0 give equal tokens to the shared holders that they admit together.
 	Token         int64  `protobuf:"varint,4,opt,name=token,proto3" json:"token,omitempty"`
 	Guard         *Guard `protobuf:"bytes,5,opt,name=guard,proto3" json:"guard,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -856,8 +856,8 @@ type ReleaseLockRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Token int64                  `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
-	// Optional for EXCLUSIVE. Shared holders admitted in one revision have the same token and must
-	// identify themselves. With many holders, naming the session avoids a search.
+	// Optional. The grant must match each of `session_id` and `owner_id` that is set. Sending both
+	// avoids a search among many holders, and servers up to 0.3.0 need both for a shared grant.
 	SessionId int64  `protobuf:"varint,3,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	OwnerId   string `protobuf:"bytes,4,opt,name=owner_id,json=ownerId,proto3" json:"owner_id,omitempty"`
 	// Sent by the holder of a tracked grant. Without it, the holder is notified of the release.
@@ -2066,7 +2066,7 @@ type CheckLockTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Token int64                  `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
-	// Optional. Without it the call asks whether any holder has this token.
+	// As in ReleaseLockRequest.
 	SessionId     int64  `protobuf:"varint,3,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	OwnerId       string `protobuf:"bytes,4,opt,name=owner_id,json=ownerId,proto3" json:"owner_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
