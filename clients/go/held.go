@@ -31,8 +31,8 @@ func (h *Held) compares() (compares []*etcd.Compare) {
 	return compares
 }
 
-// Token returns the fencing token. Later grants of the same name have greater tokens. A service that
-// stores data for the holder should remember the greatest token it has seen and refuse smaller ones.
+// Token returns the fencing token. Later grants of the same name have greater tokens.
+// docs/fencing.md shows how a database uses it to reject a former holder.
 func (h *Held) Token() int64 { return h.acquisition.token }
 
 // Guard proves the grant in the metadata tenure-guard of a write. It covers all locks of the grant.

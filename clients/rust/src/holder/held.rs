@@ -43,9 +43,8 @@ impl Held {
         &self.identity.name
     }
 
-    /// Returns the fencing token. Later grants of the same name have greater tokens. A service that
-    /// stores data for the holder should remember the greatest token it has seen and refuse all
-    /// smaller ones.
+    /// Returns the fencing token. Later grants of the same name have greater tokens.
+    /// `docs/fencing.md` shows how a database uses it to reject a former holder.
     pub fn token(&self) -> i64 {
         self.guard.token
     }

@@ -19,8 +19,8 @@ class Held:
     def __init__(self, acquisition: Acquisition) -> None:
         self._acquisition = acquisition
         guards = [grant["guard"] for grant in acquisition.grants]
-        #: The fencing token. Later grants of the same name have greater tokens. A service that stores
-        #: data for the holder should remember the greatest token it has seen and refuse smaller ones.
+        #: The fencing token. Later grants of the same name have greater tokens.
+        #: docs/fencing.md shows how a database uses it to reject a former holder.
         self.token = acquisition.token
         #: Proves the grant in the header `tenure-guard` of a write.
         self.guard = ",".join(str(guard["text"]) for guard in guards)
