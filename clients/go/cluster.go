@@ -92,6 +92,13 @@ func (k *cluster) demand() string {
 	return k.text
 }
 
+// highestRevision returns the highest revision that any response has had.
+func (k *cluster) highestRevision() int64 {
+	k.pin.lock.Lock()
+	defer k.pin.lock.Unlock()
+	return k.revision
+}
+
 // accept records the header of a response, or returns a mismatch if the response must be discarded.
 func (k *cluster) accept(response any) error {
 	header := response.(interface{ GetHeader() *etcd.ResponseHeader }).GetHeader()

@@ -73,8 +73,8 @@ func (e *Election) Observe(ctx context.Context) iter.Seq2[Event, error] {
 type position struct {
 	epoch int64
 	step  int
-	// token is 0 if only a vacancy or a gap of this epoch was seen.
-	token    int64
+	// leader has token 0 if only a vacancy or a gap of this epoch was seen.
+	leader   Leader
 	sequence int64
 	revision int64
 }
@@ -107,7 +107,7 @@ func (p *position) advance(message *wire.ElectionEvent) (Event, bool) {
 		return event, false
 	}
 	if epoch > p.epoch {
-		*p = position{epoch: epoch, token: event.Leader.Token, sequence: message.GetStarted().GetSeq()}
+		*p = position{epoch: epoch, leader: event.Leader, sequence: message.GetStarted().GetSeq()}
 	}
 	p.step, p.revision = step, message.GetHeader().GetRevision()
 	return event, true
@@ -117,12 +117,12 @@ func (p *position) proclaimed(epoch, sequence int64, value string) (Event, bool)
 	if epoch != p.epoch || p.step != stepStarted || sequence <= p.sequence {
 		return Event{}, false
 	}
-	p.sequence = sequence
+	p.sequence, p.leader.Value = sequence, value
 	return Event{Proclaimed, Leader{Epoch: epoch, Value: value}}, true
 }
 
-// wasRestored reports whether the election's history contradicts what an observer has seen. Older
-// servers can keep their cluster ID through a recovery.
+// wasRestored reports whether the election's history contradicts what an observer has seen. A cluster
+// keeps its ID if its disks are reverted or wiped.
 func (e *Election) wasRestored(ctx context.Context, seen position) (bool, error) {
 	if seen.epoch == 0 {
 		return false, nil
@@ -138,7 +138,14 @@ func (e *Election) wasRestored(ctx context.Context, seen position) (bool, error)
 			return false, err
 		}
 	}
-	replaced := term.GetToken() != seen.token && (seen.token != 0 || term.GetToken() > seen.revision)
+	replaced := term.GetToken() > seen.revision
+	if seen.leader.Token != 0 {
+		expected := seen.leader
+		if term.GetSeq() > seen.sequence {
+			expected.Value = term.GetValue()
+		}
+		replaced = leaderOf(term) != expected
+	}
 	revived := seen.step > stepStarted && term.GetEnd() == wire.ElectionTerm_RUNNING
 	return replaced || revived || term.GetSeq() < seen.sequence, nil
 }

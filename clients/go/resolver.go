@@ -105,15 +105,15 @@ func trafficShares(routable []Instance) iter.Seq2[Instance, uint64] {
 // Close stops following the registry.
 func (r *Resolver) Close() { r.stop() }
 
+// follow starts every stream with a snapshot. A revision to resume from could belong to a history
+// that the cluster has lost.
 func (r *Resolver) follow(ctx context.Context, c *Client, service string, first chan<- error) {
-	var after int64
 	var snapshot map[string]Instance
 	request := func() (proto.Message, error) {
 		snapshot = map[string]Instance{}
 		return &wire.WatchInstancesRequest{
-			Services:      &wire.ServiceRange{Which: &wire.ServiceRange_Service{Service: service}},
-			Selector:      &wire.InstanceSelector{Routable: true},
-			AfterRevision: after,
+			Services: &wire.ServiceRange{Which: &wire.ServiceRange_Service{Service: service}},
+			Selector: &wire.InstanceSelector{Routable: true},
 		}, nil
 	}
 
@@ -127,7 +127,7 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 			return nil
 		case *wire.WatchInstancesResponse_SnapshotEnd_:
 			r.update(func() { r.known = snapshot })
-			after, snapshot = event.SnapshotEnd.GetRevision(), nil
+			snapshot = nil
 		case *wire.WatchInstancesResponse_Delta_:
 			r.update(func() {
 				add(r.known, event.Delta.GetUpserts())
@@ -135,10 +135,8 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 					delete(r.known, removal.GetId())
 				}
 			})
-			after = event.Delta.GetRevision()
 		case *wire.WatchInstancesResponse_Bookmark_:
 			r.update(func() {})
-			after = event.Bookmark.GetRevision()
 		default:
 			return nil
 		}
@@ -149,7 +147,7 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 
 	// A refusal ends Resolve, but not a resolver in use: a permission, for example, may come back.
 	events := stream[wire.WatchInstancesResponse]{
-		method: "/tenure.v1.Registry/Watch", request: request, handle: handle, restart: func() { after = 0 },
+		method: "/tenure.v1.Registry/Watch", request: request, handle: handle, restart: func() {},
 	}
 	for {
 		events.cluster = c.pin.get()
@@ -159,7 +157,6 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 			return
 		}
 		c.log(slog.LevelWarn, "cannot watch the service; its instances may be outdated", "service", service, "error", err)
-		after = 0
 	}
 }
 

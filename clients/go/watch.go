@@ -17,7 +17,7 @@ import (
 
 // Watch yields each change of a key once and in order. It starts after a revision or, if that is 0,
 // during this call, however much later the loop begins. ErrCompacted tells that changes were missed
-// for good, through compaction or a restore.
+// for good, through compaction, a restore, or a revision that went back.
 func (k *KV) Watch(ctx context.Context, key string, revision int64) iter.Seq2[Change, error] {
 	return watch{client: k.client, key: []byte(key), after: revision}.changes(ctx)
 }
@@ -52,6 +52,8 @@ type watching struct {
 // changes starts the watch. A second loop over the result starts again at the same revision.
 func (w watch) changes(ctx context.Context) iter.Seq2[Change, error] {
 	w.cluster = w.client.pin.get()
+	// The revision may be in the future, so only one that the client has seen counts as reached.
+	w.reached = min(w.after, w.cluster.highestRevision())
 	if w.after == 0 {
 		var attempts trace
 		var err error
@@ -166,7 +168,7 @@ func (w *watch) probe(ctx context.Context, open grpc.ClientStream, intervals int
 	}
 
 	current, err := w.currentRevision(ctx, nil)
-	return err == nil && current <= w.after
+	return err == nil && w.reached <= current && current <= w.after
 }
 
 // currentRevision reads a watched key, as the user may have no right to any other.

@@ -23,6 +23,7 @@ mod operating;
 mod own_ca;
 mod recovery;
 mod render;
+mod rollback;
 mod secured;
 mod snapshot;
 mod stopping;

@@ -1,6 +1,7 @@
 //! Watches that survive broken connections. After a reconnect, to any member, a watch continues
 //! after the last revision it reported, so that it neither misses nor repeats a change. If the
-//! revisions it needs were compacted, or the cluster was recovered, it returns an error.
+//! revisions it needs were compacted, or the cluster was recovered or its revision went back, it
+//! returns an error.
 
 use std::collections::VecDeque;
 use std::future::IntoFuture;
@@ -95,6 +96,8 @@ impl IntoFuture for WatchBuilder {
                 error: None,
                 backoff: Backoff::default(),
                 logins: 0,
+                creations: 0,
+                missing_revision: None,
                 progress: Progress::new(),
             };
 
@@ -137,6 +140,10 @@ pub struct Watch {
     backoff: Backoff,
     /// Number of logins since the server last accepted the watch.
     logins: u32,
+    /// Number of times that a server has accepted the watch.
+    creations: u64,
+    /// A revision that the watch has passed, but that its member lacked when it accepted the watch.
+    missing_revision: Option<i64>,
     progress: Progress,
 }
 
@@ -198,6 +205,19 @@ impl Watch {
         }
     }
 
+    /// Waits until the keys may have changed: a change arrives, or the watch has reconnected. For
+    /// callers that then read the keys again. Unlike [`Watch::next`], this covers a cluster that
+    /// lost its history and has passed the watch's revision again.
+    pub async fn invalidated(mut self) -> Result<(), Error> {
+        while self.ready.is_empty() && self.creations <= 1 {
+            if let Some(error) = self.error {
+                return Err(error);
+            }
+            self.receive().await;
+        }
+        Ok(())
+    }
+
     /// Waits until the server has confirmed the revision at which the watch starts.
     async fn wait_until_created(&mut self) -> Result<(), Error> {
         while self.create.start_revision == 0 {
@@ -223,6 +243,10 @@ impl Watch {
             self.stream = None;
             self.error = Some(Error::Compacted { at: 0 });
             return;
+        }
+
+        if let Some(revision) = self.missing_revision {
+            return self.require_revision(revision).await;
         }
 
         let Some(stream) = &mut self.stream else {
@@ -263,6 +287,20 @@ impl Watch {
         self.stream = None;
         if self.error.is_none() {
             tokio::time::sleep(self.backoff.next_delay()).await;
+        }
+    }
+
+    /// Fails the watch unless the cluster has reached `revision`. The read is linearizable, so a
+    /// member that only lags passes. It uses a watched key, as the user may read no other.
+    async fn require_revision(&mut self, revision: i64) {
+        match self.client.kv().get(&self.create.key).count_only().await {
+            Ok(found) if found.revision >= revision => self.missing_revision = None,
+            Ok(found) => {
+                tracing::warn!("the cluster's revision went back from {revision} to {}", found.revision);
+                self.error = Some(Error::Compacted { at: 0 });
+            }
+            Err(error) if error.is_transient() => tokio::time::sleep(self.backoff.next_delay()).await,
+            Err(error) => self.error = Some(error),
         }
     }
 
@@ -339,10 +377,16 @@ impl Watch {
         self.backoff = Backoff::default();
         if response.created {
             self.logins = 0;
+            self.creations += 1;
             // Pin the start revision, so that a reconnect misses no change.
             if self.create.start_revision == 0 {
                 self.create.start_revision = revision + 1;
             }
+
+            // A start revision may be in the future, so only one that the client has seen counts.
+            let passed = self.progress.revision.max(self.create.start_revision.saturating_sub(1));
+            let seen = passed.min(self.client.pool().pin.revision());
+            self.missing_revision = (revision < seen).then_some(seen);
             return;
         }
 

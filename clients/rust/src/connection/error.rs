@@ -55,7 +55,7 @@ pub enum Error {
 fn compaction_advice(oldest_revision: i64) -> String {
     const ADVICE: &str = "read the current state and continue from there";
     match oldest_revision {
-        0 => format!("; {ADVICE}"),
+        0 => format!(" or rolled back; {ADVICE}"),
         revision => format!(" (the oldest available revision is {revision}); {ADVICE}"),
     }
 }

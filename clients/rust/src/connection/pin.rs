@@ -56,6 +56,11 @@ impl ClusterPin {
         self.state.borrow().generation()
     }
 
+    /// Returns the highest revision that any response has had.
+    pub fn revision(&self) -> i64 {
+        self.state.borrow().revision
+    }
+
     /// Returns the cluster ID of `generation` as metadata, or `None` before the first response.
     pub fn metadata(&self, generation: Generation) -> Option<HeaderValue> {
         self.state.borrow().ids.get(generation).map(|(_, metadata)| metadata.clone())

@@ -1,9 +1,9 @@
 //! Observes an election: reports every term and every vacancy once and in order, across any number
 //! of broken connections. After a restore it starts again from the current state.
 
-use tenure_proto::tenure::v1::election_event::Event;
+use tenure_proto::tenure::v1::election_event::{Event, Proclaimed};
 use tenure_proto::tenure::v1::election_term::End;
-use tenure_proto::tenure::v1::{ElectionEvent, ElectionHistoryRequest, ElectionObserveRequest};
+use tenure_proto::tenure::v1::{ElectionEvent, ElectionHistoryRequest, ElectionObserveRequest, ElectionTerm};
 
 use crate::api::stubs::elections;
 use crate::connection::client::Client;
@@ -31,8 +31,10 @@ pub struct Observer {
     /// The latest event that was reported. After a reconnect the server repeats some events; those
     /// up to this one are skipped.
     position: Position,
-    /// Upper bound of the token of that event's term: the token itself, or the event's revision.
-    token_max: i64,
+    /// The revision of that event.
+    revision: i64,
+    /// The last term whose start was reported, with the last value that was reported.
+    term: ElectionTerm,
     /// The stream was reopened, and the history has not been compared yet.
     must_check_history: bool,
     client: Client,
@@ -66,7 +68,8 @@ impl Observer {
         Observer {
             feed: feed.with_heartbeat(HEARTBEAT).across_clusters(|request| request.from_epoch = 0),
             position: Position::default(),
-            token_max: 0,
+            revision: 0,
+            term: ElectionTerm::default(),
             must_check_history: false,
             client,
         }
@@ -84,6 +87,7 @@ impl Observer {
                 // The stream was opened. It starts from the current state in a recovered cluster.
                 if self.feed.request.from_epoch == 0 {
                     self.position = Position::default();
+                    self.term = ElectionTerm::default();
                 }
                 // A restore that kept the cluster ID may have undone the terms reported so far.
                 self.must_check_history = self.position.epoch > 0;
@@ -92,8 +96,7 @@ impl Observer {
 
             let revision = message.header.map_or(i64::MAX, |header| header.revision);
             let Some(event) = message.event else { continue };
-            let is_new = self.record_if_new(&event, revision);
-            if is_new {
+            if let Some(event) = self.record(event, revision) {
                 return Ok(event);
             }
         }
@@ -134,37 +137,50 @@ impl Observer {
             return Ok(!latest.is_empty());
         };
 
-        // After a restore, the epoch is missing, has a newer token, or is running again.
+        // After a restore, the epoch is missing, belongs to another term, or is running again.
+        let identity =
+            |term: &ElectionTerm| (term.token, term.leader.as_ref().map(|leader| leader.id.clone()));
+        let is_same = if self.term.epoch == term.epoch {
+            identity(&self.term) == identity(&term)
+        } else {
+            term.token <= self.revision
+        };
         let is_revived = self.position.phase >= Phase::Ended && term.end() == End::Running;
-        Ok(term.epoch == self.position.epoch && term.token <= self.token_max && !is_revived)
+        Ok(term.epoch == self.position.epoch && is_same && !is_revived)
     }
 
-    /// Advances the observer's position to `event`, and returns whether to deliver the event.
+    /// Advances the observer's position to `event`, and returns the event to deliver.
     /// Filters out progress notifications and the duplicates that the server sends after a
     /// reconnect. Also sets the epoch from which a reopened stream resumes.
-    fn record_if_new(&mut self, event: &Event, revision: i64) -> bool {
-        let position = match event {
+    fn record(&mut self, event: Event, revision: i64) -> Option<Event> {
+        let position = match &event {
             Event::Started(term) => Position { epoch: term.epoch, phase: Phase::Started },
             Event::Ended(term) => Position { epoch: term.epoch, phase: Phase::Ended },
             Event::Vacant(vacant) => Position { epoch: vacant.epoch, phase: Phase::Vacant },
             Event::Gap(gap) => Position { epoch: gap.to, phase: Phase::Vacant },
             // A repeated value is harmless, so proclamations are not deduplicated.
-            Event::Proclaimed(_) => return true,
-            Event::Progress(_) => return false,
+            Event::Proclaimed(proclaimed) => {
+                self.term.value.clone_from(&proclaimed.value);
+                return Some(event);
+            }
+            Event::Progress(_) => return None,
         };
 
-        let is_new = position > self.position;
-        if is_new {
-            self.position = position;
-            // An epoch of 0 would resume from the current state and could skip terms.
-            self.feed.request.from_epoch = position.epoch.max(1);
-            // Bound this epoch's token for `history_continues`. A token is a revision, so the
-            // event's revision serves if the event has no term.
-            self.token_max = match event {
-                Event::Started(term) | Event::Ended(term) => term.token,
-                _ => revision,
-            };
+        match &event {
+            Event::Started(term) if position > self.position => self.term = term.clone(),
+            // A repeated start carries the current value, which may have changed in the meantime.
+            Event::Started(term) if position == self.position && term.value != self.term.value => {
+                let proclaimed = Proclaimed { epoch: term.epoch, seq: term.seq, value: term.value.clone() };
+                return self.record(Event::Proclaimed(proclaimed), revision);
+            }
+            _ if position <= self.position => return None,
+            _ => {}
         }
-        is_new
+
+        self.position = position;
+        self.revision = revision;
+        // An epoch of 0 would resume from the current state and could skip terms.
+        self.feed.request.from_epoch = position.epoch.max(1);
+        Some(event)
     }
 }

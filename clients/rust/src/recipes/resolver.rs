@@ -1,6 +1,9 @@
 //! Service discovery: keeps the instances of a service up to date with one watch. While no member
 //! can be reached, the last known instances remain available. A reset never empties the set: the
 //! old instances remain until a new snapshot is complete.
+//!
+//! Every stream starts with a snapshot. A revision to resume from could belong to a history that
+//! the cluster has lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,7 +73,7 @@ impl Resolver {
         let feed = Feed::new(client, request, |channel, request| {
             Box::pin(async move { registry(channel).watch(request).await })
         })
-        .across_clusters(|request| request.after_revision = 0);
+        .across_clusters(|_| {});
 
         let seen: Arc<Vec<Instance>> = Arc::default();
         let initial = ResolverState { instances: seen.clone(), last_received: Moment::now(), error: None };
@@ -151,15 +154,12 @@ async fn follow(
         if feed.open_count != open_count {
             open_count = feed.open_count;
             mirror.discard_partial_snapshot();
-            // The feed has reset this to 0 if the stream comes from a recovered cluster.
-            mirror.revision = feed.request.after_revision;
         }
 
         let changed = match response.event {
             Some(event) => mirror.apply(event),
             None => false,
         };
-        feed.request.after_revision = mirror.revision;
 
         sender.send_modify(|state| {
             state.last_received = Moment::now();
@@ -176,9 +176,8 @@ async fn follow(
 struct Mirror {
     /// Keyed by service and id.
     instances: BTreeMap<(String, String), Instance>,
-    /// The revision up to which `instances` is complete. 0 makes the next stream start with a
-    /// snapshot.
-    revision: i64,
+    /// A snapshot has been completed.
+    is_loaded: bool,
     /// Parts of a snapshot that is not yet complete.
     partial_snapshot: BTreeMap<(String, String), Instance>,
 }
@@ -197,31 +196,23 @@ impl Mirror {
                     .extend(part.instances.into_iter().map(|instance| (instance_key(&instance), instance)));
                 false
             }
-            Event::SnapshotEnd(end) => {
+            Event::SnapshotEnd(_) => {
+                let changed = !self.is_loaded || self.instances != self.partial_snapshot;
                 self.instances = std::mem::take(&mut self.partial_snapshot);
-                self.revision = end.revision;
-                true
+                self.is_loaded = true;
+                changed
             }
-            Event::Delta(delta) if delta.revision > self.revision => {
+            Event::Delta(delta) => {
                 self.instances
                     .extend(delta.upserts.into_iter().map(|instance| (instance_key(&instance), instance)));
                 for removal in delta.removals {
                     self.instances.remove(&(removal.service, removal.id));
                 }
-                self.revision = delta.revision;
                 true
             }
-            // The set already includes this revision.
-            Event::Delta(_) => false,
-            Event::Bookmark(bookmark) => {
-                self.revision = self.revision.max(bookmark.revision);
-                false
-            }
+            Event::Bookmark(_) => false,
             Event::Reset(_) => {
                 self.partial_snapshot.clear();
-                // If the stream breaks before the new snapshot is complete, the next stream must
-                // start with a snapshot.
-                self.revision = 0;
                 false
             }
         }
@@ -240,7 +231,7 @@ fn instance_key(instance: &Instance) -> (String, String) {
 mod tests {
     use tenure_proto::tenure::v1::Registration;
     use tenure_proto::tenure::v1::watch_instances_response::{
-        Bookmark, Delta, Removal, Reset, SnapshotEnd, SnapshotPart,
+        Delta, Removal, Reset, SnapshotEnd, SnapshotPart,
     };
 
     use super::*;
@@ -282,26 +273,25 @@ mod tests {
 
         mirror.apply(Event::Reset(Reset { compact_revision: 20 }));
         mirror.apply(part(&["c"]));
-        assert_eq!((ids(&mirror), mirror.revision), (vec!["a", "b"], 0));
+        assert_eq!(ids(&mirror), ["a", "b"]);
 
         // The stream breaks. Parts of the interrupted snapshot must not reappear.
         mirror.discard_partial_snapshot();
         mirror.apply(part(&["d"]));
         assert!(mirror.apply(end(30)));
-        assert_eq!((ids(&mirror), mirror.revision), (vec!["d"], 30));
+        assert_eq!(ids(&mirror), ["d"]);
     }
 
     #[test]
-    fn deltas_apply_once_and_in_order() {
+    fn deltas_are_changes_but_a_repeated_snapshot_is_not() {
         let mut mirror = Mirror::default();
-        mirror.apply(end(10));
+        assert!(mirror.apply(end(10)));
 
         assert!(mirror.apply(delta(11, &["a", "b"], &[])));
         assert!(mirror.apply(delta(12, &[], &["a"])));
-        assert!(!mirror.apply(delta(11, &["a"], &["b"])), "a repeated delta must be ignored");
+        assert_eq!(ids(&mirror), ["b"]);
 
-        mirror.apply(Event::Bookmark(Bookmark { revision: 20 }));
-        assert!(!mirror.apply(delta(20, &["c"], &[])));
-        assert_eq!((ids(&mirror), mirror.revision), (vec!["b"], 20));
+        mirror.apply(part(&["b"]));
+        assert!(!mirror.apply(end(20)));
     }
 }

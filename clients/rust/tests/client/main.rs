@@ -14,5 +14,6 @@ mod multiplexer;
 mod notations;
 mod once;
 mod recipes;
+mod rollback;
 mod sessions;
 mod two_clusters;

@@ -282,8 +282,8 @@ async def _watch(keys: Message, after: int, cluster: Cluster, sink: Sink[Change]
 async def _watch_timeline(keys: Message, after: int, cluster: Cluster, sink: Sink[Change]) -> None:
     # Reads a watched key, as the user may have no permission for any other.
     read = ("/v3/kv/range", {"key": keys["key"], "count_only": True})
-    # The greatest revision that the cluster is known to have reached.
-    reached = 0 if after else revision_of(await cluster.call(*read))
+    # The greatest revision that the cluster is known to have reached. `after` may be in the future.
+    reached = min(after, cluster.pin.timeline.revision) if after else revision_of(await cluster.call(*read))
     create = {**keys, "start_revision": (after or reached) + 1, "progress_notify": True}
     sink.started.set("started")
     has_heartbeats = False

@@ -58,8 +58,8 @@ async def _observe_until_restore(name: str, cluster: Cluster, sink: Sink[Event])
     async with cluster.stream("/v1/elections/observe", request) as messages:
         async for message in messages:
             if not message and latest[0]:
-                token = term.token if term is not None and term.epoch == latest[0] else 0
-                if not await _is_on_record(name, cluster, latest[0], token, has_ended=latest[1] > 1):
+                seen = term if term is not None and term.epoch == latest[0] else None
+                if not await _is_on_record(name, cluster, latest[0], seen, has_ended=latest[1] > 1):
                     return
             event = _event(message)
             if event is None:
@@ -83,8 +83,10 @@ async def _observe_until_restore(name: str, cluster: Cluster, sink: Sink[Event])
             await sink.put(event)
 
 
-async def _is_on_record(name: str, cluster: Cluster, epoch: int, token: int, has_ended: bool) -> bool:
-    """Return whether the election has reached `epoch`, with `token` if that is not 0."""
+async def _is_on_record(
+    name: str, cluster: Cluster, epoch: int, seen: Leader | None, has_ended: bool
+) -> bool:
+    """Return whether the election has reached `epoch`, with the leader `seen` if there is one."""
     backoff = Backoff()
     while True:
         try:
@@ -99,7 +101,7 @@ async def _is_on_record(name: str, cluster: Cluster, epoch: int, token: int, has
                     # The stream reports terms that were pruned as a gap.
                     return True
                 term = leader_of(terms[0])
-            return term.epoch == epoch and token in (0, term.token)
+            return term.epoch == epoch and (seen is None or (seen.token, seen.id) == (term.token, term.id))
         except ClusterChanged:
             raise
         except (Unavailable, OutcomeUnknown):

@@ -84,6 +84,12 @@ impl Migration {
             match result {
                 Ok(reached_revision) => replicated = reached_revision,
                 Err(ScanError::Compacted) => {
+                    // Copying again would erase what only the target still has.
+                    if latest_revision(client).await? < replicated {
+                        let text =
+                            "the source has lost data, as its revision went back; the target keeps its copy";
+                        return Err(Failure::failed(text));
+                    }
                     // A cutover that has begun continues: its comparison finds what is missing.
                     if let Some(cutover_revision) = cutover_revision {
                         return Ok(FollowOutcome::Until(cutover_revision));

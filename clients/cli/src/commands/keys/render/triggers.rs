@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;
 use futures::future::select_all;
-use tenure_client::{Client, Watch};
+use tenure_client::Client;
 use tenure_recipes::Root;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -18,7 +18,7 @@ use crate::failure::Failure;
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of reads that detect an outage, through which watches wait silently.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval of unconditional passes. They cover changes without events, such as a restored backup.
+/// Interval of unconditional passes. They cover changes without events.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause before a failed watch causes a pass, so that a permanent failure degrades to polling.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -123,8 +123,8 @@ fn prefix_range(prefix: Vec<u8>) -> KeyRange {
     (if prefix.is_empty() { vec![0] } else { prefix }, end)
 }
 
-/// Waits for a change after `revision` in any of the sorted ranges, or for a failure of a watch.
-/// Never returns if there are no ranges.
+/// Waits for a change after `revision` in any of the sorted ranges, or until a watch reconnects or
+/// fails. Never returns if there are no ranges.
 async fn wait_for_change(client: &Client, ranges: &[KeyRange], revision: i64) {
     let Some((first_key, _)) = ranges.first() else { return std::future::pending().await };
 
@@ -137,7 +137,7 @@ async fn wait_for_change(client: &Client, ranges: &[KeyRange], revision: i64) {
         // In a watch request, a zero byte as the end means no upper bound.
         let end = if end.is_empty() { &[0][..] } else { end };
         let builder = client.watch(key).to(end).from(revision + 1);
-        async move { next_event(builder.await?).await }.boxed()
+        async move { builder.await?.invalidated().await }.boxed()
     });
 
     // The delay keeps a failing watch from causing passes in a tight loop.
@@ -145,11 +145,6 @@ async fn wait_for_change(client: &Client, ranges: &[KeyRange], revision: i64) {
     if first_result.is_err() {
         tokio::time::sleep(WATCH_RETRY_DELAY).await;
     }
-}
-
-async fn next_event(mut watch: Watch) -> Result<(), tenure_client::Error> {
-    while watch.next().await?.events.is_empty() {}
-    Ok(())
 }
 
 /// Reads the first key of `range` at intervals, until a read gets no response.

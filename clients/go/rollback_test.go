@@ -1,0 +1,83 @@
+// A cluster that loses its history but keeps its ID.
+
+package tenure_test
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+
+	tenure "example.org/tenure.git/clients/go"
+	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
+)
+
+// wipe restarts the server without its data. Existing clients cannot reach it during prepare.
+func (s *server) wipe(prepare func()) {
+	s.kill()
+	must(s.t, os.RemoveAll(filepath.Join(s.directory, "data")))
+
+	endpoint := s.endpoint
+	s.endpoint = freeAddress(s.t)
+	s.run("http")
+	_, err := connect(s.t, s.endpoint).KV().Get(s.t.Context(), "ready")
+	must(s.t, err)
+	prepare()
+	s.kill()
+
+	s.endpoint = endpoint
+	s.run("http")
+}
+
+func TestWatchesFailIfTheRevisionWentBack(t *testing.T) {
+	ctx, server := t.Context(), start(t)
+	db := connect(t, server.endpoint)
+	put(t, db, "k", "1")
+	revision := put(t, db, "k", "2")
+	_, running := collect(db.KV().Watch(ctx, "k", 0))
+
+	server.wipe(func() {})
+
+	is(t, next(t, running), tenure.ErrCompacted)
+	_, late := collect(db.KV().Watch(ctx, "k", revision))
+	is(t, next(t, late), tenure.ErrCompacted)
+
+	changes, _ := collect(db.KV().Watch(ctx, "k", 0))
+	put(t, db, "k", "3")
+	equal(t, string(next(t, changes).Value), "3")
+}
+
+func TestWatchContinuesOnALaggingMember(t *testing.T) {
+	db := connect(t, start(t).endpoint, filterStreams(func(message any) bool {
+		if response, ok := message.(*etcd.WatchResponse); ok && response.GetCreated() {
+			response.Header.Revision = 1
+		}
+		return true
+	}))
+
+	changes, _ := collect(db.KV().Watch(t.Context(), "k", put(t, db, "k", "1")))
+	put(t, db, "k", "2")
+	equal(t, string(next(t, changes).Value), "2")
+}
+
+func TestObserversNoticeAnotherHistoryOfTheSameLength(t *testing.T) {
+	ctx, server := t.Context(), start(t)
+	fill := func(id string) {
+		server.post("/v3/lease/grant", `{"ID":1,"TTL":600}`)
+		server.post("/v1/elections/stand", `{"name":"e","session_id":1,"candidate_id":%q}`, id)
+		server.post("/v1/registry/register", `{"registration":{"service":"web","id":%q,"incarnation":1,"ttl_s":600}}`, id)
+	}
+	fill("old")
+	db := connect(t, server.endpoint)
+	resolver, err := db.Resolve(ctx, "web")
+	must(t, err)
+	events, _ := collect(db.Election("e").Observe(ctx))
+	equal(t, next(t, events).Leader.ID, "old")
+
+	server.wipe(func() { fill("new") })
+
+	t.Run("election", func(t *testing.T) { equal(t, next(t, events).Leader.ID, "new") })
+	eventually(t, "only the new instance is known", func() bool {
+		all := resolver.All()
+		return len(all) == 1 && all[0].ID == "new"
+	})
+}
