@@ -372,6 +372,8 @@ pub enum ClusterState {
     New,
     /// Join a cluster that lists this member already.
     Existing,
+    /// Never bootstrap, and wait without a time limit for a cluster that lists this member.
+    Wait,
 }
 
 /// The error that keeps the server from starting. Its message is one line, which names the setting

@@ -20,11 +20,11 @@ use std::time::Duration;
 
 use tenure_data::bootstrap::Bootstrap;
 use tenure_data::data_dir::{Identity, Origin, token_matches};
-use tenure_data::founding::{self, Candidate, Data, Decision, Wait};
+use tenure_data::founding::{self, Candidate, Data, Decision, Search, Wait};
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::urls::{Address, Url};
 use tenure_grpc::internal::joining_client::JoiningClient;
-use tenure_proto::internal::{ClusterDescription, DescribeRequest, StoredMember};
+use tenure_proto::internal::{ClusterDescription, DescribeRequest, StoredMember, Timeline};
 
 use crate::config::ClusterState;
 use crate::peers;
@@ -130,13 +130,13 @@ impl Error {
     }
 }
 
-/// Decides the identity of a member without data by querying the other members. To join an existing
-/// cluster, makes up to `ATTEMPTS_MAX` attempts.
+/// Decides the identity of a member without data by querying the other members. Also returns the
+/// timeline of its cluster, if that has one. In the state `existing`, gives up after `ATTEMPTS_MAX`.
 pub async fn resolve_identity(
     bootstrap: &Bootstrap,
     state: ClusterState,
     survey: Survey<'_>,
-) -> Result<Identity, Error> {
+) -> Result<(Identity, Option<Timeline>), Error> {
     let candidate = Candidate {
         address: bootstrap.address(),
         members: bootstrap.addresses(),
@@ -147,19 +147,34 @@ pub async fn resolve_identity(
 
     if state == ClusterState::New {
         let (decision, responses) = survey.decide(&candidate, Duration::ZERO).await;
-        return founder_or_assigned_identity(bootstrap, &relevant_descriptions(&decision, responses));
+        let descriptions = relevant_descriptions(&decision, responses);
+        let identity = founder_or_assigned_identity(bootstrap, &descriptions)?;
+
+        // From here on, a seed must not count this member as free.
+        if decision == Decision::Found {
+            let Identity { cluster, member, .. } = identity;
+            survey.port.announce(ClusterDescription {
+                cluster: cluster.0,
+                member: member.0,
+                ..Default::default()
+            });
+        }
+        return Ok(with_timeline(identity, descriptions));
     }
 
-    if candidate.members.len() == 1 {
+    let is_patient = state == ClusterState::Wait;
+    if candidate.members.len() == 1 && !is_patient {
         return Err(Error::NoPeers);
     }
 
+    let mut search = Search::new(candidate, false);
     let mut attempts = 0;
-    let mut awaited = None;
+    let mut delay = Duration::ZERO;
     loop {
-        let (decision, responses) = survey.round(&candidate, &mut awaited).await;
-        match (&decision, assigned_identity(bootstrap, &relevant_descriptions(&decision, responses))) {
-            (Decision::Wait(wait @ Wait::Seed(_)), _) => {
+        let (decision, responses) = survey.round(&mut search, delay).await;
+        let descriptions = relevant_descriptions(&decision, responses);
+        match (&decision, assigned_identity(bootstrap, &descriptions)) {
+            (Decision::Wait(wait), _) if is_patient || *wait != Wait::Cluster => {
                 survey.readiness.set_waiting(wait);
                 attempts = 0;
             }
@@ -167,15 +182,24 @@ pub async fn resolve_identity(
             (
                 _,
                 Err(error @ (Error::NoResponse { .. } | Error::CountUnequal { .. } | Error::NoMatch { .. })),
-            ) if attempts + 1 < ATTEMPTS_MAX => {
+            ) if is_patient || attempts + 1 < ATTEMPTS_MAX => {
                 survey.readiness.set_waiting(error);
                 attempts += 1;
             }
-            (_, result) => return result,
+            (_, result) => return Ok(with_timeline(result?, descriptions)),
         }
 
-        tokio::time::sleep(RETRY_DELAY).await;
+        delay = RETRY_DELAY;
     }
+}
+
+/// Adds the timeline of the member's cluster. Of several copies, takes one that names the replaced
+/// clusters, because seeds may differ in that.
+fn with_timeline(identity: Identity, descriptions: Vec<ClusterDescription>) -> (Identity, Option<Timeline>) {
+    let timelines = descriptions.into_iter().filter_map(|description| description.timeline);
+    let copies = timelines.filter(|timeline| timeline.cluster == identity.cluster.0);
+    let timeline = copies.max_by_key(|timeline| timeline.replaced.len());
+    (identity, timeline)
 }
 
 /// Returns the descriptions that a decision rests on. If it names a cluster, members left over from

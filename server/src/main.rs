@@ -72,9 +72,12 @@ fn run(config: Config, warnings: &[String]) -> ExitCode {
             logging::flush();
             ExitCode::SUCCESS
         }
-        Err(error @ (serve::Error::Removed(_) | serve::Error::Replaced { .. }))
-            if supervisor.is_present() =>
-        {
+        Err(
+            error @ (serve::Error::Removed(_)
+            | serve::Error::Replaced { .. }
+            | serve::Error::Superseded { .. }
+            | serve::Error::Copied { .. }),
+        ) if supervisor.is_present() => {
             fatal_logger.log(&error.to_string());
             ExitCode::from(EXIT_REMOVED)
         }

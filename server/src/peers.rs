@@ -3,6 +3,7 @@
 //! target, so that a call meant for another member is refused. This module is independent of the
 //! services that use the connections.
 
+mod foreign;
 pub mod incarnations;
 mod port;
 
@@ -17,6 +18,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tenure_data::ids::{ClusterId, MemberId};
+use tenure_data::recovery::replaces;
 use tenure_data::urls::Url;
 use tenure_grpc::coalesced::CoalescedWrites;
 use tenure_proto::internal::Timeline;
@@ -29,6 +31,7 @@ use tonic::{Code, Request, Status};
 
 use crate::transport::net::{Net, PeerStream, first_connected};
 use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};
+pub use foreign::ForeignCalls;
 use incarnations::Incarnations;
 pub use port::Port;
 
@@ -38,8 +41,8 @@ const TO: &str = "tenure-to";
 /// Metadata of the refusal sent to a caller that was removed from the cluster. Its value is the
 /// caller's id.
 const REMOVED: &str = "tenure-removed";
-/// Metadata beside [`REMOVED`] if `--force-new-cluster` has replaced the caller's whole cluster. Its
-/// value is the id of the member that was forced.
+/// Metadata beside [`REMOVED`] if a recovery has replaced the caller's whole cluster. Its value is
+/// the id of the member that responds.
 const SUCCESSOR: &str = "tenure-successor";
 
 /// Flow-control window of the connection for entries, and of its stream, in bytes. It bounds the
@@ -83,11 +86,12 @@ struct PeerTable {
     removed: Mutex<BTreeSet<u64>>,
     /// This member itself was removed.
     self_removed: watch::Sender<bool>,
-    /// The forced member that has replaced this member's cluster.
+    /// A member of the recovered cluster that has replaced this one.
     successor: OnceLock<MemberId>,
-    /// Set if this member brought recovered data into its cluster.
+    /// Set if a seed has founded the cluster.
     timeline: OnceLock<Timeline>,
     incarnations: Incarnations,
+    foreign_calls: ForeignCalls,
 }
 
 #[derive(Debug, Default)]
@@ -112,6 +116,7 @@ impl Peers {
                 successor: OnceLock::new(),
                 timeline: OnceLock::new(),
                 incarnations: Incarnations::new(local_id),
+                foreign_calls: ForeignCalls::default(),
             }),
         }
     }
@@ -122,6 +127,10 @@ impl Peers {
 
     pub fn incarnations(&self) -> &Incarnations {
         &self.table.incarnations
+    }
+
+    pub fn foreign_calls(&self) -> &ForeignCalls {
+        &self.table.foreign_calls
     }
 
     pub fn timeline(&self) -> Option<&Timeline> {
@@ -203,7 +212,7 @@ impl Peers {
         }
     }
 
-    /// Records that `successor` was forced to continue this member's cluster alone.
+    /// Records that the cluster of `successor` has replaced this member's.
     pub fn mark_replaced(&self, successor: MemberId) {
         self.table.successor.get_or_init(|| successor);
         self.mark_removed();
@@ -302,22 +311,25 @@ impl Peers {
             })
         };
 
-        let cluster = field(CLUSTER)?;
-        if cluster != self.table.cluster.0 {
-            // A cluster that has replaced this member calls another id, and has carried on.
-            let is_predecessor =
-                self.timeline().is_some_and(|timeline| timeline.predecessors.contains(&cluster));
-            if !is_predecessor || field(TO)? != self.table.local_id.0 {
+        let cluster = ClusterId(field(CLUSTER)?);
+        let caller = MemberId(field(FROM)?);
+        let target = MemberId(field(TO)?);
+
+        if cluster != self.table.cluster {
+            self.table.foreign_calls.record(cluster, caller);
+            if !self
+                .timeline()
+                .is_some_and(|timeline| replaces(timeline, self.table.local_id, cluster, target))
+            {
                 return Err(cluster_mismatch());
             }
 
-            // Members that return after `--force-new-cluster` would otherwise form a second cluster.
-            let mut refusal = removal_notice(MemberId(field(FROM)?));
+            // Members that return after a recovery would otherwise form a second cluster.
+            let mut refusal = removal_notice(caller);
             refusal.metadata_mut().insert(SUCCESSOR, encode_id(self.table.local_id.0));
             return Err(refusal);
         }
 
-        let target = MemberId(field(TO)?);
         if target != self.table.local_id {
             let text = format!(
                 "tenure: the request for member {target} reached member {}; check the peer URLs",
@@ -326,7 +338,7 @@ impl Peers {
             return Err(Status::new(Code::FailedPrecondition, text));
         }
 
-        Ok(MemberId(field(FROM)?))
+        Ok(caller)
     }
 }
 

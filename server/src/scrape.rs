@@ -5,6 +5,7 @@
 //! | file       | content                                                           |
 //! |------------|-------------------------------------------------------------------|
 //! | `member`   | leadership, position in the log, proposals in progress            |
+//! | `identity` | origin of the cluster, calls of other clusters, stale flags       |
 //! | `store`    | keys, leases, watches, bytes                                      |
 //! | `disks`    | free space on the file systems                                    |
 //! | `network`  | traffic with other members and clients                            |
@@ -14,6 +15,7 @@
 
 mod certificates;
 mod disks;
+mod identity;
 mod jobs;
 mod member;
 mod network;
@@ -33,6 +35,7 @@ use crate::runtime::simulation;
 use crate::transport::traffic::Traffic;
 pub use certificates::CertificateMetrics;
 use disks::DiskMetrics;
+use identity::IdentityMetrics;
 use jobs::JobMetrics;
 use member::MemberMetrics;
 use network::NetworkMetrics;
@@ -48,6 +51,7 @@ pub struct Scrape {
 
 struct Collectors {
     member: MemberMetrics,
+    identity: IdentityMetrics,
     store: StoreMetrics,
     disks: DiskMetrics,
     network: NetworkMetrics,
@@ -70,6 +74,7 @@ impl Scrape {
         let started_unix_ms = node.clock.unix_ms().saturating_sub(node.clock.now_ms());
         let collectors = Collectors {
             member: MemberMetrics::new(node, cluster, member, &registry),
+            identity: IdentityMetrics::new(node, config, &registry),
             store: StoreMetrics::new(node, &registry),
             disks: DiskMetrics::new(config, registry.clone()),
             network: NetworkMetrics::new(node, member, registry.clone(), clients),
@@ -102,6 +107,7 @@ impl Scrape {
         let registry = self.registry.clone();
         let collect = move || {
             collectors.member.update();
+            collectors.identity.update();
             collectors.store.update();
             collectors.disks.update();
             collectors.network.update();

@@ -7,6 +7,7 @@ mod dns;
 mod listeners;
 mod memory;
 mod recovery;
+mod returning;
 mod security;
 mod startup;
 mod tls;
@@ -105,6 +106,33 @@ pub enum Error {
     )]
     Replaced { member: MemberId, successor: MemberId },
     #[error(
+        "member {member} belongs to a cluster that a recovery has replaced; its data is unchanged. To use this host \
+         again, move the data directory aside, add the member unless the recovered cluster lists it (tenure member \
+         add), and start it with the current --initial-cluster and --initial-cluster-state=wait. If the recovery \
+         was a mistake, stop the recovered cluster and delete {}",
+        marker.display()
+    )]
+    Superseded { member: MemberId, marker: PathBuf },
+    #[error(
+        "this data directory is a copy of that of member {member}, which was found running elsewhere; a new member \
+         needs an empty --data-dir. If the original is lost, replace it (tenure member replace), or save and \
+         restore this copy (docs/recovery.md). Delete {} only if the other process was the copy",
+        marker.display()
+    )]
+    Copied { member: MemberId, marker: PathBuf },
+    #[error(
+        "{} is the data directory of {owner}, or a copy of it, but --initial-cluster lists {owner} as another \
+         member; start a new member with an empty --data-dir",
+        path.display()
+    )]
+    OtherOwner { path: PathBuf, owner: String },
+    #[error(
+        "--initial-auth is set, but `tenure init` wrote {} without authentication; empty it, and run `tenure init \
+         --auth`",
+        .0.display()
+    )]
+    InitWithoutAuth(PathBuf),
+    #[error(
         "{} belongs to a cluster of one member at {url}, which --initial-cluster does not list; move it aside to \
          found the listed cluster, after `tenure snapshot save FILE --data-dir DIR` if you want to restore its data \
          there",
@@ -193,7 +221,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     // `None` means that the member is ready. Otherwise this is the result to exit with.
     let early_exit = tokio::select! {
         biased;
-        error = wait_for_fatal_error(&node) => Some(Err(error)),
+        error = wait_for_fatal_error(&startup, &node) => Some(Err(error)),
         ready = startup.wait_until_ready(&security, &node, &identity) => ready.err().map(Err),
         signal = &mut signal => Some(log_early_stop(signal)),
     };
@@ -210,7 +238,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
 
     let outcome = tokio::select! {
         result = stop_requested(&node, signal) => result,
-        error = wait_for_fatal_error(&node) => Err(error),
+        error = wait_for_fatal_error(&startup, &node) => Err(error),
     };
 
     supervisor.stopping();
@@ -311,12 +339,15 @@ fn log_early_stop(signal: std::io::Result<&str>) -> Result<(), Error> {
 }
 
 /// Waits until this member can no longer take part in its cluster, and returns the reason.
-async fn wait_for_fatal_error(node: &Node) -> Error {
+async fn wait_for_fatal_error(startup: &Startup<'_>, node: &Node) -> Error {
     tokio::select! {
         biased;
         () = node.members.wait_for_incarnation_conflict() => joining::Error::AlreadyBootstrapped(node.peers.local_id()).into(),
         () = node.members.removed() => match node.peers.successor() {
-            Some(successor) => Error::Replaced { member: node.peers.local_id(), successor },
+            Some(successor) => {
+                let peers = node.members.list().into_iter().map(|peer| peer.id);
+                startup.yield_to(successor, node.peers.local_id(), peers)
+            }
             None => Error::Removed(node.peers.local_id()),
         },
         failure = wait_for_failure(node) => Error::Failed(failure),

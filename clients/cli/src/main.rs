@@ -33,7 +33,7 @@ use clap_complete::Shell;
 use crate::arguments::help;
 use crate::child::{exec, supervisor};
 use crate::commands::backup::{migrate, snapshot};
-use crate::commands::cluster::{alarm, compact, defrag, endpoint, local_cluster, member, move_leader};
+use crate::commands::cluster::{alarm, compact, defrag, endpoint, init, local_cluster, member, move_leader};
 use crate::commands::diagnosis::{doctor, log};
 use crate::commands::elections::{elect, history, transfer};
 use crate::commands::inspection::{ls, policy, show, ui, watch, why};
@@ -182,6 +182,8 @@ enum PublicCommand {
     Whoami(whoami::Whoami),
     /// Generate a cluster's certificates and configuration for mTLS
     Secure(secure::Secure),
+    /// Prepare the data directory from which a new cluster is founded
+    Init(init::Init),
     /// Run a local test cluster until Ctrl-C
     Cluster(local_cluster::Cluster),
     /// Print a shell completion script
@@ -305,6 +307,7 @@ async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
         PublicCommand::Grant(grant) => grant.run().await,
         PublicCommand::Whoami(whoami) => whoami.run().await,
         PublicCommand::Secure(secure) => secure.run(),
+        PublicCommand::Init(init) => init.run(),
         PublicCommand::Cluster(cluster) => cluster.run().await,
         PublicCommand::Completion { shell } => {
             let mut script = Vec::new();

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 use tenure_disk::{DirLock, Disk};
+use tenure_proto::internal::StoredMember;
 
 use crate::ids::{ClusterId, MemberId};
 
@@ -22,7 +23,7 @@ const ETCD_SUBDIR: &str = "member";
 const PACKAGED_NAME: &str = "data";
 const FORMAT: u32 = 1;
 /// Default of `--initial-cluster-token`.
-pub(crate) const DEFAULT_TOKEN: &str = "etcd-cluster";
+pub const DEFAULT_TOKEN: &str = "etcd-cluster";
 
 /// An empty file that records a fact for later starts.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +36,10 @@ pub enum Marker {
     RaiseAfterRestore,
     /// Version 0.2.0 has started with `--force-new-cluster`, but has not raised the revision yet.
     RaiseAfterForce,
+    /// The directory was started while its member already ran elsewhere.
+    Copied,
+    /// A recovered cluster has told this member to stop.
+    Replaced,
 }
 
 impl Marker {
@@ -44,6 +49,8 @@ impl Marker {
             Marker::Restored => "RESTORED",
             Marker::RaiseAfterRestore => "RAISE-AFTER-RESTORE",
             Marker::RaiseAfterForce => "RAISE-AFTER-FORCE",
+            Marker::Copied => "COPIED",
+            Marker::Replaced => "REPLACED",
         }
     }
 }
@@ -72,6 +79,12 @@ pub enum Origin {
 }
 
 impl Identity {
+    /// Returns the first members, with only their ids and peer URLs set.
+    pub fn first_member_list(&self) -> Vec<StoredMember> {
+        let members = self.first_members.clone().into_iter();
+        members.map(|(id, peer_urls)| StoredMember { id, peer_urls, ..StoredMember::default() }).collect()
+    }
+
     /// Returns whether a token from the command line is compatible with this cluster.
     pub fn accepts(&self, token: &str) -> bool {
         token_matches(token, &self.token)
@@ -264,7 +277,11 @@ impl DataDir {
     }
 
     pub fn has_marker(&self, marker: Marker) -> bool {
-        self.path.join(marker.file_name()).exists()
+        self.marker_path(marker).exists()
+    }
+
+    pub fn marker_path(&self, marker: Marker) -> PathBuf {
+        self.path.join(marker.file_name())
     }
 
     /// Durably creates a marker, unless it exists.
@@ -286,19 +303,9 @@ impl DataDir {
             return Ok(());
         }
 
-        let path = self.path.join(marker.file_name());
+        let path = self.marker_path(marker);
         let created = disk.create(&path).and_then(|_| disk.sync_dir(&self.path));
         created.map_err(|source| Error::Io { attempt: "create", path, source })
-    }
-
-    /// Decodes the file `name`. Returns `None` if it does not exist.
-    pub(crate) fn read_message<M: Message + Default>(&self, name: &str) -> Result<Option<M>, Error> {
-        let path = self.path.join(name);
-        match std::fs::read(&path) {
-            Ok(bytes) => M::decode(bytes.as_slice()).map(Some).map_err(|_| Error::Damaged(path)),
-            Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(Error::Io { attempt: "read", path, source }),
-        }
     }
 
     /// Replaces the file `name` durably and atomically.
@@ -357,6 +364,16 @@ fn check_not_misplaced(path: &Path) -> Result<(), Error> {
             Err(Error::Misplaced { path: absolute(path), found: absolute(&found) })
         }
         _ => Ok(()),
+    }
+}
+
+/// Decodes the file `name` in `dir`. Returns `None` if it does not exist.
+pub(crate) fn read_message<M: Message + Default>(dir: &Path, name: &str) -> Result<Option<M>, Error> {
+    let path = dir.join(name);
+    match std::fs::read(&path) {
+        Ok(bytes) => M::decode(bytes.as_slice()).map(Some).map_err(|_| Error::Damaged(path)),
+        Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(Error::Io { attempt: "read", path, source }),
     }
 }
 

@@ -10,6 +10,7 @@
 //! | a quorum that expects it | joins |
 //! | a seed with other data or other members; for an empty member, any seed | waits |
 //! | a cluster that expects it | joins |
+//! | any other cluster, and it has no keys itself | refuses; after `tenure init`, waits |
 //! | a majority of its members without a cluster, and no equal seed with a lower URL | founds one |
 //! | anything else | waits |
 //!
@@ -17,7 +18,10 @@
 //! with the same data.
 //!
 //! A member responds to the others before it queries them. So of two members that can reach each
-//! other, at least one sees the other. `tests/model` checks these rules.
+//! other, at least one sees the other if both know the addresses. [`Search`] covers the case that only
+//! the seed does. `tests/model` checks these rules.
+
+mod search;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,6 +30,7 @@ use tenure_proto::internal::{ClusterDescription, Node, SeedDescription, StoredMe
 
 use crate::ids::{ClusterId, MemberId};
 use crate::urls::Address;
+pub use search::{INVITERS_MAX, Search};
 
 /// A member without a cluster.
 #[derive(Clone, Debug)]
@@ -48,6 +53,8 @@ pub enum Data {
         fingerprint: u64,
         source: String,
         assigned: Option<Assigned>,
+        /// The data is from `tenure init`, so it has no keys.
+        is_initial: bool,
     },
     /// The state of a member of `cluster`.
     Forced {
@@ -91,6 +98,14 @@ pub enum Decision {
 pub enum Wait {
     /// A seed at this address is about to found a cluster.
     Seed(Address),
+    /// This seed has not invited its members yet.
+    Inviting,
+    /// This empty member may not found a cluster, and sees none.
+    Cluster,
+    /// This seed is from `tenure init`, but the member at this address has the data of a cluster.
+    ExistingData(Address, ClusterId),
+    /// The cluster responds only at this address, which is not in its own list.
+    Unlisted(Address),
     OtherData {
         address: Address,
         ours: String,
@@ -109,6 +124,11 @@ pub enum Wait {
 }
 
 impl Candidate {
+    /// Returns whether this is a seed from `tenure init`.
+    pub fn is_initial(&self) -> bool {
+        matches!(self.data, Data::Restored { is_initial: true, .. })
+    }
+
     /// Returns this member's own response to the others.
     pub fn description(&self) -> ClusterDescription {
         let (fingerprint, source) = match &self.data {
@@ -160,17 +180,27 @@ impl Candidate {
         }
 
         // Without a seed in sight, the cluster that knows this address has the only data there is.
-        if let (Data::Empty, Some(cluster)) = (&self.data, others.first()) {
-            return cluster.refusal();
+        match others.first() {
+            Some(cluster) if matches!(self.data, Data::Empty) => cluster.refusal(),
+            Some(cluster) if self.is_initial() => {
+                Decision::Wait(Wait::ExistingData(cluster.responses[0].address.clone(), cluster.id))
+            }
+            _ => self.count_free_members(responses),
         }
-        self.count_free_members(responses, &clusters)
     }
 
     /// Returns the way into `cluster`, or `None` if it does not expect this member.
     fn entry(&self, cluster: &Cluster<'_>) -> Option<Decision> {
         let member = cluster.member_at(&self.address)?;
         match &self.data {
-            Data::Empty => (!cluster.has_seen(member, None)).then_some(Decision::Join(cluster.id)),
+            Data::Empty if cluster.has_seen(member, None) => None,
+            // Once it has joined, a member uses only the listed addresses.
+            Data::Empty
+                if cluster.responses.iter().all(|other| cluster.member_at(&other.address).is_none()) =>
+            {
+                Some(Decision::Wait(Wait::Unlisted(cluster.responses[0].address.clone())))
+            }
+            Data::Empty => Some(Decision::Join(cluster.id)),
             Data::Restored { assigned: Some(assigned), .. } if assigned.cluster == cluster.id => {
                 let is_expected =
                     assigned.member.0 == member && !cluster.has_seen(member, assigned.incarnation);
@@ -228,7 +258,7 @@ impl Candidate {
     }
 
     /// Decides by the number of members without a cluster. All seeds among them equal this one.
-    fn count_free_members(&self, responses: &[Response], clusters: &[Cluster<'_>]) -> Decision {
+    fn count_free_members(&self, responses: &[Response]) -> Decision {
         let mut silent = Vec::new();
         let mut taken = Vec::new();
         let mut founder = &self.address;
@@ -238,8 +268,9 @@ impl Candidate {
                 continue;
             };
 
+            // Empty members found their cluster together, so one that has begun is taken only for a seed.
             let cluster = ClusterId(response.description.cluster);
-            if clusters.iter().any(|known| known.id == cluster) {
+            if cluster.0 != 0 && !matches!(self.data, Data::Empty) {
                 taken.push((address.clone(), cluster));
             } else if response.description.seed.is_some() && address.precedes(founder) {
                 founder = address;
@@ -339,8 +370,26 @@ impl fmt::Display for Wait {
         match self {
             Wait::Seed(address) => write!(
                 f,
-                "waiting for the member at {address}, which has recovered data, to start the cluster; start \
-                 it if it is down, and read its log or its /readyz for what it waits for"
+                "waiting for the member at {address}, which has recovered data or is from `tenure init`, to \
+                 start the cluster; start it if it is down, and read its log or its /readyz for what it \
+                 waits for"
+            ),
+            Wait::Inviting => f.write_str("inviting the other members"),
+            Wait::Cluster => f.write_str(
+                "this member has no data and is waiting for its cluster; start the members that have data. If \
+                 none has, stop one and run `tenure snapshot restore` with its --data-dir, or `tenure init` for \
+                 a first installation",
+            ),
+            Wait::ExistingData(address, cluster) => write!(
+                f,
+                "this member is from `tenure init`, but {address} has the data of cluster {cluster}; to keep that \
+                 data, empty this member's directory and follow docs/recovery.md; to discard it, stop that \
+                 member and move its directory aside"
+            ),
+            Wait::Unlisted(address) => write!(
+                f,
+                "the cluster responds at {address}, but at none of the peer URLs that it lists; if that member \
+                 has moved, run `tenure member update NAME --peer-urls {address}`"
             ),
             Wait::OtherData { address, ours, theirs } => write!(
                 f,

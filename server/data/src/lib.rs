@@ -9,6 +9,8 @@
 //!  entry ─► apply ─► load ─► stopped           committed entries become state
 //!  checksum ─► backup ─► restore               a state as one file
 //!  founding, first_state ─► recovery           a state becomes a new cluster
+//!  init ─► restore                             a first state without keys
+//!  recovery ─► returning                       a member with data starts again
 //! ```
 
 pub mod apply;
@@ -21,9 +23,11 @@ pub mod first_state;
 pub mod founding;
 pub mod ids;
 pub mod incarnations;
+pub mod init;
 pub mod load;
 pub mod log_owner;
 pub mod recovery;
 pub mod restore;
+pub mod returning;
 pub mod stopped;
 pub mod urls;

@@ -10,10 +10,12 @@
 //! and earlier versions can run on the result.
 
 mod seed;
+mod succession;
 mod timeline;
 
 pub use seed::{Flags, Seed, Source, write_seed_file};
-pub use timeline::{begin, resume, stored_timeline};
+pub use succession::{replaced_clusters, replaces};
+pub use timeline::{begin, copy_timeline, resume, stored_timeline};
 
 use std::io;
 use std::path::PathBuf;

@@ -43,6 +43,9 @@ pub struct Plan {
     /// Marks everything before the new revision as compacted, so that clients that know the old
     /// cluster do not wait for events that never come.
     pub mark_compacted: bool,
+    /// The backup's cluster, if the operator has declared it lost. Its members stop when they reach the
+    /// new one.
+    pub replaces: Option<ClusterId>,
 }
 
 /// Result of a restore.
@@ -74,6 +77,11 @@ pub enum Error {
     )]
     SameCluster(ClusterId),
     #[error(
+        "--replaces names cluster {named}, but the backup is from cluster {found}; check the file, and pass the \
+         hexadecimal ID that `tenure snapshot status` shows"
+    )]
+    OtherCluster { named: ClusterId, found: ClusterId },
+    #[error(
         "--bump-revision={bump} added to revision {revision} exceeds the maximum revision; choose a smaller value"
     )]
     BumpTooLarge { bump: i64, revision: i64 },
@@ -84,6 +92,11 @@ pub enum Error {
 /// The plan is validated before anything is written. After a later failure, the directory stays
 /// marked as unfinished, so that no member can start from it.
 pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Result<Restored, Error> {
+    let found = ClusterId(verified.head.cluster);
+    if let Some(named) = plan.replaces.filter(|named| *named != found) {
+        return Err(Error::OtherCluster { named, found });
+    }
+
     let identity = plan.bootstrap.founder_identity();
     if identity.cluster.0 == verified.head.cluster {
         return Err(Error::SameCluster(identity.cluster));
@@ -164,15 +177,25 @@ fn describe_seed(plan: &Plan, verified: &VerifiedBackup) -> StoredSeed {
     let node =
         |member: &tenure_state::Member| Node { peer_urls: member.peer_urls.clone(), ..Node::default() };
 
-    let mut source =
-        format!("a backup of cluster {} at revision {}", ClusterId(head.cluster), machine.revision());
+    let is_initial = head.cluster == 0;
+    let mut source = if is_initial {
+        "the empty state of `tenure init`".to_owned()
+    } else {
+        format!("a backup of cluster {} at revision {}", ClusterId(head.cluster), machine.revision())
+    };
     if let Some(bump) = plan.bump {
         source += &format!(", with --bump-revision={bump}");
     }
+
+    let members = machine.members().iter().map(|member| member.id);
+    let replaced = plan.replaces.map(|cluster| recovery::replaced_clusters(cluster, members, &head.replaced));
     StoredSeed {
         has_members: plan.has_members,
         former_members: machine.members().iter().map(node).collect(),
         source,
+        source_cluster: head.cluster,
+        replaced: replaced.unwrap_or_default(),
+        is_initial,
     }
 }
 

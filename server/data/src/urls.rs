@@ -122,6 +122,11 @@ impl Address {
         self.0.iter().any(|url| other.0.iter().any(|other| other.same_socket(url)))
     }
 
+    /// Returns whether only the member's own host can connect to these URLs.
+    pub fn is_loopback(&self) -> bool {
+        self.0.iter().all(|url| url.canonical_host().parse().is_ok_and(|host: IpAddr| host.is_loopback()))
+    }
+
     /// Orders addresses in a way on which all members agree, however they spell them.
     pub fn precedes(&self, other: &Address) -> bool {
         let lowest = |address: &Address| {

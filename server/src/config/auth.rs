@@ -73,7 +73,8 @@ fn warn_ineffective_settings(
 impl Config {
     /// Checks that an administrator could log in to a cluster that `--initial-auth` bootstraps.
     pub(super) fn check_initial_auth(&self) -> Result<(), Error> {
-        let is_applied = self.auth.initial.is_some() && self.initial_cluster_state() == ClusterState::New;
+        let is_applied =
+            self.auth.initial.is_some() && self.initial_cluster_state() != ClusterState::Existing;
         let accepts_certificates = self.listen.client_tls.as_ref().is_some_and(|tls| tls.common_name_is_user);
         if !is_applied || accepts_certificates || self.auth.recover_root.is_some() {
             return Ok(());

@@ -3,7 +3,7 @@
 
 use tenure_data::bootstrap::{Bootstrap, DEFAULT_PEER_URL, Names};
 use tenure_data::recovery;
-use tenure_data::urls::Url;
+use tenure_data::urls::{Address, Url};
 
 use super::{ClusterState, Config, Error};
 
@@ -23,6 +23,12 @@ impl Config {
         &self.initial.advertise_peer_urls
     }
 
+    /// Returns `--initial-advertise-peer-urls`, unless it has its default value.
+    pub fn advertised_address(&self) -> Option<Address> {
+        let urls = &self.initial.advertise_peer_urls;
+        urls.iter().any(|url| url.as_str() != DEFAULT_PEER_URL).then(|| Address(urls.clone()))
+    }
+
     pub fn initial_cluster_state(&self) -> ClusterState {
         self.initial.state
     }
@@ -33,9 +39,8 @@ impl Config {
 
     /// Returns the flags that concern a member with recovered data.
     pub fn recovery_flags(&self) -> recovery::Flags {
-        let InitialFlags { advertise_peer_urls, cluster, token, .. } = &self.initial;
-        let is_set =
-            cluster.is_some() || advertise_peer_urls.iter().any(|url| url.as_str() != DEFAULT_PEER_URL);
+        let InitialFlags { cluster, token, .. } = &self.initial;
+        let is_set = cluster.is_some() || self.advertised_address().is_some();
         let cluster = is_set.then(|| self.initial_members().map_err(|error| error.to_string()));
         recovery::Flags { cluster, token: token.clone(), force_new_cluster: self.force_new_cluster }
     }
@@ -65,7 +70,7 @@ impl Config {
         let InitialFlags { advertise_peer_urls, cluster, state, token } = &self.initial;
         let names = match state {
             ClusterState::New => Names::Required,
-            ClusterState::Existing => Names::Optional,
+            ClusterState::Existing | ClusterState::Wait => Names::Optional,
         };
 
         let bootstrap = match cluster {

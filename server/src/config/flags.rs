@@ -154,7 +154,8 @@ pub(super) struct ClusteringFlags {
     /// Initial cluster members, as name=url pairs [default: ${name}=${initial-advertise-peer-urls}]
     #[arg(long, value_name = "NAME=URL,...", value_parser = parse_string)]
     pub initial_cluster: Option<String>,
-    /// `new` to bootstrap a cluster, `existing` to join one that already lists this member.
+    /// `new` to bootstrap a cluster, `existing` to join one that already lists this member, `wait` to
+    /// wait for one, as from `tenure init` or a restore.
     #[arg(long, default_value = "new", value_name = "STATE")]
     pub initial_cluster_state: super::ClusterState,
     /// Token that distinguishes clusters that were bootstrapped with the same URLs.

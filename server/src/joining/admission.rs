@@ -190,7 +190,12 @@ impl<'a> Admission<'a> {
 /// Builds a request that asks a peer to store the incarnations known to this member.
 pub fn registration_request(peers: &Peers) -> DescribeRequest {
     let incarnations = peers.incarnations().table_for_peers();
-    DescribeRequest { cluster: peers.cluster().0, member: peers.local_id().0, incarnations }
+    DescribeRequest {
+        cluster: peers.cluster().0,
+        member: peers.local_id().0,
+        incarnations,
+        inviter: Vec::new(),
+    }
 }
 
 /// Returns true if the peer's version predates incarnations. Such a peer sends no member id.

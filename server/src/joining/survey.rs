@@ -1,16 +1,18 @@
 //! Queries the other members until a member without a cluster can decide what to do. The rules are
 //! in `tenure_data::founding`.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tenure_data::founding::{Candidate, Data, Decision, Response, Wait};
+use tenure_data::founding::{Candidate, Decision, Response, Search, Wait};
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::urls::Address;
 use tenure_proto::internal::DescribeRequest;
 
 use super::{Error, describe};
+use crate::peers::Port;
 use crate::process::readiness::Readiness;
 use crate::runtime::clock::Clock;
 use crate::transport::net::Net;
@@ -20,12 +22,17 @@ const DELAY_MIN: Duration = Duration::from_millis(10);
 const DELAY_MAX: Duration = Duration::from_millis(250);
 /// Number of election timeouts for which a decision waits for silent members.
 const GRACE_TIMEOUTS: u32 = 2;
+/// Interval at which a seed repeats its invitation to a member that does not respond.
+const INVITATION_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum time for which several empty members can be invited before they found a cluster.
+const INVITATION_WINDOW: Duration = Duration::from_millis(250);
 
 /// The means to query other members before this one has an identity.
 pub struct Survey<'a> {
     pub net: &'a Arc<dyn Net>,
     pub clock: &'a dyn Clock,
     pub readiness: &'a Readiness,
+    pub port: &'a Port,
     /// Time limit of each call: one election timeout.
     pub timeout: Duration,
 }
@@ -38,18 +45,19 @@ impl Survey<'_> {
     /// last for a grace period, and so must the refusal of an empty member: the slowest member to
     /// start may be the one with the data.
     pub async fn decide(&self, candidate: &Candidate, hold: Duration) -> (Decision, Vec<Response>) {
-        let is_empty = matches!(candidate.data, Data::Empty);
-        let mut delay = DELAY_MIN;
+        let mut search = Search::new(candidate.clone(), true);
+        let is_empty = search.is_empty();
+        let window = if is_empty && candidate.members.len() > 1 { INVITATION_WINDOW } else { Duration::ZERO };
+        let mut delay = Duration::ZERO;
         let mut decided_since_ms = None;
-        let mut awaited = None;
 
         loop {
-            let (decision, responses) = self.round(candidate, &mut awaited).await;
+            let (decision, responses) = self.round(&mut search, delay).await;
             let since_ms = decided_since_ms.take().unwrap_or_else(|| self.clock.now_ms());
             let grace = if candidate.has_heard_all(&responses) {
-                Duration::ZERO
+                window
             } else {
-                GRACE_TIMEOUTS * self.timeout
+                window.max(GRACE_TIMEOUTS * self.timeout)
             };
 
             match &decision {
@@ -68,30 +76,43 @@ impl Survey<'_> {
                 }
             }
 
-            tokio::time::sleep(delay).await;
-            delay = (2 * delay).min(DELAY_MAX);
+            delay = (2 * delay).clamp(DELAY_MIN, DELAY_MAX);
         }
     }
 
-    /// Queries the members and decides once. An empty member that has seen a seed notes it in
-    /// `awaited`, and keeps waiting while that is silent, because it may only be paused or restarting.
-    pub(super) async fn round(
-        &self,
-        candidate: &Candidate,
-        awaited: &mut Option<Address>,
-    ) -> (Decision, Vec<Response>) {
-        let responses = self.query(candidate).await;
-        let decision = candidate.decide(&responses);
-        if !matches!(candidate.data, Data::Empty) || matches!(decision, Decision::Join(_)) {
-            return (decision, responses);
-        }
+    /// Waits for `delay`, queries the members and decides once. The decision covers all invitations
+    /// until the caller next yields, because the peer port runs on the same thread.
+    pub(super) async fn round(&self, search: &mut Search, delay: Duration) -> (Decision, Vec<Response>) {
+        let query = async {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            self.query(|responses| search.addresses(responses), |address| search.request(address)).await
+        };
+        let responses = tokio::select! {
+            biased;
+            responses = query => responses,
+            never = self.invite(search) => match never {},
+        };
 
-        if let Decision::Wait(Wait::Seed(address)) = &decision {
-            *awaited = Some(address.clone());
-            return (decision, responses);
+        for inviter in self.port.inviters() {
+            search.accept(inviter);
         }
-        awaited.take_if(|seed| responses.iter().any(|response| response.address == *seed));
-        (awaited.clone().map_or(decision, |seed| Decision::Wait(Wait::Seed(seed))), responses)
+        (search.decide(&responses), responses)
+    }
+
+    /// Invites each member as soon as it listens. The queries alone would come too late, because a
+    /// round waits for the slowest address.
+    async fn invite(&self, search: &Search) -> Infallible {
+        let invitations = search.invitees().map(async |address| {
+            let urls = address.to_strings();
+            while describe(&urls, search.request(address), self.net, self.timeout).await.is_err() {
+                tokio::time::sleep(INVITATION_INTERVAL).await;
+            }
+        });
+
+        join_all(invitations).await;
+        std::future::pending().await
     }
 
     fn report_hold(&self, hold: Duration) {
@@ -105,25 +126,31 @@ impl Survey<'_> {
         ));
     }
 
-    /// Queries every address that the candidate or a response names, once. Omits silent members.
-    async fn query(&self, candidate: &Candidate) -> Vec<Response> {
+    /// Queries each address once, until the responses lead to no further ones. Omits silent members.
+    pub async fn query(
+        &self,
+        addresses: impl Fn(&[Response]) -> Vec<Address>,
+        request: impl Fn(&Address) -> DescribeRequest,
+    ) -> Vec<Response> {
         let mut queried = Vec::new();
         let mut responses = Vec::new();
         loop {
-            let mut addresses = candidate.addresses(&responses);
-            addresses.retain(|address| !queried.contains(address));
-            if addresses.is_empty() {
+            let done = queried.len();
+            for address in addresses(&responses) {
+                if !queried.contains(&address) {
+                    queried.push(address);
+                }
+            }
+            if queried.len() == done {
                 return responses;
             }
 
-            let calls = addresses.iter().map(async |address| {
+            let calls = queried[done..].iter().map(async |address| {
                 let urls = address.to_strings();
-                let description =
-                    describe(&urls, DescribeRequest::default(), self.net, self.timeout).await.ok()?;
+                let description = describe(&urls, request(address), self.net, self.timeout).await.ok()?;
                 Some(Response { address: address.clone(), description })
             });
             responses.extend(join_all(calls).await.into_iter().flatten());
-            queried.extend(addresses);
         }
     }
 
@@ -138,8 +165,8 @@ impl Survey<'_> {
                 Ok(description) if description.seed.is_some() => "has recovered data of its own".to_owned(),
                 Ok(description) if description.cluster == 0 => "has an empty data directory".to_owned(),
                 Ok(description) => format!(
-                    "belongs to cluster {}, not {cluster} (keep the cluster that was recovered last, and empty the \
-                     data directories of the other one)",
+                    "belongs to cluster {}, not {cluster} (compare both with `tenure doctor`, and stop the \
+                     members of the one that you do not need)",
                     ClusterId(description.cluster)
                 ),
             };

@@ -15,10 +15,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tenure_data::ids::MemberId;
-use tenure_data::urls::Url;
+use tenure_data::urls::{Address, Url};
 use tenure_grpc::internal::reconfiguration_client::ReconfigurationClient;
 use tenure_proto::internal::membership_change::Operation;
-use tenure_proto::internal::{AddMember, MembershipChange, UpdateMember};
+use tenure_proto::internal::{AddMember, MembershipChange, ReplacedCluster, UpdateMember};
 use tenure_state::Member;
 use tokio::sync::watch;
 
@@ -93,6 +93,17 @@ impl Members {
     /// Returns the cluster's members according to the local state, ordered by ID.
     pub fn list(&self) -> Vec<Member> {
         self.membership.view.machine().members().iter().cloned().collect()
+    }
+
+    /// Returns the address at which the cluster lists this member, once that is applied here.
+    pub fn local_address(&self) -> Option<Address> {
+        let machine = self.membership.view.machine();
+        machine.members().get(self.membership.local_id.0).map(|local| Address::parse(&local.peer_urls))
+    }
+
+    /// Returns the clusters that this one has replaced in recoveries.
+    pub fn replaced_clusters(&self) -> Vec<ReplacedCluster> {
+        self.membership.peers.timeline().map(|timeline| timeline.replaced.clone()).unwrap_or_default()
     }
 
     /// Adds a member with a new ID. Returns the new member and the updated member list.
@@ -261,6 +272,11 @@ impl Members {
     pub async fn removed(&self) {
         if self.membership.peers.removal().wait_for(|removed| *removed).await.is_err() {
             std::future::pending::<()>().await;
+        }
+
+        // A cluster that was replaced needs no next leader.
+        if self.membership.peers.successor().is_some() {
+            return;
         }
 
         let mut leadership = self.consensus.leadership();

@@ -4,6 +4,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tenure_data::founding::INVITERS_MAX;
+use tenure_data::urls::Address;
 use tenure_grpc::coalesced::CoalescedWrites;
 use tenure_grpc::internal::joining_server::{Joining, JoiningServer, SERVICE_NAME};
 use tenure_proto::internal::{ClusterDescription, DescribeRequest};
@@ -23,6 +25,9 @@ use crate::transport::{self, AcceptFailures, DeadlineLayer, HttpLimits, Services
 /// large frames cost less than many small ones.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
 
+/// Maximum size of a query before the node runs, in bytes. It bounds the stored invitations.
+const QUERY_BYTES_MAX: usize = 64 << 10;
+
 /// The services of all peer listeners. Clones share their state.
 #[derive(Clone)]
 pub struct Port {
@@ -36,13 +41,15 @@ pub struct Port {
 /// This member's description before its node runs.
 struct Announcement {
     description: Mutex<ClusterDescription>,
+    inviters: Mutex<Vec<Address>>,
     clock: Arc<dyn Clock>,
 }
 
 impl Port {
     /// Creates a port that describes an empty member.
     pub fn new(clock: Arc<dyn Clock>, timeout: Duration) -> Port {
-        let announcement = Arc::new(Announcement { description: Mutex::default(), clock });
+        let announcement =
+            Arc::new(Announcement { description: Mutex::default(), inviters: Mutex::default(), clock });
         let shared = announcement.clone();
         let services = Staged::new(move |request| shared.clone().respond(request));
         Port { announcement, services, peers: Arc::default(), timeout }
@@ -51,6 +58,11 @@ impl Port {
     /// Sets the description that callers get until [`Port::open`].
     pub fn announce(&self, description: ClusterDescription) {
         *self.announcement.description.lock() = description;
+    }
+
+    /// Returns the members that have invited this one into their cluster.
+    pub fn inviters(&self) -> Vec<Address> {
+        self.announcement.inviters.lock().clone()
     }
 
     /// Passes all later calls to the node's services.
@@ -101,7 +113,8 @@ impl Announcement {
     /// callers would conclude that this is an earlier version.
     async fn respond(self: Arc<Self>, request: http::Request<Body>) -> http::Response<Body> {
         if request.uri().path().split('/').nth(1) == Some(SERVICE_NAME) {
-            let Ok(response) = JoiningServer::from_arc(self).call(request).await;
+            let Ok(response) =
+                JoiningServer::from_arc(self).max_decoding_message_size(QUERY_BYTES_MAX).call(request).await;
             return response;
         }
 
@@ -114,7 +127,16 @@ impl Announcement {
 
 #[tonic::async_trait]
 impl Joining for Announcement {
-    async fn describe(&self, _: Request<DescribeRequest>) -> Result<Response<ClusterDescription>, Status> {
+    async fn describe(
+        &self,
+        request: Request<DescribeRequest>,
+    ) -> Result<Response<ClusterDescription>, Status> {
+        let inviter = Address::parse(&request.get_ref().inviter);
+        let mut inviters = self.inviters.lock();
+        if !inviter.0.is_empty() && !inviters.contains(&inviter) && inviters.len() < INVITERS_MAX {
+            inviters.push(inviter);
+        }
+
         let description = self.description.lock().clone();
         Ok(Response::new(ClusterDescription { unix_ms: self.clock.unix_ms(), ..description }))
     }

@@ -7,15 +7,13 @@
 use std::time::Duration;
 
 use tenure_data::data_dir::{DataDir, Identity, Marker, token_matches};
-use tenure_data::founding::{Data, Decision, Response};
+use tenure_data::founding::{Candidate, Data, Decision, Response};
 use tenure_data::ids::ClusterId;
 use tenure_data::recovery::{self, Seed, Source};
 use tenure_data::urls::Address;
 use tenure_disk::Files;
 use tenure_proto::internal::command::Operation;
-use tenure_proto::internal::{
-    ClusterDescription, Command, RevisionRaise, SeedDescription, StoredMember, Timeline,
-};
+use tenure_proto::internal::{ClusterDescription, Command, RevisionRaise, SeedDescription, Timeline};
 use tenure_state::{level, raise};
 
 use super::Error;
@@ -43,6 +41,7 @@ impl Startup<'_> {
             self.data_dir.check_token(&stored, &flags.token)?;
             // An earlier version has run on this restore, and has raised the revision if it could.
             self.data_dir.remove_marker(&Files, Marker::Restored)?;
+            self.check_return(&stored, store).await?;
             return Ok(stored);
         };
 
@@ -56,6 +55,9 @@ impl Startup<'_> {
             (self.data_dir.clone(), stored.clone(), storage.clone());
         let seed = blocking(move || Seed::read(&Files, source, &data_dir, &identity, &flags, &wal, &store))
             .await??;
+        if seed.candidate.is_initial() && self.config.auth.initial.is_some() && !seed.has_authentication {
+            return Err(Error::InitWithoutAuth(self.config.data_dir.clone()));
+        }
         self.port.announce(seed.candidate.description());
 
         let Some(timeline) = self.choose_timeline(&seed).await? else {
@@ -108,7 +110,16 @@ impl Startup<'_> {
             );
         }
 
-        let former = seed.candidate.former.len();
+        let Candidate { members, former, .. } = &seed.candidate;
+        let keeps_an_address = members.iter().any(|member| former.iter().any(|old| old.overlaps(member)));
+        if !seed.replaced.is_empty() && !keeps_an_address {
+            tracing::warn!(
+                "no member has a peer URL of the replaced cluster, so nothing stops its members if they return; \
+                 make sure that they cannot start"
+            );
+        }
+
+        let former = former.len();
         if matches!(seed.candidate.data, Data::Forced { .. }) {
             tracing::warn!(
                 "--force-new-cluster made this member the only member of its cluster; acknowledged writes that \
@@ -143,16 +154,10 @@ impl Startup<'_> {
 
 /// Describes a member of a timeline while it loads its store.
 fn describe(identity: &Identity, timeline: Timeline) -> ClusterDescription {
-    let member = |(id, peer_urls): (&u64, &Vec<String>)| StoredMember {
-        id: *id,
-        peer_urls: peer_urls.clone(),
-        ..StoredMember::default()
-    };
-
     ClusterDescription {
         cluster: identity.cluster.0,
         token: identity.token.clone(),
-        members: identity.first_members.iter().map(member).collect(),
+        members: identity.first_member_list(),
         applied: timeline.position.unwrap_or_default().index,
         member: identity.member.0,
         voters: identity.first_members.keys().copied().collect(),

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use tenure_data::data_dir::{DataDir, Identity, Marker, Origin};
 use tenure_data::log_owner;
-use tenure_data::recovery::stored_timeline;
+use tenure_data::recovery::{copy_timeline, stored_timeline};
 use tenure_data::urls::Address;
 use tenure_disk::Files;
 use tenure_disk::store::{OpenError, Store, StoreEvent, StoreOptions};
 use tenure_disk::wal::{self, Wal, WalOptions};
+use tenure_proto::internal::Timeline;
 
 use super::addresses::addresses;
 use super::listeners::Servers;
@@ -61,11 +62,13 @@ impl Startup<'_> {
         let was_forced = self.data_dir.has_marker(Marker::Forced);
         let caches = CacheSizes::with_values(config.value_cache_bytes);
 
-        let (identity, storage) = match self.data_dir.identity().cloned() {
+        let (identity, timeline, storage) = match self.data_dir.identity().cloned() {
             Some(stored) => {
                 let storage = self.open_storage(&caches, &meters).await?;
                 log_owner::check(&storage.log_dir, &stored, &storage.wal)?;
-                (self.recover(stored, &storage).await?, storage)
+                let identity = self.recover(stored, &storage).await?;
+                let timeline = stored_timeline(self.data_dir.path(), &identity)?;
+                (identity, timeline, storage)
             }
             None => self.start_empty(&caches, &meters).await?,
         };
@@ -74,7 +77,7 @@ impl Startup<'_> {
             log_owner::record(&Files, &storage.log_dir, &identity)?;
         }
 
-        let peers = self.open_peers(&identity, &storage).await?;
+        let peers = self.open_peers(&identity, timeline, &storage).await?;
         recovery::remember_force_flag(config, &self.data_dir, was_forced)?;
 
         let settings = node_settings(config, &identity, caches, self.readiness.clone(), meters);
@@ -88,11 +91,11 @@ impl Startup<'_> {
         &mut self,
         caches: &CacheSizes,
         meters: &Arc<Meters>,
-    ) -> Result<(Identity, Storage), Error> {
+    ) -> Result<(Identity, Option<Timeline>, Storage), Error> {
         let bootstrap = self.config.bootstrap()?;
         self.listen_to_peers().await?;
         self.readiness.set_waiting("this member has no data and is looking for its cluster");
-        let identity =
+        let (identity, timeline) =
             joining::resolve_identity(&bootstrap, self.config.initial_cluster_state(), self.survey()).await?;
 
         // A separate --wal-dir can outlive the data directory of a member that was replaced.
@@ -110,12 +113,12 @@ impl Startup<'_> {
                  if you are restoring a backup, stop it and move both directories aside"
             );
         }
-        Ok((identity, storage))
+        Ok((identity, timeline, storage))
     }
 
     pub(super) fn survey(&self) -> Survey<'_> {
         let timeout = self.config.raft.election_timeout;
-        Survey { net: &self.net, clock: &*self.clock, readiness: &self.readiness, timeout }
+        Survey { net: &self.net, clock: &*self.clock, readiness: &self.readiness, port: &self.port, timeout }
     }
 
     /// Opens the listeners for the other members, unless they are open.
@@ -168,10 +171,16 @@ impl Startup<'_> {
     }
 
     /// Creates the table of peers with the stored incarnations.
-    async fn open_peers(&self, identity: &Identity, storage: &Storage) -> Result<Peers, Error> {
+    async fn open_peers(
+        &self,
+        identity: &Identity,
+        timeline: Option<Timeline>,
+        storage: &Storage,
+    ) -> Result<Peers, Error> {
         let Startup { config, data_dir, net, .. } = self;
         let peers = Peers::new(identity.cluster, identity.member, net.clone(), config.raft.election_timeout);
-        if let Some(timeline) = stored_timeline(data_dir, identity)? {
+        tokio::spawn(peers.foreign_calls().clone().expire(config.raft.election_timeout));
+        if let Some(timeline) = timeline {
             peers.set_timeline(timeline);
         }
 
@@ -191,18 +200,37 @@ impl Startup<'_> {
             peers.incarnations().set_stage(Stage::Admitted);
         }
         if peers.incarnations().stage() == Stage::Admitted {
-            self.claim(identity)?;
+            self.claim(identity, &peers)?;
         }
         Ok(peers)
     }
 
     /// Stores the identity in the data directory, unless one is stored already. Call it as late as
     /// possible, so that a member that the cluster refuses can be restarted with different flags.
-    fn claim(&self, identity: &Identity) -> Result<(), Error> {
-        if !self.data_dir.was_claimed() {
-            self.data_dir.claim(&Files, identity)?;
+    fn claim(&self, identity: &Identity, peers: &Peers) -> Result<(), Error> {
+        if self.data_dir.was_claimed() {
+            return Ok(());
         }
-        Ok(())
+
+        if let Some(timeline) = peers.timeline() {
+            copy_timeline(&Files, &self.data_dir, timeline, identity.member)?;
+        }
+        Ok(self.data_dir.claim(&Files, identity)?)
+    }
+
+    /// Warns if the cluster lists this member at another address than the advertised one. Either may be
+    /// the outdated one, as during a switch to TLS.
+    fn warn_of_stale_address(&self, node: &Node) {
+        if let Some(advertised) = self.config.advertised_address()
+            && let Some(listed) = node.members.local_address()
+            && advertised != listed
+        {
+            tracing::warn!(
+                "the cluster lists this member at {listed}, but --initial-advertise-peer-urls is {advertised}; if \
+                 it has moved, run `tenure member update {} --peer-urls {advertised}`; otherwise correct the flag",
+                node.peers.local_id()
+            );
+        }
     }
 
     /// Reports the data of a standalone server under flags for several other members. It would serve
@@ -234,12 +262,13 @@ impl Startup<'_> {
         identity: &Identity,
     ) -> Result<(), Error> {
         self.check_not_standalone(node)?;
+        self.warn_of_stale_address(node);
 
         let catch_up = async {
             // An empty member has already waited for slow members, in its survey.
             let grace =
                 if self.data_dir.was_claimed() { self.config.raft.election_timeout } else { Duration::ZERO };
-            node.join_cluster(identity, &self.net, grace, || self.claim(identity)).await?;
+            node.join_cluster(identity, &self.net, grace, || self.claim(identity, &node.peers)).await?;
             Ok::<(), Error>(node.ready(identity.member).await?)
         };
         tokio::select! {

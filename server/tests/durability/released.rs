@@ -100,6 +100,7 @@ fn restore_backup(backup: &Path, launch: &Launch) {
         data_dir: launch.data_dir.clone(),
         wal_dir: None,
         bump: None,
+        replaces: None,
         mark_compacted: false,
     };
 

@@ -12,7 +12,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Inspection and policies", &["ls", "show", "why", "watch", "policy", "ui"]),
     ("Keys and leases", &["get", "put", "del", "undo", "txn", "lease", "render"]),
-    ("Cluster", &["cluster", "member", "endpoint", "move-leader", "alarm", "compact", "defrag"]),
+    ("Cluster", &["cluster", "init", "member", "endpoint", "move-leader", "alarm", "compact", "defrag"]),
     ("Diagnosis", &["doctor", "log"]),
     ("Backup and migration", &["snapshot", "migrate"]),
     ("Security", &["secure", "auth", "user", "role", "grant", "whoami"]),

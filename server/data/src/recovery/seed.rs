@@ -8,13 +8,14 @@ use sha1::{Digest, Sha1};
 use tenure_disk::Disk;
 use tenure_disk::store::Store;
 use tenure_disk::wal::Wal;
-use tenure_proto::internal::{LogPosition, Node, StoredSeed, StoredTimeline, Timeline};
+use tenure_proto::internal::{LogPosition, Node, ReplacedCluster, StoredSeed, StoredTimeline, Timeline};
 use tenure_state::raise::{self, Skip, Target};
 use tenure_state::{Fatal, Machine, Revision, stored};
 
-use super::{Error, stored_timeline};
+use super::succession::PREDECESSORS_MAX;
+use super::{Error, replaced_clusters, stored_timeline};
 use crate::bootstrap::{Bootstrap, DEFAULT_PEER_URL};
-use crate::data_dir::{DEFAULT_TOKEN, DataDir, Identity, Marker};
+use crate::data_dir::{DEFAULT_TOKEN, DataDir, Identity, Marker, read_message};
 use crate::founding::{Assigned, Candidate, Data, Response};
 use crate::ids::{ClusterId, MemberId};
 use crate::restore::RESTORED_LOG_ID;
@@ -24,8 +25,6 @@ use crate::{incarnations, load, stopped};
 /// File that a restore leaves for the first start.
 pub(super) const SEED: &str = "SEED";
 const SESSION_KEYS: &[u8] = b"/_tenure/session/";
-/// Number of replaced clusters that a timeline remembers.
-const PREDECESSORS_MAX: usize = 16;
 
 /// The server's flags that concern a seed.
 #[derive(Clone, Debug)]
@@ -59,7 +58,11 @@ pub struct Seed {
     pub position: LogPosition,
     /// Set with `--force-new-cluster`, which keeps the member's id.
     pub member: Option<MemberId>,
+    /// These three become the fields of the timeline with the same names.
     pub predecessors: Vec<u64>,
+    pub source_cluster: u64,
+    pub replaced: Vec<ReplacedCluster>,
+    pub has_authentication: bool,
     /// The longest TTL of the sessions in the data.
     pub session_ttl: Duration,
 }
@@ -82,7 +85,7 @@ impl Source {
         let log = wal.state();
 
         if applied == Some(load::to_position(RESTORED_LOG_ID)) {
-            let has_seed_file = data_dir.read_message::<StoredSeed>(SEED)?.is_some();
+            let has_seed_file = read_message::<StoredSeed>(data_dir.path(), SEED)?.is_some();
             // The log is empty if only the server was given `--wal-dir`.
             if log.last == Some(RESTORED_LOG_ID) || (log.last.is_none() && has_seed_file) {
                 return Ok(Some(Source::Restore));
@@ -129,13 +132,19 @@ impl Seed {
         let revision = Revision(machine.revision().0 - margin);
         let is_fixed = source == Source::Restore && !has_margin && !flags.force_new_cluster;
 
+        let StoredSeed { mut source_cluster, mut replaced, .. } =
+            read_message(data_dir.path(), SEED)?.unwrap_or_default();
         let mut predecessors = Vec::new();
         let candidate = match source {
             Source::Restore => restored_candidate(disk, data_dir, identity, flags, store, revision)?,
             Source::Force => {
+                let earlier = stored_timeline(data_dir.path(), identity)?.unwrap_or_default();
+                let members = machine.members().iter().map(|member| member.id);
+                source_cluster = identity.cluster.0;
+                replaced = replaced_clusters(identity.cluster, members, &earlier.replaced);
+
                 predecessors.push(identity.cluster.0);
-                let earlier = stored_timeline(data_dir, identity)?.unwrap_or_default().predecessors;
-                predecessors.extend(earlier.into_iter().take(PREDECESSORS_MAX - 1));
+                predecessors.extend(earlier.predecessors.into_iter().take(PREDECESSORS_MAX - 1));
                 forced_candidate(identity, flags, &machine)?
             }
         };
@@ -149,6 +158,9 @@ impl Seed {
             position: next_position(wal, store)?,
             member: flags.force_new_cluster.then_some(identity.member),
             predecessors,
+            source_cluster,
+            replaced,
+            has_authentication: machine.auth().is_enabled(),
             session_ttl: longest_session_ttl(&machine),
         })
     }
@@ -187,6 +199,9 @@ impl Seed {
             compacted: compacted.0,
             auth_revision,
             predecessors: self.predecessors.clone(),
+            source_cluster: self.source_cluster,
+            replaced: self.replaced.clone(),
+            is_initial: self.candidate.is_initial(),
             unix_ms,
         };
         (timeline, is_as_intended)
@@ -204,7 +219,12 @@ impl Seed {
     }
 
     /// Returns this member's record of `timeline`, or `None` if that has no member at its address.
-    pub fn place_in(&self, timeline: Timeline) -> Option<StoredTimeline> {
+    pub fn place_in(&self, mut timeline: Timeline) -> Option<StoredTimeline> {
+        // The seed that founded the timeline may have been restored without `--replaces`.
+        if timeline.replaced.is_empty() {
+            timeline.replaced.clone_from(&self.replaced);
+        }
+
         let is_local = |node: &&Node| Address::parse(&node.peer_urls) == self.candidate.address;
         let member = timeline.members.iter().find(is_local)?.id;
         Some(StoredTimeline { timeline: Some(timeline), member, is_forced: self.member.is_some() })
@@ -226,7 +246,7 @@ fn restored_candidate(
         identity.first_members.values().map(|urls| Address::parse(urls)).collect();
 
     // An earlier version left no file. Its default address shows that it was given no members.
-    let seed_file = data_dir.read_message::<StoredSeed>(SEED)?;
+    let seed_file = read_message::<StoredSeed>(data_dir.path(), SEED)?;
     let has_members = match &seed_file {
         Some(seed_file) => seed_file.has_members,
         None => members != [Address::parse(&[DEFAULT_PEER_URL])],
@@ -258,7 +278,8 @@ fn restored_candidate(
         Data::Forced { cluster: identity.cluster, source }
     } else {
         let assigned = seed_file.is_none().then(|| assigned_ids(disk, data_dir, identity)).transpose()?;
-        Data::Restored { fingerprint, source, assigned }
+        let is_initial = seed_file.is_some_and(|file| file.is_initial);
+        Data::Restored { fingerprint, source, assigned, is_initial }
     };
     Ok(Candidate { address, members, configured, former, data })
 }

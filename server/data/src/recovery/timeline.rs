@@ -8,6 +8,8 @@
 //! 2. The log is purged up to that position.
 //! 3. `IDENTITY` is replaced, and the file becomes `TIMELINE`.
 
+use std::path::Path;
+
 use bytes::Bytes;
 use prost::Message;
 use tenure_disk::Disk;
@@ -18,7 +20,7 @@ use tenure_state::{Fatal, Write, stored};
 
 use super::Error;
 use super::seed::SEED;
-use crate::data_dir::{DataDir, Identity, Marker, Origin};
+use crate::data_dir::{DataDir, Identity, Marker, Origin, read_message};
 use crate::first_state;
 use crate::ids::{ClusterId, MemberId};
 use crate::load;
@@ -46,7 +48,7 @@ pub fn resume(
     wal: &Wal,
     store: &Store,
 ) -> Result<Option<Identity>, Error> {
-    let Some(place) = data_dir.read_message::<StoredTimeline>(PENDING)? else { return Ok(None) };
+    let Some(place) = read_message::<StoredTimeline>(data_dir.path(), PENDING)? else { return Ok(None) };
 
     // An earlier version, which ignores the file, may have run on the directory since.
     let position = place.timeline.as_ref().and_then(|timeline| timeline.position).unwrap_or_default();
@@ -58,9 +60,20 @@ pub fn resume(
     complete(disk, data_dir, &place, wal, store).map(Some)
 }
 
-/// Returns the timeline of the member's cluster, if the member entered it as a seed.
-pub fn stored_timeline(data_dir: &DataDir, identity: &Identity) -> Result<Option<Timeline>, Error> {
-    let timeline = data_dir.read_message::<StoredTimeline>(TIMELINE)?.and_then(|place| place.timeline);
+/// Stores the timeline of the cluster that an empty member joins.
+pub fn copy_timeline(
+    disk: &dyn Disk,
+    data_dir: &DataDir,
+    timeline: &Timeline,
+    member: MemberId,
+) -> Result<(), Error> {
+    let place = StoredTimeline { timeline: Some(timeline.clone()), member: member.0, is_forced: false };
+    Ok(data_dir.write_message(disk, TIMELINE, &place)?)
+}
+
+/// Returns the timeline of the member's cluster, if a seed has founded that.
+pub fn stored_timeline(data_dir: &Path, identity: &Identity) -> Result<Option<Timeline>, Error> {
+    let timeline = read_message::<StoredTimeline>(data_dir, TIMELINE)?.and_then(|place| place.timeline);
     Ok(timeline.filter(|timeline| timeline.cluster == identity.cluster.0))
 }
 
@@ -83,7 +96,13 @@ fn complete(
     first_state::reset_log(wal, position).map_err(Error::WriteLog)?;
 
     data_dir.remove_file(disk, SEED)?;
-    for marker in [Marker::Restored, Marker::RaiseAfterRestore, Marker::RaiseAfterForce] {
+    for marker in [
+        Marker::Restored,
+        Marker::RaiseAfterRestore,
+        Marker::RaiseAfterForce,
+        Marker::Copied,
+        Marker::Replaced,
+    ] {
         data_dir.remove_marker(disk, marker)?;
     }
     data_dir.set_marker(disk, Marker::Forced, place.is_forced)?;

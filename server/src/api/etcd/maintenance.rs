@@ -289,6 +289,7 @@ impl MaintenanceService {
             taken_unix_seconds: self.clock.unix_seconds(),
             version: env!("CARGO_PKG_VERSION").into(),
             freshness: freshness.into(),
+            replaced: self.members.replaced_clusters(),
         };
         Ok(head.encode_to_vec())
     }

@@ -1,5 +1,6 @@
 //! Spreads incarnations to members that were down when they were registered. Calls carry them too,
-//! but followers do not call each other, and a leader's streams stay open.
+//! but followers do not call each other, and a leader's streams stay open. The same calls invite the
+//! members that have not started yet, whose flags may not lead to this cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tenure_data::ids::MemberId;
 use tenure_grpc::internal::joining_client::JoiningClient;
+use tenure_state::Member;
 
 use super::Members;
 use crate::joining;
@@ -33,7 +35,7 @@ impl Members {
             recipients.retain(|member| {
                 member.id != self.membership.local_id.0 && !delivered.contains_key(&member.id)
             });
-            let exchanges = recipients.into_iter().map(|member| self.exchange(member.id));
+            let exchanges = recipients.into_iter().map(|member| self.exchange(member));
             let outcomes = join_all(exchanges).await;
             for confirmed_id in outcomes.into_iter().flatten() {
                 delivered.insert(confirmed_id, table.clone());
@@ -45,10 +47,16 @@ impl Members {
     }
 
     /// Exchanges incarnation tables with `member`. Returns its ID, or `None` on error or conflict.
-    async fn exchange(&self, member: u64) -> Option<u64> {
+    async fn exchange(&self, member: Member) -> Option<u64> {
         let peers = &self.membership.peers;
+        let mut request = joining::registration_request(peers);
+        if member.name.is_empty() {
+            request.inviter = self.local_address().map(|address| address.to_strings()).unwrap_or_default();
+        }
+
+        let member = member.id;
         let mut client = JoiningClient::new(peers.channel(member, Lane::Forwarding)?);
-        let call = client.describe(joining::registration_request(peers));
+        let call = client.describe(request);
         let response = tokio::time::timeout(self.settings.election_timeout, call).await;
         let response = response.ok()?.ok()?.into_inner();
 

@@ -2,6 +2,7 @@
 //! their messages.
 
 use tenure_data::ids::MemberId;
+use tenure_data::recovery::replaces;
 use tenure_grpc::internal::joining_client::JoiningClient;
 use tenure_grpc::internal::joining_server::{Joining, JoiningServer};
 use tenure_grpc::internal::reconfiguration_server::{Reconfiguration, ReconfigurationServer};
@@ -58,7 +59,7 @@ impl Joining for DescribeService {
         let Members { membership: MembershipTracker { view, peers, .. }, consensus, clock, settings, .. } =
             &self.members;
 
-        let DescribeRequest { cluster, member, incarnations } = request.into_inner();
+        let DescribeRequest { cluster, member, incarnations, .. } = request.into_inner();
         let is_member = cluster == peers.cluster().0 && !view.machine().members().is_removed(member);
         // Store the caller's incarnations durably before confirming them. A conflict is not an
         // error here, because the caller sees it in the response.
@@ -94,11 +95,11 @@ pub async fn check_removal(peers: &Peers, peer: u64) {
     let Ok(response) = JoiningClient::new(channel).describe(DescribeRequest::default()).await else { return };
     let description = response.into_inner();
 
-    let cluster = peers.cluster().0;
-    let is_successor = description.timeline.is_some_and(|timeline| timeline.predecessors.contains(&cluster));
-    if is_successor && description.member == peer {
-        peers.mark_replaced(MemberId(description.member));
-    } else if description.cluster == cluster && description.removed.contains(&peers.local_id().0) {
+    let cluster = peers.cluster();
+    let responder = MemberId(description.member);
+    if description.timeline.is_some_and(|timeline| replaces(&timeline, responder, cluster, MemberId(peer))) {
+        peers.mark_replaced(responder);
+    } else if description.cluster == cluster.0 && description.removed.contains(&peers.local_id().0) {
         peers.mark_removed();
     }
 }

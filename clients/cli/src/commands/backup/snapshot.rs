@@ -19,6 +19,7 @@ use tenure_data::backup::VerifiedBackup;
 use super::migrate::EtcdFile;
 use crate::failure::Failure;
 use crate::output::progress;
+pub use restore::write_seed;
 
 /// Size of the read buffer for backups in bytes.
 const BUFFER_BYTES: usize = 1 << 20;

@@ -10,15 +10,21 @@ use serde_json::{Value, json};
 use tenure_client::proto::etcdserverpb::Member as MemberInfo;
 use tenure_client::proto::etcdserverpb::{MemberListRequest, MemberListResponse};
 use tenure_client::{Client, Error};
+use tenure_data::urls::Address;
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tonic::Response;
 
+use crate::commands::diagnosis::doctor;
 use crate::connection::{Endpoints, describe_waiting};
 use crate::failure::Failure;
 use crate::output::{self, Format, print_line, warn};
 
 /// Time limit for each call that reads a member's own list.
 const OWN_LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Advice after each change of the members or their addresses.
+const UPDATE_LISTS: &str = "after the last change, update --initial-cluster on all members, because a restore \
+                            depends on it; `tenure doctor` prints the value";
 
 #[derive(Subcommand)]
 pub enum Member {
@@ -90,12 +96,20 @@ impl Member {
                 output::print_all(ls.output, header, rows, Value::Array(json))
             }
             Member::Add(add) => {
+                for problem in doctor::find_stale_addresses(&add.endpoints).await {
+                    warn(&problem);
+                }
+
                 let peer_urls = add.peer_urls.join(",");
                 let (added, members) =
                     add.endpoints.client()?.members().add(add.peer_urls, add.learner).await?;
                 if let Some(warning) = name_conflict(&members, added, &add.name) {
                     warn(&warning);
                 }
+                if let Some(warning) = loopback_conflict(&members, added) {
+                    warn(&warning);
+                }
+                warn(UPDATE_LISTS);
 
                 let cluster = initial_cluster(&members, added, &add.name);
                 print_line(&format!(
@@ -110,6 +124,7 @@ impl Member {
                 let client = args.endpoints.client()?;
                 let id = resolve_id(&client, &args.member).await?;
                 client.members().remove(id).await?;
+                warn(UPDATE_LISTS);
                 print_line("removed")
             }
             Member::Replace(replace) => replace.run().await,
@@ -117,6 +132,7 @@ impl Member {
                 let client = update.endpoints.client()?;
                 let id = resolve_id(&client, &update.member).await?;
                 client.members().update(id, update.peer_urls).await?;
+                warn(UPDATE_LISTS);
                 print_line("updated")
             }
             Member::Promote(args) => {
@@ -212,10 +228,23 @@ fn name_conflict(members: &[MemberInfo], added: u64, name: &str) -> Option<Strin
     ))
 }
 
+/// Returns a warning if the new member `added` seems to be on another host than a member that is
+/// listed only at loopback addresses.
+fn loopback_conflict(members: &[MemberInfo], added: u64) -> Option<String> {
+    let is_loopback = |member: &&MemberInfo| Address::parse(&member.peer_urls).is_loopback();
+    members.iter().find(|member| member.id == added && !is_loopback(member))?;
+
+    let name = display_name(members.iter().find(is_loopback)?);
+    Some(format!(
+        "other hosts cannot reach member {name} at its loopback address; let it listen on another one, and run \
+         `tenure member update {name} --peer-urls URL`"
+    ))
+}
+
 /// Returns the `--initial-cluster` value for the new member `added`. Other members are listed by ID
 /// if they have not started yet or share a name, because entries with the same name describe one
 /// member. The server validates only the URLs.
-fn initial_cluster(members: &[MemberInfo], added: u64, name: &str) -> String {
+pub fn initial_cluster(members: &[MemberInfo], added: u64, name: &str) -> String {
     let shares_name = |member: &MemberInfo| {
         member.name == name || members.iter().any(|other| other.id != member.id && other.name == member.name)
     };

@@ -1,12 +1,17 @@
 //! The subcommand `doctor`, which examines all members and prints each problem with its remedy.
 
 mod checks;
+mod endpoints;
 mod files;
+mod identity;
 mod jobs;
 mod metrics;
 mod report;
 mod splits;
+mod summary;
 mod survey;
+
+use std::time::Duration;
 
 use clap::Args;
 use futures::future::join_all;
@@ -14,7 +19,8 @@ use serde_json::{Value, json};
 
 use self::checks::{Finding, Thresholds};
 use self::report::Report;
-use self::survey::{Member, Survey};
+use self::summary::Summary;
+use self::survey::{Member, Overview};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Format, escape};
@@ -23,12 +29,27 @@ const HELP: &str = "\
 Reads the status and the metrics of every member, also without a quorum, and changes nothing. The
 JSON output includes the members' figures but no keys or values, so it can go into a bug report.
 Overdue and failed jobs are findings too, with their names if the user may read all jobs.
+Shows the origin and the number of keys of each cluster that it finds, and judges each by itself.
 
 Exits with 0 if there are no findings, with 1 if there are, and with 3 if no member is reachable.
 
 Examples:
   tenure doctor
   tenure doctor --max-backup-age 2h -o json";
+
+/// Findings whose usual remedy starts or changes members. During a split, that could give the wrong
+/// side a quorum, or discard the right side's data.
+const MEMBERSHIP_FINDINGS: [&str; 7] = [
+    "no-quorum",
+    "no-leader",
+    "member-unreachable",
+    "member-unstarted",
+    "even-voters",
+    "stale-peer-urls",
+    "stale-initial-cluster",
+];
+/// Time by which the check of addresses may delay another subcommand.
+const ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
 #[command(after_help = HELP)]
@@ -48,27 +69,27 @@ pub struct Doctor {
 impl Doctor {
     /// Examines the cluster and prints the findings. Fails if there is any, even a warning.
     pub async fn run(self) -> Result<(), Failure> {
-        let survey = Survey::collect(&self.endpoints).await?;
-        let mut findings = checks::run(&survey, &self.thresholds);
-        findings.extend(files::examine(&survey));
-        if !self.ignore_jobs {
-            findings.extend(jobs::examine(&self.endpoints, &survey).await);
-        }
-
-        // Not a finding, because a list of endpoints may outlast a removed member.
-        for address in &survey.unreachable {
-            output::warn(&format!(
-                "{address} does not respond, and no member advertises it; if it should be a member, check \
-                 its log and `tenure member list`"
-            ));
-        }
+        let overview = Overview::collect(&self.endpoints).await?;
+        let findings = self.examine(&overview).await;
+        let clusters = overview.clusters.iter().filter(|survey| !survey.members.is_empty());
 
         match self.output {
-            Format::Table => output::print_line(&format_report(&survey, &findings))?,
-            Format::Json => output::print_json(&json!({
-                "members": survey.members.iter().map(member_json).collect::<Value>(),
-                "findings": findings.iter().map(finding_json).collect::<Value>(),
-            }))?,
+            Format::Table => {
+                output::print_line(&format_report(&overview, &findings))?;
+                for survey in clusters {
+                    output::print_line(&escape(&Summary::new(survey).to_string()))?;
+                }
+            }
+            Format::Json => {
+                let members = clusters.clone().flat_map(|survey| {
+                    survey.members.iter().map(|member| member_json(member, survey.cluster_id))
+                });
+                output::print_json(&json!({
+                    "clusters": clusters.map(|survey| Summary::new(survey).to_json()).collect::<Value>(),
+                    "members": members.collect::<Value>(),
+                    "findings": findings.iter().map(finding_json).collect::<Value>(),
+                }))?;
+            }
         }
 
         match findings.len() {
@@ -77,6 +98,48 @@ impl Doctor {
             count => Err(Failure::failed(format!("found {count} problems"))),
         }
     }
+
+    /// Returns all findings, errors first. Among several clusters, each finding names its own.
+    async fn examine(&self, overview: &Overview) -> Vec<Finding> {
+        let is_one_cluster = overview.clusters.len() == 1;
+        let mut all = endpoints::examine(overview);
+
+        for survey in &overview.clusters {
+            let mut findings = checks::run(survey, &self.thresholds);
+            findings.extend(identity::examine(survey));
+            findings.extend(files::examine(survey));
+            if !self.ignore_jobs {
+                findings.extend(jobs::examine(is_one_cluster.then_some(&self.endpoints), survey).await);
+            }
+
+            for mut finding in findings {
+                if !is_one_cluster {
+                    finding.problem = format!("in cluster {:x}, {}", survey.cluster_id, finding.problem);
+                }
+                if !overview.splits.is_empty() && MEMBERSHIP_FINDINGS.contains(&finding.code) {
+                    finding.remedy =
+                        "first resolve the split; until then, start or change no member".to_owned();
+                }
+                all.push(finding);
+            }
+        }
+
+        // The loss of the quorum explains why members wait, so it comes before them.
+        all.sort_by_key(|finding| (finding.severity, finding.code == "member-waiting"));
+        all
+    }
+}
+
+/// Describes each member that a new one would call at an outdated address, with the remedy. Returns
+/// nothing if the members do not respond in time.
+pub async fn find_stale_addresses(endpoints: &Endpoints) -> Vec<String> {
+    let Ok(Ok(overview)) = tokio::time::timeout(ADDRESS_CHECK_TIMEOUT, Overview::collect(endpoints)).await
+    else {
+        return Vec::new();
+    };
+
+    let findings = overview.clusters.iter().flat_map(identity::stale_addresses);
+    findings.map(|finding| escape(&format!("{}; {}", finding.problem, finding.remedy))).collect()
 }
 
 /// Describes each sign that the members at `addresses` do not form one cluster.
@@ -86,8 +149,8 @@ pub async fn find_splits(endpoints: &Endpoints, addresses: &[String]) -> Vec<Str
     splits.into_iter().map(|split| split.problem).collect()
 }
 
-fn format_report(survey: &Survey, findings: &[Finding]) -> String {
-    if findings.is_empty() {
+fn format_report(overview: &Overview, findings: &[Finding]) -> String {
+    if let ([survey], []) = (&overview.clusters[..], findings) {
         let tolerated = survey.tolerated_failures();
         let disk_use = files::describe_largest(survey).map(|line| format!("\n{line}")).unwrap_or_default();
         return format!(
@@ -100,7 +163,7 @@ fn format_report(survey: &Survey, findings: &[Finding]) -> String {
         let Finding { severity, code, problem, remedy } = finding;
         format!("{} [{code}]: {}\n  remedy: {}", severity.name(), escape(problem), escape(remedy))
     });
-    paragraphs.collect::<Vec<_>>().join("\n\n")
+    paragraphs.collect::<Vec<_>>().join("\n\n") + "\n"
 }
 
 fn finding_json(finding: &Finding) -> Value {
@@ -112,10 +175,11 @@ fn finding_json(finding: &Finding) -> Value {
     })
 }
 
-fn member_json(member: &Member) -> Value {
+fn member_json(member: &Member, cluster_id: u64) -> Value {
     let report = member.report.as_ref().ok();
     json!({
         "id": format!("{:x}", member.id),
+        "cluster": format!("{cluster_id:x}"),
         "name": member.name,
         "voter": member.is_voter,
         "endpoint": report.map(|report| &report.address),

@@ -10,6 +10,7 @@ use clap::{ArgAction, Args};
 use tenure_data::backup::VerifiedBackup;
 use tenure_data::bootstrap::{Bootstrap, DEFAULT_PEER_URL, Names};
 use tenure_data::data_dir::FOREIGN_ENTRIES;
+use tenure_data::ids::ClusterId;
 use tenure_data::restore::{self, Plan, Restored};
 use tenure_data::urls;
 
@@ -24,6 +25,8 @@ const EXAMPLES: &str = "\
 
 The result is a new cluster with new IDs. Leases restart with their full TTL; alarms are not
 restored. To repair one member of a running cluster, use `tenure member replace` instead.
+
+If members of the old cluster could return with their data, pass --replaces. Omit it in a rehearsal.
 
 As with etcd, you can also restore the same file on every member, with the same --initial-cluster.
 
@@ -57,6 +60,10 @@ pub struct Restore {
     /// Directory for the Raft log, if it is on a separate disk
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
+    /// Declare the backup's cluster lost, so that its members stop when they reach the new one; takes
+    /// the hexadecimal ID that `tenure snapshot status` shows
+    #[arg(long, value_name = "CLUSTER-ID", value_parser = parse_cluster_id)]
+    replaces: Option<ClusterId>,
     /// Raise the revision by exactly N; the result must exceed every fencing token issued so far
     /// [default: as the server's --revision-skip says, at its first start]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(0..))]
@@ -92,23 +99,23 @@ impl Restore {
             wal_dir: non_empty(&self.wal_dir),
             bump: self.bump_revision,
             mark_compacted: self.mark_compacted,
+            replaces: self.replaces,
         };
 
-        let directories = [Some(&plan.data_dir), plan.wal_dir.as_ref()].into_iter().flatten();
-        let owners: Vec<_> = directories.map(|dir| (dir, intended_owner(dir))).collect();
-
         let bar = progress::ByteProgress::start("restoring", file.size);
-        let restored = restore::restore(&plan, &backup, bar.wrap_reader(file.open()?));
+        let restored = write_seed(&plan, &backup, bar.wrap_reader(file.open()?));
         drop(bar);
         let restored = restored.map_err(|error| match error {
             restore::Error::Backup(error) => Failure::from_backup_error(&self.file, &error),
             error => Failure::failed(format!("cannot restore {}: {error}", self.file.display())),
         })?;
 
-        for (dir, owner) in owners {
-            if let Some(Err(error)) = owner.map(|owner| change_owner(dir, owner)) {
-                warn(&format!("cannot give {} to the server's user: {error}; run `chown -R`", dir.display()));
-            }
+        if non_empty(&self.data_dir).is_none() {
+            warn(&format!(
+                "without --data-dir, the data is in {}; a server with another data directory will not find it, \
+                 and may found an empty cluster",
+                plan.data_dir.display()
+            ));
         }
         print_summary(&plan, &backup, &restored, started)
     }
@@ -123,6 +130,30 @@ impl Restore {
         };
         bootstrap.map_err(Failure::failed)
     }
+}
+
+fn parse_cluster_id(text: &str) -> Result<ClusterId, &'static str> {
+    let id = u64::from_str_radix(text, 16);
+    id.map(ClusterId).map_err(|_| "expected the hexadecimal cluster ID that `tenure snapshot status` shows")
+}
+
+/// Restores a backup, and gives the files to the server's user if this process runs as root.
+pub fn write_seed(
+    plan: &Plan,
+    backup: &VerifiedBackup,
+    input: impl io::Read,
+) -> Result<Restored, restore::Error> {
+    let directories = [Some(&plan.data_dir), plan.wal_dir.as_ref()].into_iter().flatten();
+    let owners: Vec<_> = directories.map(|dir| (dir, intended_owner(dir))).collect();
+
+    let restored = restore::restore(plan, backup, input)?;
+
+    for (dir, owner) in owners {
+        if let Some(Err(error)) = owner.map(|owner| change_owner(dir, owner)) {
+            warn(&format!("cannot give {} to the server's user: {error}; run `chown -R`", dir.display()));
+        }
+    }
+    Ok(restored)
 }
 
 /// Returns a cluster token derived from the file's hash. It is unique to this backup, and all
@@ -177,6 +208,19 @@ fn print_summary(
     warn(
         "stop the old cluster first; to repair one member of a running cluster, use `tenure member replace`",
     );
+
+    let cluster = ClusterId(backup.head.cluster);
+    if plan.replaces.is_some() {
+        warn(&format!(
+            "members of cluster {cluster} will stop when they reach the new cluster, so keep at least one of their \
+             peer URLs"
+        ));
+    } else if machine.members().iter().count() > 1 {
+        warn(&format!(
+            "if a majority of the old members returns with its data, it serves beside the new cluster, and both \
+             grant the same locks; to prevent that, restore with `--replaces {cluster}`, but never in a rehearsal"
+        ));
+    }
 
     let mut flags = format!("--data-dir {}", plan.data_dir.display());
     if let Some(wal_dir) = &plan.wal_dir {

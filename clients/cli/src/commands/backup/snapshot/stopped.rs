@@ -9,12 +9,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use prost::Message;
 use tempfile::TempDir;
 use tenure_data::data_dir::{self, StoppedMember};
-use tenure_data::log_owner;
 use tenure_data::stopped::{self, Recovered};
+use tenure_data::{log_owner, recovery};
 use tenure_disk::Files;
 use tenure_disk::store::{Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions, Workers};
-use tenure_proto::internal::{Applied, BackupHead};
+use tenure_proto::internal::{Applied, BackupHead, ReplacedCluster};
 
 use crate::failure::Failure;
 
@@ -25,6 +25,7 @@ const IMMUTABLE_DIRS: [&str; 2] = ["tables", "blobs"];
 pub struct OfflineState {
     member: StoppedMember,
     state: Recovered,
+    replaced: Vec<ReplacedCluster>,
     /// Number of entries at the end of the log that are not known to be committed, and are not in
     /// the state.
     pub uncommitted: u64,
@@ -62,7 +63,16 @@ impl OfflineState {
         let store = Store::open(&copy.path().join("state"), StoreOptions::default())
             .map_err(|error| read_failure(&error))?;
         let state = stopped::recover(&wal, store).map_err(|error| read_failure(&error))?;
-        Ok(OfflineState { member, uncommitted: state.uncommitted, state, _copy: copy })
+
+        let timeline = recovery::stored_timeline(data_dir, &member.identity).unwrap_or_else(|error| {
+            // The data can be rescued without this file.
+            crate::output::warn(&format!(
+                "the backup will not name the clusters that this one replaced: {error}"
+            ));
+            None
+        });
+        let replaced = timeline.unwrap_or_default().replaced;
+        Ok(OfflineState { member, replaced, uncommitted: state.uncommitted, state, _copy: copy })
     }
 
     /// Returns the member's cluster ID and revision.
@@ -89,6 +99,7 @@ impl OfflineState {
             taken_unix_seconds: i64::try_from(now).unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").into(),
             freshness: tenure_proto::internal::Freshness::Unconfirmed.into(),
+            replaced: self.replaced.clone(),
         };
 
         // The callback can only abort by returning false, so its error is kept in `written`.

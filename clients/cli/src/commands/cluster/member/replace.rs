@@ -14,10 +14,10 @@ use tenure_data::urls::Url;
 use tokio::net::TcpStream;
 use tonic::transport::Uri;
 
-use super::{display_name, find_member, initial_cluster};
+use super::{UPDATE_LISTS, display_name, find_member, initial_cluster};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{escape, print_line};
+use crate::output::{escape, print_line, warn};
 
 const EXAMPLES: &str = "\
 Prints both steps first and, on a terminal, asks for confirmation. Refuses if the member still
@@ -99,6 +99,9 @@ impl Replace {
             step_failure("add", &name, error, &advice)
         })?;
 
+        if !self.peer_urls.is_empty() {
+            warn(UPDATE_LISTS);
+        }
         print_line(&self.instructions(&old, new_id, &members))
     }
 

@@ -8,7 +8,6 @@ use tenure_state::Revision;
 use tenure_state::raise::{self, Skip};
 
 use super::report::Report;
-use super::splits::DIFFERENT_CLUSTERS;
 use super::survey::Survey;
 use crate::duration::{self, format_duration, now_unix_ms};
 use crate::output::format_bytes;
@@ -68,7 +67,7 @@ pub struct Finding {
     pub remedy: String,
 }
 
-fn error(code: &'static str, problem: String, remedy: impl Into<String>) -> Finding {
+pub fn error(code: &'static str, problem: String, remedy: impl Into<String>) -> Finding {
     Finding { severity: Severity::Error, code, problem, remedy: remedy.into() }
 }
 
@@ -76,15 +75,12 @@ pub fn warning(code: &'static str, problem: String, remedy: impl Into<String>) -
     Finding { severity: Severity::Warning, code, problem, remedy: remedy.into() }
 }
 
-/// Returns all findings, errors first.
+/// Returns the findings about the health of one cluster.
 pub fn run(survey: &Survey, thresholds: &Thresholds) -> Vec<Finding> {
     let now_s = now_unix_ms() as f64 / 1e3;
 
     let mut findings = Vec::new();
-    findings.extend(splits(survey));
-    findings.extend(refusing_endpoints(survey));
     findings.extend(missing_leader(survey));
-    findings.extend(waiting_members(survey));
     findings.extend(missing_members(survey));
     findings.extend(even_voters(survey));
     findings.extend(lagging_members(survey, thresholds.max_lag));
@@ -97,42 +93,7 @@ pub fn run(survey: &Survey, thresholds: &Thresholds) -> Vec<Finding> {
     findings.extend(old_backup(survey, thresholds.max_backup_age, now_s));
     findings.extend(expiring_certificates(survey, thresholds.min_validity, now_s));
     findings.extend(missing_metrics(survey));
-
-    findings.sort_by_key(|finding| finding.severity);
     findings
-}
-
-fn splits(survey: &Survey) -> impl Iterator<Item = Finding> {
-    survey.splits.iter().map(|split| {
-        let remedy = if split.code == DIFFERENT_CLUSTERS {
-            "correct the list of endpoints; clients that mix two clusters can hold the same lock twice"
-        } else {
-            "clients can hold the same lock twice: compare the sides with `tenure endpoint status`, stop the \
-             members of all but one side, and move their data directories aside; see docs/recovery.md"
-        };
-        error(split.code, split.problem.clone(), remedy)
-    })
-}
-
-/// Reports the endpoints that respond, but not with the status that would show their cluster.
-fn refusing_endpoints(survey: &Survey) -> impl Iterator<Item = Finding> {
-    survey.refusals.iter().map(|(address, reason)| {
-        error(
-            "endpoint-refused",
-            format!("{address} may belong to another cluster, because it refuses the queries: {reason}"),
-            "correct the list of endpoints, or run `tenure doctor` with this endpoint alone",
-        )
-    })
-}
-
-fn waiting_members(survey: &Survey) -> impl Iterator<Item = Finding> {
-    survey.waiting.iter().map(|(subject, reason)| {
-        error(
-            "member-waiting",
-            format!("{subject} is not serving clients yet: {reason}"),
-            "the member starts to serve once this reason is gone; see \"A member waits\" in docs/recovery.md",
-        )
-    })
 }
 
 /// Reports the loss of the quorum, or else each running member that cannot reach a leader.
@@ -140,7 +101,7 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
     let responding = survey.responding_voters();
     if !survey.has_leader && responding < survey.quorum() {
         let cause = match survey.voters() {
-            0 if !survey.waiting.is_empty() => "no member serves clients yet".to_owned(),
+            0 if survey.is_starting => "no member serves clients yet".to_owned(),
             0 => "the members cannot be listed, because a login needs a leader or only learners respond"
                 .to_owned(),
             voters => {
@@ -148,10 +109,11 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
             }
         };
         // Members without a cluster are being founded or recovered, and must not be forced.
-        let remedy = if survey.voters() == 0 && !survey.waiting.is_empty() {
+        let remedy = if survey.is_starting {
             "see what the members wait for, in the findings `member-waiting`"
         } else {
-            "start the other members; if their data is permanently lost, follow docs/recovery.md"
+            "start the other members, unless a recovery has replaced this cluster; if their data is permanently \
+             lost, follow docs/recovery.md"
         };
         return vec![error("no-quorum", format!("the cluster has no leader: {cause}"), remedy)];
     }
@@ -189,16 +151,22 @@ fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
                 format!(
                     "member {label} was added but has never started; further failures tolerated: {tolerated}"
                 ),
-                format!("start it, or run `tenure member remove {label}`"),
+                format!("start it with an empty data directory, or run `tenure member remove {label}`"),
             ));
         }
 
+        // A replacement needs a quorum, and emptying a directory without one can destroy the last copy.
+        let if_lost = if survey.responding_voters() >= survey.quorum() {
+            format!("run `tenure member replace {label}` first")
+        } else {
+            "see docs/recovery.md".to_owned()
+        };
         Some(error(
             "member-unreachable",
             format!("member {label} is unreachable: {reason}; further failures tolerated: {tolerated}"),
             format!(
-                "start it; if it has lost its data, run `tenure member replace {label}` first; if it is \
-                 running, check its --advertise-client-urls or add its address to --endpoints"
+                "start it; if it has lost its data, {if_lost}; if it is running, check its \
+                 --advertise-client-urls or add its address to --endpoints"
             ),
         ))
     })
@@ -213,7 +181,11 @@ fn even_voters(survey: &Survey) -> Option<Finding> {
                 "the cluster has {voters} voters, which tolerate no more failures than {} voters would",
                 voters - 1
             ),
-            "add a member with `tenure member add`, or remove one",
+            if survey.responding_voters() == voters {
+                "add a member with `tenure member add`, or remove one"
+            } else {
+                "first start or remove the voters that do not respond; do not remove one that runs"
+            },
         )
     })
 }

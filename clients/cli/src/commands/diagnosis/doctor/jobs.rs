@@ -10,15 +10,16 @@ use crate::output::jobs::LastRun;
 const NAMES_MAX: usize = 10;
 
 /// Returns at most one finding of each kind. If the records cannot be read, as by a limited user,
-/// the leader's metrics give the numbers of jobs without their names.
-pub async fn examine(endpoints: &Endpoints, survey: &Survey) -> Vec<Finding> {
+/// the leader's metrics give the numbers of jobs without their names. `endpoints` is `None` if they
+/// lead to several clusters.
+pub async fn examine(endpoints: Option<&Endpoints>, survey: &Survey) -> Vec<Finding> {
     // Without a leader no job can run, and other findings say why.
     if !survey.has_leader {
         return Vec::new();
     }
 
-    let list = async { LastRun::list(&endpoints.client()?, "").await };
-    let jobs = tokio::time::timeout(CALL_TIMEOUT, list).await.ok().and_then(Result::ok);
+    let list = async { LastRun::list(&endpoints?.client().ok()?, "").await.ok() };
+    let jobs = tokio::time::timeout(CALL_TIMEOUT, list).await.ok().flatten();
     let describe = |is_affected: fn(&LastRun) -> bool, metric: &str| match &jobs {
         Some(jobs) => list_names(jobs.iter().filter(|job| is_affected(job)).map(LastRun::name)),
         None => {

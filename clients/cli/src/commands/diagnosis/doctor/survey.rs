@@ -1,5 +1,7 @@
 //! Collects the state of all members. Only the login needs a quorum, and each call has a time limit.
 
+use std::collections::BTreeSet;
+
 use futures::future::join_all;
 use tenure_proto::etcdserverpb;
 
@@ -9,12 +11,12 @@ use super::splits::{self, Split};
 use crate::connection::{Endpoints, waiting_reason};
 use crate::failure::Failure;
 
+/// Everything that the endpoints lead to.
 #[derive(Default)]
-pub struct Survey {
-    /// Empty if no member has a cluster yet, or if none accepted the login.
-    pub members: Vec<Member>,
-    pub has_leader: bool,
-    /// Covers all members that responded, also those that `members` lacks.
+pub struct Overview {
+    /// One survey for each cluster. If none lists its members, a single survey without members.
+    pub clusters: Vec<Survey>,
+    /// Covers all members that responded, also those that no cluster lists.
     pub splits: Vec<Split>,
     /// The members that do not serve clients yet, each as a description with its reason.
     pub waiting: Vec<(String, String)>,
@@ -22,6 +24,20 @@ pub struct Survey {
     pub refusals: Vec<(String, String)>,
     /// The endpoints that did not respond and belong to no listed member.
     pub unreachable: Vec<String>,
+}
+
+/// The state of one cluster.
+#[derive(Default)]
+pub struct Survey {
+    /// 0 if `members` is empty.
+    pub cluster_id: u64,
+    /// Empty if no member has a cluster yet, or if none accepted the login.
+    pub members: Vec<Member>,
+    /// The newest member list.
+    pub listed: Vec<etcdserverpb::Member>,
+    pub has_leader: bool,
+    /// True if no members are listed, and some wait for their cluster.
+    pub is_starting: bool,
 }
 
 pub struct Member {
@@ -43,52 +59,48 @@ struct Response {
     result: Result<Report, Failure>,
 }
 
-impl Survey {
+impl Overview {
     /// Queries the configured addresses, then the advertised addresses of the remaining members.
     /// Fails if no endpoint returns the member list, unless members wait or lack a leader.
-    pub async fn collect(endpoints: &Endpoints) -> Result<Survey, Failure> {
+    pub async fn collect(endpoints: &Endpoints) -> Result<Overview, Failure> {
         let mut responses = Response::fetch_all(endpoints, endpoints.addresses()).await;
-        let Some(newest) = Report::with_newest_list(responses.iter().filter_map(Response::report)) else {
-            return Survey::without_member_list(endpoints, responses).await;
-        };
-        let cluster_id = newest.cluster_id();
-        let listed = newest.members.clone();
+        let mut clusters = Vec::new();
 
-        let remaining = listed
-            .iter()
-            .filter(|member| !responses.iter().any(|response| response.is_from(cluster_id, member)));
-        let mut urls: Vec<&str> =
-            remaining.flat_map(|member| &member.client_urls).map(String::as_str).collect();
-        urls.retain(|url| responses.iter().all(|response| response.url != endpoints.url_of(url)));
-        responses.extend(Response::fetch_all(endpoints, urls.into_iter()).await);
+        // A member's address can lead to a further cluster.
+        while let Some(newest) = next_cluster(&responses, &clusters).cloned() {
+            clusters.push(Survey::collect(endpoints, newest, &mut responses).await);
+        }
+        if clusters.is_empty() {
+            return Overview::without_member_list(endpoints, responses).await;
+        }
 
-        let examinations =
-            listed.iter().map(|member| Member::examine(endpoints, member, cluster_id, &responses));
-        let mut survey = Survey { members: join_all(examinations).await, ..Survey::default() };
-        survey.members.sort_by(|a, b| a.name.cmp(&b.name));
-        // A leader ID of 0 means that the member knows no leader.
-        let has_leader = survey.reports().any(|(_, report)| report.status.leader != 0);
-
+        let mut overview = Overview::default();
         for response in &responses {
-            let member = listed.iter().find(|member| {
-                response.is_from(cluster_id, member) || response.is_advertised_by(endpoints, member)
+            let member = clusters.iter().find_map(|survey| {
+                survey.listed.iter().find(|member| {
+                    response.is_from(survey.cluster_id, member)
+                        || response.is_advertised_by(endpoints, member)
+                })
             });
             let name = member.map(|member| member.name.as_str()).filter(|name| !name.is_empty());
             match (response.waiting(name), &response.result) {
-                (Some(waiting), _) => survey.waiting.push(waiting),
+                (Some(waiting), _) => overview.waiting.push(waiting),
                 (None, Err(failure)) if member.is_none() && !failure.may_be_caused_by_tls() => {
-                    survey.refusals.push((response.address.clone(), failure.to_string()));
+                    overview.refusals.push((response.address.clone(), failure.to_string()));
                 }
-                (None, Err(_)) if member.is_none() => survey.unreachable.push(response.address.clone()),
+                (None, Err(_)) if member.is_none() => overview.unreachable.push(response.address.clone()),
                 (None, _) => {}
             }
         }
-        Ok(Survey { has_leader, splits: confirm_splits(endpoints, &responses).await, ..survey })
+        Ok(Overview { clusters, splits: confirm_splits(endpoints, &responses).await, ..overview })
     }
 
     /// Returns a survey without members if an endpoint waits, or if the endpoints have no leader.
     /// Otherwise fails, with the first failure if there is one.
-    async fn without_member_list(endpoints: &Endpoints, responses: Vec<Response>) -> Result<Survey, Failure> {
+    async fn without_member_list(
+        endpoints: &Endpoints,
+        responses: Vec<Response>,
+    ) -> Result<Overview, Failure> {
         // A login needs a quorum, but the metrics do not.
         let leaders = join_all(endpoints.addresses().map(|address| has_leader(endpoints, address))).await;
         let has_leader = leaders.contains(&Some(true));
@@ -97,11 +109,44 @@ impl Survey {
 
         if !waiting.is_empty() || (!has_leader && leaders.contains(&Some(false))) {
             let splits = confirm_splits(endpoints, &responses).await;
-            return Ok(Survey { has_leader, splits, waiting, ..Survey::default() });
+            let survey = Survey { has_leader, is_starting: !waiting.is_empty(), ..Survey::default() };
+            return Ok(Overview { clusters: vec![survey], splits, waiting, ..Overview::default() });
         }
 
         let no_list = || Failure::failed("no endpoint returned the member list; pass a voter in --endpoints");
         Err(responses.into_iter().find_map(|response| response.result.err()).unwrap_or_else(no_list))
+    }
+}
+
+/// Returns the report with the newest member list of a cluster that is not among `known`.
+fn next_cluster<'a>(responses: &'a [Response], known: &[Survey]) -> Option<&'a Report> {
+    let is_new = |report: &&Report| known.iter().all(|survey| survey.cluster_id != report.cluster_id());
+    Report::with_newest_list(responses.iter().filter_map(Response::report).filter(is_new))
+}
+
+impl Survey {
+    /// Examines the members that `newest` lists. Adds the responses of those not queried before.
+    async fn collect(endpoints: &Endpoints, newest: Report, responses: &mut Vec<Response>) -> Survey {
+        let cluster_id = newest.cluster_id();
+        let listed = newest.members;
+
+        let remaining = listed
+            .iter()
+            .filter(|member| !responses.iter().any(|response| response.is_from(cluster_id, member)));
+        let mut urls: BTreeSet<&str> =
+            remaining.flat_map(|member| &member.client_urls).map(String::as_str).collect();
+        urls.retain(|url| responses.iter().all(|response| response.url != endpoints.url_of(url)));
+        responses.extend(Response::fetch_all(endpoints, urls.into_iter()).await);
+
+        let examinations =
+            listed.iter().map(|member| Member::examine(endpoints, member, cluster_id, responses));
+        let mut members = join_all(examinations).await;
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+
+        // A leader ID of 0 means that the member knows no leader.
+        let has_leader =
+            members.iter().flat_map(|member| &member.report).any(|report| report.status.leader != 0);
+        Survey { cluster_id, members, listed, has_leader, is_starting: false }
     }
 
     /// Returns the members that responded, each with its report.

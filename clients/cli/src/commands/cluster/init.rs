@@ -1,0 +1,87 @@
+//! The subcommand `init`, which writes the seed of a new cluster without keys.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use clap::Args;
+use tenure_data::backup::VerifiedBackup;
+use tenure_data::bootstrap::{Bootstrap, DEFAULT_PEER_URL};
+use tenure_data::data_dir::{self, DEFAULT_TOKEN};
+use tenure_data::restore::{self, Plan};
+use tenure_data::{init, urls};
+use tenure_state::auth::{NAME_BYTES_MAX, ROOT};
+
+use crate::commands::backup::snapshot::write_seed;
+use crate::failure::Failure;
+use crate::output::print_line;
+
+const EXAMPLES: &str = "\
+Members with --initial-cluster-state=wait never found a cluster by themselves, so lost disks or a
+failed restore cannot give an empty one. Run this command once, on one host, while its member is
+stopped. That member then founds the cluster in its --initial-cluster, with a random cluster ID.
+
+Do not run it at every start or deployment: after a loss of all data, it would found an empty cluster.
+
+Examples:
+  tenure init --data-dir /var/lib/tenure/data
+  tenure init --data-dir /var/lib/tenure/data --auth --admin backup";
+
+#[derive(Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Init {
+    /// The server's data directory; must be empty or absent
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Directory for the Raft log, if it is on a separate disk
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+    /// Enable authentication, with a user root that logs in by its client certificate
+    #[arg(long)]
+    auth: bool,
+    /// Add another user with the role root and without a password; repeatable, and implies --auth
+    #[arg(long, value_name = "NAME", value_parser = parse_user)]
+    admin: Vec<String>,
+}
+
+impl Init {
+    pub fn run(self) -> Result<(), Failure> {
+        let mut administrators: BTreeSet<&str> = self.admin.iter().map(String::as_str).collect();
+        if self.auth || !administrators.is_empty() {
+            administrators.insert(ROOT);
+        }
+        let bytes = init::empty_backup(&administrators).map_err(Failure::failed)?;
+        let backup = VerifiedBackup::verify(bytes.as_slice()).map_err(Failure::failed)?;
+
+        // The server's flags replace this member at the first start.
+        let peer_urls = urls::parse_peer_urls(DEFAULT_PEER_URL).map_err(Failure::failed)?;
+        let plan = Plan {
+            bootstrap: Bootstrap::single_member("default", &peer_urls, DEFAULT_TOKEN)
+                .map_err(Failure::failed)?,
+            has_members: false,
+            data_dir: self.data_dir,
+            wal_dir: self.wal_dir,
+            bump: None,
+            mark_compacted: true,
+            replaces: None,
+        };
+
+        let dir = plan.data_dir.display();
+        write_seed(&plan, &backup, bytes.as_slice()).map_err(|error| match error {
+            restore::Error::DataDir(data_dir::Error::NotEmpty { path, found }) => Failure::failed(format!(
+                "{} is not empty (it contains {found}); a cluster is initialized only once, so nothing was changed",
+                path.display()
+            )),
+            error => Failure::failed(format!("cannot initialize {dir}: {error}")),
+        })?;
+        print_line(&format!(
+            "initialized {dir}; start this member, and the others with empty data directories"
+        ))
+    }
+}
+
+fn parse_user(name: &str) -> Result<String, String> {
+    match name.len() {
+        1..=NAME_BYTES_MAX => Ok(name.to_owned()),
+        length => Err(format!("a user name must have between 1 and {NAME_BYTES_MAX} bytes, got {length}")),
+    }
+}

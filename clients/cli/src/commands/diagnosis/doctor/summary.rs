@@ -1,0 +1,82 @@
+//! Describes where a cluster comes from and how much it holds, so that an operator can tell a
+//! recovered cluster from an old or an empty one.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::survey::Survey;
+use crate::duration::{format_duration, now_unix_ms};
+
+const ORIGIN: &str = "tenure_cluster_origin_timestamp_seconds";
+
+/// The facts about one cluster. Each is `None` if no member reports it.
+pub struct Summary<'a> {
+    survey: &'a Survey,
+    origin: Option<&'a str>,
+    source: Option<&'a str>,
+    began_unix_s: Option<u64>,
+    keys: Option<u64>,
+    revision: Option<i64>,
+}
+
+impl<'a> Summary<'a> {
+    pub fn new(survey: &'a Survey) -> Summary<'a> {
+        // A member that joined with version 0.3.0 knows of no recovery, and reports the time 0.
+        let origins =
+            survey.metrics().filter_map(|(_, metrics)| Some((metrics.value(ORIGIN)? as u64, metrics)));
+        let origin = origins.max_by_key(|(unix_s, _)| *unix_s);
+        let label = |name| Some(origin?.1.by_label(ORIGIN, name).next()?.0).filter(|value| !value.is_empty());
+
+        let newest =
+            survey.reports().map(|(_, report)| report).max_by_key(|report| report.status.raft_applied_index);
+        let keys =
+            newest.and_then(|report| report.metrics.as_ref().ok()?.value("etcd_debugging_mvcc_keys_total"));
+
+        Summary {
+            survey,
+            origin: label("origin"),
+            source: label("source"),
+            began_unix_s: origin.map(|(unix_s, _)| unix_s).filter(|unix_s| *unix_s > 0),
+            keys: keys.map(|keys| keys as u64),
+            revision: newest.and_then(|report| Some(report.status.header.as_ref()?.revision)),
+        }
+    }
+
+    pub fn to_json(&self) -> Value {
+        json!({
+            "id": format!("{:x}", self.survey.cluster_id),
+            "origin": self.origin,
+            "source": self.source,
+            "beganAt": self.began_unix_s,
+            "keys": self.keys,
+            "revision": self.revision,
+        })
+    }
+}
+
+impl fmt::Display for Summary<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let origin = match self.origin {
+            Some("flags") => "founded by empty members, no recovery recorded",
+            Some("init") => "founded by `tenure init`",
+            Some("restore") => "restored",
+            Some("force") => "continued by --force-new-cluster",
+            _ => "origin unknown",
+        };
+        write!(f, "cluster {:x}: {origin}", self.survey.cluster_id)?;
+
+        if let Some(source) = self.source {
+            write!(f, " from cluster {source}")?;
+        }
+        if let Some(unix_s) = self.began_unix_s {
+            let age_s = (now_unix_ms().unsigned_abs() / 1_000).saturating_sub(unix_s);
+            write!(f, ", {} ago", format_duration(Duration::from_secs(age_s)))?;
+        }
+        if let Some((keys, revision)) = self.keys.zip(self.revision) {
+            write!(f, "; keys: {keys}, revision: {revision}")?;
+        }
+        write!(f, "; {} of {} voters respond", self.survey.responding_voters(), self.survey.voters())
+    }
+}

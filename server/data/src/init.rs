@@ -1,0 +1,69 @@
+//! Builds the state with which `tenure init` founds a cluster. It has the form of a backup of no
+//! cluster, so that a founding follows the rules of a recovery.
+
+use std::collections::BTreeSet;
+
+use prost::Message;
+use tenure_disk::store::{Memory, Store, StoreOptions};
+use tenure_proto::etcdserverpb::AuthUserGrantRoleRequest;
+use tenure_proto::internal::auth_change::Change;
+use tenure_proto::internal::command::Operation;
+use tenure_proto::internal::{Applied, AuthChange, AuthEnable, BackupHead, Command, LevelRaise, UserAdd};
+use tenure_state::auth::ROOT;
+use tenure_state::{Effort, Execution, Fatal, Machine, Position, level};
+
+use crate::apply::Batch;
+use crate::load;
+
+/// Returns a backup without keys. Unless `administrators` is empty, it must include `root`, and
+/// authentication is enabled. These users have the role `root` and no password.
+pub fn empty_backup(administrators: &BTreeSet<&str>) -> Result<Vec<u8>, Fatal> {
+    let store = Store::in_memory(&Memory::default(), StoreOptions::default());
+    let mut machine = Machine::new(0);
+
+    let mut batch = Batch::new(&mut machine, &store, 0);
+    for operation in enable_authentication(administrators) {
+        let command = Command { operation: Some(operation), ..Command::default() };
+        let mut execution = Execution::new(Position { term: 1, index: 1 }, command);
+        while !batch.step(&mut execution, &mut { Effort::STEP })? {}
+
+        let result = batch.finish(execution).result;
+        result.map_err(|refusal| Fatal(format!("cannot create the users: {refusal:?}")))?;
+    }
+    batch.write(Applied::default())?;
+    store.sync()?;
+
+    let head = BackupHead { applied: Some(load::applied(&store)?), ..BackupHead::default() };
+    let mut backup = Vec::new();
+    tenure_disk::backup::write(&store.snapshot()?, &head.encode_to_vec(), |chunk| {
+        backup.extend_from_slice(&chunk);
+        true
+    })?;
+    Ok(backup)
+}
+
+fn enable_authentication(administrators: &BTreeSet<&str>) -> Vec<Operation> {
+    if administrators.is_empty() {
+        return Vec::new();
+    }
+
+    let mut changes = Vec::new();
+    for &name in administrators {
+        changes.push(Change::UserAdd(UserAdd {
+            name: name.to_owned(),
+            no_password: true,
+            ..UserAdd::default()
+        }));
+        changes.push(Change::UserGrantRole(AuthUserGrantRoleRequest {
+            user: name.to_owned(),
+            role: ROOT.to_owned(),
+        }));
+    }
+    // The first login draws the key that signs tokens, so equal flags give equal seeds.
+    changes.push(Change::Enable(AuthEnable::default()));
+
+    let raise = Operation::LevelRaise(LevelRaise { level: level::AUTH, ..LevelRaise::default() });
+    let changes =
+        changes.into_iter().map(|change| Operation::AuthChange(AuthChange { change: Some(change) }));
+    std::iter::once(raise).chain(changes).collect()
+}

@@ -1,0 +1,102 @@
+//! Metrics of the cluster's origin, of calls from other clusters, and of flags that no longer fit
+//! the membership. `tenure doctor` turns them into findings.
+
+use tenure_data::ids::ClusterId;
+use tenure_data::urls::Address;
+use tenure_proto::internal::Timeline;
+use tenure_state::Member;
+
+use crate::config::Config;
+use crate::metrics::{Gauge, Registry};
+use crate::node::{Members, Node};
+use crate::peers::Peers;
+
+pub struct IdentityMetrics {
+    members: Members,
+    peers: Peers,
+    advertised: Option<Address>,
+    /// The members in the flags. `None` if those are not set, and empty if they are invalid.
+    configured: Option<Vec<Address>>,
+    stale_address: Gauge,
+    stale_list: Gauge,
+    predecessor_calls: Gauge,
+    other_calls: Gauge,
+}
+
+impl IdentityMetrics {
+    pub fn new(node: &Node, config: &Config, registry: &Registry) -> IdentityMetrics {
+        register_origin(node.peers.timeline(), registry);
+
+        let gauge = |name, help| registry.gauge((name, help), &[]);
+        let calls = (
+            "tenure_foreign_cluster_calling",
+            "Whether another cluster has called this member within ten election timeouts. The caller is the \
+             `predecessor` whose data was recovered, or an `other` one.",
+        );
+        let flags = config.recovery_flags().cluster;
+
+        IdentityMetrics {
+            members: node.members.clone(),
+            peers: node.peers.clone(),
+            advertised: config.advertised_address(),
+            configured: flags.map(|flags| flags.map(|flags| flags.addresses()).unwrap_or_default()),
+            stale_address: gauge(
+                "tenure_peer_urls_stale",
+                "Whether the cluster lists this member at other URLs than its --initial-advertise-peer-urls.",
+            ),
+            stale_list: gauge(
+                "tenure_initial_cluster_stale",
+                "Whether --initial-cluster lacks a started voter, or has URLs that are not those of a member.",
+            ),
+            predecessor_calls: registry.gauge(calls, &[("caller", "predecessor")]),
+            other_calls: registry.gauge(calls, &[("caller", "other")]),
+        }
+    }
+
+    pub fn update(&self) {
+        let source = self.peers.timeline().map(source_of);
+        let caller = self.peers.foreign_calls().caller();
+        self.predecessor_calls.set(f64::from(caller.is_some() && caller == source));
+        self.other_calls.set(f64::from(caller.is_some() && caller != source));
+
+        // A new member has no list to compare with until it has caught up.
+        let Some(listed) = self.members.local_address() else { return };
+        self.stale_address.set(f64::from(self.advertised.as_ref().is_some_and(|ours| *ours != listed)));
+
+        let configured = self.configured.as_deref().unwrap_or(std::slice::from_ref(&listed));
+        self.stale_list.set(f64::from(!is_current(configured, &self.members.list())));
+    }
+}
+
+/// Returns whether a restore with the list `configured` would give a cluster of the same voters.
+fn is_current(configured: &[Address], members: &[Member]) -> bool {
+    let address = |member: &Member| Address::parse(&member.peer_urls);
+    let mut voters = members.iter().filter(|member| !member.is_learner && !member.name.is_empty());
+
+    voters.all(|voter| configured.contains(&address(voter)))
+        && configured.iter().all(|entry| members.iter().any(|member| address(member) == *entry))
+}
+
+/// Returns the cluster whose data was recovered, or 0 if that is unknown.
+fn source_of(timeline: &Timeline) -> ClusterId {
+    ClusterId(timeline.predecessors.first().copied().unwrap_or(timeline.source_cluster))
+}
+
+fn register_origin(timeline: Option<&Timeline>, registry: &Registry) {
+    let origin = match timeline {
+        None => "flags",
+        Some(timeline) if timeline.is_initial => "init",
+        Some(timeline) if timeline.fingerprint == 0 => "force",
+        Some(_) => "restore",
+    };
+    let source = timeline.map(source_of).filter(|source| source.0 != 0);
+    let source = source.map(|source| source.to_string()).unwrap_or_default();
+
+    let descriptor = (
+        "tenure_cluster_origin_timestamp_seconds",
+        "Time at which the cluster began by `init`, `restore` or `force`, with the ID of the source cluster. \
+         0 with the origin `flags` if this member knows of none of these.",
+    );
+    let unix_s = timeline.map_or(0, |timeline| timeline.unix_ms / 1_000);
+    registry.gauge(descriptor, &[("origin", origin), ("source", &source)]).set(unix_s as f64);
+}
