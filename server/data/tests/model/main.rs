@@ -2,11 +2,13 @@
 //! process; the real `Candidate::decide` and `Seed::found` run on them in every order of queries and
 //! writes, with one crash. Then the network heals, and the operator recovers once more.
 //!
-//! `invariants.rs` has the checks and the limits that they excuse.
+//! `invariants.rs` has the checks and the limits that they excuse. `lifetime.rs` models clusters
+//! whose members and addresses change.
 
 #![allow(clippy::unwrap_used)]
 
 mod invariants;
+mod lifetime;
 mod world;
 
 use std::collections::HashSet;

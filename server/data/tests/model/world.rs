@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tenure_data::founding::{Candidate, Data, Decision, Response};
 use tenure_data::ids::{ClusterId, MemberId};
-use tenure_data::recovery::Seed;
+use tenure_data::recovery::{Seed, replaces};
 use tenure_data::urls::Address;
 use tenure_proto::internal::{ClusterDescription, LogPosition, Node, StoredMember, Timeline};
 use tenure_state::Revision;
@@ -125,6 +125,12 @@ pub struct Model {
     outcomes: HashMap<(usize, u64, [Option<Appearance>; HOSTS_MAX]), Outcome>,
 }
 
+impl Cluster {
+    fn member_at(&self, host: usize) -> MemberId {
+        MemberId(self.timeline.members[members(self.hosts).position(|other| other == host).unwrap()].id)
+    }
+}
+
 impl Host {
     pub fn new(directory: Directory, flags: Flags, process: Process) -> Host {
         let cluster = match directory {
@@ -188,7 +194,7 @@ pub fn members(hosts: Hosts) -> impl Iterator<Item = usize> {
     (0..HOSTS_MAX).filter(move |host| hosts & (1 << host) != 0)
 }
 
-fn address(host: usize) -> Address {
+pub fn address(host: usize) -> Address {
     Address::parse(&[format!("http://h{host}:2380")])
 }
 
@@ -276,8 +282,11 @@ impl Model {
         let cluster = &self.clusters[state.hosts[index].cluster.unwrap()];
         members(cluster.hosts).filter(|other| state.can_reach(index, *other)).any(|other| {
             let Host { phase, cluster: theirs, .. } = state.hosts[other];
-            let predecessors = theirs.map(|theirs| &self.clusters[theirs].timeline.predecessors);
-            phase == Phase::Running && predecessors.is_some_and(|ids| ids.contains(&cluster.timeline.cluster))
+            let caller = ClusterId(cluster.timeline.cluster);
+            let running = theirs.filter(|_| phase == Phase::Running).map(|theirs| &self.clusters[theirs]);
+            running.is_some_and(|theirs| {
+                replaces(&theirs.timeline, theirs.member_at(other), caller, cluster.member_at(other))
+            })
         })
     }
 
@@ -359,7 +368,10 @@ impl Model {
             }
             (Directory::Backup(backup), _) => {
                 let backup = if self.bug == Some(Bug::IgnoredFingerprint) { 0 } else { u64::from(backup) };
-                (configured.clone(), Data::Restored { fingerprint: 100 + backup, source, assigned: None })
+                (
+                    configured.clone(),
+                    Data::Restored { fingerprint: 100 + backup, source, assigned: None, is_initial: false },
+                )
             }
             _ => unreachable!("a member with data and without the flag is no candidate"),
         };
@@ -432,8 +444,12 @@ impl Model {
             fixed_compacted: None,
             auth_revision,
             position: LogPosition::default(),
-            member: (host.flags == Flags::Forced).then_some(MemberId(1)),
+            member: (host.flags == Flags::Forced)
+                .then(|| host.cluster.map_or(MemberId(1), |cluster| self.clusters[cluster].member_at(index))),
             predecessors: predecessor.iter().map(|timeline| timeline.cluster).collect(),
+            source_cluster: 0,
+            replaced: Vec::new(),
+            has_authentication: false,
             session_ttl: Duration::ZERO,
         };
 
@@ -519,7 +535,7 @@ fn empty_cluster(hosts: Hosts) -> Timeline {
     }
 }
 
-fn hash(value: &impl std::hash::Hash) -> u64 {
+pub fn hash(value: &impl std::hash::Hash) -> u64 {
     use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
     BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }
