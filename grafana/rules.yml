@@ -54,6 +54,31 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has no leader.'
           runbook_url: 'docs/troubleshooting.md#there-is-no-leader'
+      # Scrapes around an election can show two leaders once.
+      - alert: TenureMultipleLeaders
+        expr: 'sum by (job) (etcd_server_is_leader{job=~".*(tenure|etcd).*"}) > 1'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }} has {{ $value }} leaders, which can grant the same locks.'
+          runbook_url: 'docs/troubleshooting.md#there-are-two-clusters-or-two-leaders'
+      - alert: TenureMultipleClusterIDs
+        expr: 'count by (job) (count by (job, cluster_id) (tenure_build_info{job=~".*(tenure|etcd).*"})) > 1'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The members of {{ $labels.job }} belong to {{ $value }} different clusters.'
+          runbook_url: 'docs/troubleshooting.md#there-are-two-clusters-or-two-leaders'
+      # Needs no target in the other cluster.
+      - alert: TenureForeignCluster
+        expr: 'max by (job, instance) (max_over_time(tenure_foreign_cluster_calling{job=~".*(tenure|etcd).*"}[2m])) > 0'
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Members of another cluster call {{ $labels.instance }}. If both clusters serve, they can grant the same locks.'
+          runbook_url: 'docs/troubleshooting.md#there-are-two-clusters-or-two-leaders'
       - alert: TenureDiskStalled
         expr: 'tenure_disk_write_wait_seconds{job=~".*(tenure|etcd).*"} > 5'
         for: 1m

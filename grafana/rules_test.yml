@@ -21,6 +21,27 @@ tests:
           - {labels: '{instance="full", severity="warning"}', value: 1}
           - {labels: '{instance="full", severity="critical"}', value: 1}
 
+  # An election overlaps in minute 2, during an upgrade. From minute 6, `b` leads another cluster.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_is_leader{job="tenure", instance="a"}', values: '0 0 1x8'}
+      - {series: 'etcd_server_is_leader{job="tenure", instance="b"}', values: '1 1 1 0 0 0 1x4'}
+      - {series: 'tenure_build_info{job="tenure", instance="a", cluster_id="1", version="1"}', values: '1x10'}
+      - {series: 'tenure_build_info{job="tenure", instance="b", cluster_id="1", version="2"}', values: '1x5 stale'}
+      - {series: 'tenure_build_info{job="tenure", instance="b", cluster_id="2", version="2"}', values: '_x6 1x4'}
+      - {series: 'tenure_foreign_cluster_calling{job="tenure", instance="b", caller="other"}', values: '0x5 1x4'}
+      - {series: 'up{job="tenure", instance="a"}', values: '1x10'}
+    promql_expr_test:
+      - expr: 'count_over_time(ALERTS{alertstate="firing"}[5m])'
+        eval_time: 5m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="TenureMultipleLeaders"}', value: 1}
+          - {labels: '{alertname="TenureMultipleClusterIDs"}', value: 1}
+          - {labels: '{alertname="TenureForeignCluster"}', value: 1}
+
   # The target of `c` vanishes, and later that of `b`, which costs the quorum.
   - interval: 1m
     input_series:
