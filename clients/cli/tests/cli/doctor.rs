@@ -10,7 +10,7 @@ use crate::fixture::etcd::Etcd;
 use crate::fixture::{Client, TIMEOUT, run_err, run_ok, tenure};
 
 /// Runs `tenure doctor` until it reports exactly the findings `codes`. Returns them as text.
-fn expect_findings(endpoints: &str, flags: &[&str], codes: &[&str]) -> String {
+pub fn expect_findings(endpoints: &str, flags: &[&str], codes: &[&str]) -> String {
     // The disk of a test machine may be slow or full.
     let fsync: &[&str] = if flags.contains(&"--max-fsync") { &[] } else { &["--max-fsync", "1m"] };
     let args =
@@ -107,7 +107,7 @@ async fn doctor_finds_a_member_that_is_cut_off_and_behind() {
         });
     }
 
-    expect_findings(&endpoint, &["--max-lag", "3"], &["no-leader", "member-lagging"]);
+    expect_findings(&endpoint, &["--max-lag", "3"], &["no-leader", "member-lagging", "stale-peer-urls"]);
 }
 
 #[test]
@@ -154,16 +154,13 @@ fn doctor_finds_an_endpoint_that_refuses_the_queries() {
 }
 
 #[test]
-fn doctor_warns_of_an_unreachable_endpoint_that_is_no_member() {
+fn doctor_fails_for_an_unreachable_endpoint_that_is_no_member() {
     let server = Server::start();
     let absent = format!("127.0.0.1:{}", free_port());
     let endpoints = format!("{},{absent}", server.endpoint());
 
-    let output = tenure(&["doctor", "--max-fsync", "1m", "--min-disk-space=0", "--endpoints", &endpoints]);
-    let warnings = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{output:?}");
-    assert_eq!(warnings.matches("no member advertises it").count(), 1, "{warnings}");
-    assert!(warnings.contains(&absent), "{warnings}");
+    let findings = expect_findings(&endpoints, &[], &["endpoint-unreachable"]);
+    assert!(findings.contains(&absent), "{findings}");
 }
 
 #[test]

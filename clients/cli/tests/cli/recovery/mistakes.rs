@@ -17,7 +17,7 @@ fn endpoints(members: &[Server]) -> String {
     format!("--endpoints={}", members.iter().map(Server::endpoint).collect::<Vec<_>>().join(","))
 }
 
-fn assert_exits(member: &mut Server, texts: &[&str]) {
+pub fn assert_exits(member: &mut Server, texts: &[&str]) {
     member.spawn();
     assert_eq!(member.wait_for_exit(), Some(1));
     let log = member.latest_log();

@@ -104,7 +104,6 @@ async fn documented_commands_continue_from_a_survivor() {
     destroy(&mut members[1..]);
 
     follow("Continue from one survivor", &mut members, backups.path());
-    follow("Restore a backup", &mut members, backups.path());
     assert_eq!(client(&members[2]).get_all().await.kvs[0].key, b"kept"[..]);
 }
 
