@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use tenure_harness::http::Request;
@@ -338,11 +339,7 @@ fn migration_copies_v2_keys_from_tenure() {
 #[test]
 #[ignore = "needs etcd from .ci/peers.sh"]
 fn migration_copies_v2_keys_from_etcd() {
-    let server = Server::start_configured(|launch| {
-        launch.program = OLD.server();
-        launch.extra_flags = vec!["--enable-v2=true".to_owned()];
-    });
-    let source = Single { server };
+    let source = start_v2_etcd();
     check_v2_migration(&source);
 
     let directory = tempfile::tempdir().unwrap();
@@ -364,12 +361,128 @@ fn migration_reports_v2_queues_that_the_target_would_misorder() {
     }
     send(&source, "POST", "/queue?value=first");
     let migrate = |flags| {
-        Single::start(&["--enable-v2"])
-            .ok(&format!("migrate --from {} --until-caught-up{flags}", source.address()))
+        Single::start(&["--enable-v2"]).ok(&format!("migrate --from {} --once{flags}", source.address()))
     };
 
     assert!(migrate("").ends_with("both sides agree\n"));
     assert!(migrate(" --no-raise").ends_with("except for the order of future in-order v2 keys\n"));
+}
+
+#[test]
+fn migration_fails_without_the_v2_keys_unless_they_are_skipped() {
+    let source = Single::start(&["--enable-v2"]);
+    let target = Single::start(&[]);
+    let following = Following::start(&source, &target);
+    send(&source, "PUT", "/_late?value=1");
+
+    let (succeeded, text) = following.cut_over();
+    assert!(!succeeded && text.contains("start the target with --enable-v2"), "{text}");
+    let text = target.ok(&format!("migrate --from {} --once --skip-v2", source.address()));
+    assert!(text.ends_with("the v2 keys were not copied\n"), "{text}");
+}
+
+#[test]
+fn migration_mirrors_the_hidden_v2_keys_of_tenure() {
+    let source = Single::start(&["--enable-v2"]);
+    let target = Single::start(&["--enable-v2"]);
+    send(&source, "PUT", "/a/_b/c/_d?value=1");
+    send(&target, "PUT", "/_stale?value=1");
+
+    target.ok(&format!("migrate --from {} --once --again", source.address()));
+    assert_eq!(send(&target, "GET", "/a/_b/c/_d")["value"], "1");
+    assert!(send(&target, "GET", "/_stale").is_null());
+}
+
+/// Checks that a cutover fails and names `key`, while a client calls `renew` about once a second.
+fn assert_writer_is_found(source: &Single, key: &str, renew: impl Fn()) {
+    let target = Single::start(&["--enable-v2"]);
+    let migrate = format!("migrate --from {} --until-caught-up", source.address());
+    renew();
+
+    let (code, text) = std::thread::scope(|scope| {
+        let migration = scope.spawn(|| target.err(&migrate));
+        while !migration.is_finished() {
+            std::thread::sleep(Duration::from_secs(1));
+            renew();
+        }
+        migration.join().unwrap()
+    });
+    assert!(code == 1 && text.contains(&format!("written to (first key: {key}")), "{text}");
+}
+
+#[test]
+fn cutover_fails_while_a_v2_leader_rewrites_its_key() {
+    let source = Single::start(&["--enable-v2"]);
+    assert_writer_is_found(&source, "/leader", || drop(send(&source, "PUT", "/leader?value=a&ttl=60")));
+}
+
+#[test]
+fn cutover_fails_while_a_v2_directory_is_refreshed() {
+    let source = Single::start(&["--enable-v2"]);
+    send(&source, "PUT", "/d?dir=true&ttl=60");
+    assert_writer_is_found(&source, "/d", || drop(send(&source, "PUT", "/d?dir=true&ttl=60&prevExist=true")));
+}
+
+#[tokio::test]
+async fn cutover_fails_while_a_leader_renews_its_lease() {
+    let source = Single::start(&[]);
+    grant(&mut source.client(), 7, 60).await;
+    source.ok("put leader a --lease 7");
+    assert_writer_is_found(&source, "leader", || drop(source.ok("lease renew 7")));
+}
+
+#[tokio::test]
+async fn cutover_does_not_take_an_expiry_for_a_writer() {
+    let source = Single::start(&["--enable-v2"]);
+    let target = Single::start(&["--enable-v2"]);
+    grant(&mut source.client(), 7, 100).await;
+    source.ok("put stopped a --lease 7");
+    send(&source, "PUT", "/d/_e/f?value=1");
+    send(&source, "PUT", "/d?dir=true&ttl=2&prevExist=true");
+
+    let text = target.ok(&format!("migrate --from {} --until-caught-up --quiet-period 3s", source.address()));
+    assert!(text.ends_with("both sides agree\n"), "{text}");
+    assert_eq!(target.ok("get stopped"), "a\n");
+}
+
+#[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
+fn cutover_fails_while_a_hidden_key_of_etcd_is_written() {
+    let source = start_v2_etcd();
+    // This key prolongs the check, which a busy machine needs.
+    send(&source, "PUT", "/stopped?value=a&ttl=60");
+    assert_writer_is_found(&source, "a hidden", || drop(send(&source, "PUT", "/_secret?value=a")));
+}
+
+#[test]
+#[ignore = "needs etcd from .ci/peers.sh"]
+fn migration_accounts_for_the_v2_index_and_users_of_etcd() {
+    let source = start_v2_etcd();
+    let index =
+        (0..50).filter_map(|_| send(&source, "PUT", "/_locks/k?value=1")["modifiedIndex"].as_u64()).max();
+    for line in ["user add root:of-root", "auth enable"] {
+        let mut command = etcdctl(OLD);
+        command.env("ETCDCTL_API", "2").args(["--endpoints", &format!("http://{}", source.address())]);
+        assert!(command.args(line.split(' ')).output().unwrap().status.success());
+    }
+
+    let target = Single::start(&["--enable-v2", "--revision-skip=10"]);
+    let migrate = format!("migrate --from {} --once", source.address());
+    assert!(target.err(&migrate).1.contains("check --from-user"));
+    let text = target.ok(&format!("{migrate} --from-user root:of-root"));
+    assert!(text.ends_with("except for the v2 users root\n"), "{text}");
+    assert!(send(&target, "GET", "/_locks/k")["modifiedIndex"].as_u64() > index);
+
+    let back = printed(&start_v2_etcd().run(&format!("migrate --from {} --once", target.address())));
+    assert!(back.contains("restore erases etcd's v2 keys") && back.contains("v2 index goes back"), "{back}");
+}
+
+fn start_v2_etcd() -> Single {
+    let server = Server::start_configured(|launch| {
+        launch.program = OLD.server();
+        launch.extra_flags = vec!["--enable-v2=true".to_owned()];
+    });
+    Single { server }
 }
 
 /// Sends a v2 request, and returns the node of its response.
@@ -381,13 +494,11 @@ fn send(side: &Single, method: &str, key: &str) -> serde_json::Value {
 }
 
 fn check_v2_migration(source: &Single) {
-    for key in
-        ["/d?dir=true&ttl=2000", "/d/a%20%3F?value=%26%2B%3B&ttl=1000", "/empty?dir=true", "/_h/k?value=1"]
-    {
+    for key in ["/d?dir=true&ttl=2000", "/d/a%20%3F?value=%26%2B%3B&ttl=1000", "/empty?dir=true"] {
         send(source, "PUT", key);
     }
     let target = Single::start(&["--enable-v2"]);
-    let migrate = format!("migrate --from {} --until-caught-up", source.address());
+    let migrate = format!("migrate --from {} --until-caught-up --quiet-period 0", source.address());
 
     let text = target.ok(&migrate);
     assert!(
@@ -405,6 +516,7 @@ fn check_v2_migration(source: &Single) {
     assert!(printed(&target.run(&migrate)).contains("nothing was written"));
     target.ok(&format!("{migrate} --keep-others"));
     assert_eq!(send(&target, "GET", "/empty")["value"], "file");
+    send(source, "PUT", "/_h/k?value=1");
     assert!(printed(&target.run(&format!("{migrate} --prefix _h"))).contains("use --prefix /_h"));
     target.ok(&format!("{migrate} --prefix /_h --again"));
     assert_eq!(send(&target, "GET", "/_h/k")["value"], "1");

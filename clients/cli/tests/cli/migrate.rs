@@ -180,9 +180,11 @@ async fn migration_replicates_changes_until_cutover() {
 
     let compact = CompactionRequest { revision, physical: true };
     etcd_client.kv.compact(compact).await.unwrap();
-    let last = grant(&mut etcd_client, 0, 100).await;
+    let last = grant(&mut etcd_client, 0, 1000).await;
     etcd_client.put("last", "before the cut", last).await;
 
+    renewing.abort();
+    etcd_client.lease.lease_revoke(LeaseRevokeRequest { id: short }).await.unwrap();
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     let output = child.wait_with_output().unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
@@ -193,9 +195,8 @@ async fn migration_replicates_changes_until_cutover() {
     let mut copied = contents(&mut tenure_client).await;
     copied.retain(|(key, ..)| key != b"/elsewhere");
     assert_eq!(copied, contents(&mut etcd_client).await);
-    assert_eq!(time_to_live(&mut tenure_client, last).await.granted_ttl, 100);
+    assert_eq!(time_to_live(&mut tenure_client, last).await.granted_ttl, 1000);
     assert_eq!(time_to_live(&mut tenure_client, 77).await.keys.len(), 1, "it has its own key only");
-    renewing.abort();
     tenure.stop();
 }
 

@@ -7,6 +7,7 @@
 //! leases revisions         copy leases and keep them alive; raise the target's revision
 //! cluster_wide rules       what belongs to no prefix: users (users, accounts) and policies
 //! identity v2              detect a shared cluster ID; copy the keys of the v2 API
+//! writers verdict          find clients that still use the source; the last line and exit code
 //! bolt etcd_file           read a bbolt database; interpret etcd's data in it
 //! ```
 //!
@@ -27,6 +28,8 @@ mod source;
 mod target;
 mod users;
 mod v2;
+mod verdict;
+mod writers;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,6 +40,7 @@ use tenure_client::{Client, Options};
 
 use crate::connection::certificates::Certificates;
 use crate::connection::login::Login;
+use crate::duration;
 use crate::failure::Failure;
 use crate::output::{self, warn};
 use crate::signals::{self, Signals};
@@ -49,6 +53,7 @@ use revisions::Revisions;
 use rules::Existing;
 use source::{KeyRange, ScanError, Source};
 use v2::V2Keys;
+use verdict::Gap;
 
 const EXAMPLES: &str = "\
 Copies users, roles, policies, keys and leases at one revision, then replicates each change. Ctrl-C or SIGTERM
@@ -61,8 +66,11 @@ preserves existing data. The new revision has at most 14 digits; for clients tha
 Leases keep their IDs unless the target already uses them. They get their remaining TTL, or the full
 TTL if more than half remains, and are renewed for as long as they are renewed at the source.
 
-The v2 keys of a running source are copied at the cutover, with their remaining TTLs, if the target
-runs with --enable-v2.
+The v2 keys of a running source are copied at the cutover, with their remaining TTLs, if both sides
+run with --enable-v2.
+
+Exits with 1 if keys were left behind, or if a client still writes to the source or renews a lease
+there at the cutover.
 
 Passwords can be copied from a snapshot file, but not from a running etcd; existing users get them
 only with --again. Users, roles and policies that only the target has are kept. The last line names
@@ -119,6 +127,13 @@ pub struct Migrate {
     /// resources that check them must be reset
     #[arg(long)]
     no_raise: bool,
+    /// Do not copy v2 keys, and succeed without them
+    #[arg(long)]
+    skip_v2: bool,
+    /// Time for which the cutover waits for a write or renewal at the source; 0 disables this check
+    /// [default: half the TTL of the holders, from 2s to 22s]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with_all = ["once", "from_snapshot"])]
+    quiet_period: Option<Duration>,
     #[command(flatten)]
     certificates: Certificates,
     #[command(flatten)]
@@ -164,8 +179,6 @@ impl Migrate {
         if let Source::Live(source) = &source {
             check_reachable(source, "source").await?;
         }
-        let v2_keys =
-            interruptible(&mut signals, V2Keys::plan(&self, &source, &source_login, &target)).await?;
         interruptible(&mut signals, identity::check(&source, &target)).await?;
 
         let range = KeyRange::from_prefix(&self.prefix);
@@ -174,6 +187,7 @@ impl Migrate {
         let migration = Migration { source, target, leases, range, keep_others: self.keep_others };
 
         interruptible(&mut signals, migration.source.check_access()).await?;
+        let mut v2_keys = interruptible(&mut signals, V2Keys::plan(&self, &migration, &source_login)).await?;
         let mut target_is_empty = interruptible(&mut signals, self.check_target(&migration)).await?;
         let cluster_wide = interruptible(&mut signals, self.copy_cluster_wide(&migration)).await?;
 
@@ -183,7 +197,7 @@ impl Migrate {
 
         // Copy, then follow the changes until the cutover. Start again if following misses any.
         let revision = loop {
-            interruptible(&mut signals, revisions.raise(&migration)).await?;
+            interruptible(&mut signals, revisions.raise(&migration, &v2_keys)).await?;
             let copied_revision = interruptible(&mut signals, self.copy(&migration, target_is_empty)).await?;
             if self.once || matches!(migration.source, Source::File(_)) {
                 break copied_revision;
@@ -203,6 +217,10 @@ impl Migrate {
             }
         };
 
+        // The first v2 key may have been written since the start.
+        if matches!(v2_keys, V2Keys::None) && (self.prefix.is_empty() || self.prefix.starts_with('/')) {
+            v2_keys = interruptible(&mut signals, V2Keys::plan(&self, &migration, &source_login)).await?;
+        }
         let finish = self.finish(&migration, revision, &mut revisions, cluster_wide, v2_keys);
         interruptible(&mut signals, finish).await
     }
@@ -313,12 +331,20 @@ impl Migrate {
         mut revision: i64,
         revisions: &mut Revisions,
         mut cluster_wide: Option<ClusterWide>,
-        v2_keys: V2Keys,
+        mut v2_keys: V2Keys,
     ) -> Result<(), Failure> {
+        let mut writer = None;
+        if !self.once {
+            if cluster_wide.is_some() {
+                migration.leases.copy_all().await?;
+            }
+            writer = writers::find(migration, v2_keys.transfer(), self.quiet_period).await?;
+        }
+
         let mut repairs = 0;
-        let (comparison, later_change, v2_differences) = loop {
+        let (comparison, later_change, v2_gaps) = loop {
             // The source's revision may have overtaken the target's during the migration.
-            revisions.raise(migration).await?;
+            revisions.raise(migration, &v2_keys).await?;
             migration.leases.refresh().await?;
             let comparison = compare_with_retries(migration, revision).await?;
 
@@ -326,10 +352,7 @@ impl Migrate {
                 migration.leases.copy_all().await?;
                 cluster_wide.copy().await?;
             }
-            let mut v2_differences = v2::Differences::default();
-            if let V2Keys::Copied(transfer) = &v2_keys {
-                v2_differences = transfer.run().await?;
-            }
+            let v2_gaps = v2_keys.copy().await?;
             // This comes last, so that it covers the time that all other steps took.
             let later_change = match migration.first_change_after(comparison.revision).await {
                 Ok(key) => key,
@@ -340,7 +363,7 @@ impl Migrate {
             // With `--once`, the target only has to match the compared revision.
             let is_up_to_date = later_change.is_none() || self.once;
             if (comparison.is_equal() && is_up_to_date) || repairs == REPAIRS_MAX {
-                break (comparison, later_change, v2_differences);
+                break (comparison, later_change, v2_gaps);
             }
 
             match &later_change {
@@ -356,46 +379,11 @@ impl Migrate {
 
         migration.leases.revoke_expired().await?;
         comparison.report()?;
-        let mut omissions = cluster_wide.map_or_else(Vec::new, |cluster_wide| cluster_wide.report());
-        omissions.extend(v2_differences.into_omissions(self.once)?);
 
-        let has_v2_keys = matches!(v2_keys, V2Keys::LeftBehind);
-        self.print_verdict(comparison.revision, later_change, &omissions, has_v2_keys)
-    }
-
-    /// Prints the last line, for a target whose keys are those of the source at `revision`. Fails if
-    /// the source is still being written at a cutover.
-    fn print_verdict(
-        &self,
-        revision: i64,
-        later_change: Option<String>,
-        omissions: &[String],
-        has_v2_keys: bool,
-    ) -> Result<(), Failure> {
-        let mut verdict = match later_change {
-            None if has_v2_keys => "the v3 data agrees".to_owned(),
-            None => "both sides agree".to_owned(),
-            Some(key) if self.once => {
-                warn(&format!(
-                    "the source has changed since the copy (first key: {key}); rerun with --again before a cutover"
-                ));
-                format!("the target matches revision {revision} of the source")
-            }
-            Some(key) => {
-                return Err(Failure::failed(format!(
-                    "the source is still being written to (first key: {key}), so the target lacks its changes after \
-                     revision {revision}; stop all writers and rerun with --again"
-                )));
-            }
-        };
-
-        if !omissions.is_empty() {
-            verdict = format!("{verdict}, except for {}", omissions.join(" and "));
-        }
-        if has_v2_keys {
-            verdict.push_str("; the v2 keys were not copied");
-        }
-        output::print_line(&output::escape(&verdict))
+        let mut gaps = Vec::from_iter(writer.or(later_change).map(Gap::Writer));
+        gaps.extend(cluster_wide.iter().flat_map(ClusterWide::report).map(Gap::Omitted));
+        gaps.extend(v2_gaps);
+        verdict::conclude(&gaps, comparison.revision, !self.once)
     }
 }
 

@@ -158,6 +158,24 @@ impl Leases {
         self.copy_missing(copies.iter().map(|(id, _)| *id)).await
     }
 
+    /// Returns the source's IDs of the leases that have a copy, in ascending order.
+    pub fn source_ids(&self) -> Vec<i64> {
+        self.shared.copies().into_iter().map(|(id, _)| id).collect()
+    }
+
+    /// Renews the copies of the source's leases `ids`, which must be in ascending order.
+    pub async fn renew(&self, ids: &[i64]) -> Result<(), Failure> {
+        let mut copies = self.shared.copies();
+        copies.retain(|(id, _)| ids.binary_search(id).is_ok());
+
+        for batch in copies.chunks(CONCURRENCY) {
+            let renewals =
+                batch.iter().map(|(id, copied)| with_retries(|| self.shared.keep_alive(*id, *copied)));
+            futures::future::try_join_all(renewals).await?;
+        }
+        Ok(())
+    }
+
     /// Returns whether the source no longer has the lease `id`. The state of the copy does not
     /// matter. ID 0 and the leases of a snapshot file never expire. An expiry is also recorded, so
     /// that `revoke_expired` revokes the copy.

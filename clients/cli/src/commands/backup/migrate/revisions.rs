@@ -1,5 +1,5 @@
-//! Keeps the target's revisions above the source's, because applications use them as fencing
-//! tokens.
+//! Keeps the target's revisions above the source's revision and v2 index, because applications use
+//! both as fencing tokens.
 
 use std::future::IntoFuture;
 
@@ -8,6 +8,7 @@ use tenure_client::proto::tenure::v1::RaiseRevisionRequest;
 
 use super::copy::Migration;
 use super::source::with_retries;
+use super::v2::V2Keys;
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -52,9 +53,9 @@ impl Revisions {
 
     /// Raises the target's revision if that is allowed, and warns once if it is too long for some
     /// clients.
-    pub async fn raise(&mut self, migration: &Migration) -> Result<(), Failure> {
+    pub async fn raise(&mut self, migration: &Migration, v2_keys: &V2Keys) -> Result<(), Failure> {
         if self.may_raise {
-            self.raise_above_source(migration).await?;
+            self.raise_above_source(migration, v2_keys.source_index().await?).await?;
         }
 
         let revision = target_revision(migration).await?;
@@ -80,15 +81,20 @@ impl Revisions {
     /// Also compacts the target's history if `compact` is set. A rejected request is not an error,
     /// because the target may be etcd or the user may not be root; it causes a warning if the
     /// target is behind.
-    async fn raise_above_source(&mut self, migration: &Migration) -> Result<(), Failure> {
+    async fn raise_above_source(
+        &mut self,
+        migration: &Migration,
+        v2_index: Option<i64>,
+    ) -> Result<(), Failure> {
         let source_revision = migration.source.revision().await?.max(INITIAL_REVISION);
+        let above = source_revision.max(v2_index.unwrap_or(0));
         // An earlier call has already raised the revision far enough.
-        if source_revision.saturating_add(1) < self.raised_to {
+        if above.saturating_add(1) < self.raised_to {
             return Ok(());
         }
 
         let admin = migration.target.admin();
-        let request = RaiseRevisionRequest { above: source_revision, compact: self.compact };
+        let request = RaiseRevisionRequest { above, compact: self.compact };
         match with_retries(|| admin.raise_revision(request)).await {
             Ok(response) => {
                 self.raised_to = response.header.unwrap_or_default().revision;
@@ -104,11 +110,18 @@ impl Revisions {
                 let has_warned = self.warned_at == source_revision;
                 if revision < source_revision && !has_warned {
                     self.warned_at = source_revision;
+                    let v2_advice = match v2_index {
+                        Some(_) => {
+                            ". That restore erases etcd's v2 keys and v2 users, so keep the source \
+                                    running, and then rerun this command with --again"
+                        }
+                        None => ", which erases any v2 keys in etcd",
+                    };
                     warn(&format!(
                         "fencing tokens may go backwards: the source is at revision {source_revision}, the \
                          target is at revision {revision} and cannot be raised ({text}). For Tenure, \
                          upgrade all members and migrate as root; otherwise restore a snapshot of the \
-                         target with --bump-revision={source_revision}"
+                         target with --bump-revision={source_revision} --mark-compacted{v2_advice}"
                     ));
                 }
             }

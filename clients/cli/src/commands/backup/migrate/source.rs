@@ -38,6 +38,10 @@ impl KeyRange {
         &self.start[..] <= key && is_below_end && !key.starts_with(RESERVED)
     }
 
+    pub fn is_everything(&self) -> bool {
+        self.start == [0]
+    }
+
     /// Returns the range of all keys with this prefix. An empty prefix selects all keys.
     pub fn from_prefix(prefix: &str) -> KeyRange {
         let start = if prefix.is_empty() { vec![0] } else { prefix.as_bytes().to_vec() };
@@ -97,6 +101,7 @@ impl Source {
             buffered: VecDeque::new(),
             reserved: 0,
             keys_only: false,
+            with_reserved: false,
         }
     }
 }
@@ -135,6 +140,7 @@ pub struct Scan {
     /// Number of internal keys that were skipped.
     pub reserved: u64,
     keys_only: bool,
+    with_reserved: bool,
 }
 
 impl Scan {
@@ -149,12 +155,18 @@ impl Scan {
             buffered: VecDeque::new(),
             reserved: 0,
             keys_only: false,
+            with_reserved: false,
         }
     }
 
     /// Omits the values of a running cluster. etcd may then omit the leases too.
     pub fn keys_only(self) -> Scan {
         Scan { keys_only: true, ..self }
+    }
+
+    /// Includes the server's internal keys.
+    pub fn with_reserved(self) -> Scan {
+        Scan { with_reserved: true, ..self }
     }
 
     /// Fetches pages until [`Scan::is_ready`] is true.
@@ -198,7 +210,7 @@ impl Scan {
         }
 
         for pair in pairs {
-            if pair.key.starts_with(RESERVED) {
+            if pair.key.starts_with(RESERVED) && !self.with_reserved {
                 self.reserved += 1;
             } else {
                 self.buffered.push_back(pair);

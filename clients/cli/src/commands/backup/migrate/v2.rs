@@ -3,91 +3,44 @@
 //! nothing renews their TTLs at the target until their clients have moved.
 
 mod http;
+mod listing;
 
-use std::collections::BTreeMap;
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use serde_json::Value;
 use tenure_client::Client;
 
+use super::copy::Migration;
 use super::source::Source;
+use super::verdict::Gap;
+use super::writers::HOLDER_TTL_MAX_S;
 use super::{Migrate, REPAIRS_MAX};
 use crate::connection::login::Login;
 use crate::failure::Failure;
 use crate::output::{self, warn};
 use http::{Member, Probe};
+use listing::{Listing, Node, stored_keys};
 
-const CONCURRENT_WRITES: usize = 16;
-/// Remaining TTL up to which a node may have expired on one side only.
-const EXPIRING_S: u64 = 2;
-/// Length of the name of an in-order key.
-const IN_ORDER_DIGITS: usize = 20;
+const CONCURRENCY: usize = 16;
+/// The hidden directories in which python-etcd and CTDB keep their locks.
+const WELL_KNOWN_HIDDEN: [&str; 2] = ["/_locks", "/_locks/_ctdb"];
 
 /// A migration's plan for the source's v2 keys.
 pub enum V2Keys {
     None,
-    LeftBehind,
+    LeftBehind(Gap),
     Copied(Box<Transfer>),
 }
 
 pub struct Transfer {
     source: Member,
     target: Member,
+    /// The v3 clients of the source and the target.
+    clusters: [Client; 2],
     prefix: String,
     keep_others: bool,
-}
-
-/// The ways in which the target differs from the source after a copy.
-#[derive(Default)]
-pub struct Differences {
-    /// A key that the source has changed since the last of several attempts.
-    changed: Option<String>,
-    /// An in-order key before which the target would put new ones.
-    misordered: Option<String>,
-}
-
-impl Differences {
-    /// Describes the differences for the last line. A changing key is an error, unless `once` is set.
-    pub fn into_omissions(self, once: bool) -> Result<Vec<String>, Failure> {
-        let mut omissions = Vec::new();
-        if let Some(key) = self.changed {
-            if !once {
-                return Err(Failure::failed(format!(
-                    "the v2 keys keep changing (first key: {key:?}); stop all writers and rerun with --again"
-                )));
-            }
-            omissions.push(format!("v2 keys that keep changing, such as {key}"));
-        }
-
-        if let Some(key) = self.misordered {
-            warn(&format!(
-                "the target's index is lower than the source's, so new in-order keys will sort before {key:?}, and a \
-                 lock on such keys can get two holders; empty these queues and locks, and rerun with --again"
-            ));
-            omissions.push("the order of future in-order v2 keys".to_owned());
-        }
-        Ok(omissions)
-    }
-}
-
-/// Nodes by key. A directory precedes its descendants.
-type Tree = BTreeMap<String, Node>;
-
-struct Node {
-    /// `None` for a directory.
-    value: Option<String>,
-    ttl_s: Option<u64>,
-    /// The node or one of its ancestors is about to expire.
-    is_expiring: bool,
-    modified_index: u64,
-}
-
-impl Node {
-    /// Ignores the length of a TTL, which changes with time and with each refresh.
-    fn matches(&self, other: &Node) -> bool {
-        self.value == other.value && self.ttl_s.is_some() == other.ttl_s.is_some()
-    }
+    /// The source at the start of the search for writers.
+    observed: Option<Listing>,
 }
 
 impl V2Keys {
@@ -95,121 +48,221 @@ impl V2Keys {
     /// delete keys without the user's consent.
     pub async fn plan(
         flags: &Migrate,
-        source: &Source,
+        migration: &Migration,
         source_login: &Login,
-        target: &Client,
     ) -> Result<V2Keys, Failure> {
+        if flags.skip_v2 {
+            return Ok(V2Keys::left_behind("--skip-v2 is set".to_owned(), false));
+        }
+
         let prefix = flags.prefix.clone();
         let is_outside = !prefix.is_empty() && !prefix.starts_with('/');
-        let root = if is_outside { "" } else { listing_root(&prefix) };
-        let Source::Live(source) = source else { return V2Keys::plan_for_file(flags, target, root).await };
-        let source = match http::probe(source, &flags.access.certificates(), source_login.user()?, root).await
-        {
-            Probe::Served(_) if is_outside => {
+        let root = if is_outside { "" } else { listing::root(&prefix) };
+        let target = http::probe(&migration.target, &flags.certificates, flags.login.user()?, root).await;
+        // The target's flags show whether the operator expects v2 keys.
+        let are_expected = matches!(target, Probe::Served(_));
+
+        let Source::Live(cluster) = &migration.source else {
+            let reason = "a snapshot file has none; copy them from the running source with --from";
+            return Ok(if are_expected {
+                V2Keys::left_behind(reason.to_owned(), false)
+            } else {
+                V2Keys::None
+            });
+        };
+        let source = http::probe(cluster, &flags.access.certificates(), source_login.user()?, root).await;
+        if is_outside {
+            if matches!(source, Probe::Served(_)) {
                 warn(&format!(
                     "no v2 key has this prefix, as they all start with a slash; to copy them, use --prefix /{prefix}"
                 ));
-                return Ok(V2Keys::None);
             }
-            _ if is_outside => return Ok(V2Keys::None),
-            Probe::Served(member) => member,
-            Probe::Disabled => return Ok(V2Keys::None),
-            Probe::Refused(reason) => {
-                warn(&format!("cannot read the v2 keys of the source, so they are not copied: {reason}"));
-                return Ok(V2Keys::LeftBehind);
-            }
-            Probe::Failed(reason) => {
-                warn(&format!("cannot check whether the source has v2 keys: {reason}"));
-                return Ok(V2Keys::None);
-            }
-        };
+            return Ok(V2Keys::None);
+        }
 
-        let reason = match http::probe(target, &flags.certificates, flags.login.user()?, root).await {
-            Probe::Served(target) => {
-                let transfer = Transfer { source, target, prefix, keep_others: flags.keep_others };
-                if !flags.again && !flags.keep_others {
+        let (source, remedy) = match (source, target) {
+            (Probe::Served(source), Probe::Served(target)) => {
+                let clusters = [cluster.clone(), migration.target.clone()];
+                let keep_others = flags.keep_others;
+                let transfer = Transfer { source, target, clusters, prefix, keep_others, observed: None };
+                if !flags.again && !keep_others {
                     transfer.check_target().await?;
                 }
                 return Ok(V2Keys::Copied(Box::new(transfer)));
             }
-            Probe::Disabled => {
-                "start the target with --enable-v2, or move their clients to the v3 API".into()
+            (Probe::Served(source), Probe::Disabled) => {
+                (Some(source), "start the target with --enable-v2".into())
             }
-            Probe::Refused(reason) | Probe::Failed(reason) => {
-                format!("cannot use the target's v2 API: {reason}")
+            (Probe::Served(source), Probe::Refused(reason) | Probe::Failed(reason)) => {
+                (Some(source), format!("cannot use the target's v2 API: {reason}"))
+            }
+            (Probe::Disabled, _) => (None, "start both sides with --enable-v2".into()),
+            (Probe::Refused(reason), _) => {
+                let reason = format!("the source refuses to list its v2 keys ({reason}); check --from-user");
+                return Ok(V2Keys::left_behind(reason, are_expected || prefix.is_empty()));
+            }
+            (Probe::Failed(reason), _) => {
+                let are_required = are_expected || !stored_keys(cluster, &prefix).await?.is_empty();
+                return Ok(V2Keys::left_behind(
+                    format!("cannot use the source's v2 API: {reason}"),
+                    are_required,
+                ));
             }
         };
 
-        let tree = read(&source, &prefix).await?;
-        let Some(first) = tree.keys().next() else { return Ok(V2Keys::None) };
-        warn(&format!(
-            "the source has {} v2 keys and directories (first: {first:?}), which are not copied; {reason}",
-            tree.len()
-        ));
-        Ok(V2Keys::LeftBehind)
+        let mut keys = stored_keys(cluster, &prefix).await?;
+        if let Some(source) = source.filter(|_| keys.is_empty()) {
+            keys.extend(
+                Listing::read(&source, &prefix, &hidden_keys(&[], &prefix).await?).await?.nodes.into_keys(),
+            );
+        }
+        let Some(first) = keys.first() else { return Ok(V2Keys::None) };
+        let reason =
+            format!("the source has {} v2 keys and directories (first: {first:?}); {remedy}", keys.len());
+        Ok(V2Keys::left_behind(reason, true))
     }
 
-    /// Warns that a file yields no v2 keys, if the target's flags show that the user needs them.
-    async fn plan_for_file(flags: &Migrate, target: &Client, root: &str) -> Result<V2Keys, Failure> {
-        let probed = http::probe(target, &flags.certificates, flags.login.user()?, root).await;
-        if !matches!(probed, Probe::Served(_)) {
-            return Ok(V2Keys::None);
-        }
+    fn left_behind(reason: String, are_required: bool) -> V2Keys {
+        let consequence = if are_required { ", so the migration will fail" } else { "" };
+        warn(&format!("v2 keys are not copied{consequence}: {reason}"));
+        V2Keys::LeftBehind(Gap::V2Keys { reason, are_required })
+    }
 
-        warn("v2 keys cannot be copied from a snapshot file; copy them from the running source with --from");
-        Ok(V2Keys::LeftBehind)
+    pub fn transfer(&mut self) -> Option<&mut Transfer> {
+        if let V2Keys::Copied(transfer) = self { Some(transfer) } else { None }
+    }
+
+    /// Returns the source's v2 index, if its keys are copied. In etcd, it is unrelated to the revision.
+    pub async fn source_index(&self) -> Result<Option<i64>, Failure> {
+        let V2Keys::Copied(transfer) = self else { return Ok(None) };
+        Ok(Some(transfer.source.call("GET", listing::root(&transfer.prefix), "quorum=true", "").await?.index))
+    }
+
+    /// Carries out the plan, and returns what the target lacks afterwards.
+    pub async fn copy(&self) -> Result<Vec<Gap>, Failure> {
+        match self {
+            V2Keys::None => Ok(Vec::new()),
+            V2Keys::LeftBehind(gap) => Ok(vec![gap.clone()]),
+            V2Keys::Copied(transfer) => transfer.run().await,
+        }
     }
 }
 
+/// Returns the hidden keys with this prefix that are well known, or that one of `clusters` reveals.
+async fn hidden_keys(clusters: &[Client], prefix: &str) -> Result<BTreeSet<String>, Failure> {
+    let mut keys = BTreeSet::from(WELL_KNOWN_HIDDEN.map(str::to_owned));
+    for cluster in clusters {
+        keys.extend(stored_keys(cluster, prefix).await?);
+    }
+
+    keys.retain(|key| {
+        key.starts_with(prefix) && key.rsplit('/').next().is_some_and(|name| name.starts_with('_'))
+    });
+    Ok(keys)
+}
+
 impl Transfer {
+    async fn read(&self, side: &Member) -> Result<Listing, Failure> {
+        Listing::read(side, &self.prefix, &hidden_keys(&self.clusters, &self.prefix).await?).await
+    }
+
     async fn check_target(&self) -> Result<(), Failure> {
-        let target = read(&self.target, &self.prefix).await?;
-        let source = read(&self.source, &self.prefix).await?;
-        let Some(key) = first_unmatched(&target, &source) else { return Ok(()) };
+        let target = self.read(&self.target).await?;
+        let source = self.read(&self.source).await?;
+        let Some(key) = target.first_unmatched(&source) else { return Ok(()) };
         Err(Failure::failed(format!(
             "the target has v2 keys that differ from the source's (first key: {key:?}); nothing was written. \
              Use --again to mirror the source, or --keep-others to keep the extra keys"
         )))
     }
 
+    /// Records the source's state. Returns the seconds within which each holder would refresh its key.
+    pub async fn start_observing(&mut self) -> Result<f64, Failure> {
+        let source = self.read(&self.source).await?;
+        let longest_s = source.nodes.values().filter_map(holder_ttl_s).max();
+        self.observed = Some(source);
+        Ok(longest_s.unwrap_or(0) as f64 / 2.0)
+    }
+
+    /// Returns a key of the source that was written since [`Transfer::start_observing`].
+    pub async fn first_written(&self) -> Result<Option<String>, Failure> {
+        let source = self.read(&self.source).await?;
+        Ok(self.observed.as_ref().and_then(|observed| source.first_written_since(observed)))
+    }
+
     /// Copies the keys, and verifies them by reading both sides again.
-    pub async fn run(&self) -> Result<Differences, Failure> {
-        let mut target = read(&self.target, &self.prefix).await?;
-        let mut source = read(&self.source, &self.prefix).await?;
-        let mut difference = None;
+    async fn run(&self) -> Result<Vec<Gap>, Failure> {
+        let mut target = self.read(&self.target).await?;
+        let mut source = self.read(&self.source).await?;
+        let mut changed = None;
         for _ in 0..=REPAIRS_MAX {
             self.copy(&source, &target).await?;
 
-            target = read(&self.target, &self.prefix).await?;
-            source = read(&self.source, &self.prefix).await?;
-            let extra = first_unmatched(&target, &source).filter(|_| !self.keep_others);
-            difference = first_unmatched(&source, &target).or(extra).cloned();
-            if difference.is_none() {
+            target = self.read(&self.target).await?;
+            let copied = std::mem::replace(&mut source, self.read(&self.source).await?);
+            // A key that has expired at the source may outlast it at the target.
+            let extra = target.first_unmatched(&copied).filter(|_| !self.keep_others);
+            changed =
+                source.first_written_since(&copied).or(source.first_unmatched(&target).or(extra).cloned());
+            if changed.is_none() {
                 break;
             }
         }
 
-        warn(
-            "the v2 API does not list hidden keys, whose names start with _; if there are any, copy each with --prefix",
-        );
-        if source.values().all(|node| node.value.is_none()) && self.prefix.contains("/_") {
-            warn(&format!(
-                "the source has no visible v2 key at {:?}; a hidden key must be named in full, also within a hidden directory",
-                self.prefix
-            ));
-        }
-        let files = source.values().filter(|node| node.value.is_some()).count();
-        let mut summary = format!("copied {files} v2 keys and {} directories", source.len() - files);
-        if let Some(ttl_s) = target.values().filter_map(|node| node.ttl_s).min() {
+        let files = source.nodes.values().filter(|node| node.value.is_some()).count();
+        let mut summary = format!("copied {files} v2 keys and {} directories", source.nodes.len() - files);
+        if let Some(ttl_s) = target.nodes.values().filter_map(|node| node.ttl_s).min() {
             summary += &format!("; the first TTL ends in {ttl_s} s");
         }
         output::print_line(&summary)?;
-        Ok(Differences { changed: difference, misordered: first_misordered(&source, &target).cloned() })
+
+        let mut gaps = self.report(&source, &target).await?;
+        gaps.extend(changed.map(Gap::Writer));
+        Ok(gaps)
     }
 
-    /// Makes the target equal to `source`, which must have been read just now.
-    async fn copy(&self, source: &Tree, target: &Tree) -> Result<(), Failure> {
-        let read_at = Instant::now();
+    /// Warns about what a copy of the keys does not carry over, and returns the omissions.
+    async fn report(&self, source: &Listing, target: &Listing) -> Result<Vec<Gap>, Failure> {
+        let mut gaps = Vec::new();
+        if stored_keys(&self.clusters[0], &self.prefix).await?.is_empty() {
+            warn(
+                "etcd does not list hidden v2 keys, whose names start with _; if there are any besides /_locks, \
+                 copy each with --prefix and its full name, also within a hidden directory",
+            );
+        }
+
+        if target.index < source.index && !source.nodes.is_empty() {
+            warn(&format!(
+                "the v2 index goes back from {} to {}; restart all v2 clients, and reset resources that fence with it",
+                source.index, target.index
+            ));
+        }
+        if let Some(key) = target.first_misordered() {
+            warn(&format!(
+                "new in-order keys will sort before {key:?}, and a lock on such keys can get two holders; empty \
+                 these queues and locks, and rerun with --again"
+            ));
+            gaps.push(Gap::Omitted("the order of future in-order v2 keys".to_owned()));
+        }
+
+        if self.prefix.is_empty() && self.source.get("/v2/auth/enable").await?["enabled"] == true {
+            let listed = self.source.get("/v2/auth/users").await?;
+            let names =
+                listed["users"].as_array().into_iter().flatten().filter_map(|user| user["user"].as_str());
+            warn(
+                "the source's v2 API has authentication with users of its own, which are not copied; add each with \
+                 `tenure user add NAME --role NAME:readwrite:/_tenure/v2/keys/PATH/`, and run `tenure auth enable`",
+            );
+            let subject = format!("the v2 users {}", names.collect::<Vec<_>>().join(", "));
+            gaps.push(Gap::Omitted(subject.trim_end().to_owned()));
+        }
+        Ok(gaps)
+    }
+
+    /// Makes the target equal to `source`.
+    async fn copy(&self, source: &Listing, target: &Listing) -> Result<(), Failure> {
+        let Listing { nodes: source, read_at, .. } = source;
+        let target = &target.nodes;
         for (key, node) in target {
             let changes_type = source.get(key).map(|wanted| wanted.value.is_some() != node.value.is_some());
             if changes_type.unwrap_or(!self.keep_others) {
@@ -235,60 +288,20 @@ impl Transfer {
                     ),
                 };
                 if let Some(ttl_s) = node.ttl_s {
+                    // The search for writers must not shorten the time that stopped holders have to move.
+                    let observed = self.observed.as_ref().and_then(|observed| observed.nodes.get(key));
+                    let ttl_s = ttl_s.max(observed.and_then(holder_ttl_s).unwrap_or(0));
                     form += &format!("&ttl={}", ttl_s.saturating_sub(read_at.elapsed().as_secs()).max(1));
                 }
                 self.target.call("PUT", key, "noValueOnSuccess=true", &form).await.map(drop)
             };
-            stream::iter(level).map(Ok).try_for_each_concurrent(CONCURRENT_WRITES, write).await?;
+            stream::iter(level).map(Ok).try_for_each_concurrent(CONCURRENCY, write).await?;
         }
         Ok(())
     }
 }
 
-/// Returns the first key of `tree` that `other` lacks or has differently.
-fn first_unmatched<'a>(tree: &'a Tree, other: &Tree) -> Option<&'a String> {
-    let mut nodes = tree.iter();
-    nodes
-        .find(|(key, node)| !other.get(*key).map_or(node.is_expiring, |found| found.matches(node)))
-        .map(|(key, _)| key)
-}
-
-/// Returns the first copied in-order key whose name is above the target's index, from which the
-/// target derives the next name.
-fn first_misordered<'a>(source: &'a Tree, target: &Tree) -> Option<&'a String> {
-    let index = target.values().map(|node| node.modified_index).max()?;
-    let position =
-        |key: &str| key.rsplit('/').next().filter(|name| name.len() == IN_ORDER_DIGITS)?.parse::<u64>().ok();
-    source.keys().find(|key| position(key).is_some_and(|position| position > index))
-}
-
-/// Returns the node whose listing has the keys with this prefix. A hidden node must be named in full.
-fn listing_root(prefix: &str) -> &str {
-    match prefix.rsplit_once('/') {
-        Some((directory, name)) if !name.starts_with('_') => directory,
-        _ => prefix,
-    }
-}
-
-/// Reads the nodes with this prefix. A directory's key counts with a final slash.
-async fn read(member: &Member, prefix: &str) -> Result<Tree, Failure> {
-    let root = member.call("GET", listing_root(prefix), "recursive=true&quorum=true", "").await?;
-
-    let mut tree = Tree::new();
-    let mut pending: Vec<(&Value, bool)> = vec![(&root, false)];
-    while let Some((node, parent_is_expiring)) = pending.pop() {
-        // An overdue node has no TTL or a negative one.
-        let ttl_s = node.get("expiration").map(|_| node["ttl"].as_u64().unwrap_or(0));
-        let is_expiring = parent_is_expiring || ttl_s.is_some_and(|ttl_s| ttl_s <= EXPIRING_S);
-        pending.extend(node["nodes"].as_array().into_iter().flatten().map(|child| (child, is_expiring)));
-
-        let value = node["value"].as_str().map(str::to_owned);
-        if let Some(key) = node["key"].as_str()
-            && (key.starts_with(prefix) || (value.is_none() && prefix.strip_suffix('/') == Some(key)))
-        {
-            let modified_index = node["modifiedIndex"].as_u64().unwrap_or(0);
-            tree.insert(key.to_owned(), Node { value, ttl_s, is_expiring, modified_index });
-        }
-    }
-    Ok(tree)
+/// Returns a node's remaining TTL, if it is short enough to be that of a lock or leader.
+fn holder_ttl_s(node: &Node) -> Option<u64> {
+    node.ttl_s.filter(|ttl_s| *ttl_s <= HOLDER_TTL_MAX_S)
 }

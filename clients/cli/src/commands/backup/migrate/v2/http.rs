@@ -1,4 +1,4 @@
-//! A client for `/v2/keys` at one member.
+//! A client for the v2 API at one member.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -26,6 +26,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(120);
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/');
+const INDEX_HEADER: &str = "x-etcd-index";
 const KEY_NOT_FOUND: u64 = 100;
 const NOT_A_DIRECTORY: u64 = 104;
 
@@ -37,6 +38,22 @@ pub enum Probe {
     Refused(String),
     /// No member has responded.
     Failed(String),
+}
+
+pub struct Response {
+    status: u16,
+    /// The member's v2 index, or 0 if the response has none.
+    pub index: i64,
+    /// Of a body that is not JSON, its start as a string.
+    pub body: Value,
+}
+
+impl Response {
+    fn new(status: u16, index: Option<&str>, body: &[u8]) -> Response {
+        let index = index.and_then(|index| index.trim().parse().ok()).unwrap_or(0);
+        let excerpt = |_| String::from_utf8_lossy(&body[..body.len().min(200)]).trim().into();
+        Response { status, index, body: serde_json::from_slice(body).unwrap_or_else(excerpt) }
+    }
 }
 
 pub struct Member {
@@ -56,16 +73,22 @@ pub async fn probe(
     let user = user.as_ref();
     let probes = cluster.endpoints().into_iter().map(|address| async move {
         let member = timeout(PROBE_TIMEOUT, Member::connect(address, certificates, user)).await??;
-        let body = timeout(PROBE_TIMEOUT, member.exchange("GET", key, "quorum=true", "")).await??;
-        Ok::<_, Box<dyn Error>>((member, body))
+        let target = key_target(key, "quorum=true");
+        let response = timeout(PROBE_TIMEOUT, member.exchange("GET", &target, "")).await??;
+        Ok::<_, Box<dyn Error>>((member, response))
     });
 
     let mut result = Probe::Failed(String::new());
     for probed in futures::future::join_all(probes).await {
         result = match (probed, result) {
-            (Ok((member, (_, body))), _) if is_answer(&body) => return Probe::Served(member),
-            (Ok((_, (status, body))), _) if body.get("errorCode").is_some() || status == 421 => {
+            (Ok((member, Response { body, .. })), _) if is_answer(&body) => return Probe::Served(member),
+            (Ok((_, Response { status, body, .. })), _)
+                if body.get("errorCode").is_some() || matches!(status, 401 | 403 | 421) =>
+            {
                 Probe::Refused(body.to_string())
+            }
+            (Ok((_, Response { status: status @ 500.., body, .. })), Probe::Failed(_)) => {
+                Probe::Failed(format!("HTTP {status}: {body}"))
             }
             (Ok(_), Probe::Failed(_)) => Probe::Disabled,
             (Err(error), Probe::Failed(_)) => Probe::Failed(error.to_string()),
@@ -79,6 +102,10 @@ pub async fn probe(
 fn is_answer(body: &Value) -> bool {
     body.get("action").is_some()
         || matches!(body["errorCode"].as_u64(), Some(KEY_NOT_FOUND | NOT_A_DIRECTORY))
+}
+
+fn key_target(key: &str, query: &str) -> String {
+    format!("/v2/keys{}?{query}", escape(key))
 }
 
 pub fn escape(text: &str) -> String {
@@ -110,33 +137,29 @@ impl Member {
         Ok(Member { url, channel: Some(channel), headers })
     }
 
-    /// Sends a request, and returns the node of its response. That is null if the key is missing.
-    pub async fn call(&self, method: &str, key: &str, query: &str, form: &str) -> Result<Value, Failure> {
+    /// Sends a request for a key. The response's node is null if the key is missing.
+    pub async fn call(&self, method: &str, key: &str, query: &str, form: &str) -> Result<Response, Failure> {
         let context = format!("{method} of the v2 key {key:?} at {} failed", self.url);
-        match timeout(TIMEOUT, self.exchange(method, key, query, form)).await {
-            Ok(Ok((_, mut body))) if is_answer(&body) => Ok(body["node"].take()),
-            Ok(Ok((status, body))) => Err(Failure::failed(format!("{context}: HTTP {status}: {body}"))),
-            Ok(Err(error)) => Err(Failure::unreachable(format!("{context}: {error}"))),
+        match self.exchange(method, &key_target(key, query), form).await {
+            Ok(response) if is_answer(&response.body) => Ok(response),
+            Ok(Response { status, body, .. }) => {
+                Err(Failure::failed(format!("{context}: HTTP {status}: {body}")))
+            }
             Err(error) => Err(Failure::unreachable(format!("{context}: {error}"))),
         }
     }
 
-    /// Returns the status and body of a response. Of a body that is not JSON, returns the start.
-    async fn exchange(
-        &self,
-        method: &str,
-        key: &str,
-        query: &str,
-        form: &str,
-    ) -> Result<(u16, Value), Box<dyn Error>> {
-        let target = format!("/v2/keys{}?{query}", escape(key));
-        let (status, body) = match self.channel.clone() {
-            Some(channel) => self.send_with_tls(channel, method, &target, form).await?,
-            None => self.send_without_tls(method, &target, form).await?,
-        };
+    /// Returns the body at a path that only etcd serves, whatever the status.
+    pub async fn get(&self, path: &str) -> Result<Value, Failure> {
+        let failure = |error| Failure::unreachable(format!("GET of {}{path} failed: {error}", self.url));
+        Ok(self.exchange("GET", path, "").await.map_err(failure)?.body)
+    }
 
-        let excerpt = |_| String::from_utf8_lossy(&body[..body.len().min(200)]).trim().into();
-        Ok((status, serde_json::from_slice(&body).unwrap_or_else(excerpt)))
+    async fn exchange(&self, method: &str, target: &str, form: &str) -> Result<Response, Box<dyn Error>> {
+        match self.channel.clone() {
+            Some(channel) => timeout(TIMEOUT, self.send_with_tls(channel, method, target, form)).await?,
+            None => timeout(TIMEOUT, self.send_without_tls(method, target, form)).await?,
+        }
     }
 
     async fn send_with_tls(
@@ -145,7 +168,7 @@ impl Member {
         method: &str,
         target: &str,
         form: &str,
-    ) -> Result<(u16, Vec<u8>), Box<dyn Error>> {
+    ) -> Result<Response, Box<dyn Error>> {
         let mut request = Request::builder().method(method).uri(target);
         for (name, value) in &self.headers {
             request = request.header(*name, value);
@@ -153,9 +176,11 @@ impl Member {
 
         poll_fn(|context| channel.poll_ready(context)).await?;
         let response = channel.call(request.body(Body::new(Full::from(form.to_owned())))?).await?;
-        let status = response.status().as_u16();
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-        Ok((status, body.map_err(|error| error.to_string())?.to_bytes().into()))
+        let (head, body) = response.into_parts();
+        let body =
+            Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
+        let index = head.headers.get(INDEX_HEADER).and_then(|index| index.to_str().ok());
+        Ok(Response::new(head.status.as_u16(), index, &body.to_bytes()))
     }
 
     /// Uses HTTP/1.0, in which a response has no chunks and ends with its connection.
@@ -164,7 +189,7 @@ impl Member {
         method: &str,
         target: &str,
         form: &str,
-    ) -> Result<(u16, Vec<u8>), Box<dyn Error>> {
+    ) -> Result<Response, Box<dyn Error>> {
         let host = self.url.trim_start_matches("http://");
         let headers: String =
             self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
@@ -179,7 +204,9 @@ impl Member {
         socket.take(RESPONSE_BYTES_MAX as u64).read_to_end(&mut response).await?;
 
         let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").ok_or("no HTTP response")?;
-        let status = str::from_utf8(&response[..end])?.split(' ').nth(1).unwrap_or_default().parse()?;
-        Ok((status, response.split_off(end + 4)))
+        let head = str::from_utf8(&response[..end])?.to_ascii_lowercase();
+        let status = head.split(' ').nth(1).unwrap_or_default().parse()?;
+        let index = head.lines().find_map(|line| line.strip_prefix(INDEX_HEADER)?.strip_prefix(':'));
+        Ok(Response::new(status, index, &response[end + 4..]))
     }
 }
