@@ -13,6 +13,9 @@ repairRevision: 0
 # Never puts two members on one machine, where they would fail together. It needs a machine for each
 # member. Otherwise, the members are spread evenly over the machines that exist.
 oneMemberPerNode: false
+# For all pods, also those of backups and restores, in the format of a pod's fields.
+nodeSelector: {}
+tolerations: []
 
 # History to keep, for `tenure undo` and watches.
 # 0 keeps all of it, for clients that compact by themselves.
@@ -24,6 +27,8 @@ compactWhenFull: true
 image: registry.example.org/tenure
 # The version of the chart if it is empty.
 tag: ""
+# Secrets for a private registry, such as [{name: registry-login}].
+imagePullSecrets: []
 
 # Secret with the files of `tenure secure`; NOTES.txt says how to make it.
 certificates: tenure-certificates
@@ -45,6 +50,18 @@ resources:
 flags: []
 # Further environment variables of tenured, in the format of a container's `env`.
 env: []
+
+# Annotations of the StatefulSet, of all pods, and of the service for clients.
+annotations: {}
+podAnnotations: {}
+serviceAnnotations: {}
+
+podMonitor:
+  # Lets the Prometheus Operator, which must be installed, scrape the members.
+  enabled: false
+  # Labels by which your Prometheus selects monitors, such as {release: kube-prometheus-stack}.
+  labels: {}
+  interval: 15s
 
 backup:
   # Schedule of a CronJob, such as "@hourly". There are no backups if it is empty.

@@ -31,7 +31,14 @@ spec:
       template:
         metadata:
           labels: *labels
+          {{- with .Values.podAnnotations }}
+          annotations:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
         spec:
+          {{- with include "tenure.placement" . }}
+          {{- . | nindent 10 }}
+          {{- end }}
           restartPolicy: Never
           automountServiceAccountToken: false
           enableServiceLinks: false

@@ -35,7 +35,14 @@ spec:
   template:
     metadata:
       labels: *labels
+      {{- with .Values.podAnnotations }}
+      annotations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec:
+      {{- with include "tenure.placement" . }}
+      {{- . | nindent 6 }}
+      {{- end }}
       restartPolicy: Never
       automountServiceAccountToken: false
       enableServiceLinks: false
