@@ -69,6 +69,7 @@ release *flags:
 # Checks advisories, the packages in dist/, Kubernetes, `cargo install`, upgrades from older releases, speed, types for macOS, and arm64 unless the release was quick. Needs root.
 check-release: advisories
     server/packages/checks/packages.sh dist
+    server/packages/checks/bundle.sh
     server/packages/checks/kubernetes-storage.sh dist
     server/packages/checks/install-from-git.py
     server/packages/checks/older-releases.sh

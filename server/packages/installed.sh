@@ -17,5 +17,6 @@ if [ -d /run/systemd/system ]; then
 fi
 # Debian gives the former version after "configure", RPM the number of installed versions.
 if [ "$1" = configure ] && [ -z "$2" ] || [ "$1" = 1 ]; then
-  echo "Start the server with 'systemctl enable --now tenured'. Its settings are in /etc/tenure/tenured.yml."
+  echo "Start a single server with 'systemctl enable --now tenured'. Its settings are in /etc/tenure/tenured.yml."
+  echo "For a cluster, run this host's install script from 'tenure secure --bundle' instead."
 fi

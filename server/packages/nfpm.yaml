@@ -12,6 +12,8 @@ description: |-
   Coordination service: leases, locks, elections and a registry
   A server for every etcd v3 client, with fenced locks, elections and a
   service registry of its own, and the command tenure.
+suggests:
+  - rclone
 contents:
   - src: ${ROOT}/usr/
     dst: /usr

@@ -93,6 +93,8 @@ stop
 inside sh -c 'test -f /usr/share/man/man1/tenure-lock.1.gz && test -f /usr/share/man/man8/tenured.8.gz && test -f /usr/lib/systemd/system/tenured.service'
 inside grep -q '^ExecStart=/usr/bin/tenure ' /usr/lib/systemd/system/tenure-backup.service
 inside test -f /usr/lib/systemd/system/tenure-backup.timer
+cmp grafana/rules.yml "$root/usr/share/tenure/rules.yml"
+for dashboard in grafana/*.json; do cmp "$dashboard" "$root/usr/share/tenure/dashboards/${dashboard##*/}"; done
 inside bash -c 'source /usr/share/bash-completion/completions/tenure && complete -p tenure' > /dev/null
 
 say "removal keeps data, purge does not"
@@ -128,8 +130,12 @@ python="$(kubernetes_tools)/python"
   --set backup.schedule=@hourly --set backup.claim=backups > "$home/other.yaml"
 "$python" .ci/steps/deploy.py "$server" "$home/other.yaml"
 "$helm" template other examples/deploy/chart --set storage.class=fast,clusterState=existing \
-  --set backup.schedule=@hourly,backup.claim=backups,restore.file=backup.db > "$home/restore.yaml"
+  --set backup.schedule=@hourly,backup.claim=backups,restore.file=backup.db \
+  --set 'imagePullSecrets[0].name=given,tolerations[0].key=given,nodeSelector.a=given,podAnnotations.a=given' \
+  > "$home/restore.yaml"
+[ "$(grep -c ': given$' "$home/restore.yaml")" = 12 ] || die "the three kinds of pods do not have all four values"
 "$python" .ci/steps/deploy.py "$server" "$home/restore.yaml"
+git show "$latest_release:examples/deploy/chart/values.yaml" | "$helm" template examples/deploy/chart --values - > /dev/null
 python3 server/packages/checks/chart.py "$helm" "dist/tenure-$version.tgz"
 "$python" server/packages/checks/chart-restore.py "$helm" "dist/tenure-$version.tgz" "$home/current/usr/bin"
 

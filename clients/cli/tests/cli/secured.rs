@@ -311,3 +311,59 @@ fn client_reloads_certificate_and_never_uses_plaintext() {
     fs::copy(path("root.key"), path("app.key")).unwrap();
     eventually("the new certificate is in use", TIMEOUT, || write().ok());
 }
+
+#[test]
+fn bundle_follows_its_members_and_keeps_other_settings() {
+    let home = tempfile::tempdir().unwrap();
+    let secure = ["secure", "--out", path_str(home.path()), "--hosts"];
+    let read = |name: &str| fs::read_to_string(home.path().join(name)).unwrap();
+    let rclone = home.path().join("given.conf");
+    fs::write(&rclone, "[far]\n").unwrap();
+    let remote = r#"far:a "b" $c `d` \e"#;
+
+    let first =
+        ["a=a.test,b=b.test", "--bundle", "--backup-to", remote, "--rclone-config", path_str(&rclone)];
+    assert_eq!(run_ok(&[&secure[..], &first].concat()).matches("install --init").count(), 1);
+    fs::write(home.path().join("a/tenured.yml"), read("a/tenured.yml") + "enable-v2: true\n").unwrap();
+
+    let replace = [&secure[..], &["a=a.test,c=[::1]:3000"]].concat();
+    assert!(run_err(&replace).1.contains("must list all members, but lacks b"));
+    fs::remove_dir_all(home.path().join("b")).unwrap();
+    assert!(run_err(&[&replace[..], &["--installed-in", "/opt"]].concat()).1.contains("of the earlier runs"));
+    let text = run_ok(&replace);
+    assert!(
+        text.contains("member add c --peer-urls https://[::1]:3001") && !text.contains("--init"),
+        "{text}"
+    );
+
+    for config in ["a/tenured.yml", "c/tenured.yml"].map(read) {
+        let members = "initial-cluster: \"a=https://a.test:2380,c=https://[::1]:3001\"\n";
+        assert!(config.contains(members) && config.contains("initial-cluster-state: wait\n"), "{config}");
+    }
+    assert!(read("a/tenured.yml").ends_with("\"http://0.0.0.0:2381\"\nenable-v2: true\n"));
+    assert!(read("prometheus.yml").contains(r#"["a.test:2381", "[::1]:3002"]"#));
+    assert_eq!(read("c/rclone.conf"), "[far]\n");
+
+    let script = r#". c/backup.env; printf %s "$BACKUP_TO""#;
+    let sourced = Command::new("sh").args(["-c", script]).current_dir(home.path()).output().unwrap();
+    assert_eq!(sourced.stdout, remote.as_bytes());
+    let mode = |name: &str| fs::metadata(home.path().join(name)).unwrap().permissions().mode() & 0o777;
+    assert_eq!(["c/backup.key", "c/backup.env", "c/rclone.conf"].map(mode), [0o600; 3]);
+}
+
+#[test]
+fn bundle_with_invalid_arguments_writes_nothing() {
+    let home = tempfile::tempdir().unwrap();
+    for (line, expected) in [
+        ("a=h.test:2379,b=h.test:2381", "the same port"),
+        ("h.test:65534", "the maximum is 65533"),
+        ("h.test --backup-to bucket", "expected REMOTE:PATH"),
+        ("h.test --rclone-config missing.conf", "missing.conf does not exist"),
+    ] {
+        let mut args = vec!["secure", "--bundle", "--out", path_str(home.path()), "--hosts"];
+        args.extend(line.split(' '));
+        let (_, stderr) = run_err(&args);
+        assert!(stderr.contains(expected), "{stderr}");
+    }
+    assert_eq!(fs::read_dir(home.path()).unwrap().count(), 0);
+}

@@ -2,12 +2,14 @@
 //! cluster that uses mTLS and authentication from its first start.
 //!
 //! ```text
+//! bundle   adds backups, monitoring and an install script
 //! ca       loads or generates the CA, and signs
 //! data_dir chooses the data directory for new configuration files
 //! verify   checks a certificate as a TLS handshake would
 //! files    reads existing files, and writes the new ones once all checks have passed
 //! ```
 
+mod bundle;
 mod ca;
 mod data_dir;
 mod files;
@@ -22,6 +24,7 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose}
 
 use crate::failure::Failure;
 use crate::output::{print_line, warn};
+use bundle::{BACKUP_USER, Bundle, BundleArgs};
 use ca::Ca;
 use files::{KeyFiles, PendingFiles};
 use verify::Subject;
@@ -35,7 +38,11 @@ first remove it and its key; servers reload the files without a restart. To use 
 put its ca.crt and ca.key into the output directory. Nothing is written unless all new and existing
 certificates verify against the CA.
 
+With --bundle, each directory also has a script that sets up its host, with hourly backups. To add
+or replace a host, rerun the command with all current members; it updates their lists.
+
 Examples:
+  tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --bundle --backup-to s3:backups --rclone-config rclone.conf
   tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3
   tenure secure --hosts a=db1.example:2379,b=db2.example:2379,c=db3.example:2379 --users patroni,deploy
   tenure secure --users backup";
@@ -75,6 +82,8 @@ pub struct Secure {
     /// Lifetime of the certificates, in days
     #[arg(long, value_name = "DAYS", default_value_t = 1825, value_parser = clap::value_parser!(u32).range(1..=i64::from(ca::VALIDITY_DAYS)))]
     days: u32,
+    #[command(flatten)]
+    bundle: BundleArgs,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -86,24 +95,39 @@ struct Host {
 
 impl Host {
     fn client_url(&self, address: &str) -> String {
-        https_url(address, self.port)
+        format!("https://{}", with_port(address, self.port))
     }
 
     fn peer_url(&self, address: &str) -> String {
-        https_url(address, self.port + 1)
+        format!("https://{}", with_port(address, self.port + 1))
+    }
+
+    fn metrics_address(&self, address: &str) -> String {
+        with_port(address, self.port + 2)
+    }
+
+    /// Returns the address on which the member listens.
+    fn wildcard(&self) -> &'static str {
+        if self.address.contains(':') { "::" } else { "0.0.0.0" }
     }
 }
 
-fn https_url(address: &str, port: u16) -> String {
+fn with_port(address: &str, port: u16) -> String {
     let is_ipv6 = address.contains(':');
-    if is_ipv6 { format!("https://[{address}]:{port}") } else { format!("https://{address}:{port}") }
+    if is_ipv6 { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
+}
+
+/// Returns a JSON string, which is also a valid YAML scalar.
+fn quote_yaml(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
 }
 
 impl Secure {
     /// Generates the missing CA, certificates and configuration files, and prints how to install
     /// them. Writes nothing until all new and existing files have been verified.
     pub fn run(self) -> Result<(), Failure> {
-        self.check_arguments()?;
+        let bundle = Bundle::load(&self)?;
+        self.check_arguments(if bundle.is_some() { 2 } else { 1 })?;
         let mut pending = PendingFiles::default();
 
         let ca_stem = self.out.join("ca");
@@ -120,7 +144,9 @@ impl Secure {
         let data_dir = data_dir::choose(&self.out, self.data_dir.as_deref(), &mut pending)?;
 
         // If an earlier run has set up any of the hosts, the new ones join that cluster.
-        let joins_existing = self.hosts.iter().any(|host| self.out.join(&host.name).exists());
+        let added: Vec<&Host> =
+            self.hosts.iter().filter(|host| !self.out.join(&host.name).exists()).collect();
+        let joins_existing = added.len() < self.hosts.len();
         for host in &self.hosts {
             let directory = self.out.join(&host.name);
             let hosts = [&host.address].into_iter().chain(&self.names).cloned().collect();
@@ -128,13 +154,18 @@ impl Secure {
 
             self.prepare_key_files(&directory.join("server"), &subject, &ca, &mut pending)?;
             prepare_trust_file(&directory.join("ca.crt"), &ca, &ca_files.certificate, &mut pending)?;
-            self.prepare_config(host, &data_dir, joins_existing && !directory.exists(), &mut pending)?;
+            let generated = self.render_config(host, &data_dir, joins_existing && added.contains(&host));
+            self.prepare_config(host, &generated, bundle.as_ref(), &mut pending)?;
         }
 
-        let users: BTreeSet<&str> = self.users.iter().map(String::as_str).chain([ROOT]).collect();
+        let mut users: BTreeSet<&str> = self.users.iter().map(String::as_str).chain([ROOT]).collect();
+        users.extend(bundle.as_ref().map(|_| BACKUP_USER));
         for name in users {
             let subject = Subject { common_name: name.to_owned(), hosts: Vec::new() };
-            self.prepare_key_files(&self.out.join(name), &subject, &ca, &mut pending)?;
+            let key_files = self.prepare_key_files(&self.out.join(name), &subject, &ca, &mut pending)?;
+            if let (Some(bundle), BACKUP_USER) = (&bundle, name) {
+                bundle.prepare(&key_files, &mut pending)?;
+            }
         }
 
         pending.write()?;
@@ -145,11 +176,12 @@ impl Secure {
                 ca.not_after.date()
             ));
         }
-        self.print_instructions()
+        self.print_instructions(bundle.as_ref(), &added)
     }
 
-    /// Rejects arguments from which no working cluster can result.
-    fn check_arguments(&self) -> Result<(), Failure> {
+    /// Rejects arguments from which no working cluster can result. Each member also uses the
+    /// `extra_ports` after its own.
+    fn check_arguments(&self, extra_ports: u16) -> Result<(), Failure> {
         if self.hosts.is_empty() && self.users.is_empty() {
             return Err(Failure::failed("nothing to generate: pass --hosts or --users"));
         }
@@ -160,16 +192,18 @@ impl Secure {
         for (position, host) in self.hosts.iter().enumerate() {
             let Host { name, address, port } = host;
             let earlier = &self.hosts[..position];
-            // A member also uses the port after its own, so adjacent ports collide too.
-            let shares_port = |other: &&Host| other.address == *address && other.port.abs_diff(*port) < 2;
+            let shares_port =
+                |other: &&Host| other.address == *address && other.port.abs_diff(*port) <= extra_ports;
 
             let problem = if earlier.iter().any(|other| other.name == *name) {
                 format!("lists {name} twice; use distinct names and ports: a={address}:2379,b={address}:2389")
             } else if let Some(other) = earlier.iter().find(shares_port) {
                 format!(
-                    "gives {} and {name} the same port; each member uses PORT and PORT plus 1",
+                    "gives {} and {name} the same port; each member uses PORT to PORT plus {extra_ports}",
                     other.name
                 )
+            } else if port.checked_add(extra_ports).is_none() {
+                format!("gives {name} the port {port}; the maximum is {}", u16::MAX - extra_ports)
             } else if address.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified()) {
                 format!("lists {address}; use the address at which others reach the member")
             } else {
@@ -187,10 +221,11 @@ impl Secure {
         subject: &Subject,
         ca: &Ca,
         pending: &mut PendingFiles,
-    ) -> Result<(), Failure> {
+    ) -> Result<KeyFiles, Failure> {
         let Some(existing) = KeyFiles::read(stem, "remove it to regenerate both")? else {
-            pending.add_key_files(stem, &self.issue(subject, ca)?);
-            return Ok(());
+            let issued = self.issue(subject, ca)?;
+            pending.add_key_files(stem, &issued);
+            return Ok(issued);
         };
 
         verify::check(&existing, subject, &ca.trusted).map_err(|problem| {
@@ -198,7 +233,8 @@ impl Secure {
             Failure::failed(format!(
                 "cannot use {stem}.crt: {problem}; remove it and {stem}.key to regenerate both"
             ))
-        })
+        })?;
+        Ok(existing)
     }
 
     /// Generates a key and a certificate, and verifies them against each CA of the chain.
@@ -222,22 +258,26 @@ impl Secure {
         )))
     }
 
-    /// Generates a member's configuration file, unless it exists. Fails if the existing file lacks
-    /// the member's peer URL.
+    /// Adds a member's `generated` configuration file, unless one exists, which only a bundle updates.
+    /// Fails if the existing file lacks the member's peer URL.
     fn prepare_config(
         &self,
         host: &Host,
-        data_dir: &str,
-        joins_existing: bool,
+        generated: &str,
+        bundle: Option<&Bundle<'_>>,
         pending: &mut PendingFiles,
     ) -> Result<(), Failure> {
         let path = self.out.join(&host.name).join(CONFIG_FILE);
         let peer_url = host.peer_url(&host.address);
 
-        match files::read(&path)? {
-            None => pending.add(path, &self.render_config(host, data_dir, joins_existing)),
-            Some(existing) if existing.contains(&peer_url) => {}
-            Some(_) => {
+        match (files::read(&path)?, bundle) {
+            (None, None) => pending.add(path, generated),
+            (None, Some(bundle)) => pending.add(path, &bundle.update_config(host, generated, true)),
+            (Some(existing), None) if existing.contains(&peer_url) => {}
+            (Some(existing), Some(bundle)) if existing.contains(&peer_url) => {
+                pending.add(path, &bundle.update_config(host, &existing, false));
+            }
+            (Some(_), _) => {
                 return Err(Failure::failed(format!(
                     "{} was generated for a peer URL other than {peer_url}; edit it, or remove it to regenerate it",
                     path.display()
@@ -247,23 +287,25 @@ impl Secure {
         Ok(())
     }
 
+    /// Returns the value of `initial-cluster` as a YAML scalar.
+    fn initial_cluster(&self) -> String {
+        let members = self.hosts.iter().map(|host| format!("{}={}", host.name, host.peer_url(&host.address)));
+        quote_yaml(&members.collect::<Vec<_>>().join(","))
+    }
+
     /// Returns the contents of a member's `tenured.yml`.
     fn render_config(&self, host: &Host, data_dir: &str, joins_existing: bool) -> String {
-        // A JSON string is also a valid YAML scalar.
-        let quoted = |text: &str| serde_json::Value::from(text).to_string();
-        let file = |name: &str| quoted(&self.installed_in.join(name).to_string_lossy());
-        let members: Vec<String> =
-            self.hosts.iter().map(|host| format!("{}={}", host.name, host.peer_url(&host.address))).collect();
-        let wildcard = if host.address.contains(':') { "::" } else { "0.0.0.0" };
+        let file = |name: &str| quote_yaml(&self.installed_in.join(name).to_string_lossy());
+        let wildcard = host.wildcard();
 
         let mut lines = vec![
-            format!("name: {}", quoted(&host.name)),
-            format!("data-dir: {}", quoted(data_dir)),
-            format!("listen-client-urls: {}", quoted(&host.client_url(wildcard))),
-            format!("advertise-client-urls: {}", quoted(&host.client_url(&host.address))),
-            format!("listen-peer-urls: {}", quoted(&host.peer_url(wildcard))),
-            format!("initial-advertise-peer-urls: {}", quoted(&host.peer_url(&host.address))),
-            format!("initial-cluster: {}", quoted(&members.join(","))),
+            format!("name: {}", quote_yaml(&host.name)),
+            format!("data-dir: {}", quote_yaml(data_dir)),
+            format!("listen-client-urls: {}", quote_yaml(&host.client_url(wildcard))),
+            format!("advertise-client-urls: {}", quote_yaml(&host.client_url(&host.address))),
+            format!("listen-peer-urls: {}", quote_yaml(&host.peer_url(wildcard))),
+            format!("initial-advertise-peer-urls: {}", quote_yaml(&host.peer_url(&host.address))),
+            format!("initial-cluster: {}", self.initial_cluster()),
             format!("initial-cluster-state: {}", if joins_existing { "existing" } else { "new" }),
             "initial-auth: root-certificate".to_owned(),
             // Otherwise the history would grow until the quota is used up.
@@ -284,13 +326,17 @@ impl Secure {
         lines.join("\n") + "\n"
     }
 
-    fn print_instructions(&self) -> Result<(), Failure> {
+    fn print_instructions(&self, bundle: Option<&Bundle<'_>>, added: &[&Host]) -> Result<(), Failure> {
         let out = self.out.display();
         for name in &self.users {
             print_line(&format!(
                 "{out}/{name}.crt and .key authenticate clients as {name}; `tenure user add {name} \
                  --no-password` adds the user"
             ))?;
+        }
+
+        if let Some(bundle) = bundle {
+            return bundle.print_instructions(added);
         }
 
         let Some(first) = self.hosts.first() else { return Ok(()) };

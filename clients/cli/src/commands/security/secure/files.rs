@@ -79,8 +79,16 @@ impl PendingFiles {
         self.0.push((path, text.to_owned(), 0o644));
     }
 
+    pub fn add_secret(&mut self, path: PathBuf, text: &str) {
+        self.0.push((path, text.to_owned(), 0o600));
+    }
+
+    pub fn add_script(&mut self, path: PathBuf, text: &str) {
+        self.0.push((path, text.to_owned(), 0o755));
+    }
+
     pub fn add_key_files(&mut self, stem: &Path, contents: &KeyFiles) {
-        self.0.push((with_suffix(stem, "key"), contents.key.clone(), 0o600));
+        self.add_secret(with_suffix(stem, "key"), &contents.key);
         self.add(with_suffix(stem, "crt"), &contents.certificate);
     }
 
