@@ -110,7 +110,7 @@ impl Pipeline {
         if result.is_ok() && method.rpc.signature().server_streaming {
             return Ok(Started { response: result?, measurement: Some(measurement), audit });
         }
-        measurement.end(result.as_ref().err().map_or(Code::Ok, Status::code));
+        measurement.end(result.as_ref().err().map_or(Code::Ok, |status| status.code()));
         Ok(Started { response: result?, measurement: None, audit })
     }
 

@@ -27,6 +27,7 @@ const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
             "server/src/api/",
             "server/src/checks/",
             "server/src/gateway/",
+            "server/src/metrics/grpc",
             "server/src/node/corruption_check",
             "server/src/node/forwarding",
             "server/src/node/leases/replication",
