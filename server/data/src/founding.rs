@@ -98,7 +98,7 @@ pub enum Decision {
 pub enum Wait {
     /// A seed at this address is about to found a cluster.
     Seed(Address),
-    /// This seed has not invited its members yet.
+    /// This seed needs another round, in which it invites its members.
     Inviting,
     /// This empty member may not found a cluster, and sees none.
     Cluster,
@@ -346,7 +346,11 @@ impl<'a> Cluster<'a> {
             self.responses.iter().any(is_voter)
                 || (others.iter().any(is_empty) && !self.has_seen(voter.id, None))
         };
-        2 * voters(self.newest).filter(is_present).count() > voters(self.newest).count()
+
+        // An added member is listed as a voter before it votes. Versions before 0.2.0 do not tell.
+        let ids = &self.newest.voters;
+        let voting = || voters(self.newest).filter(|voter| ids.is_empty() || ids.contains(&voter.id));
+        2 * voting().filter(is_present).count() > voting().count()
     }
 
     fn refusal(&self) -> Decision {

@@ -21,13 +21,15 @@ pub struct Search {
     may_found: bool,
     /// For a seed: the previous round has shown no rival, so this one carries invitations.
     is_inviting: bool,
+    /// For a seed: the previous round allowed it to found its cluster.
+    was_free: bool,
     /// For an empty member: the members that have invited it, and the seeds that it has seen.
     inviters: Vec<Address>,
 }
 
 impl Search {
     pub fn new(candidate: Candidate, may_found: bool) -> Search {
-        Search { candidate, may_found, is_inviting: false, inviters: Vec::new() }
+        Search { candidate, may_found, is_inviting: false, was_free: false, inviters: Vec::new() }
     }
 
     /// Records an invitation. A seed ignores it.
@@ -68,10 +70,13 @@ impl Search {
         // Beside a rival, an invitation could take a member that is meant for that cluster.
         let decision = self.candidate.decide(responses);
         let has_rival = matches!(decision, Decision::Refuse(..) | Decision::Wait(Wait::ExistingData(..)));
-        let has_invited = std::mem::replace(&mut self.is_inviting, !has_rival);
+        self.is_inviting = !has_rival;
 
+        // Two rounds must agree. The second carries the invitations, and reveals a member that joined
+        // another cluster between two responses of the first.
+        let was_free = std::mem::replace(&mut self.was_free, decision == Decision::Found);
         match decision {
-            Decision::Found if !has_invited && self.invitees().count() > 0 => Decision::Wait(Wait::Inviting),
+            Decision::Found if !was_free && self.invitees().count() > 0 => Decision::Wait(Wait::Inviting),
             decision => decision,
         }
     }

@@ -186,6 +186,13 @@ fn rules_hold_in_clusters_that_have_changed() {
     }
 }
 
+/// In this case, the new member responds as empty, and joins before production responds.
+#[test]
+fn seed_notices_a_member_that_joins_between_two_responses() {
+    let mut site = Site::new(375, None);
+    assert_eq!(live(&mut site).and_then(|()| rehearse_beside_a_new_member(&mut site)), Ok(()));
+}
+
 #[test]
 fn model_fails_without_any_one_rule() {
     let removals: [(Rule, Incident, &str); 8] = [

@@ -195,6 +195,24 @@ fn rehearsal_is_reported_and_leaves_production_running() {
 }
 
 #[test]
+fn unstarted_member_does_not_hide_a_quorum_from_a_seed() {
+    let running = Server::start();
+    let mut added = unstarted();
+    run_ok(&[
+        "member",
+        "add",
+        "m0",
+        "--peer-urls",
+        &added.launch.peer_url(),
+        "--endpoints",
+        &running.endpoint(),
+    ]);
+
+    restore_in_place(&added, &save(&running), &[]);
+    assert_exits(&mut added, &["still has a quorum"]);
+}
+
+#[test]
 fn replaces_must_name_the_cluster_of_the_backup() {
     let backup = save(&Server::start());
     let target = unstarted();
