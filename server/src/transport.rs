@@ -40,16 +40,17 @@ pub mod traffic;
 mod turns;
 
 use std::any::Any;
+use std::cell::RefCell;
 use std::convert::Infallible;
 use std::error::Error;
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryFutureExt};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -82,7 +83,7 @@ const ACCEPTS_PER_TURN: u64 = 32;
 /// whenever a read fills it, up to 400 KiB, and keeps it outside the request budget.
 const HTTP1_READ_BYTES_MAX: usize = 24 << 10;
 
-/// A service that responds to every request, if only with an error status.
+/// A service that is always ready, and responds to every request, if only with an error status.
 pub trait HttpService<B>:
     Service<Request<Body>, Response = Response<B>, Error = Infallible, Future: Send + 'static>
     + Clone
@@ -193,19 +194,18 @@ async fn serve_connection<C, S, B>(
     let requests = RequestExecutor::default();
     let executor = requests.clone();
     let window = limits.stream_window as usize;
+    let service = RefCell::new(service);
     let handler = service_fn(move |request: Request<Incoming>| {
-        let mut service = service.clone();
-        let mut request = request.map(|body| Body::new(Paced::new(body)));
+        let mut request = request.map(Paced::new);
         request.extensions_mut().insert(connect_info.clone());
 
-        if request.version() == Version::HTTP_2 && client.request_budget().is_some() {
+        let request = if request.version() == Version::HTTP_2 && client.request_budget().is_some() {
             client.set_multiplexed();
-            request = intake::charge(request, window, &executor);
-        }
-        async move {
-            poll_fn(|context| service.poll_ready(context)).await?;
-            service.call(request).await.map(|response| response.map(Paced::new))
-        }
+            intake::charge(request, window, &executor)
+        } else {
+            request.map(Body::new)
+        };
+        service.borrow_mut().call(request).map_ok(|response| response.map(Paced::new))
     });
 
     let read_bytes_max = if limits.http1 { HTTP1_READ_BYTES_MAX } else { usize::MAX };

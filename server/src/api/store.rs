@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::pipeline::authentication;
 use super::status;
-use crate::budget::{Budget, Refused};
+use crate::budget::{Budget, Refused, Reservation};
 use crate::node::{Error, Leases, LocalStore, Node, Quota, Read, Reader, TimeToLive, Writer, registry};
 use crate::retry::{self, ErrorKind};
 
@@ -100,24 +100,32 @@ impl ClientStore {
 
     /// Proposes a write and waits until it is applied, which checks its permissions and guards. Then
     /// loads any large range results and previous values, which the apply step defers.
-    pub async fn write(
+    pub fn write(
         &self,
         author: Author,
         operation: Operation,
         guards: Vec<Compare>,
-    ) -> Result<Read<Response>, Status> {
-        let Handles { store, reader, writer, quota, budget, .. } = &*self.0;
+    ) -> impl Future<Output = Result<Read<Response>, Status>> {
+        // Boxed, because the future would otherwise hold several copies.
         let command =
             Command { author: Some(author), guards, operation: Some(operation), ..Command::default() };
+        self.execute(Box::new(command))
+    }
+
+    async fn execute(&self, command: Box<Command>) -> Result<Read<Response>, Status> {
+        let Handles { store, reader, writer, quota, budget, .. } = &*self.0;
         store.authorizer().check_proposal(&command).await.map_err(status::from_error)?;
         reader.check_response_size(budget, &command).await.map_err(status::from_error)?;
 
         let space = quota.reserve(&command).await.map_err(status::from_error)?;
-        let written = writer.write(command).await.map_err(status::from_error)?;
+        let written = writer.write(*command).await.map_err(status::from_error)?;
         drop(space);
 
         let revision = written.revision;
-        reader.complete(Some(budget), written).await.map_err(|error| match error {
+        if written.deferred.is_none() {
+            return Ok(Read { response: written.response, revision, reservation: Reservation::default() });
+        }
+        Box::pin(reader.complete(Some(budget), written)).await.map_err(|error| match error {
             Error::Budget(refused) => unanswered_write(revision, refused),
             error => retry::after_start(status::from_error(error)),
         })

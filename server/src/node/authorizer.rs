@@ -37,7 +37,8 @@ impl Authorizer {
             return Ok(());
         }
 
-        self.read_index.confirm().await?;
+        // Boxed, to keep the future of every permitted call small.
+        Box::pin(self.read_index.confirm()).await?;
         Ok(evaluate()?)
     }
 

@@ -13,12 +13,14 @@ use std::task::{Context, Poll, Waker, ready};
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
 use http_body_util::{Full, StreamBody};
+use hyper::body::Incoming;
 use hyper::rt::Executor;
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Request};
 
+use super::Paced;
 use super::requests::RequestExecutor;
 use crate::budget::Charge;
 use crate::methods;
@@ -31,7 +33,7 @@ const PIECE_BYTES: usize = 16 << 10;
 
 /// Subjects a request to the budget. If it does not fit, reading its body fails. `window` is the
 /// stream's flow-control window in bytes.
-pub fn charge(request: Request<Body>, window: usize, executor: &RequestExecutor) -> Request<Body> {
+pub fn charge(request: Request<Paced<Incoming>>, window: usize, executor: &RequestExecutor) -> Request<Body> {
     let (mut head, body) = request.into_parts();
     let mut charge = Charge::new(methods::Method::at(head.uri.path()));
 
@@ -51,7 +53,12 @@ fn header_bytes(headers: &HeaderMap) -> usize {
 }
 
 /// Returns a body that yields the bytes of `body`, which `executor` keeps reading meanwhile.
-fn read_ahead(mut body: Body, mut backlog: Backlog, window: usize, executor: &RequestExecutor) -> Body {
+fn read_ahead(
+    mut body: Paced<Incoming>,
+    mut backlog: Backlog,
+    window: usize,
+    executor: &RequestExecutor,
+) -> Body {
     // Most requests have arrived together with their headers.
     let _ = backlog.poll_fill(&mut body, window, &mut Context::from_waker(Waker::noop()));
     if matches!(backlog.end, Some(Ok(()))) {
@@ -86,7 +93,12 @@ impl Backlog {
     }
 
     /// Moves bytes from `body` until the backlog has `window` bytes. Completes at the body's end.
-    fn poll_fill(&mut self, body: &mut Body, window: usize, context: &mut Context<'_>) -> Poll<()> {
+    fn poll_fill(
+        &mut self,
+        body: &mut Paced<Incoming>,
+        window: usize,
+        context: &mut Context<'_>,
+    ) -> Poll<()> {
         while self.end.is_none() {
             if self.is_full {
                 return Poll::Pending;
@@ -94,7 +106,7 @@ impl Backlog {
 
             match ready!(Pin::new(&mut *body).poll_frame(context)) {
                 Some(Ok(frame)) => self.push(&frame.into_data().unwrap_or_default(), window),
-                Some(Err(status)) => self.end = Some(Err(status)),
+                Some(Err(error)) => self.end = Some(Err(Status::from_error(error.into()))),
                 None => self.end = Some(Ok(())),
             }
             if let Some(reader) = self.reader.take() {

@@ -80,7 +80,7 @@ fn errors_for_clients_come_from_the_table_of_retry_hints() {
             let functions =
                 items.filter_map(|item| item.trim_start_matches("tonic::").strip_prefix("Status::"));
             for function in functions.filter(|name| name.starts_with(char::is_lowercase)) {
-                if !["ok", "from", "from_header_map"].contains(&function) {
+                if !["ok", "from", "from_error", "from_header_map"].contains(&function) {
                     violations.add(&file.path, line, &format!("Status::{function} has no retry hints"));
                 }
             }

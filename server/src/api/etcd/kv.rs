@@ -18,7 +18,7 @@ use crate::api::header::Headers;
 use crate::api::pipeline::authentication;
 use crate::api::store::{ClientStore, unanswered_write};
 use crate::api::{reason, reply, status};
-use crate::budget::Reservation;
+use crate::budget::{FREE_BYTES, Reservation};
 use crate::node::{Read, Sweeper};
 use crate::retry::ErrorKind;
 use crate::runtime::bulk;
@@ -42,7 +42,12 @@ impl KvService {
         mut reservation: Reservation,
     ) -> Result<Response<M>, Status> {
         if !reservation.is_counted() {
-            let reserved = self.store.budget().reserve(message.encoded_len()).await;
+            let bytes = message.encoded_len();
+            if bytes <= FREE_BYTES {
+                return Ok(Response::new(message));
+            }
+
+            let reserved = self.store.budget().reserve(bytes).await;
             reservation = reserved.map_err(|refused| unanswered_write(revision, refused))?;
         }
         Ok(reply::unary(message, reservation))
