@@ -83,7 +83,7 @@ class Driver(Process):
         with log.open("a") as errors:
             super().__init__(command, self.on_line, self.on_exit, errors.fileno())
         self.log = log
-        #: By job. They stay after `done`, because a write may return later.
+        #: By job and client. They stay after `done`, because a write may return later.
         self.histories: weakref.WeakValueDictionary[str, History] = weakref.WeakValueDictionary()
 
     def send(self, op: str, **fields: object) -> None:
@@ -98,7 +98,7 @@ class Driver(Process):
 
     def on_exit(self, code: int) -> None:
         for job, history in self.histories.items():
-            if not history.of(job, "done"):
+            if job in history.requests and not history.of(job, "done"):
                 history.note("crash", f"the driver exited with code {code}; see {self.log}", job)
                 history.note("done", job=job)
 
@@ -196,6 +196,7 @@ class LibraryClient(Client):
         super().__init__(name, history, link, access, ttl)
         self.driver = driver
         self.is_open = True
+        driver.histories[name] = history
         driver.send("open", client=name, ttl=ttl, timeout=timeout, offset=CLOCK_OFFSET, **access.settings())
 
     def launch(self, job: Job) -> None:
@@ -233,6 +234,8 @@ class CliClient(Client):
         arguments += [f"--{name}={value}" for name, value in self.access.settings().items()]
         if request.delay:
             arguments.append(f"--delay={request.delay}s")
+        if request.slot:
+            arguments += [f"--slot={request.slot}", "--retry"]
         far_from_deadline = now() + self.ttl / 2
 
         def on_line(line: str) -> None:

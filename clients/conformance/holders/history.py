@@ -55,6 +55,11 @@ class Request:
     #: Libraries: read the set in the key `names[0]`, and so many seconds later write it back with the
     #: job's id added, under the guard.
     write_after: float | None = None
+    #: Libraries: never look for a signal, and ignore interruptions. After `finish`, write the key
+    #: `names[0]` under the guard. A `tick` without a check comes first and last.
+    oblivious: bool = False
+    #: Run as a scheduled job with retries, for this slot in Unix seconds.
+    slot: int = 0
 
 
 @dataclass(frozen=True)

@@ -29,6 +29,11 @@ def now() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def emit(job: str, kind: str, **fields: object) -> None:
+    event = {"time": now(), "job": job, "kind": kind, **fields}
+    os.write(1, json.dumps(event).encode() + b"\n")
+
+
 class Job:
     """One acquisition and its user code. Clients and handles are of either API."""
 
@@ -40,8 +45,7 @@ class Job:
         self.lost = False
 
     def emit(self, kind: str, **fields: object) -> None:
-        event = {"time": now(), "job": self.command["job"], "kind": kind, **fields}
-        os.write(1, json.dumps(event).encode() + b"\n")
+        emit(self.command["job"], kind, **fields)
 
     def grant(self) -> Any:
         command = self.command
@@ -60,6 +64,10 @@ class Job:
 
     def enter(self, held: Any) -> None:
         self.emit("enter", token=held.token)
+        if self.command["oblivious"]:
+            self.emit("tick", until=now() + held.remaining)
+            return
+
         subscribe = held.on_handover if self.command["mode"] == "term" else held.on_release_requested
         subscribe(lambda _: self.emit("asked"))
 
@@ -97,6 +105,9 @@ class Job:
 
     def tick(self, held: Any) -> bool:
         """Check the handle, and return whether the work continues."""
+        if self.command["oblivious"]:
+            return self.stop_at > 0
+
         # The clock is read first, so that a pause can only make the deadline earlier.
         until = now() + held.remaining
         try:
@@ -116,15 +127,11 @@ class Job:
 
     def run_blocking(self) -> None:
         try:
-            with self.grant() as held:
-                try:
-                    self.enter(held)
-                    if self.command["write_after"] is not None:
-                        threading.Thread(target=self.add_blocking, args=[held.kv], daemon=True).start()
-                    while self.tick(held):
-                        time.sleep(TICK)
-                finally:
-                    self.emit("exit")
+            if self.command["slot"]:
+                self.grant().once(self.hold_blocking, slot=self.command["slot"], retry=True)
+            else:
+                with self.grant() as held:
+                    self.hold_blocking(held)
         except (tenure.Error, KeyboardInterrupt) as error:
             self.emit("log", text=repr(error))
         except Exception as error:
@@ -133,27 +140,54 @@ class Job:
 
     async def run_async(self) -> None:
         try:
-            async with self.grant() as held:
-                try:
-                    self.enter(held)
-                    if self.command["write_after"] is not None:
-                        writers.add(writer := asyncio.create_task(self.add_async(held.kv)))
-                        writer.add_done_callback(writers.discard)
-                    await self.work(held)
-                except asyncio.CancelledError:
-                    self.stop_slowly()
-                    await self.work(held)
-                    raise
-                finally:
-                    self.emit("exit")
+            if self.command["slot"]:
+                await self.grant().once(self.hold_async, slot=self.command["slot"], retry=True)
+            else:
+                async with self.grant() as held:
+                    await self.hold_async(held)
         except tenure.Error as error:
             self.emit("log", text=repr(error))
         except Exception as error:
             self.emit("crash", text=repr(error))
 
+    def hold_blocking(self, held: Any, _run: object = None) -> None:
+        try:
+            self.enter(held)
+            if self.command["write_after"] is not None:
+                threading.Thread(target=self.add_blocking, args=[held.kv], daemon=True).start()
+            while self.tick(held):
+                time.sleep(TICK)
+
+            if self.command["oblivious"]:
+                with self.reporting_write():
+                    self.emit("wrote", token=held.kv.put(self.command["names"][0], self.command["job"]))
+                self.emit("tick", until=now() + held.remaining)
+        finally:
+            self.emit("exit")
+
+    async def hold_async(self, held: Any, _run: object = None) -> None:
+        try:
+            self.enter(held)
+            if self.command["write_after"] is not None:
+                writers.add(writer := asyncio.create_task(self.add_async(held.kv)))
+                writer.add_done_callback(writers.discard)
+            await self.work(held)
+        except asyncio.CancelledError:
+            self.stop_slowly()
+            await self.work(held)
+            if not self.command["oblivious"]:
+                raise
+        finally:
+            self.emit("exit")
+
     async def work(self, held: Any) -> None:
         while self.tick(held):  # noqa: ASYNC110 (the loop is the simulated work)
             await asyncio.sleep(TICK)
+
+        if self.command["oblivious"]:
+            with self.reporting_write():
+                self.emit("wrote", token=await held.kv.put(self.command["names"][0], self.command["job"]))
+            self.emit("tick", until=now() + held.remaining)
 
 
 class Driver:
@@ -196,6 +230,7 @@ class Driver:
         async def close(client: Any) -> None:
             with contextlib.suppress(tenure.Error):
                 await (asyncio.to_thread(client.close) if self.blocking else client.close())
+            emit(command["client"], "closed")
 
         self.tasks[command["client"]] = asyncio.create_task(close(self.clients.pop(command["client"])))
 

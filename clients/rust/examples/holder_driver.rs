@@ -11,8 +11,9 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
 use tenure_client::{Client, Error, Held, Kv, Locked, Options, Session};
+use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc};
-use tokio::task::{AbortHandle, LocalSet, spawn_blocking, spawn_local};
+use tokio::task::{AbortHandle, LocalSet, block_in_place, spawn_blocking, spawn_local};
 
 const TICK: Duration = Duration::from_millis(100);
 
@@ -45,12 +46,21 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
             }
             ("close", _) => {
                 let owner = owners.remove(&client).ok_or("unknown client")?;
-                spawn_local(Owner::close(owner));
+                spawn_local(async move {
+                    // If this fails, work still runs or the session expires.
+                    let _ = owner.client.close().await;
+                    emit(&client, "closed", json!({}));
+                });
             }
             ("start", _) => {
                 let (sender, operations) = mpsc::channel(16);
                 let job = Job::new(&command, operations);
-                let task = spawn_local(run(owners[&client].clone(), command, job));
+                let owner = owners[&client].clone();
+                let task = if job.is_oblivious {
+                    spawn_blocking(|| Handle::current().block_on(run(owner, command, job)))
+                } else {
+                    spawn_local(run(owner, command, job))
+                };
                 jobs.insert(id.clone(), JobControl { operations: sender, task: task.abort_handle() });
                 spawn_local(async move { emit(&id, "done", json!({ "text": format!("{:?}", task.await) })) });
             }
@@ -102,19 +112,13 @@ impl Owner {
             _ => Ok(current.insert(self.client.session(self.ttl).await?).clone()),
         }
     }
-
-    async fn close(self: Arc<Self>) {
-        if let Some(session) = self.session.lock().await.take() {
-            // If this fails, the session expires.
-            let _ = session.close().await;
-        }
-    }
 }
 
 struct Job {
     id: String,
     name: String,
     linger: Duration,
+    is_oblivious: bool,
     write_after: Option<Duration>,
     operations: mpsc::Receiver<String>,
 }
@@ -125,6 +129,7 @@ impl Job {
             id: text(&command["job"]),
             name: text(&command["names"][0]),
             linger: seconds(&command["linger"]),
+            is_oblivious: command["oblivious"] == true,
             write_after: command["write_after"].as_f64().map(Duration::from_secs_f64),
             operations,
         }
@@ -156,7 +161,14 @@ async fn run(owner: Arc<Owner>, command: Value, job: Job) -> Result<(), Error> {
         _ => lock,
     };
 
-    if command["scoped"] == true {
+    if let Some(slot) = command["slot"].as_i64().filter(|slot| *slot != 0) {
+        let work = async |held: Held, _| {
+            Work::enter(job, &held).next_conversion(&held, pending::<()>()).await;
+            Ok::<(), Error>(())
+        };
+        return lock.once_for(slot).retry().run(work).await.map(drop);
+    }
+    if command["scoped"] == true || job.is_oblivious {
         return lock
             .run(|held| {
                 let mut work = Work::enter(job, &held);
@@ -206,6 +218,12 @@ impl Work {
     /// Simulates work until the test requests an upgrade or a downgrade, and returns that command.
     /// Returns `None` when the job should finish.
     async fn next_conversion(&mut self, held: &Held, release_request: impl Future) -> Option<String> {
+        if self.job.is_oblivious {
+            // Only work that blocks can outlast closing, which drops all other futures.
+            block_in_place(|| Handle::current().block_on(self.ignore_signals(held)));
+            return None;
+        }
+
         let mut release_request = std::pin::pin!(release_request);
         let mut was_requested = false;
 
@@ -222,6 +240,16 @@ impl Work {
             }
         }
         None
+    }
+
+    /// Works until the next command without checking the grant, and then writes under its guard.
+    async fn ignore_signals(&mut self, held: &Held) {
+        let until = || json!({ "until": (now() + held.session().remaining()).as_secs_f64() });
+        emit(&self.job.id, "tick", until());
+        self.job.operations.recv().await;
+
+        report_write(&self.job.id, held.kv().put(&self.job.name, self.job.id.clone()).await);
+        emit(&self.job.id, "tick", until());
     }
 
     /// Reports the grant's state to the test. Emits `lost` the first time that the grant is
@@ -263,10 +291,14 @@ async fn add_to_set(kv: Kv, key: String, job: String, pause: Duration) {
         kv.put(&key, format!("{before} {job}")).await
     };
 
-    match result.await {
-        Ok(revision) => emit(&job, "wrote", json!({ "token": revision })),
-        Err(Error::Stale(_)) => emit(&job, "refused", json!({})),
-        Err(error) => emit(&job, "unsure", json!({ "text": error.to_string() })),
+    report_write(&job, result.await);
+}
+
+fn report_write(job: &str, result: Result<i64, Error>) {
+    match result {
+        Ok(revision) => emit(job, "wrote", json!({ "token": revision })),
+        Err(Error::Stale(_)) => emit(job, "refused", json!({})),
+        Err(error) => emit(job, "unsure", json!({ "text": error.to_string() })),
     }
 }
 

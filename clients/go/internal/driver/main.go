@@ -31,6 +31,8 @@ type command struct {
 	TTL, Timeout, Delay, Linger                 float64
 	Permits                                     uint32
 	Priority                                    int32
+	Oblivious                                   bool
+	Slot                                        int64
 	WriteAfter                                  *float64 `json:"write_after"`
 }
 
@@ -66,7 +68,9 @@ func main() {
 			clients[c.Client], err = open(c)
 			must(err)
 		case "close":
-			go clients[c.Client].Close()
+			go func(client *tenure.Client) {
+				emit(c.Client, event{Kind: "closed", Text: fmt.Sprint(client.Close())})
+			}(clients[c.Client])
 			delete(clients, c.Client)
 		case "start":
 			ctx, cancel := context.WithCancel(context.Background())
@@ -116,6 +120,15 @@ func (j *job) run(ctx context.Context, client *tenure.Client) error {
 		options = append(options, tenure.Permits(j.Permits, 0))
 	}
 
+	if j.Slot != 0 {
+		once := tenure.Once{Slot: time.Unix(j.Slot, 0), Retry: true}
+		_, _, err := client.LockAll(j.Names, options...).DoOnce(ctx, once, func(ctx context.Context, locked *tenure.Locked, _ tenure.Run) error {
+			// The library must find out by itself whether the job has stopped early.
+			_ = j.work(ctx, locked.Held, nil)
+			return nil
+		})
+		return err
+	}
 	return client.LockAll(j.Names, options...).Do(ctx, func(ctx context.Context, locked *tenure.Locked) error {
 		return j.work(ctx, locked.Held, locked.ReleaseRequested())
 	})
@@ -125,6 +138,13 @@ func (j *job) run(ctx context.Context, client *tenure.Client) error {
 func (j *job) work(ctx context.Context, held *tenure.Held, asked <-chan string) error {
 	j.emit(event{Kind: "enter", Token: held.Token()})
 	defer j.emit(event{Kind: "exit"})
+	if j.Oblivious {
+		j.emit(event{Kind: "tick", Until: now() + held.Remaining().Seconds()})
+		<-j.finished.Done()
+		j.emit(j.write(held.KV(), j.Job))
+		j.emit(event{Kind: "tick", Until: now() + held.Remaining().Seconds()})
+		return nil
+	}
 	if j.WriteAfter != nil {
 		go func() { j.emit(j.addToSet(held.KV())) }()
 	}
@@ -172,7 +192,11 @@ func (j *job) addToSet(kv *tenure.KV) event {
 	j.emit(event{Kind: "read"})
 
 	time.Sleep(seconds(*j.WriteAfter))
-	revision, err := kv.Put(context.Background(), j.Names[0], before+" "+j.Job)
+	return j.write(kv, before+" "+j.Job)
+}
+
+func (j *job) write(kv *tenure.KV, value string) event {
+	revision, err := kv.Put(context.Background(), j.Names[0], value)
 	switch {
 	case err == nil:
 		return event{Kind: "wrote", Token: revision}
@@ -182,8 +206,10 @@ func (j *job) addToSet(kv *tenure.KV) event {
 	return event{Kind: "unsure", Text: err.Error()}
 }
 
-func (j *job) emit(e event) {
-	e.Job = j.Job
+func (j *job) emit(e event) { emit(j.Job, e) }
+
+func emit(source string, e event) {
+	e.Job = source
 	e.Time = now()
 	must(json.NewEncoder(os.Stdout).Encode(e))
 }
