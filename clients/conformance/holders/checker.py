@@ -50,7 +50,9 @@ def check(history: History) -> list[Finding]:
 
 def intervals(history: History) -> Iterator[Interval]:
     for job, request in history.requests.items():
-        deadline = max((tick.until for tick in history.of(job, "tick")), default=-math.inf)
+        # Code that never checks its handle also ticks after a loss, with no time left.
+        ticks = [tick for tick in history.of(job, "tick") if not request.oblivious or tick.until > tick.time]
+        deadline = max((tick.until for tick in ticks), default=-math.inf)
         end = min([deadline, *(event.time for event in history.of(job, "exit", "excused"))])
         modes = {"enter": request.mode, "downgrade": "shared", "upgrade": "exclusive"}
 

@@ -1,0 +1,1 @@
+"""Rolling restarts of real applications during their jobs."""
