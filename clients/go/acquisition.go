@@ -36,6 +36,7 @@ type acquisition struct {
 	life     context.Context
 	endLife  context.CancelCauseFunc
 	attempts trace
+	signals  stopSignals
 
 	// token is 0 until the grant has arrived. It is written under the session's lock.
 	token int64
@@ -144,6 +145,7 @@ func (a *acquisition) lose(reason string) {
 	if a.life.Err() == nil {
 		a.session.client.log(slog.LevelWarn, "grant lost", "name", a.name(), "reason", reason)
 		a.endLife(&LostError{reason})
+		a.signals.update()
 	}
 }
 
@@ -207,6 +209,7 @@ func (a *acquisition) startEnding() (isFirst, release bool) {
 	} else {
 		a.endLife(errReleased)
 	}
+	a.signals.update()
 	for _, claim := range a.claims {
 		s.claims[claim] = a
 	}
@@ -265,7 +268,7 @@ func (a *acquisition) giveBack(release bool, err error) {
 	close(a.tried)
 
 	var pauses backoff
-	for isOutage(err) && a.session.atServer() > 0 && sleep(client.life, pauses.pause()) {
+	for isOutage(err) && a.session.atServer() > 0 && sleep(client.serving, pauses.pause()) {
 		err = a.leave()
 	}
 

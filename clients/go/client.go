@@ -11,14 +11,11 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"net"
 	"net/http"
 	"os"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -35,6 +32,9 @@ type Client struct {
 	// life ends when Close is called.
 	life    context.Context
 	endLife context.CancelCauseFunc
+	// serving ends after life, once no function runs under a grant.
+	serving    context.Context
+	endServing context.CancelCauseFunc
 	// shutDown is closed once Close has nothing left to do.
 	shutDown  chan struct{}
 	running   running
@@ -146,92 +146,10 @@ func Open(endpoints string, options ...Option) (*Client, error) {
 	c := &Client{settings: s, pool: pool, shutDown: make(chan struct{}), owned: map[context.Context]func(context.Context) error{}}
 	c.life, c.endLife = context.WithCancelCause(context.Background())
 	context.AfterFunc(c.life, pool.watchdog.wake)
+	c.serving, c.endServing = context.WithCancelCause(context.Background())
+	context.AfterFunc(c.serving, pool.watchdog.wake)
 	c.pin.set(0, 0)
 	return c, nil
-}
-
-// Close ends everything that this client holds or waits for: locks, candidacies, leases,
-// registrations, watches and calls. Later calls fail with ErrClosed.
-//
-// It cancels the functions that run under Do, Lead and Run, and waits for them for at most the
-// client's timeout, unless one of them is the caller. Their grants are never released before they
-// have returned, but are no longer renewed.
-func (c *Client) Close() error {
-	c.lock.Lock()
-	first := c.life.Err() == nil
-	c.endLife(ErrClosed)
-	session := c.session
-	owned := slices.Collect(maps.Values(c.owned))
-	c.lock.Unlock()
-
-	idle := c.running.close()
-	result := make(chan error, 1)
-	if first {
-		wasLive := session != nil && session.Check() == nil
-		if wasLive {
-			session.lose(clientClosed)
-		}
-		go func() {
-			defer close(c.shutDown)
-			result <- c.shutdown(session, wasLive, owned, idle)
-		}()
-	} else {
-		result <- nil
-	}
-
-	if len(c.running.onThisGoroutine()) > 0 {
-		return nil
-	}
-	if !await(context.Background(), idle, c.timeout) {
-		return fmt.Errorf("work under a lock or term still runs %v after Close; its grant will expire", c.timeout)
-	}
-	<-c.shutDown
-	return <-result
-}
-
-// shutdown does the part of Close that needs the cluster, and then closes the connections.
-func (c *Client) shutdown(session *Session, wasLive bool, owned []func(context.Context) error, idle <-chan struct{}) error {
-	defer c.logs.flush()
-	defer c.pool.close()
-
-	ctx := context.Background()
-	failures := make([]error, len(owned))
-	var group sync.WaitGroup
-	for index, end := range owned {
-		group.Go(func() { failures[index] = end(ctx) })
-	}
-
-	var err error
-	if session != nil && await(ctx, idle, session.atServer()) && !session.missedDeadline() {
-		if wasLive {
-			err = session.Close(ctx)
-		} else {
-			// This only spares successors the rest of the TTL.
-			brief, cancel := context.WithTimeout(ctx, lostWait)
-			defer cancel()
-			_ = session.Close(brief)
-		}
-	}
-
-	group.Wait()
-	return errors.Join(append(failures, err)...)
-}
-
-// own makes Close call end, unless the resource's context has ended before.
-func (c *Client) own(resource context.Context, end func(context.Context) error) error {
-	c.lock.Lock()
-	defer c.lock.Unlock()
-	if c.life.Err() != nil {
-		return ErrClosed
-	}
-
-	c.owned[resource] = end
-	context.AfterFunc(resource, func() {
-		c.lock.Lock()
-		defer c.lock.Unlock()
-		delete(c.owned, resource)
-	})
-	return nil
 }
 
 // opening is a request for a session that concurrent callers share.
@@ -244,7 +162,7 @@ type opening struct {
 // shared returns the session for locks and candidacies. It opens one if there is no live one.
 func (c *Client) shared(ctx context.Context) (*Session, error) {
 	c.lock.Lock()
-	if session := c.session; session != nil && session.Check() == nil {
+	if session := c.session; session != nil && session.Check() == nil && c.life.Err() == nil {
 		c.lock.Unlock()
 		return session, nil
 	}

@@ -136,6 +136,8 @@ func (e *Election) win(ctx context.Context, candidate Candidate, giveUp moment) 
 	return obtain(ctx, e.client, giveUp, func(ctx context.Context, session *Session) (*Term, error) {
 		ctx, cancel := either(ctx, session.life)
 		defer cancel()
+		ctx, stop := either(ctx, e.client.life)
+		defer stop()
 
 		a, err := e.begin(ctx, session, candidate.ID, giveUp)
 		if err != nil {

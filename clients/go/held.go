@@ -56,11 +56,17 @@ func (h *Held) KV() *KV {
 	return &KV{client: h.client, compares: h.compares(), cluster: h.acquisition.session.cluster}
 }
 
-// Lost is closed once the grant has ended.
-func (h *Held) Lost() <-chan struct{} { return h.acquisition.life.Done() }
+// Lost is closed once the grant has ended, or the client is being closed.
+func (h *Held) Lost() <-chan struct{} {
+	lost := &h.acquisition.signals.lost
+	if lost.Load() == nil {
+		lost.CompareAndSwap(nil, h.acquisition.newStopSignal(context.Background()))
+	}
+	return lost.Load().Done()
+}
 
 // Remaining returns how long the grant may still be relied on. It is the time limit for a step that
-// has effects outside this process.
+// has effects outside this process. Close does not shorten it while a function runs.
 func (h *Held) Remaining() time.Duration {
 	// In this order, so that a renewal that revokes the grant cannot lend it the new deadline.
 	left := min(h.acquisition.session.Remaining(), h.acquisition.untilLimit())
@@ -70,17 +76,33 @@ func (h *Held) Remaining() time.Duration {
 	return left
 }
 
-// Check returns a LostError if the grant has ended. It sends no request, so call it before each such
-// step.
+// Check returns a LostError if the grant has ended, or the client is being closed. It sends no request,
+// so call it before each such step.
 func (h *Held) Check() error {
+	err := cmp.Or(h.loss(), h.acquisition.stopCause())
+	if err == errClosing {
+		h.acquisition.signals.wasTold.Store(true)
+	}
+	if err != nil {
+		h.acquisition.signals.update()
+	}
+	return err
+}
+
+// loss returns a LostError if the grant has ended.
+func (h *Held) loss() error {
 	sessionErr := h.acquisition.session.Check()
 	h.acquisition.untilLimit()
 	return cmp.Or(context.Cause(h.acquisition.life), sessionErr)
 }
 
-// run calls work with a context that ends when the grant is lost. It gives the grant back once work has
-// ended, also by a panic or runtime.Goexit.
+// run calls work under the grant, and then gives the grant back.
 func (h *Held) run(ctx context.Context, work func(context.Context) error) error {
+	return h.keepDuring(ctx, func(ctx context.Context) error { return h.supervise(ctx, work) })
+}
+
+// keepDuring keeps the grant, even after Close, until work has ended, also by a panic or runtime.Goexit.
+func (h *Held) keepDuring(ctx context.Context, work func(context.Context) error) error {
 	id := takeMark()
 	err := h.runMarked(ctx, id, work)
 	id.free()
@@ -89,22 +111,33 @@ func (h *Held) run(ctx context.Context, work func(context.Context) error) error 
 
 func (h *Held) runMarked(ctx context.Context, id mark, work func(context.Context) error) (err error) {
 	if !h.client.running.enter(id, h) {
-		return &LostError{clientClosed}
+		h.acquisition.end()
+		return errClosing
 	}
 	defer h.client.running.exit(id)
 	// A failed release does not undo the work. It is logged, and retried in the background.
 	defer func() { _ = h.acquisition.endAndWait() }()
 
 	ctx = context.WithValue(ctx, enclosingKey{h.client}, append(h.client.enclosing(ctx), h))
-	ctx, cancel := either(ctx, h.acquisition.life)
-	defer cancel()
 	if err := cmp.Or(h.Check(), context.Cause(ctx)); err != nil {
 		return err
 	}
 	h.client.running.call(id, func() { err = work(ctx) })
+	return err
+}
 
-	// A result after the loss must not be taken for a whole one.
-	lost := h.Check()
+// supervise calls the application's function with a context that ends when it should stop.
+func (h *Held) supervise(ctx context.Context, work func(context.Context) error) error {
+	signal := h.acquisition.newStopSignal(ctx)
+	defer signal.cancel(nil)
+	h.acquisition.signals.work.Store(signal)
+	err := work(signal)
+
+	// A result after a loss, or after a request to stop, must not be taken for a whole one.
+	lost := h.loss()
+	if lost == nil && h.acquisition.signals.haveDeliveredClosing() {
+		lost = errClosing
+	}
 	if lost != nil && (err == nil && lost != errReleased || errors.Is(err, context.Canceled)) {
 		return lost
 	}

@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"strings"
 
+	"example.org/tenure.git/clients/go/internal/reports"
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
@@ -92,6 +93,11 @@ func (s *Session) countAbandoned(change int) {
 // track gives an acquisition its ID. The lock must be held.
 func (s *Session) track(a *acquisition) {
 	if s.slots == 0 {
+		context.AfterFunc(s.life, reports.Subscribe(s.id, func(report *wire.SessionReport) {
+			s.lock.Lock()
+			defer s.lock.Unlock()
+			s.apply(report)
+		}))
 		go s.followReports()
 	}
 
@@ -221,10 +227,11 @@ func (s *Session) sendAfter(previous, batch *endBatch) {
 
 // followReports receives reports sooner than renewals would. Safety does not depend on it.
 func (s *Session) followReports() {
-	reports := stream[wire.FollowSessionResponse]{
-		method:  "/tenure.v1.Sessions/Follow",
-		cluster: s.cluster,
-		request: always(&wire.FollowSessionRequest{Session: s.id}),
+	messages := stream[wire.FollowSessionResponse]{
+		method:       "/tenure.v1.Sessions/Follow",
+		cluster:      s.cluster,
+		servesGrants: true,
+		request:      always(&wire.FollowSessionRequest{Session: s.id}),
 		handle: func(message *wire.FollowSessionResponse) error {
 			s.lock.Lock()
 			defer s.lock.Unlock()
@@ -238,7 +245,7 @@ func (s *Session) followReports() {
 	}
 
 	for {
-		err := reports.follow(s.life, s.client)
+		err := messages.follow(s.life, s.client)
 		if !sleep(s.life, s.client.idleInterval) {
 			return
 		}
@@ -249,6 +256,7 @@ func (s *Session) followReports() {
 // request sends a request for a grant. If the server no longer knows the session, the session is lost.
 func (s *Session) request(ctx context.Context, request call) error {
 	request.interrupts.session = s.life
+	request.interrupts.client = s.client.life
 	return s.loseIfGone(ctx, s.do(ctx, request))
 }
 

@@ -324,7 +324,7 @@ func (l *Locked) ReleaseRequested() <-chan string { return l.acquisition.request
 // without waiting for the rest of the TTL. It may be called twice. If no member answers, it returns the
 // error and goes on in the background while the session lasts.
 func (l *Locked) Release() error {
-	wasValid := l.Check() == nil
+	wasValid := l.loss() == nil
 	if err := l.acquisition.endAndWait(); wasValid {
 		return err
 	}

@@ -72,16 +72,7 @@ func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context,
 		return *skipped, false, job.checkSkip(*skipped)
 	}
 
-	// run also fails if the grant is lost while the result is recorded, which must not change the result.
-	entered := false
-	lockErr := held.run(ctx, func(ctx context.Context) error {
-		entered = true
-		err = job.runUnder(ctx, held)
-		return nil
-	})
-	if !entered {
-		return Run{}, false, lockErr
-	}
+	err = held.keepDuring(ctx, func(ctx context.Context) error { return job.runUnder(ctx, held) })
 	return job.run, job.ran, err
 }
 
@@ -154,10 +145,13 @@ func (j *onceJob) runUnder(ctx context.Context, held *Locked) (err error) {
 		j.finish(ctx, held, failure)
 	}()
 
-	err = j.start(ctx, held)
+	// Close does not interrupt this, which could use up the slot without running it.
+	starting, cancel := either(ctx, held.acquisition.life)
+	defer cancel()
+	err = j.start(starting, held)
 	if err == nil && j.claimed != nil {
 		// This process may have been paused since the write.
-		err = cmp.Or(held.Check(), context.Cause(ctx))
+		err = cmp.Or(held.loss(), context.Cause(ctx))
 	}
 	if err != nil || j.claimed == nil {
 		failure = fmt.Errorf("the job was not started: %w", err)
@@ -165,14 +159,8 @@ func (j *onceJob) runUnder(ctx context.Context, held *Locked) (err error) {
 	}
 
 	j.ran = true
-	err = j.work(ctx, held, j.run)
-
-	// As in Do, a result after the loss must not be taken for a whole one.
-	if lost := held.Check(); lost != nil && (err == nil && lost != errReleased || errors.Is(err, context.Canceled)) {
-		err = lost
-	}
-	failure = err
-	return err
+	failure = held.supervise(ctx, func(ctx context.Context) error { return j.work(ctx, held, j.run) })
+	return failure
 }
 
 // start records the start of the slot and sets claimed, unless the slot is done.
@@ -252,7 +240,7 @@ func (j *onceJob) finish(ctx context.Context, held *Locked, failure error) {
 	}
 
 	limit := max(held.client.timeout, min(held.Remaining(), recordTimeout))
-	if held.Check() != nil {
+	if held.loss() != nil {
 		// The guard may still hold, but the caller should learn of the loss soon.
 		limit = min(limit, max(lostWait, min(held.acquisition.session.atServer(), attemptTimeout)))
 	}
@@ -293,7 +281,7 @@ func (j *onceJob) replace(ctx context.Context, held *Locked, previous *Pair, run
 	in := &etcd.TxnRequest{Compare: held.compares(), Success: []*etcd.RequestOp{{Request: &etcd.RequestOp_RequestTxn{RequestTxn: inner}}}}
 	out := &etcd.TxnResponse{}
 
-	// Close waits for the job, so its result can still be written.
+	// The release waits for the result, so this must not queue behind other calls either.
 	request := call{method: "/etcdserverpb.KV/Txn", in: in, out: out, cleanup: true, cluster: held.acquisition.session.cluster}
 	_, err = despiteOutage(ctx, func() (any, error) { return nil, held.client.do(ctx, request) })
 	if err != nil {

@@ -167,7 +167,7 @@ func TestOnceRecordsAJobThatDoesNotReturnNormally(t *testing.T) {
 		"panic: boom":    func(context.Context, caller) error { panic("boom") },
 		"runtime.Goexit": func(context.Context, caller) error { runtime.Goexit(); return nil },
 		"canceled":       func(ctx context.Context, c caller) error { c.cancel(); return ctx.Err() },
-		"closed":         func(_ context.Context, c caller) error { return c.db.Close() },
+		"closed":         func(ctx context.Context, c caller) error { _ = c.db.Close(); return ctx.Err() },
 	}
 	for text, end := range endings {
 		t.Run(text, func(t *testing.T) {

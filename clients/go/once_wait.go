@@ -57,6 +57,9 @@ func (j *onceJob) readUntil(ctx context.Context, giveUp moment, read func(contex
 	earlier := pool.lastFault.Load()
 	last, err := read(ctx)
 	for mayPass(err, nil) && giveUp.until() > 0 {
+		if j.lock.client.life.Err() != nil {
+			return nil, ErrClosed
+		}
 		sleep(ctx, outagePause)
 		last, err = read(ctx)
 	}

@@ -121,7 +121,7 @@ func (c *Client) enclosing(ctx context.Context) []*Held {
 			}
 		}
 	}
-	return slices.DeleteFunc(grants, func(held *Held) bool { return held.Check() != nil })
+	return slices.DeleteFunc(grants, func(held *Held) bool { return held.loss() != nil })
 }
 
 // heldBy returns the parts of these grants that concern one lock.

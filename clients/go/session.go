@@ -69,7 +69,12 @@ func (c *Client) Lease(ctx context.Context, ttl time.Duration) (*Session, error)
 
 	lease := c.newSession(in.ID, out.TTL, attempts)
 	lease.isLease = true
-	if err := c.own(lease.life, lease.Close); err != nil {
+	closeLast := func(ctx context.Context) error {
+		// Running functions may still attach keys to it.
+		<-c.serving.Done()
+		return lease.Close(ctx)
+	}
+	if err := c.own(lease.life, closeLast); err != nil {
 		return nil, err
 	}
 	go lease.renew()
@@ -100,15 +105,15 @@ func (c *Client) newSession(id, ttl int64, opened trace) *Session {
 	return s
 }
 
-// await waits for a signal, which may be nil. It returns false if the context, the session or the time
-// ends before.
+// await waits for a signal, which may be nil. It returns false if the context, the session, the client
+// or the time ends before.
 func (s *Session) await(ctx context.Context, signal <-chan struct{}, limit time.Duration) bool {
-	return s.client.pool.watchdog.await(ctx, interrupts{session: s.life}, signal, limit)
+	return s.client.pool.watchdog.await(ctx, interrupts{session: s.life, client: s.client.life}, signal, limit)
 }
 
-// interrupted returns the cause if the context or the session has ended.
+// interrupted returns the cause if the context, the session or the client has ended.
 func (s *Session) interrupted(ctx context.Context) error {
-	return interrupts{session: s.life}.cause(ctx)
+	return interrupts{session: s.life, client: s.client.life}.cause(ctx)
 }
 
 // do sends a request that names the session. It fails with a LostError if the cluster has changed.
@@ -205,19 +210,21 @@ func (s *Session) renew() {
 		result := make(chan error, 1)
 		go func() { result <- s.beat() }()
 
+		limit, entry := s.client.pool.watchdog.watch(context.Background(), interrupts{}, patience, errSilent)
 		select {
 		case err := <-result:
 			if err == nil {
 				pauses.reset()
-				continue
+				break
 			}
 			s.suspend(before, err)
 			sleep(s.life, min(pauses.pause(), patience/4))
-		case <-time.After(patience):
+		case <-limit.Done():
 			// The request stays open: on a slow link, its response is the first to arrive.
 			s.client.pool.leave(route, true)
 			s.suspend(before, errSilent)
 		}
+		s.client.pool.watchdog.release(entry)
 	}
 
 	cause := context.Cause(s.life)
@@ -241,7 +248,9 @@ func (s *Session) beat() error {
 	s.lock.Unlock()
 
 	sent := now()
+	started := s.client.pool.watchdog.awake()
 	out, err := s.sendBeat(tracks, floor)
+	roundTrip := s.client.pool.watchdog.awake() - started
 	if refused, ok := errors.AsType[*RefusedError](err); ok {
 		s.lock.Lock()
 		s.refusal = refused.Text
@@ -254,7 +263,7 @@ func (s *Session) beat() error {
 		return errors.New("the response to a renewal has no result")
 	}
 
-	if err := s.confirm(out, sent, floor); err != nil {
+	if err := s.confirm(out, sent, roundTrip, floor); err != nil {
 		return err
 	}
 	s.client.setState(s, StateConnected, nil)
@@ -275,7 +284,7 @@ func (s *Session) sendBeat(report bool, floor int64) (*wire.BeatResponse, error)
 }
 
 // confirm applies the response to a renewal. The floor is the session's at the time of sending.
-func (s *Session) confirm(out *wire.BeatResponse, sent moment, floor int64) error {
+func (s *Session) confirm(out *wire.BeatResponse, sent moment, roundTrip time.Duration, floor int64) error {
 	s.lock.Lock()
 	defer s.lock.Unlock()
 
@@ -296,7 +305,7 @@ func (s *Session) confirm(out *wire.BeatResponse, sent moment, floor int64) erro
 	// The response may arrive too late, for example if this process was suspended.
 	if s.remaining() > 0 {
 		s.refusal = ""
-		s.times = s.times.renewed(time.Duration(beat.GetTtl())*time.Second, sent, now())
+		s.times = s.times.renewed(time.Duration(beat.GetTtl())*time.Second, sent, sent.after(roundTrip))
 	}
 	return nil
 }

@@ -28,6 +28,8 @@ type stream[T any] struct {
 	// restart, which must then forget all that was received.
 	cluster *cluster
 	restart func()
+	// servesGrants: the stream continues after Close while functions run.
+	servesGrants bool
 	// request returns the request for each opening.
 	request func() (proto.Message, error)
 	// handle is called for each message. An error ends the stream.
@@ -39,7 +41,11 @@ type stream[T any] struct {
 
 // follow handles messages until there is a final error. It outlasts outages of any length.
 func (s stream[T]) follow(ctx context.Context, c *Client) error {
-	ctx, cancel := either(ctx, c.life)
+	life := c.life
+	if s.servesGrants {
+		life = c.serving
+	}
+	ctx, cancel := either(ctx, life)
 	defer cancel()
 
 	var pauses backoff

@@ -26,9 +26,10 @@ func (a *acquisition) followLock(name, owner string) {
 	}
 
 	events := stream[wire.LockEvent]{
-		method:  "/tenure.v1.Locks/Follow",
-		cluster: a.session.cluster,
-		request: always(&wire.FollowLockRequest{Name: name, SessionId: a.session.id, OwnerId: owner}),
+		method:       "/tenure.v1.Locks/Follow",
+		cluster:      a.session.cluster,
+		servesGrants: true,
+		request:      always(&wire.FollowLockRequest{Name: name, SessionId: a.session.id, OwnerId: owner}),
 		handle: func(event *wire.LockEvent) error {
 			if ended := event.GetEnded(); ended != nil {
 				a.lose(strings.TrimSpace(strings.ToLower(ended.GetHow().String()) + " " + ended.GetReason()))
@@ -57,8 +58,9 @@ func (a *acquisition) followCampaign(request *wire.CampaignRequest, states chan<
 	waits := sync.OnceFunc(func() { states <- nil })
 	answered := true
 	events := stream[wire.CampaignEvent]{
-		method:  "/tenure.v1.Elections/Campaign",
-		cluster: a.session.cluster,
+		method:       "/tenure.v1.Elections/Campaign",
+		cluster:      a.session.cluster,
+		servesGrants: true,
 		request: func() (proto.Message, error) {
 			a.attempts.uncertain = a.attempts.uncertain || !answered
 			answered = false

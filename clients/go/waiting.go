@@ -36,6 +36,9 @@ func obtain[T any](ctx context.Context, c *Client, giveUp moment, try func(conte
 		session, err := c.shared(ctx)
 		if err == nil {
 			grant, err = obtainIn(ctx, session, giveUp, try)
+			if err == ErrClosed {
+				err = errClosing
+			}
 		}
 
 		if err == errOverrun {
@@ -71,9 +74,6 @@ func obtainIn[T any](ctx context.Context, session *Session, giveUp moment, try f
 			return nil, err
 		}
 		grant, err := try(ctx, session)
-		if err == ErrClosed {
-			return nil, &LostError{clientClosed}
-		}
 		if err != errRestart && !refusedFor(err, "ACQUISITION_ENDED") {
 			return grant, err
 		}

@@ -12,6 +12,14 @@ import (
 // reviewPause is the least time between two reviews, so that a burst of events causes only one.
 const reviewPause = time.Millisecond
 
+const (
+	// reviewInterval is the longest time between two reviews while a limit is pending. A pause of the
+	// process shows only once a review is overdue.
+	reviewInterval = 250 * time.Millisecond
+	// reviewJitter is how late a review may be without counting as a pause.
+	reviewJitter = 20 * time.Millisecond
+)
+
 // interrupts are the events that end a call early. Each is optional, and must wake the watchdog.
 type interrupts struct {
 	session, client, route context.Context
@@ -39,13 +47,35 @@ type watchdog struct {
 	// timer starts a review at reviewAt, or is nil.
 	timer    *time.Timer
 	reviewAt time.Duration
+	// paused is the total time by which reviews were overdue.
+	paused time.Duration
+}
+
+// awake reads the watchdog's clock, which stops while this process is paused, so that no member is
+// blamed for that time. No grant may depend on it.
+func (w *watchdog) awake() time.Duration {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+	return w.now()
+}
+
+// now is like awake, but the lock must be held.
+func (w *watchdog) now() time.Duration {
+	current := uptime() - w.paused
+	if w.timer == nil || current-w.reviewAt <= reviewJitter {
+		return current
+	}
+
+	// The jitter counts, so that no earlier reading is greater.
+	w.paused += current - w.reviewAt - reviewJitter
+	return w.reviewAt + reviewJitter
 }
 
 // watched is a context under a watchdog.
 type watched struct {
 	interrupts
 	cancel context.CancelCauseFunc
-	// due is the uptime at which the context ends with the cause late.
+	// due is the watchdog's time at which the context ends with the cause late.
 	due   time.Duration
 	late  error
 	index int
@@ -57,12 +87,16 @@ type watched struct {
 // The limit is no deadline: gRPC would pass that on, and the server's timer would race with this one.
 func (w *watchdog) watch(ctx context.Context, events interrupts, limit time.Duration, late error) (context.Context, *watched) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	entry := &watched{interrupts: events, cancel: cancel, due: uptime() + min(limit, forever), late: late}
+	entry := &watched{interrupts: events, cancel: cancel, late: late}
 
 	w.lock.Lock()
+	current := w.now()
+	entry.due = current + min(limit, forever)
 	entry.index = len(w.watched)
 	w.watched = append(w.watched, entry)
-	w.reviewBy(entry.due)
+	if limit < forever {
+		w.reviewBy(current + min(limit/4, reviewInterval))
+	}
 	w.lock.Unlock()
 
 	// The review for an earlier interrupt may be over.
@@ -97,7 +131,7 @@ func (w *watchdog) await(ctx context.Context, events interrupts, signal <-chan s
 func (w *watchdog) wake() {
 	w.lock.Lock()
 	defer w.lock.Unlock()
-	w.reviewBy(uptime())
+	w.reviewBy(w.now())
 }
 
 // reviewBy schedules a review, unless an earlier one is pending. The lock must be held.
@@ -106,22 +140,22 @@ func (w *watchdog) reviewBy(due time.Duration) {
 	if due >= forever || w.timer != nil && (w.reviewAt <= due || !w.timer.Stop()) {
 		return
 	}
-	w.timer, w.reviewAt = time.AfterFunc(max(due-uptime(), reviewPause), w.review), due
+	w.timer, w.reviewAt = time.AfterFunc(max(due-w.now(), reviewPause), w.review), due
 }
 
 func (w *watchdog) review() {
 	w.lock.Lock()
 	defer w.lock.Unlock()
 
-	current, next := uptime(), forever
+	current, next := w.now(), forever
 	for _, entry := range w.watched {
 		switch cause := entry.cause(context.Background()); {
 		case cause != nil:
 			entry.cancel(cause)
 		case entry.due <= current:
 			entry.cancel(entry.late)
-		default:
-			next = min(next, entry.due)
+		case entry.due < forever:
+			next = min(next, entry.due, current+reviewInterval)
 		}
 	}
 

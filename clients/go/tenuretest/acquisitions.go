@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"example.org/tenure.git/clients/go/internal/reports"
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
@@ -106,7 +107,7 @@ func (s *Server) endAcquisitions(in *wire.EndAcquisitionsRequest) (proto.Message
 }
 
 // BreakLock ends the lock of whoever holds it, as an operator can who skips all delays: the next waiter
-// gets it at once.
+// gets it at once. A holder in this process knows when the call returns, as with Depose and RequestRelease.
 func (s *Server) BreakLock(name, reason string) {
 	s.revokeAll(s.locks, &wire.Revocation{Cause: wire.Revocation_BROKEN, Name: name, Reason: reason})
 }
@@ -124,6 +125,7 @@ func (s *Server) revokeAll(queues map[string]*queue, revocation *wire.Revocation
 	for _, holder := range slices.Clone(q.holders) {
 		s.sessions[holder.session].revoked[holder.acquisition] = revocation
 		s.end(q, holder, revocation.GetReason())
+		reports.Deliver(holder.session, s.report(holder.session))
 	}
 	s.serve()
 }
@@ -135,7 +137,8 @@ func (s *Server) RequestRelease(name, reason string) {
 
 	for _, holder := range s.queue(s.locks, name).holders {
 		holder.asked = &wire.LockEvent_ReleaseRequested{Reason: reason}
+		s.revision++
+		reports.Deliver(holder.session, s.report(holder.session))
 	}
-	s.revision++
 	s.notify()
 }

@@ -205,8 +205,7 @@ func (s *Server) watch(ctx context.Context, in *etcd.WatchRequest, send func(pro
 func (s *Server) grant(in *etcd.LeaseGrantRequest) (proto.Message, error) {
 	id, ttl := in.GetID(), time.Duration(in.GetTTL())*time.Second
 	if id == 0 {
-		s.leaseCount++
-		id = 7000 + s.leaseCount
+		id = 7000 + leaseCount.Add(1)
 	}
 	s.sessions[id] = &session{ttl, s.now + ttl, map[int64]bool{}, map[int64]*wire.Revocation{}}
 	return &etcd.LeaseGrantResponse{ID: id, TTL: in.GetTTL()}, nil

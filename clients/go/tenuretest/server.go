@@ -14,6 +14,7 @@ import (
 	"context"
 	"net"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -27,21 +28,23 @@ import (
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
+// leaseCount is shared by all servers, because package reports finds a session by its ID alone.
+var leaseCount atomic.Int64
+
 // Server is a server on a free port of this machine.
 type Server struct {
 	endpoint string
 	lock     sync.Mutex
 	// changed is closed and replaced at every change.
-	changed    chan struct{}
-	now        time.Duration
-	revision   int64
-	leaseCount int64
-	keys       map[string]*etcd.KeyValue
-	events     []*etcd.Event
-	sessions   map[int64]*session
-	locks      map[string]*queue
-	elections  map[string]*queue
-	instances  map[[2]string]*wire.Instance
+	changed   chan struct{}
+	now       time.Duration
+	revision  int64
+	keys      map[string]*etcd.KeyValue
+	events    []*etcd.Event
+	sessions  map[int64]*session
+	locks     map[string]*queue
+	elections map[string]*queue
+	instances map[[2]string]*wire.Instance
 }
 
 type session struct {
