@@ -105,7 +105,7 @@ def test_lenient_arguments_and_calls_keep_working(endpoints, name):
 def test_close_does_not_release_under_running_code(other, name, from_inside):
     db = Client(ttl=300, timeout=3)
     db.lock(f"{name}/2").acquire()
-    with pytest.raises(Lost), db.lock(name):
+    with db.lock(name):
         db.close() if from_inside else background(db.close).result(PATIENCE)
         assert not is_free(other, name) and is_free(other, f"{name}/2")
     eventually(lambda: is_free(other, name))

@@ -66,8 +66,8 @@ class Client:
     def close(self) -> None:
         """End everything that this client holds, runs or waits for, and close its connections.
 
-        Grants are marked as lost first. A `with` block that has not ended after 5 s, or that makes this
-        call, keeps its grant until it ends, or until the TTL has passed. A later call reopens the client.
+        `with` blocks are asked to stop through `check` and `lost`, and this call waits up to 5 s for those
+        of other threads. Their grants are renewed until they end. A later call reopens the client.
         """
         # A finalizer may be unable to wait, and Python 3.12 cannot start the loop's thread during exit.
         if _loop.can_run() and (_loop.is_started() or threading.main_thread().is_alive()):

@@ -17,7 +17,7 @@ from ._latch import schedule
 from ._loop import call, can_run, end_daemon_at_exit, run
 from ._recipes.election import Retry
 from ._recipes.held import Block, Holding, enclosing, find_block, innermost
-from ._recipes.once import OnceResult, check_function, check_result
+from ._recipes.once import OnceResult, check_function
 from ._recipes.once_record import Run
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Busy, Error, Lost
@@ -31,14 +31,17 @@ class _LostEvent(threading.Event):
         self._acquisition = acquisition
         deliver = _threads.courier()
         # Set by the loop's thread, as a signal handler could interrupt `wait` while it holds the mutex.
-        acquisition.loss.on_set(lambda _: schedule(acquisition.cluster.loop, lambda: deliver(self.set)))
+        acquisition.stop_request.on_set(
+            lambda _: schedule(acquisition.cluster.loop, lambda: deliver(self.set))
+        )
 
     def is_set(self) -> bool:
-        return super().is_set() or not self._acquisition.remaining
+        return self._acquisition.should_stop() or super().is_set()
 
     def wait(self, timeout: Duration | None = None) -> bool:
         seconds = None if timeout is None else to_seconds(timeout)
-        return self.is_set() or super().wait(seconds) or self.is_set()
+        was_set = self.is_set() or super().wait(seconds)
+        return self.is_set() or was_set
 
 
 class Held:
@@ -56,7 +59,7 @@ class Held:
 
     @property
     def lost(self) -> _LostEvent:
-        """Set once the grant has ended."""
+        """Set once the grant has ended, or the client is being closed."""
         # Created on demand, as setting it costs the loop a wakeup. Threads that race get the same one.
         if not self._lost:
             self._lost.append(_LostEvent(self._acquisition))
@@ -68,12 +71,12 @@ class Held:
         return self._acquisition.remaining
 
     def check(self) -> None:
-        """Raise `Lost` if the grant has ended. Sends no request, so call it before each such step."""
-        self._acquisition.check()
+        """Raise `Lost` after a loss or `close`. Sends no request, so call it before each such step."""
+        self._acquisition.check_notice()
 
     def on_lost(self, callback: Callable[[str], object]) -> None:
-        """Call `callback` with the reason once the grant has ended, in another thread."""
-        self._acquisition.loss.on_set(threaded(callback))
+        """Call `callback` with the reason once `lost` is set, in another thread."""
+        self._acquisition.notice.on_set(threaded(callback))
 
     def _listen(self, callback: Callable[[str], object]) -> None:
         listener = threaded(callback)
@@ -227,9 +230,9 @@ class Lock(_Holding[Locked]):
                     if not run(job.start(grant)):
                         return OnceResult(False, job.run)
                     # This thread may have been paused since the write.
-                    held.check()
+                    grant.check()
                     value = call_to_completion(function, held, job.run)
-                    check_result(grant)
+                    grant.check_result()
                 except BaseException as error:
                     if can_run():
                         run(job.finish(grant, error))

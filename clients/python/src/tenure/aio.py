@@ -103,8 +103,8 @@ class Client:
     async def close(self) -> None:
         """End everything that this client holds, runs or waits for, and close its connections.
 
-        Blocks that hold a grant are cancelled first. One that has not ended after 5 s keeps its grant
-        until it does, or until the TTL has passed. A later call reopens the client.
+        Blocks that hold a grant are cancelled first, scheduled jobs only after 2.5 s. This call waits up to
+        5 s more for them. Their grants are renewed until they end. A later call reopens the client.
         """
         await self._scopes.close(asyncio.current_task())
 

@@ -21,9 +21,10 @@ from typing import Callable, Union
 
 from . import _clock
 from ._connection.responses import Message
-from ._fake.grants import Grants
+from ._fake.grants import Grants, _Queue
 from ._fake.keys import Refusal
 from ._fake.registry import Registry
+from ._holder import scope
 from ._loop import call, run
 
 _Answer = Union[Message, AsyncGenerator[Message, None]]
@@ -70,6 +71,20 @@ class FakeServer(Grants, Registry):
         for place in self._locks[name].holders:
             place.release_requested = {"reason": reason}
         call(self._notify)
+
+    def _revoke(self, queue: _Queue, cause: str, reason: str) -> None:
+        """Tell the holders in this process directly, as the caller may be blocking their event loop."""
+        revoked = {(place.session, place.token) for place in queue.holders}
+        for client in scope.live.copy():
+            if any(
+                self.endpoint.endswith(f":{address.port}") for address in client.cluster.options.addresses
+            ):
+                for session in client.sessions.copy():
+                    for acquisition in session.acquisitions.copy():
+                        if any((session.id, int(grant["token"])) in revoked for grant in acquisition.grants):
+                            acquisition.apply_revocation({"cause": cause, "reason": reason})
+
+        super()._revoke(queue, cause, reason)
 
     async def _start(self) -> None:
         self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0, limit=1 << 24)

@@ -11,12 +11,13 @@ from typing import Any, Callable, TypeVar
 
 from .. import _clock
 from .._callbacks import log
-from .._latch import Latch, ignore_error, wait_any
+from .._latch import Interrupted, Latch, ignore_error, unless, wait_any
 from ..errors import Closed, ClusterChanged, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
 from .backoff import Backoff
 from .http import Broken, NotConnected, Rejected, Silent
 from .members import Members
 from .options import ATTEMPT_TIMEOUT, Options
+from .patience import Patience, awake
 from .pool import Pool
 from .responses import Fault, LoginNeeded, Message, Mismatch, cluster_id_of, decode, revision_of
 from .slots import Slots
@@ -123,7 +124,7 @@ class Cluster:
         if timeline is None and not (repeat and path in _STATELESS):
             timeline = self.pin.timeline
 
-        give_up = _clock.now() + wait + self.options.timeout
+        give_up = awake() + wait + self.options.timeout
         # A frozen member must not use up a short time limit.
         patience = min(ATTEMPT_TIMEOUT, self.options.timeout / (2 if self._members.may_be_several else 1))
         aborted = self._aborted
@@ -140,7 +141,9 @@ class Cluster:
         while True:
             try:
                 with slots.queue() as admitted:
-                    await wait_any(admitted, timeout=give_up - _clock.now())
+                    if not admitted.reason:
+                        with Patience(give_up - awake()) as timed_out:
+                            await wait_any(admitted, timed_out)
                     if not repeat:
                         # Lets the loop notice connections that members have closed. A request on one
                         # of them would have an unknown outcome for nothing.
@@ -148,7 +151,7 @@ class Cluster:
                         await asyncio.sleep(0)
                     self._check(timeline, foreign)
                     member = self._skip(untrusted)
-                    left = give_up - _clock.now()
+                    left = give_up - awake()
                     if left <= 0 or aborted.reason or not admitted.reason:
                         break
                     return await self.once(path, message, left, wait + patience if repeat else left, sent)
@@ -162,7 +165,7 @@ class Cluster:
                 stays = fault.stays
                 may_be_done |= fault.may_be_done
                 # An attempt that the time limit cuts short says less than the one before it.
-                if latest is None or _clock.now() < give_up:
+                if latest is None or awake() < give_up:
                     latest = fault
                 cause = [*foreign.values(), *untrusted.values(), latest][0]
                 failure = f"{cause} (after {attempts} attempts)"
@@ -173,7 +176,7 @@ class Cluster:
 
             # Another member is tried without a pause, unless all have failed in turn.
             if stays or attempts % len(self._members.all()) == 0:
-                await wait_any(aborted, timeout=min(backoff.pause(), give_up - _clock.now()))
+                await wait_any(aborted, timeout=min(backoff.pause(), give_up - awake()))
                 patience = min(patience * 2, ATTEMPT_TIMEOUT * 2)
 
         if may_be_done:
@@ -196,7 +199,7 @@ class Cluster:
             self._members.resolve_ahead()
 
         member = self._members.current
-        give_up = _clock.now() + timeout
+        give_up = awake() + timeout
         timeline = self.pin.timeline
         token = await self._authenticate(member, timeline, min(timeout, patience))
         with self._attempt(member, timeline, token):
@@ -284,7 +287,7 @@ class Cluster:
         sent: list[float] | None,
     ) -> Message:
         aborted = self._aborted
-        connection = await member.take(min(give_up - _clock.now(), patience))
+        connection = await member.take(min(give_up - awake(), patience))
         try:
             if aborted.reason:
                 raise NotConnected("the client was closed")
@@ -380,7 +383,8 @@ class Cluster:
         if login is None or login.done():
             login = self._logins[member, timeline] = self.spawn(self._log_in(member, timeline))
             login.add_done_callback(ignore_error)
-        await asyncio.wait([login], timeout=min(timeout, ATTEMPT_TIMEOUT))
+        with Patience(min(timeout, ATTEMPT_TIMEOUT)) as timed_out, contextlib.suppress(Interrupted):
+            await unless(asyncio.wait([login]), timed_out)
 
         with self._attempt(member, timeline, ""):
             if timeline.token is None:

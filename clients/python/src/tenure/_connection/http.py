@@ -11,9 +11,10 @@ import socket
 import ssl
 from typing import Any, cast
 
-from .. import _clock, _threads
+from .. import _threads
 from .._latch import Interrupted, Latch, unless
 from .options import Address
+from .patience import Patience, awake
 
 #: Unread bytes above which a connection stops reading. Also the limit of a response head.
 _UNREAD_MAX = 1 << 20
@@ -48,7 +49,7 @@ class Silent(Broken):
 async def connect(address: Address, ips: list[str], tls: ssl.SSLContext | None, timeout: float) -> Connection:
     """Connect to the first of `ips` that accepts. They share the time limit. TLS verifies the host name."""
     loop = asyncio.get_running_loop()
-    give_up = _clock.now() + timeout
+    give_up = awake() + timeout
     secure: dict[str, Any] = {"ssl": tls, "server_hostname": address.tls_name} if tls else {}
 
     async def attempt(host: str, limit: float) -> Connection:
@@ -58,7 +59,8 @@ async def connect(address: Address, ips: list[str], tls: ssl.SSLContext | None, 
         else:
             opening = loop.create_connection(lambda: connection, host, address.port, **secure)
         try:
-            await unless(opening, timeout=limit)
+            with Patience(limit) as timed_out:
+                await unless(opening, timed_out)
         except BaseException:
             connection.close()
             raise
@@ -67,7 +69,7 @@ async def connect(address: Address, ips: list[str], tls: ssl.SSLContext | None, 
     failures: list[NotConnected] = []
     for tried, ip in enumerate(ips):
         try:
-            return await attempt(ip, (give_up - _clock.now()) / (len(ips) - tried))
+            return await attempt(ip, (give_up - awake()) / (len(ips) - tried))
         except Interrupted:
             failures.append(NotConnected("no connection in time"))
         except OSError as error:
@@ -144,7 +146,7 @@ class Connection(asyncio.Protocol):
         self.headers: dict[str, str] = {}
         #: Seconds without data after which reading raises `Silent`.
         self.patience = 0.0
-        #: Time after which reading raises `Silent` even if data still arrives.
+        #: Time of `awake` after which reading raises `Silent` even if data still arrives.
         self.deadline = math.inf
 
     @property
@@ -291,11 +293,9 @@ class Connection(asyncio.Protocol):
             self._is_paused = False
             self._transport.resume_reading()
 
-        timeout = max(min(self.patience, self.deadline - _clock.now()), 0)
-        timer = self._loop.call_later(timeout, self._woken.set)
-        try:
+        timeout = max(min(self.patience, self.deadline - awake()), 0)
+        with Patience(timeout) as timed_out:
+            timed_out.on_set(lambda _: self._woken.set())
             await self._woken.wait()
-        finally:
-            timer.cancel()
         if len(self._received) == before and not self._failure:
             raise Silent(f"no response within {timeout:.1f} s")

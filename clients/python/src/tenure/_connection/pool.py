@@ -8,6 +8,7 @@ from .. import _clock
 from .host import Host
 from .http import Connection, connect
 from .options import ATTEMPT_TIMEOUT, Options
+from .patience import awake
 
 #: Seconds for which an idle connection is kept. Proxies commonly cut them after 50 s.
 _IDLE_MAX = 20.0
@@ -73,10 +74,10 @@ class Pool:
             connection.close("the client was closed")
 
     async def _connect(self, timeout: float) -> Connection:
-        give_up = _clock.now() + timeout
+        give_up = awake() + timeout
         ips = await self._host.route(self._index, timeout)
         tls = self._options.tls() if self.address.is_tls else None
-        return await connect(self.address, ips, tls, give_up - _clock.now())
+        return await connect(self.address, ips, tls, give_up - awake())
 
     def _sweep(self) -> None:
         self._timer = None

@@ -15,10 +15,11 @@ from .._callbacks import log, on_loop
 from .._connection.backoff import Backoff
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message
-from .._latch import Interrupted, Latch, unless, wait_any
+from .._latch import Interrupted, Latch, Notice, schedule, unless, wait_any
 from ..errors import Busy, ClusterChanged, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
 from .holder import HolderSession, describe_end
 from .scope import Scope, Scopes
+from .session import CLOSED
 
 #: Seconds after which a waiter repeats its request even if no report calls for it.
 _REPEAT_AFTER = 30.0
@@ -50,11 +51,21 @@ class Acquisition(abc.ABC):
         self.limit = math.inf
         #: The thread or task whose `with` block runs under the grant.
         self.runner: object = None
+        #: The grants of the blocks in which this one was acquired.
+        self.around: list[Acquisition] = []
+        #: Seconds that a task gets to complete before closing cancels it.
+        self.cancel_delay = 0.0
         #: The application released the grant while it was valid.
         self.is_released = False
 
         #: The grant may no longer be relied on.
         self.loss = Latch()
+        #: Tells the application to stop, after a loss or at closing. Reading it counts as telling.
+        self.notice = Notice()
+        self.loss.on_set(self.notice.set)
+        #: The same event, for the library's own use.
+        self.stop_request = Latch()
+        self.loss.on_set(self.stop_request.set)
         #: The application's code has stopped, so the end may be acknowledged.
         self.stopped = Latch()
         #: Nothing is left to do.
@@ -69,6 +80,8 @@ class Acquisition(abc.ABC):
         self._request_seen: tuple[Message, str] | None = None
         self._listeners: list[Callable[[str], object]] = []
         self._unsubscribe = session.loss.on_set(self.loss.set)
+        if session.is_closing:
+            self.loss.set(CLOSED)
 
     @abc.abstractmethod
     async def request(self, give_up: float) -> list[Message]:
@@ -88,6 +101,12 @@ class Acquisition(abc.ABC):
         return self.runner is not None and not self.stopped.reason
 
     @property
+    def is_in_use(self) -> bool:
+        """Whether closing must keep the grant, as it belongs to a running block."""
+        is_enclosed = any(outer.is_running for outer in self.around)
+        return self.is_running or (is_enclosed and not self.stopped.reason)
+
+    @property
     def remaining(self) -> float:
         """Seconds for which the grant may still be relied on."""
         # The deadline is read before the loss, as a renewal writes them in the opposite order.
@@ -102,6 +121,31 @@ class Acquisition(abc.ABC):
             if not self.loss.reason:
                 self.session.check()
             raise Lost(self.loss.reason)
+
+    def should_stop(self) -> bool:
+        """Tell the application whether the grant has ended, or its client is being closed."""
+        return not self.remaining or bool(self.notice.reason)
+
+    def check_notice(self) -> None:
+        """Raise `Lost` if the application should stop."""
+        self.check()
+        if self.notice.reason:
+            raise Lost(self.notice.reason)
+
+    def check_result(self) -> None:
+        """Raise `Lost` if code that has returned may have done only half of its work."""
+        if not self.is_released:
+            self.check()
+            if self.notice.was_seen:
+                raise Lost(self.notice.reason)
+
+    def ask_to_stop(self) -> None:
+        """Announce that the client is being closed. A grant that is in use stays valid."""
+        if self.is_in_use:
+            self.notice.set(CLOSED)
+            self.stop_request.set(CLOSED)
+        else:
+            self.loss.set(CLOSED)
 
     def accept(self, grants: list[Message]) -> None:
         """Record the grants, and compare them with the newest report, as the response may be old."""
@@ -120,11 +164,15 @@ class Acquisition(abc.ABC):
             if entry.get("state") != "WAITING":
                 self._news.set("the state has changed")
         elif entry.get("state") != "GRANTED" or int(entry.get("token", 0)) != self.token:
-            self._revoke(describe_end("the grant was revoked", entry.get("revocation", {})))
+            self.apply_revocation(entry.get("revocation", {}))
         elif "handover" in entry:
             self._announce(entry["handover"], "to_candidate_id")
         else:
             self._announce(entry.get("release_requested"), "reason")
+
+    def apply_revocation(self, revocation: Message) -> None:
+        """Mark the grant as lost. Safe to call from any thread."""
+        self._revoke(describe_end("the grant was revoked", revocation))
 
     def listen(self, callback: Callable[[str], object]) -> None:
         """Call `callback` for each request to release or hand over, including a pending one."""
@@ -257,6 +305,10 @@ class Acquisition(abc.ABC):
         if not self.loss.reason:
             self.loss.set(reason)
             log.warning("%s with token %d is lost: %s", self.subject, self.token, reason)
+            schedule(self.cluster.loop, self._watch_if_forgotten)
+
+    def _watch_if_forgotten(self) -> None:
+        if not self.stopped.reason and not self.cluster.is_closed:
             self._spawn(self._end_if_forgotten(self.session.deadline.end_at))
 
     async def _end_if_forgotten(self, deadline: float) -> None:
@@ -342,8 +394,8 @@ async def _obtain(acquisition: Acquisition, give_up: float, cutoff: float) -> bo
             log.debug("acquired %s with token %d", acquisition.subject, acquisition.token)
             return True
         acquisition.session.check()
-        if acquisition.loss.reason == HELD_TOO_LONG:
-            raise Lost(HELD_TOO_LONG)
+        if acquisition.loss.reason in (HELD_TOO_LONG, CLOSED):
+            raise Lost(acquisition.loss.reason)
     except Busy:
         # Before the caller continues, as it may request the lock again.
         await acquisition.finish()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import functools
 import os
 import secrets
@@ -15,11 +16,11 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Callable
 
-from .. import _clock
+from .. import _clock, _loop
 from .._callbacks import log
 from .._connection.cluster import Cluster
 from .._connection.responses import Fault, Message
-from .._latch import Latch, ignore_error, wait_any
+from .._latch import Interrupted, Latch, ignore_error, schedule, unless, wait_any
 from ..errors import Error, Lost, Unavailable
 from .deadline import Deadline
 from .session import CLOSED, Session
@@ -38,6 +39,10 @@ ABANDONED_MAX = 16
 _SILENCE_MAX = 8.0
 #: Seconds that closing waits for running `with` blocks.
 CLOSE_GRACE = 5.0
+#: Seconds by which a timer must be late for its event loop to count as blocked.
+_BLOCKED_MIN = 0.1
+#: Longest time in seconds for which a renewal holds up such a loop.
+_DIRECT_RENEWAL_MAX = 2.0
 
 
 class HolderSession(Session):
@@ -49,6 +54,9 @@ class HolderSession(Session):
         self._on_change = on_change
         #: The last attempt to renew failed.
         self.is_suspended = False
+        self.is_closing = False
+        #: Set when closing is complete, which running blocks postpone.
+        self.closed = Latch()
         #: All acquisitions whose end the server has not confirmed.
         self.acquisitions: set[Acquisition] = set()
         #: Those that are being ended, and those of them that were not released in the regular way.
@@ -65,6 +73,9 @@ class HolderSession(Session):
         self.report: dict[int, Message] = {}
         self.greatest_token = 0
 
+        self._watched_at = _clock.now()
+        #: The last deadline that `_renew_directly` has tried to extend.
+        self._tried_directly: Deadline | None = None
         self._is_tracked = False
         self._slots = 0
         self._finished: list[int] = []
@@ -72,6 +83,7 @@ class HolderSession(Session):
         self._ending: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
         self._negotiate(opened)
+        self._tasks[0].add_done_callback(self._resume_renewals)
 
     @staticmethod
     async def open(cluster: Cluster, ttl: int, on_change: Callable[[], None]) -> HolderSession:
@@ -91,6 +103,11 @@ class HolderSession(Session):
     def is_idle(self) -> bool:
         """Whether the application has finished with all acquisitions."""
         return all(acquisition.stopped.reason for acquisition in self.acquisitions)
+
+    @property
+    def in_use(self) -> list[Acquisition]:
+        """The grants of running blocks."""
+        return [acquisition for acquisition in self.acquisitions if acquisition.is_in_use]
 
     async def admit(self, give_up: float, cutoff: float, *stops: Latch) -> None:
         """Wait while many abandoned acquisitions are being ended, as each may block a lock until then."""
@@ -147,30 +164,62 @@ class HolderSession(Session):
             self._to_end.difference_update(ids)
 
     async def close(self, caller: object = None, grace: float = CLOSE_GRACE) -> None:
-        """Mark all grants as lost, wait up to `grace` seconds for their blocks, and end the session.
+        """Ask all blocks to stop, wait up to `grace` seconds for them, and end the session.
 
-        A block that still runs then, such as one of the thread or task `caller`, keeps its grant
-        until it ends or the session expires.
+        If a block still runs then, such as one of the thread or task `caller`, the session is renewed
+        and ends with the last one.
         """
-        self.loss.set(CLOSED)
-        give_up = _clock.now() + grace
+        self.is_closing = True
         for acquisition in list(self.acquisitions):
-            if acquisition.is_running and acquisition.runner is not caller:
-                await wait_any(acquisition.stopped, timeout=give_up - _clock.now())
+            acquisition.ask_to_stop()
+        await self.wait_for_blocks(caller, grace)
 
-        if any(acquisition.is_running for acquisition in self.acquisitions):
-            log.warning("session %x is left to expire: code still runs under its grants", self.id)
+        if in_use := self.in_use:
+            log.warning("session %x stays open: code still runs under its grants", self.id)
+            block = next(outer for outer in (in_use[0], *in_use[0].around) if outer.is_running)
+            block.ended.on_set(lambda _: schedule(self.cluster.loop, self._resume_closing))
             # Blocks may end meanwhile.
-            while idle := [one for one in self.acquisitions if not one.is_running]:
+            while idle := [one for one in self.acquisitions if not one.is_in_use]:
                 for acquisition in idle:
                     acquisition.end()
                 await idle[0].ended.wait()
             return
 
+        self.loss.set(CLOSED)
         for acquisition in list(self.acquisitions):
             acquisition.discard()
-        if not self.is_overdue and not self.timeline.ended.reason:
-            await self.cluster.call("/v1/sessions/close", {"session": self.id})
+        try:
+            if not self.is_overdue and not self.timeline.ended.reason:
+                await self.cluster.call("/v1/sessions/close", {"session": self.id})
+        finally:
+            self.closed.set(CLOSED)
+
+    async def wait_for_blocks(self, caller: object, grace: float) -> None:
+        """Give all blocks but those of `caller` `grace` seconds to end, counted from their cancellation."""
+        give_up = _clock.now() + grace
+        for acquisition in self.in_use:
+            if acquisition.is_running and acquisition.runner is not caller:
+                await wait_any(acquisition.stopped, timeout=give_up + acquisition.cancel_delay - _clock.now())
+
+    def stop_renewing(self) -> None:
+        """Let the session end after its TTL."""
+        self._tasks[0].remove_done_callback(self._resume_renewals)
+        super().stop_renewing()
+
+    def _resume_closing(self) -> None:
+        if not self.cluster.is_closed:
+            self.cluster.spawn(self.close(grace=0)).add_done_callback(ignore_error)
+
+    def _resume_renewals(self, _task: object) -> None:
+        """Keep renewing while blocks clean up after all tasks were cancelled, as `asyncio.run` does."""
+
+        async def renew() -> None:
+            while self.remaining and (blocks := [one for one in self.acquisitions if one.is_running]):
+                with contextlib.suppress(Interrupted):
+                    await unless(self._renew(), blocks[0].stopped, self.loss)
+
+        if self.in_use and self.remaining and not self.cluster.is_closed:
+            self.cluster.spawn(renew())
 
     def _on_lost(self) -> None:
         super()._on_lost()
@@ -186,10 +235,55 @@ class HolderSession(Session):
             self._is_tracked = True
             self._tasks.append(self.cluster.spawn(self._follow()))
 
-    async def _beat(self) -> float:
+    def _watch_deadline(self) -> None:
+        step = _clock.now() - self._watched_at
+        is_blocked = step > _clock.TICK + _BLOCKED_MIN and _loop.can_run()
+        is_urgent = _clock.now() + step > self.deadline.sent + self.deadline.ttl / 2
+        if is_blocked and is_urgent and self.is_renewed and self._tried_directly is not self.deadline:
+            self._tried_directly = self.deadline
+            self._renew_directly(min(step, self.remaining / 2, _DIRECT_RENEWAL_MAX))
+
+        self._watched_at = _clock.now()
+        super()._watch_deadline()
+
+    def _renew_directly(self, timeout: float) -> None:
+        """Renew within one iteration of an event loop that the application blocks in long steps.
+
+        A regular renewal takes up to ten. This one waits for the thread of the blocking client instead.
+        """
+        known, request = self._beat_request()
+        options = copy.copy(self.cluster.options)
+        options.timeout = timeout
+
+        async def send() -> Message:
+            cluster = Cluster(options, self.cluster.pin, lambda _: None)
+            try:
+                return await cluster.call("/v1/sessions/beat", request, timeline=self.timeline)
+            finally:
+                await cluster.close()
+
+        sent = _clock.now()
+        try:
+            ttl = self._accept_beat(known, _loop.run(send()))
+            if self.remaining:
+                self.deadline = self.deadline.renewed(ttl, sent, _clock.now())
+        except Lost as error:
+            self.loss.set(str(error))
+        except (Error, Fault, RuntimeError) as error:
+            # The regular renewal continues. `RuntimeError` means that no thread can be started.
+            log.info("cannot renew session %x from a blocked event loop: %s", self.id, error)
+
+    def _beat_request(self) -> tuple[int, Message]:
         known = max(self.report_revision, self.greatest_token)
-        request = {"sessions": [self.id], "report": True, "known_revision": max(known, 1)}
+        return known, {"sessions": [self.id], "report": True, "known_revision": max(known, 1)}
+
+    async def _beat(self) -> float:
+        known, request = self._beat_request()
         response = await self.cluster.once("/v1/sessions/beat", request, self.deadline.attempt(_clock.now()))
+        return self._accept_beat(known, response)
+
+    def _accept_beat(self, known: int, response: Message) -> float:
+        """Apply a renewal's report, which must not be older than the revision `known`, and return the TTL."""
         if not response.get("beats"):
             raise Fault("the response contains no renewal", True)
 
@@ -242,6 +336,11 @@ class HolderSession(Session):
                 # Renewals carry the same news, only later.
                 log.info("cannot watch session %x: %s", self.id, error)
                 await asyncio.sleep(self.deadline.attempt(_clock.now()))
+
+
+def close_grace(timeout: float) -> float:
+    """Return the seconds that closing waits for blocks, if it has `timeout` seconds in all."""
+    return min(CLOSE_GRACE, timeout / 2)
 
 
 def describe_end(what: str, end: Message) -> str:

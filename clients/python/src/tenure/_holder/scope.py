@@ -19,7 +19,7 @@ from .._connection.responses import Message
 from .._connection.timeline import Pin, Timeline
 from .._latch import Interrupted, Latch, ignore_error, schedule, unless, wait_any
 from ..errors import Closed, Error, Lost
-from .holder import CLOSE_GRACE, HolderSession
+from .holder import HolderSession, close_grace
 from .session import CLOSED, Session
 
 #: Seconds that the end of the program or of an event loop waits for the cluster.
@@ -60,8 +60,11 @@ class Scope:
         self.is_retired = False
         #: Includes lost sessions under which code still runs.
         self.sessions: set[HolderSession] = set()
-        #: What `close` has to end besides the sessions, each with the client that it keeps alive.
+        #: What `close` has to end at once, each with the client that it keeps alive.
         self.cleanups: dict[Callable[[], Coroutine[Any, Any, None]], Scopes] = {}
+        #: Running blocks may still use these, so they end last.
+        self.leases: dict[Session, Scopes] = {}
+        self._followers: set[asyncio.Task[None]] = set()
         self._state = state
         self._by_ttl: dict[int, HolderSession] = {}
         self._opening: dict[int, asyncio.Task[HolderSession]] = {}
@@ -78,7 +81,7 @@ class Scope:
         """Return the session for this TTL, opened if necessary. Raise `Interrupted` after `timeout`."""
         self._check(*stops)
         session = self._by_ttl.get(ttl)
-        if session is not None and session.is_renewed:
+        if session is not None and session.is_renewed and not session.is_closing:
             return session
 
         opening = self._opening.get(ttl)
@@ -102,9 +105,16 @@ class Scope:
                 await wait_any(started, self.closed, timeout=min(options.timeout, give_up - _clock.now()))
                 self._check()
 
+    def follow(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start the task of a watch, observer or resolver, which `close` cancels even if blocks still run."""
+        task = self.cluster.spawn(work)
+        self._followers.add(task)
+        task.add_done_callback(self._followers.discard)
+        return task
+
     def close(self, caller: object = None, *, hurry: bool = False) -> Awaitable[None]:
         """Start closing, which continues even if the result is cancelled or never awaited."""
-        if self._closing is None or self._closing.cancelled():
+        if self._closing is None or self._closing.cancelled() or (self._closing.done() and self in live):
             self.closed.set("the client was closed")
             self._closing = self.cluster.loop.create_task(self._close(caller, hurry))
         return asyncio.shield(self._closing)
@@ -129,13 +139,30 @@ class Scope:
 
     async def _close(self, caller: object, hurry: bool) -> None:
         timeout = min(self.cluster.options.timeout, EXIT_TIMEOUT) if hurry else self.cluster.options.timeout
-        grace = min(CLOSE_GRACE, timeout / 2)
-        steps = [session.close(caller, grace) for session in self.sessions]
+        grace = close_grace(timeout)
+        sessions = list(self.sessions)
+
+        async def close_lease(lease: Session) -> None:
+            await asyncio.gather(*(session.wait_for_blocks(caller, grace) for session in sessions))
+            if hurry or not any(session.in_use for session in sessions):
+                await lease.close()
+
+        steps = [session.close(caller, grace) for session in sessions]
+        steps += [close_lease(lease) for lease in self.leases]
         steps += [cleanup() for cleanup in list(self.cleanups)]
         await asyncio.gather(*(best_effort(unless(step, timeout=timeout)) for step in steps))
+        self.cleanups.clear()
+
+        self.sessions = {one for one in self.sessions if one.is_closing and not one.closed.reason}
+        if self.sessions and not self._is_loop_ending:
+            # Blocks still run, and need the connections.
+            for task in self._followers:
+                task.cancel()
+            next(iter(self.sessions)).closed.on_set(lambda _: schedule(self.cluster.loop, self.close))
+            return
 
         await self.cluster.close()
-        self.cleanups.clear()
+        self.leases.clear()
         live.discard(self)
         if not self._is_loop_ending:
             await self._shutdown_hook.aclose()
@@ -149,6 +176,8 @@ class Scope:
                 # Code may still rely on grants, leases and registrations, so those are left to expire.
                 self.sessions = {session for session in self.sessions if session.is_idle}
                 self.cleanups.clear()
+                if not self.closed.reason:
+                    self.leases.clear()
                 await self.close(hurry=True)
 
     def _on_contact(self, responded: bool) -> None:
@@ -242,8 +271,8 @@ class Scopes:
             await best_effort(lease.close())
             raise Closed
 
-        scope.cleanups[lease.close] = self
-        lease.loss.on_set(lambda _: scope.cleanups.pop(lease.close, None))
+        scope.leases[lease] = self
+        lease.loss.on_set(lambda _: scope.leases.pop(lease, None))
         return lease
 
     def _for_new_call(self) -> Scope:

@@ -14,6 +14,7 @@ from .. import _clock
 from .._callbacks import log
 from .._connection.backoff import Backoff
 from .._connection.cluster import Cluster
+from .._connection.patience import awake
 from .._connection.responses import Fault
 from .._latch import Latch, schedule
 from ..errors import Error, Lost, Refused
@@ -139,6 +140,7 @@ class Session:
                 return
 
             sent = _clock.now()
+            started = awake()
             try:
                 ttl = await self._beat()
             except Lost as error:
@@ -156,7 +158,7 @@ class Session:
             # The confirmation may arrive too late, for example if this process was suspended.
             if not self.remaining:
                 return
-            self.deadline = self.deadline.renewed(ttl, sent, _clock.now())
+            self.deadline = self.deadline.renewed(ttl, sent, sent + awake() - started)
             self._refusal = ""
             self._on_renewal(None)
             backoff = Backoff()

@@ -63,7 +63,7 @@ class Election:
     @property
     def is_leader(self) -> bool:
         """Whether a term that was won through this object is valid. Sends no request."""
-        return self._latest_term is not None and bool(self._latest_term.remaining)
+        return self._latest_term is not None and not self._latest_term.should_stop()
 
     async def leader(self) -> Leader | None:
         """Return who leads, or `None`."""
@@ -252,6 +252,7 @@ class Candidacy(Holding[Term]):
 
         scope = self._scope or scopes.open()
         campaign = await acquire(scope, create, scopes.ttl, self._wait, runner, election._stopped)
+        campaign.around = around
         log.info("leading election %s with token %d", election.name, campaign.token)
         election._latest_term = campaign
         return Term(campaign, election.name)

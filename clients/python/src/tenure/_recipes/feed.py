@@ -69,9 +69,10 @@ class Feed(AsyncGenerator[_Item, None]):
                 raise Error("this watch belongs to another process or event loop; create a new one")
             return self._sink
 
-        cluster = self._scopes.open().cluster
+        scope = self._scopes.open()
+        cluster = scope.cluster
         sink = self._sink = Sink()
-        task = cluster.spawn(self._produce(cluster, sink))
+        task = scope.follow(self._produce(cluster, sink))
         task.add_done_callback(sink.finish)
         self._cancel = cancel_when_dropped(self, task)
 

@@ -27,7 +27,7 @@ class Held:
         #: Keys and values, whose writes fail with `Stale` once the grant has ended.
         self.kv = Kv(acquisition.scopes, [guard["compare"] for guard in guards], acquisition.session.timeline)
         self.session: Session = acquisition.session
-        self.loss = acquisition.loss
+        self.loss = acquisition.notice
 
     @property
     def remaining(self) -> float:
@@ -35,11 +35,11 @@ class Held:
         return self._acquisition.remaining
 
     def check(self) -> None:
-        """Raise `Lost` if the grant has ended. Sends no request, so call it before each such step."""
-        self._acquisition.check()
+        """Raise `Lost` after a loss or `close`. Sends no request, so call it before each such step."""
+        self._acquisition.check_notice()
 
     async def lost(self) -> str:
-        """Wait until the grant has ended, and return the reason."""
+        """Wait until the grant has ended or the client is being closed, and return the reason."""
         return await self.loss.wait()
 
     def let_go(self) -> None:
@@ -75,37 +75,50 @@ class Block:
 
     def leave(self, error: BaseException | None) -> None:
         """End the block. Raise `Lost` if its grant was lost, unless the block failed by itself."""
-        # Half a job must not be taken for a whole one.
-        if error is None and not self.acquisition.is_released:
-            self.acquisition.check()
+        if error is None:
+            self.acquisition.check_result()
 
 
 class _TaskBlock(Block):
-    """An `async with` block, which is cancelled when its grant is lost, as by `asyncio.timeout`."""
+    """An `async with` block, which is cancelled after a loss or `close`, as by `asyncio.timeout`."""
 
     def __init__(self, acquisition: Acquisition, handle: object) -> None:
         super().__init__(acquisition, handle)
         self._task: Any = acquisition.runner
         self._earlier_cancellations = self._task.cancelling() if hasattr(self._task, "cancelling") else 0
         self._was_cancelled = False
-        self._unsubscribe = acquisition.loss.on_set(
-            lambda _: schedule(acquisition.cluster.loop, self._cancel)
-        )
+        self._timer: asyncio.TimerHandle | None = None
+        self._subscriptions = [
+            latch.on_set(lambda _: schedule(acquisition.cluster.loop, self._on_stop_request))
+            for latch in (acquisition.stop_request, acquisition.loss)
+        ]
+
+    def _on_stop_request(self) -> None:
+        acquisition = self.acquisition
+        if acquisition.cancel_delay and not acquisition.loss.reason:
+            self._timer = acquisition.cluster.loop.call_later(acquisition.cancel_delay, self._cancel)
+        else:
+            self._cancel()
 
     def _cancel(self) -> None:
         released_itself = self.acquisition.is_released and not self.acquisition.is_running
-        if self.key in _active and not released_itself:
+        if self.key in _active and not released_itself and not self._was_cancelled:
+            self.acquisition.notice.was_seen = True
             self._was_cancelled = self._task.cancel()
 
     def leave(self, error: BaseException | None) -> None:
-        self._unsubscribe()
+        for unsubscribe in self._subscriptions:
+            unsubscribe()
+        if self._timer is not None:
+            self._timer.cancel()
+
         is_only_cause = self._was_cancelled
         if self._was_cancelled and hasattr(self._task, "uncancel"):
             is_only_cause = self._task.uncancel() <= self._earlier_cancellations
 
         super().leave(error)
         if is_only_cause and isinstance(error, asyncio.CancelledError):
-            self.acquisition.check()
+            self.acquisition.check_notice()
 
 
 def _blocks() -> list[Block]:

@@ -18,13 +18,13 @@ from .._clock import Duration
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message
 from .._holder.acquisition import HELD_TOO_LONG, STOP_GRACE, Acquisition, acquire
-from .._holder.holder import HolderSession, describe_end, with_identity
+from .._holder.holder import HolderSession, close_grace, describe_end, with_identity
 from .._holder.scope import Scopes
 from .._latch import Latch, wait_any
 from ..errors import Busy, Deadlock, Error, Lost, OutcomeUnknown, Unavailable
 from .held import Held, Holding, enclosing
 from .lock_info import LockInfo, busy, inspect_request, lock_info
-from .once import Job, OnceResult, check_function, check_result, last_run
+from .once import Job, OnceResult, check_function, last_run
 from .once_record import Run
 
 #: Seconds that a first request waits at the server, which saves a round trip if the lock is soon free.
@@ -144,14 +144,16 @@ class Lock(Holding[Locked]):
         try:
             async with self._for_job(job) as held:
                 grant = held._acquisition
+                # Unlike other blocks, a job has an end of its own, which may be near.
+                grant.cancel_delay = close_grace(self._scopes.options.timeout) / 2
                 try:
                     if not await job.start(grant):
                         return OnceResult(False, job.run)
-                    held.check()
+                    grant.check()
                     pending = function(held, job.run)
                     # A plain function has done its work by now.
                     value = await pending if inspect.isawaitable(pending) else cast("_Value", pending)
-                    check_result(grant)
+                    grant.check_result()
                 except GeneratorExit:
                     raise
                 except BaseException as error:
@@ -230,7 +232,9 @@ class Lock(Holding[Locked]):
         def create(session: HolderSession) -> _LockAcquisition:
             return _LockAcquisition(self, session, around)
 
-        return Locked(await acquire(self._scopes.open(), create, self._ttl, self._wait, runner))
+        acquisition = await acquire(self._scopes.open(), create, self._ttl, self._wait, runner)
+        acquisition.around = around
+        return Locked(acquisition)
 
 
 class _LockAcquisition(Acquisition):

@@ -328,17 +328,11 @@ def check_function(function: Callable[..., object], *, may_be_async: bool) -> No
         raise TypeError(f"{function!r} must accept two arguments, the grant and the run: {error}") from None
 
 
-def check_result(grant: Acquisition) -> None:
-    """Raise `Lost` if the job has returned after a loss, as half a job must not count as a whole one."""
-    if not grant.is_released:
-        grant.check()
-
-
 def _describe(error: BaseException | None, grant: Acquisition) -> str | None:
     """Return the text for a failed job, or `None` for one that has succeeded."""
     is_clean_exit = isinstance(error, SystemExit) and error.code in (None, 0)
-    if not grant.remaining and (is_clean_exit or isinstance(error, asyncio.CancelledError)):
-        return f"lost: {grant.loss.reason}"
+    if (is_clean_exit or isinstance(error, asyncio.CancelledError)) and grant.should_stop():
+        return f"lost: {grant.notice.reason}"
     if error is None or is_clean_exit:
         return None
     return "".join(traceback.format_exception_only(type(error), error)).strip()

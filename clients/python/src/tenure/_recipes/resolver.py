@@ -52,7 +52,7 @@ class Resolver:
         self._scope = self._scopes.open()
         cluster = self._scope.cluster
         self._view.settled = Latch()
-        self._cancel = cancel_when_dropped(self, cluster.spawn(self._view.follow(cluster)))
+        self._cancel = cancel_when_dropped(self, self._scope.follow(self._view.follow(cluster)))
 
     async def ready(self) -> Resolver:
         """Wait until the current instances are known, for at most the client's timeout."""
