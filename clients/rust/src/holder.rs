@@ -18,6 +18,7 @@ pub(crate) mod held;
 pub(crate) mod ledger;
 pub(crate) mod nesting;
 pub(crate) mod renewal;
+pub(crate) mod running;
 pub(crate) mod session;
 pub(crate) mod state;
 pub(crate) mod untracked;

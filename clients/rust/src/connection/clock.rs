@@ -11,6 +11,9 @@ use rustix::time::{ClockId, clock_gettime};
 /// clock does not.
 const MAX_SLEEP: Duration = Duration::from_millis(500);
 
+/// Interval at which [`timeout_awake`] checks that its task still runs.
+const AWAKE_INTERVAL: Duration = Duration::from_millis(25);
+
 /// On Linux, CLOCK_MONOTONIC stops during suspend. On macOS it does not.
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
@@ -80,4 +83,21 @@ pub async fn sleep_until(moment: Moment) {
         }
         tokio::time::sleep(remaining.min(MAX_SLEEP)).await;
     }
+}
+
+/// Returns the output of `future` and the time that it took, or `None` after `limit`. Neither time
+/// includes periods in which the process or its runtime was blocked, so no grant may depend on them.
+pub(crate) async fn timeout_awake<A: Future>(limit: Duration, future: A) -> Option<(A::Output, Duration)> {
+    let mut future = std::pin::pin!(future);
+    let mut awake = Duration::ZERO;
+
+    while awake < limit {
+        let started = Moment::now();
+        let result = tokio::time::timeout(AWAKE_INTERVAL.min(limit - awake), &mut future).await;
+        awake += Moment::now().since(started).min(AWAKE_INTERVAL * 2);
+        if let Ok(output) = result {
+            return Some((output, awake));
+        }
+    }
+    None
 }

@@ -35,6 +35,12 @@ pub struct ConnectionEvent {
 pub(crate) trait Resource: Send + Sync {
     /// Stops the resource locally at once, and returns a future that removes it from the server.
     fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>>;
+
+    /// Announces that the client is closing. Returns true if work under a grant may need the
+    /// resource, which is then closed after all such work.
+    fn ask_to_stop(&self) -> bool {
+        false
+    }
 }
 
 pub(crate) struct Lifecycle {
@@ -43,6 +49,8 @@ pub(crate) struct Lifecycle {
     /// The result of closing, once it is complete.
     closed: watch::Sender<Option<Result<(), Error>>>,
     events: broadcast::Sender<ConnectionEvent>,
+    /// Has one receiver for each piece of user code that runs under a grant of any session.
+    pub running: watch::Sender<()>,
 }
 
 impl Lifecycle {
@@ -51,6 +59,7 @@ impl Lifecycle {
             resources: Mutex::new(Some(Vec::new())),
             closed: watch::Sender::new(None),
             events: broadcast::Sender::new(EVENTS_MAX),
+            running: watch::Sender::new(()),
         }
     }
 

@@ -163,7 +163,7 @@ impl Acquisition {
         }
 
         let held = self.held.as_ref()?;
-        if held.check().is_err() {
+        if held.check_valid().is_err() {
             return None;
         }
 
@@ -178,7 +178,7 @@ impl Acquisition {
     async fn end_on_server(&mut self, token: Option<i64>) -> Result<(), Error> {
         // If renewals have failed, let the session expire instead. The work was interrupted, so the
         // lock delay must apply, and an explicit release would skip it.
-        if self.held.is_some() && self.session().state() == State::Lost(Loss::NotRenewed) {
+        if self.held.is_some() && self.session().core().state() == State::Lost(Loss::NotRenewed) {
             return Ok(());
         }
 

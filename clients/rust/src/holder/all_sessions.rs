@@ -2,11 +2,11 @@
 
 use std::sync::Weak;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::broadcast::error::RecvError;
 
-use super::nesting;
+use super::{nesting, running};
 use crate::connection::client::Client;
 use crate::connection::error::Error;
 use crate::connection::lifecycle::{ConnectionEvent, Resource};
@@ -32,6 +32,7 @@ impl Client {
     /// Closes this client and all its clones. Closes every session (see [`Session::close`]) and
     /// deregisters every instance. Afterwards, all calls and streams fail with [`Error::Closed`].
     /// The client is closed even on error; any remaining sessions and instances then expire.
+    /// While work runs under a lock or term, all sessions are renewed and calls are served.
     ///
     /// If called from work that runs under one of this client's locks or terms, returns immediately
     /// and finishes closing after that work has returned.
@@ -41,10 +42,18 @@ impl Client {
         // Only the first call starts closing. A task completes it even if that call is cancelled.
         let resources = self.lifecycle().begin_closing();
         if let Some(resources) = resources {
-            let closing: Vec<_> = resources.iter().filter_map(Weak::upgrade).map(Resource::close).collect();
+            let (needed, others): (Vec<_>, Vec<_>) =
+                resources.iter().filter_map(Weak::upgrade).partition(|resource| resource.ask_to_stop());
+            let at_once = join_all(others.into_iter().map(Resource::close));
             let client = self.clone();
             tokio::spawn(async move {
-                let result = join_all(closing).await.into_iter().collect();
+                let after_work = async {
+                    client.lifecycle().running.closed().await;
+                    let closing: Vec<_> = needed.into_iter().map(Resource::close).collect();
+                    join_all(closing).await
+                };
+                let (first, last) = join(at_once, after_work).await;
+                let result = first.into_iter().chain(last).collect();
                 client.lifecycle().finish_closing(result);
                 client.pool().disconnect();
             });
@@ -55,6 +64,11 @@ impl Client {
         let is_under_grant = nesting::enclosing()
             .iter()
             .any(|grant| std::ptr::eq(grant.session.client().lifecycle(), self.lifecycle()));
-        if is_under_grant { Ok(()) } else { self.lifecycle().closed().await }
+        if is_under_grant {
+            return Ok(());
+        }
+
+        running::wait_until_idle(&self.lifecycle().running).await?;
+        self.lifecycle().closed().await
     }
 }

@@ -19,6 +19,8 @@ pub(crate) struct Status {
     pub upgrade_sent: bool,
     pub release_requested: Option<ReleaseRequested>,
     pub handover: Option<Handover>,
+    /// The holder has learnt that its session is closing, and so may return early.
+    pub has_seen_closing: bool,
     /// Never cleared.
     pub end: Option<End>,
 }

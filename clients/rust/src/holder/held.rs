@@ -11,6 +11,7 @@ use tenure_proto::tenure::v1::Guard;
 use super::acquisition::Identity;
 use super::grant::Grant;
 use super::nesting;
+use super::running::CLOSE_GRACE;
 use super::session::Session;
 use crate::api::kv::Kv;
 use crate::connection::clock::{Moment, sleep_until};
@@ -64,12 +65,25 @@ impl Held {
         &self.identity.session
     }
 
-    /// Returns an error if the grant has ended. This is a cheap local check, so call it before each
-    /// step that has effects outside this process.
+    /// Returns an error if the grant has ended, or its session is closing. This is a cheap local
+    /// check, so call it before each step that has effects outside this process.
     pub fn check(&self) -> Result<(), Error> {
+        self.check_valid()?;
+        self.session().check().inspect_err(|_| self.note_closing())
+    }
+
+    /// Records that the holder has been told to stop, if its session is closing.
+    pub(crate) fn note_closing(&self) {
+        if self.session().core().closing_since().is_some() {
+            self.grant.update(|status| status.has_seen_closing = true);
+        }
+    }
+
+    /// Returns an error if the grant has ended.
+    pub(crate) fn check_valid(&self) -> Result<(), Error> {
         // Read the session before the grant. A concurrent renewal can extend the session and end
         // the grant, and the opposite order could see only the extension.
-        let session_result = self.session().check();
+        let session_result = self.session().core().check();
         match self.grant.read(|status| status.end.clone()) {
             Some(end) => Err(Error::Lost(end.reason)),
             None => session_result,
@@ -82,7 +96,7 @@ impl Held {
         // Read the session before the grant. A concurrent renewal can extend the session and end
         // the grant, and the opposite order could see only the extension.
         let remaining = self.session().remaining();
-        if self.grant.has_ended() { Duration::ZERO } else { remaining }
+        if self.grant.has_ended() { Duration::ZERO } else { remaining.min(self.time_to_stop()) }
     }
 
     /// Returns the time left until the holder's work must have stopped. This is [`Held::remaining`]
@@ -96,15 +110,28 @@ impl Held {
         // Read the session before the grant. A concurrent renewal can extend the session and end
         // the grant, and the opposite order could see only the extension.
         let limit = self.session().core().deadline().limit();
-        self.grant.read(|status| status.end.as_ref().map_or(limit, |end| end.limit))
+        let limit = self.grant.read(|status| status.end.as_ref().map_or(limit, |end| end.limit));
+        self.session().core().closing_since().map_or(limit, |since| limit.min(since.after(CLOSE_GRACE)))
     }
 
-    /// Waits until the grant has ended, and returns the reason. Await it alongside the work.
+    /// Waits until the grant has ended or its session is closing, and returns the reason. Await it
+    /// alongside the work.
     pub async fn lost(&self) -> Error {
+        let error = tokio::select! {
+            biased;
+            error = self.ended() => error,
+            loss = self.session().lost() => self.session().core().error(loss),
+        };
+        self.note_closing();
+        error
+    }
+
+    /// Waits until the grant has ended, and returns the reason.
+    pub(crate) async fn ended(&self) -> Error {
         tokio::select! {
             biased;
             end = self.grant.wait_for(|status| status.end.clone()) => Error::Lost(end.reason),
-            loss = self.session().lost() => self.session().core().error(loss),
+            loss = self.session().core().lost() => self.session().core().error(loss),
         }
     }
 
@@ -116,12 +143,16 @@ impl Held {
     /// Runs `work` if the grant is valid, and drops it once [`Held::time_to_stop`] is zero. Fails if
     /// the grant ended before `work` did. `work` no longer runs when this function returns.
     pub(crate) async fn run_guarded<A: Future>(&self, work: impl FnOnce() -> A) -> Result<A::Output, Error> {
-        // Register the work before checking the grant. A concurrent `Session::close` then either
-        // waits for the work or makes the check fail.
-        let _running = self.session().core().running.subscribe();
+        let _running = self.session().core().start_work();
         self.check()?;
+        self.supervise(work).await
+    }
 
-        let mut work = pin!(nesting::scope(self.identity.clone(), async { work().await }));
+    /// Does the part of [`Held::run_guarded`] that follows the registration of the work.
+    pub(crate) async fn supervise<A: Future>(&self, work: impl FnOnce() -> A) -> Result<A::Output, Error> {
+        self.check_valid()?;
+
+        let mut work = pin!(nesting::scope(self.clone(), async { work().await }));
         // Check the deadline on every poll: after a process pause, the work may wake before the
         // timer.
         let guarded = poll_fn(|context| {
@@ -136,22 +167,29 @@ impl Held {
             output = guarded => output,
         };
 
-        self.check()?;
+        // Work that has seen the request to stop may have returned early.
+        self.check_valid()?;
+        if output.is_none() || self.grant.read(|status| status.has_seen_closing) {
+            self.check()?;
+        }
         output.ok_or_else(|| Error::Lost("the grant's deadline has passed".into()))
     }
 
-    /// Waits until the grant has ended and the time for stopping its work has run out.
+    /// Waits until the time for stopping the work has run out, after a loss or after closing.
     async fn wait_for_stop_deadline(&self) {
-        let error = self.lost().await;
-        tracing::warn!(name = self.name(), token = self.token(), %error, "grant ended; stopping its work");
+        let after_loss = async {
+            let error = self.ended().await;
+            tracing::warn!(name = self.name(), token = self.token(), %error, "grant ended; stopping its work");
+            sleep_until(self.limit()).await;
+        };
+        let after_closing = async {
+            let since = self.session().core().wait_for(|ledger| ledger.closing_since).await;
+            sleep_until(since.after(CLOSE_GRACE)).await;
+        };
 
-        // Closing the session can bring the limit forward.
-        loop {
-            let limit = self.limit();
-            tokio::select! {
-                () = sleep_until(limit) => return,
-                _ = self.grant.wait_for(|status| status.end.clone().filter(|end| end.limit < limit)) => {}
-            }
+        tokio::select! {
+            () = after_loss => {}
+            () = after_closing => {}
         }
     }
 }

@@ -27,6 +27,8 @@ pub(crate) struct Ledger {
     pub spare_owners: Vec<String>,
     /// The greatest token or report revision received.
     pub newest_revision: i64,
+    /// When closing began. The session is renewed until its work has stopped.
+    pub closing_since: Option<Moment>,
     loss: Option<Loss>,
     report: SessionReport,
     /// Unfinished acquisitions. Untracked ones have an id too, but never send it.
@@ -44,6 +46,8 @@ struct Entry {
 /// A renewal that the server has confirmed.
 pub(crate) struct Renewal {
     pub sent: Moment,
+    /// The response time, without the time in which this process was blocked.
+    pub round_trip: Duration,
     /// [`Ledger::newest_revision`] before the renewal was sent.
     pub known_revision: i64,
     pub ttl: Duration,
@@ -58,6 +62,7 @@ impl Ledger {
             candidacies: HashSet::new(),
             spare_owners: Vec::new(),
             newest_revision: 0,
+            closing_since: None,
             loss: None,
             report: SessionReport::default(),
             live: HashMap::new(),
@@ -76,9 +81,9 @@ impl Ledger {
         }
     }
 
-    /// Marks the session as lost and ends all its grants, giving the holders at most `grace` to
-    /// stop. If the session was already lost, the original cause is kept.
-    pub fn mark_lost(&mut self, loss: Loss, reason: &str, now: Moment, grace: Duration) {
+    /// Marks the session as lost and ends all its grants. If the session was already lost, the
+    /// original cause is kept.
+    pub fn mark_lost(&mut self, loss: Loss, reason: &str, now: Moment) {
         let reason = if let State::Lost(earlier) = self.state(now) {
             earlier.to_string()
         } else {
@@ -86,7 +91,7 @@ impl Ledger {
             reason.to_owned()
         };
 
-        let limit = self.deadline.limit().min(now.after(grace));
+        let limit = self.deadline.limit();
         for grant in self.live.values().filter_map(|entry| entry.grant.as_ref()) {
             grant.end(&reason, limit);
         }
@@ -108,12 +113,11 @@ impl Ledger {
                     Loss::Ended,
                     "the cluster has lost history: its revision went backwards",
                     now,
-                    Duration::MAX,
                 );
             }
             self.apply(report);
         }
-        self.deadline.renew(renewal.ttl, renewal.sent, now);
+        self.deadline.renew(renewal.ttl, renewal.sent, renewal.sent.after(renewal.round_trip));
     }
 
     /// Stores a session report and ends the grants that it no longer lists as held. Ignores a
@@ -238,7 +242,13 @@ mod tests {
     }
 
     fn renewal(report: SessionReport) -> Renewal {
-        Renewal { sent: at(5), known_revision: 10, ttl: TTL, report: Some(report) }
+        Renewal {
+            sent: at(5),
+            round_trip: Duration::ZERO,
+            known_revision: 10,
+            ttl: TTL,
+            report: Some(report),
+        }
     }
 
     #[test]

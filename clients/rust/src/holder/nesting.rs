@@ -2,19 +2,25 @@
 //! wait for itself.
 
 use super::acquisition::Identity;
+use super::held::Held;
 
 tokio::task_local! {
-    static ENCLOSING: Vec<Identity>;
+    static ENCLOSING: Vec<Held>;
 }
 
 /// Returns the grants under which the calling code runs. Spawned tasks do not inherit them.
 pub(crate) fn enclosing() -> Vec<Identity> {
+    handles().iter().map(|held| held.identity().clone()).collect()
+}
+
+/// Returns the handles of the [`enclosing`] grants.
+pub(crate) fn handles() -> Vec<Held> {
     ENCLOSING.try_with(Vec::clone).unwrap_or_default()
 }
 
 /// Adds `grant` to the task-local list of held grants while `work` runs, for deadlock detection.
-pub(crate) fn scope<A: Future>(grant: Identity, work: A) -> impl Future<Output = A::Output> {
-    let mut grants = enclosing();
+pub(crate) fn scope<A: Future>(grant: Held, work: A) -> impl Future<Output = A::Output> {
+    let mut grants = handles();
     grants.push(grant);
     ENCLOSING.scope(grants, work)
 }

@@ -17,7 +17,7 @@ use super::state::Loss;
 use crate::api::lease;
 use crate::api::stubs::sessions;
 use crate::connection::backoff::Backoff;
-use crate::connection::clock::{Moment, seconds, sleep_until};
+use crate::connection::clock::{Moment, seconds, sleep_until, timeout_awake};
 use crate::connection::error::Error;
 use crate::connection::feed::Feed;
 use crate::connection::lifecycle::ConnectionState;
@@ -76,17 +76,16 @@ async fn renew_once(session: &SessionCore) {
         let route = pool.route();
         attempts.push(attempt_renewal(session));
         let timeout = deadline.attempt_timeout(Moment::now());
-        let error = match tokio::time::timeout(timeout, attempts.next()).await {
-            Ok(Some(Err(error @ Error::Refused { .. }))) => {
+        let error = match timeout_awake(timeout, attempts.next()).await.and_then(|(result, _)| result) {
+            Some(Err(error @ Error::Refused { .. })) => {
                 // Kept to explain the loss if no later renewal succeeds.
                 *session.refusal.lock() = Some(error.to_string());
                 error.to_string()
             }
-            Ok(Some(Err(error))) => error.to_string(),
-            // An attempt has succeeded. `attempts` is never empty here, so this is not `None`.
-            Ok(_) => break,
+            Some(Err(error)) => error.to_string(),
+            Some(Ok(())) => break,
             // No attempt has finished in time. They stay in flight next to the following one.
-            Err(_) => {
+            None => {
                 format!("no response within {timeout:.1?}")
             }
         };
@@ -116,8 +115,10 @@ async fn attempt_renewal(session: &SessionCore) -> Result<(), Error> {
     let known_revision = session.ledger.lock().newest_revision;
     let sent = Moment::now();
     let timeout = session.deadline().stop_at().since(sent);
-    let response =
-        session.client.call_once(timeout, |channel| send_renewal(session, known_revision, channel)).await;
+    let call = session.client.call_once(timeout, |channel| send_renewal(session, known_revision, channel));
+    let (response, round_trip) = timeout_awake(timeout, call)
+        .await
+        .ok_or_else(|| Error::Unknown(format!("no response within {timeout:.1?}")))?;
     let (_, mut response) = response.map_err(|fault| fault.into_error("renewal"))?;
 
     let beat =
@@ -138,7 +139,10 @@ async fn attempt_renewal(session: &SessionCore) -> Result<(), Error> {
         }
 
         let report = beat.report.filter(|_| ledger.tracks_acquisitions);
-        ledger.renew(Renewal { sent, known_revision, ttl: seconds(beat.ttl), report }, Moment::now());
+        ledger.renew(
+            Renewal { sent, round_trip, known_revision, ttl: seconds(beat.ttl), report },
+            Moment::now(),
+        );
         Ok(())
     })
 }

@@ -20,6 +20,7 @@ use tonic::Code;
 
 use super::deadline::Deadline;
 use super::ledger::Ledger;
+use super::running::{self, Running};
 use super::state::{Loss, State};
 use super::{nesting, renewal};
 use crate::api::lease;
@@ -31,8 +32,6 @@ use crate::connection::lifecycle::{ConnectionState, Resource};
 use crate::connection::login::Channel;
 use crate::connection::pin::Generation;
 
-/// Time that work has to return after its session was closed.
-const CLOSE_GRACE: Duration = Duration::from_secs(5);
 /// The server's limit of labels per session, lock or candidate.
 const LABELS_MAX: usize = 32;
 /// The server's limit of ids per `EndAcquisitions`.
@@ -87,7 +86,7 @@ pub(crate) struct SessionCore {
     /// Starts the report stream.
     pub needs_reports: Notify,
     /// Has one receiver for each piece of user code that runs under a grant.
-    pub running: watch::Sender<()>,
+    running: watch::Sender<()>,
     /// Runs the releases of dropped grants, which may be dropped on any thread.
     pub runtime: tokio::runtime::Handle,
     /// Signals changes of the ledger.
@@ -234,7 +233,15 @@ impl Session {
     /// Returns the session's state without contacting the server. The state is derived from the
     /// local clock, so it is correct even if the renewal task has been stalled.
     pub fn state(&self) -> State {
-        self.handle.core.state()
+        match self.core().state() {
+            State::Held | State::Doubtful if self.core().closing_since().is_some() => {
+                for held in nesting::handles() {
+                    held.note_closing();
+                }
+                State::Lost(Loss::Closed)
+            }
+            state => state,
+        }
     }
 
     /// Returns how long the session's locks, terms and keys may still be relied on. Zero once the
@@ -253,21 +260,33 @@ impl Session {
         self.handle.core.deadline().end_at().since(Moment::now())
     }
 
-    /// Returns an error if the session is lost.
+    /// Returns an error if the session is lost or closing.
     pub fn check(&self) -> Result<(), Error> {
-        self.core().check()
+        match self.state() {
+            State::Lost(loss) => Err(self.core().error(loss)),
+            State::Held | State::Doubtful => Ok(()),
+        }
     }
 
-    /// Waits until the session is lost, and returns the reason.
+    /// Waits until the session is lost or closing, and returns the reason.
     pub async fn lost(&self) -> Loss {
-        self.core().lost().await
+        loop {
+            if let State::Lost(loss) = self.state() {
+                return loss;
+            }
+            tokio::select! {
+                _ = self.core().lost() => {}
+                _ = self.core().wait_for(|ledger| ledger.closing_since) => {}
+            }
+        }
     }
 
     /// Closes the session and releases everything that it holds, so that other clients need not
     /// wait for the TTL.
     ///
-    /// All grants of the session become invalid immediately. Work started by `run` gets 5 s to
-    /// return before it is dropped, and the grants are released only after that. If called from
+    /// `check` and `lost` report the closing immediately. Work started by `run` gets 5 s to return
+    /// before it is dropped, and the session is renewed until then. Work that blocks makes this
+    /// method fail after 10 s, but keeps its grant until it returns. If called from
     /// such work, this method returns immediately and closing completes in the background. Work
     /// under a manually managed [`Locked`](crate::Locked) is not awaited, so stop it first.
     pub async fn close(&self) -> Result<(), Error> {
@@ -278,12 +297,24 @@ impl Session {
         if nesting::enclosing().iter().any(|grant| grant.session.id() == self.id()) {
             return Ok(());
         }
+        running::wait_until_idle(&self.core().running).await?;
         closing.await.unwrap_or(Err(Error::Closed))
     }
 }
 
 impl SessionCore {
-    fn state(&self) -> State {
+    /// Registers work that closing must wait for. Check the grant afterwards: a concurrent close
+    /// then either waits for the work or makes the check fail.
+    pub fn start_work(&self) -> Running {
+        Running::new(&self.running, &self.client.lifecycle().running)
+    }
+
+    pub fn closing_since(&self) -> Option<Moment> {
+        self.ledger.lock().closing_since
+    }
+
+    /// Returns the state of the lease, which stays alive while closing waits for work.
+    pub fn state(&self) -> State {
         // The clock is read under the lock, so that no renewal revives a session seen as lost.
         let mut ledger = self.ledger.lock();
         let now = Moment::now();
@@ -292,7 +323,7 @@ impl SessionCore {
         if !matches!(ledger.state(now), State::Lost(_))
             && let Err(change) = self.client.check_cluster()
         {
-            ledger.mark_lost(Loss::Ended, &change.to_string(), now, Duration::MAX);
+            ledger.mark_lost(Loss::Ended, &change.to_string(), now);
         }
         ledger.state(now)
     }
@@ -344,7 +375,7 @@ impl SessionCore {
 
     /// Records that the server has reported the session as gone.
     pub fn mark_ended(&self, reason: &str) {
-        self.update(|ledger| ledger.mark_lost(Loss::Ended, reason, Moment::now(), Duration::MAX));
+        self.update(|ledger| ledger.mark_lost(Loss::Ended, reason, Moment::now()));
     }
 
     pub fn is_closed_on_server(&self) -> bool {
@@ -388,20 +419,18 @@ impl SessionCore {
     }
 
     /// Waits for the work under the session's grants to stop, then ends the session on the server.
-    /// If the work does not stop in time, fails and leaves the session to expire.
     async fn close_on_server(&self) -> Result<(), Error> {
         if self.is_closed_on_server() {
             return Ok(());
         }
 
-        // The timeout covers work that cannot be cancelled because it blocks or is never polled.
-        let has_stopped = tokio::time::timeout(CLOSE_GRACE * 2, self.running.closed()).await.is_ok();
-        if !has_stopped {
-            let text = format!(
-                "cannot close session {:x}: its tasks are still running; it will expire instead",
-                self.id
-            );
-            return Err(Error::refused(text));
+        self.running.closed().await;
+        self.update(|ledger| ledger.mark_lost(Loss::Closed, &Loss::Closed.to_string(), Moment::now()));
+
+        // If the deadline has passed under that work, the lock delay must apply.
+        let was_alive = self.closing_since() < Some(self.deadline().stop_at());
+        if was_alive && self.state() == State::Lost(Loss::NotRenewed) {
+            return Err(self.error(Loss::NotRenewed));
         }
 
         let result = if self.is_plain_lease {
@@ -425,10 +454,13 @@ impl SessionCore {
 
 impl Resource for SessionCore {
     fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
-        self.update(|ledger| {
-            ledger.mark_lost(Loss::Closed, &Loss::Closed.to_string(), Moment::now(), CLOSE_GRACE)
-        });
+        self.ask_to_stop();
         Box::pin(async move { self.close_on_server().await })
+    }
+
+    fn ask_to_stop(&self) -> bool {
+        self.update(|ledger| *ledger.closing_since.get_or_insert_with(Moment::now));
+        true
     }
 }
 

@@ -164,13 +164,13 @@ impl Once {
         F: FnOnce(Held, Run) -> A,
         A: Future<Output = Result<T, E>>,
     {
-        let started = match self.start().await? {
+        let started = match self.start_running().await? {
             Start::Started(started) => started,
             Start::Skipped(run) => return Ok(OnceOutcome::Skipped(run)),
             Start::Busy => return Ok(OnceOutcome::Busy),
         };
 
-        let guarded = started.run_guarded(|| work(started.held(), started.record().clone()));
+        let guarded = started.supervise(|| work(started.held(), started.record().clone()));
         let output = AssertUnwindSafe(guarded).catch_unwind().await;
 
         // From the outside in, the errors are a panic, the loss of the lock, and the error of
@@ -195,6 +195,16 @@ impl Once {
     /// slot is done or another caller is running it, and `Busy` if the wait for the lock ends for
     /// another reason.
     pub async fn start(&self) -> Result<Start, Error> {
+        let mut start = self.start_running().await?;
+        if let Start::Started(started) = &mut start {
+            // As with `Locked`, the caller may close the session instead of releasing the lock.
+            started.running = None;
+        }
+        Ok(start)
+    }
+
+    /// Starts the slot like [`Once::start`], as work that closing waits for.
+    async fn start_running(&self) -> Result<Start, Error> {
         let slot = self.current_slot()?;
         // One attempt, because this read precedes the wait limit.
         let timeout = self.lock.client().options().attempt_timeout;

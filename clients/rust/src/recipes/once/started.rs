@@ -12,6 +12,7 @@ use crate::connection::backoff::Backoff;
 use crate::connection::clock::unix_ms;
 use crate::connection::error::Error;
 use crate::holder::held::Held;
+use crate::holder::running::Running;
 use crate::holder::session::with_process_labels;
 use crate::recipes::lock::Locked;
 
@@ -23,6 +24,8 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Started {
     locked: Locked,
     run: Run,
+    /// Makes closing wait from before the start is recorded until the result is.
+    pub(super) running: Option<Running>,
 }
 
 impl Deref for Started {
@@ -36,15 +39,19 @@ impl Deref for Started {
 impl Started {
     /// Records the start of `slot`. Releases the lock instead if the slot is done or on an error.
     pub(super) async fn begin(locked: Locked, slot: Slot) -> Result<Start, Error> {
+        let running = Some(locked.session().core().start_work());
+        locked.check()?;
+
         let not_started = match retry_while_held(&locked, || claim(&locked, slot)).await {
-            Ok(Claim::Due(run) | Claim::Recorded(run)) => match locked.check() {
-                Ok(()) => return Ok(Start::Started(Box::new(Started { locked, run: run.into() }))),
+            Ok(Claim::Due(run) | Claim::Recorded(run)) => match locked.check_valid() {
+                Ok(()) => return Ok(Start::Started(Box::new(Started { locked, run: run.into(), running }))),
                 Err(error) => Err(error),
             },
             Ok(Claim::Done(run)) => super::skip(locked.name(), &slot, run),
             Err(error) => Err(error),
         };
 
+        drop(running);
         // If this fails, the lock is released in the background.
         let _ = locked.release().await;
         not_started
@@ -67,6 +74,8 @@ impl Started {
 
     /// Releases the lock, like [`Locked::release`].
     pub async fn release(self) -> Result<(), Error> {
+        // The release may close the session, which would wait for this guard.
+        drop(self.running);
         self.locked.release().await
     }
 
@@ -134,7 +143,7 @@ where
 
     tokio::select! {
         biased;
-        error = held.lost() => Err(error),
+        error = held.ended() => Err(error),
         result = attempts => result,
     }
 }
