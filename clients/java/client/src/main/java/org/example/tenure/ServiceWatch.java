@@ -26,7 +26,6 @@ final class ServiceWatch {
   // Only the watching thread uses these.
   private final Map<String, Instance> routable = new TreeMap<>();
   private final List<Json> snapshot = new ArrayList<>();
-  private long revision;
 
   ServiceWatch(Cluster cluster, String service) {
     this.cluster = cluster;
@@ -55,18 +54,14 @@ final class ServiceWatch {
   void run() {
     Limit life = Limit.until(this::isStopped);
     Backoff backoff = new Backoff();
-    Timeline timeline = cluster.timeline();
     while (!isStopped()) {
-      if (timeline.hasEnded()) {
-        timeline = cluster.timeline();
-        revision = 0;
-      }
+      // Every stream starts with a snapshot, because revisions repeat after disks were reverted.
+      Timeline timeline = cluster.timeline();
       snapshot.clear();
 
       Json request =
           Json.of("services", Json.of("service", service))
-              .with("selector", Json.of("routable", true))
-              .with("after_revision", revision);
+              .with("selector", Json.of("routable", true));
       try {
         cluster.send(
             new Call("/v1/registry/watch", request)
@@ -95,20 +90,18 @@ final class ServiceWatch {
       snapshot.addAll(event.object("snapshot_part").list("instances"));
     } else if (event.has("snapshot_end")) {
       routable.clear();
-      publish(snapshot, event.object("snapshot_end").number("revision"));
+      publish(snapshot);
       snapshot.clear();
-    } else if (delta.number("revision") > revision) {
+    } else if (event.has("delta")) {
       delta.list("removals").forEach(removal -> routable.remove(removal.text("id")));
-      publish(delta.list("upserts"), delta.number("revision"));
+      publish(delta.list("upserts"));
     } else if (event.has("bookmark")) {
-      revision = Math.max(revision, event.object("bookmark").number("revision"));
       confirmedAt = Clock.now();
     }
   }
 
-  private void publish(List<Json> upserts, long newRevision) {
+  private void publish(List<Json> upserts) {
     upserts.stream().map(this::decode).forEach(instance -> routable.put(instance.id(), instance));
-    revision = newRevision;
 
     List<Instance> weighted =
         routable.values().stream().filter(instance -> instance.weight() > 0).toList();
