@@ -10,6 +10,10 @@ import java.util.concurrent.atomic.AtomicBoolean;
  */
 final class Watchdog {
   private static final double TICK = 0.05;
+
+  /** A tick that is late by so many seconds shows that the process was blocked. */
+  private static final double BLOCKED_SECONDS_MIN = 0.2;
+
   private static final Map<Connection, Limit> WATCHED = new ConcurrentHashMap<>();
   private static final AtomicBoolean RUNNING = new AtomicBoolean();
 
@@ -32,13 +36,28 @@ final class Watchdog {
     return WATCHED.remove(connection) != null;
   }
 
+  /** Gives back the time in which the process could neither send nor read, up to one attempt's. */
+  private static Limit postpone(Limit limit, double blocked, double now) {
+    double time = Math.min(limit.time() + blocked, now + Cluster.ATTEMPT_SECONDS);
+    return new Limit(Math.max(time, limit.time()), limit.cancellation());
+  }
+
   private static void run() {
+    double previous = Clock.now();
     do {
       try {
         Limit.after(TICK).sleep();
+        double now = Clock.now();
+        double late = now - previous - TICK;
+        previous = now;
+        if (late >= BLOCKED_SECONDS_MIN) {
+          WATCHED.replaceAll((connection, limit) -> postpone(limit, late, now));
+        }
+
         WATCHED.forEach(
             (connection, limit) -> {
-              if (limit.isReached() && WATCHED.remove(connection, limit)) {
+              boolean isReached = now >= limit.time() || limit.isCancelled();
+              if (isReached && WATCHED.remove(connection, limit)) {
                 connection.close();
               }
             });

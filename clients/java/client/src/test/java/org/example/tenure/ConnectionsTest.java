@@ -1,6 +1,7 @@
 package org.example.tenure;
 
 import static org.example.tenure.Fixtures.eventually;
+import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
@@ -55,6 +56,44 @@ final class ConnectionsTest extends ClientTestBase {
     assertThrows(TenureException.class, () -> hasty.kv().put(name, new byte[8 << 20]));
     assertThrows(
         OutcomeUnknownException.class, () -> patient.lock(name).acquire(Duration.ofNanos(1)));
+  }
+
+  @Test
+  void pauseOfThisProcessDoesNotCountAgainstTheMember() throws Exception {
+    FakeMember member = fixtures.own(new FakeMember());
+    Tenure client =
+        fixtures.own(Tenure.builder(member.endpoint()).timeout(Duration.ofSeconds(3)).build());
+    String pause = "kill -STOP $PPID; sleep 3; kill -CONT $PPID; sleep 0.2";
+    member.beforeReply = () -> assertDoesNotThrow(() -> Fixtures.run("sh", "-c", pause));
+
+    assertEquals(5, client.kv().put(name, ""));
+  }
+
+  @Test
+  void resolverFollowsAClusterWhoseDataWasReplaced() throws Exception {
+    LocalMember member = fixtures.own(new LocalMember(folder, "http"));
+    Tenure client = fixtures.client(Tenure.builder(member.endpoint));
+    Json old = Json.of("service", name).with("id", "old").with("incarnation", 1).with("ttl_s", 600);
+    Fixtures.post(
+        client,
+        "/v1/registry/register",
+        Json.of("registration", old).with("health", "HEALTH_PASSING"));
+    Resolver resolver = client.resolve(name);
+    assertEquals(1, resolver.all().size());
+    member.close();
+
+    // The new history passes the old revision at an address that the resolver does not know.
+    String data = "--data-dir=" + folder.resolve("new");
+    String hidden = "http://127.0.0.2:" + member.port;
+    member.start(data, "--listen-client-urls=" + hidden);
+    Keys keys = fixtures.client(Tenure.builder(hidden)).kv();
+    for (int i = 0; i < 20; i++) {
+      keys.put(name, "");
+    }
+    member.close();
+
+    member.start(data);
+    eventually(() -> resolver.all().isEmpty());
   }
 
   @Test

@@ -21,6 +21,7 @@ final class FakeMember implements AutoCloseable {
   final AtomicInteger logins = new AtomicInteger();
   volatile Json header = Json.of("cluster_id", 10).with("revision", 5);
   volatile String host = "";
+  volatile Runnable beforeReply = () -> {};
   private final HttpServer server;
 
   FakeMember() throws IOException {
@@ -42,6 +43,7 @@ final class FakeMember implements AutoCloseable {
       boolean isLogin = exchange.getRequestURI().getPath().endsWith("authenticate");
       (isLogin ? logins : calls).incrementAndGet();
       host = exchange.getRequestHeaders().getFirst("Host");
+      beforeReply.run();
 
       Reply reply =
           isLogin || script.isEmpty()

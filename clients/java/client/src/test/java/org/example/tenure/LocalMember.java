@@ -5,6 +5,7 @@ import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.nio.file.Path;
 import java.util.List;
+import java.util.stream.Stream;
 
 /** A cluster of one member, for tests that stop it or need other flags. */
 final class LocalMember implements AutoCloseable {
@@ -37,8 +38,11 @@ final class LocalMember implements AutoCloseable {
     start();
   }
 
-  void start() throws IOException {
-    process = command.start();
+  /** Starts the member. The flags override its usual ones until the next start. */
+  void start(String... flags) throws IOException {
+    List<String> usual = command.command();
+    process = command.command(Stream.concat(usual.stream(), Stream.of(flags)).toList()).start();
+    command.command(usual);
   }
 
   @Override
