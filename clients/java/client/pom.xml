@@ -20,6 +20,13 @@
       <version>2.15.0</version>
       <optional>true</optional>
     </dependency>
+    <!-- Only TenureExtension needs it. -->
+    <dependency>
+      <groupId>org.junit.jupiter</groupId>
+      <artifactId>junit-jupiter-api</artifactId>
+      <version>${junit.version}</version>
+      <scope>provided</scope>
+    </dependency>
   </dependencies>
 
   <build>

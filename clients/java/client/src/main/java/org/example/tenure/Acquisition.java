@@ -4,12 +4,24 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 import org.jspecify.annotations.Nullable;
 
 /** One request for a lock or term, from its first attempt until the server confirms its end. */
 final class Acquisition {
   private static final double SERVER_WAIT_SECONDS = 0.5;
+  private static final String RELEASED = "it was released";
+
+  /** The state of a closing client's request to stop. Unlike a loss, it leaves the grant intact. */
+  private enum Stop {
+    NONE,
+    REQUESTED,
+    /** A check or a listener has told the code, which may therefore return early. */
+    NOTICED,
+    /** The work is complete, so a request no longer concerns it. */
+    TOO_LATE
+  }
 
   final Session session;
   final Claim claim;
@@ -18,6 +30,8 @@ final class Acquisition {
 
   /** Has a permit when a waiter should repeat its request. */
   final Semaphore news = new Semaphore(0);
+
+  private final AtomicInteger pendingSignals = new AtomicInteger();
 
   // Only the requesting thread writes these, before it hands out the grant.
   private boolean isInDoubt;
@@ -33,10 +47,11 @@ final class Acquisition {
   private long token;
   private String loss = "";
   private @Nullable String releaseRequest;
+  private Stop stop = Stop.NONE;
   private boolean isRunning;
   private boolean isFinished;
   private @Nullable Thread runner;
-  private boolean hasInterrupted;
+  private volatile boolean hasInterrupted;
 
   Acquisition(Session session, Claim claim, Session.Ticket ticket) {
     this.session = session;
@@ -84,10 +99,14 @@ final class Acquisition {
       token = isGranted ? guard.number("token") : 0;
       listedFrom = isGranted ? token : response.object("header").number("revision");
       session.reconcile(this, token);
-      check();
+      checkNotLost();
 
       isRunning = token != 0;
-      return isRunning ? new Held(this, token, guard.text("text")) : null;
+      if (!isRunning) {
+        return null;
+      }
+      session.cluster.statistics.onAcquired();
+      return new Held(this, token, guard.text("text"));
     }
   }
 
@@ -120,12 +139,47 @@ final class Acquisition {
     }
     loss = reason;
     news.release();
-
-    // Interrupting can block, as it closes the channel that the thread is using.
-    if (runner != null) {
-      Threads.start(this::interruptIfLost);
+    if (isRunning) {
+      session.cluster.statistics.onLost();
     }
-    lossListeners.forEach(listener -> tell(listener, reason));
+    signal(reason);
+  }
+
+  /** Asks the code to stop, through the signals of a loss. */
+  void requestStop() {
+    synchronized (session) {
+      if (loss.isEmpty() && stop == Stop.NONE) {
+        stop = lossListeners.isEmpty() ? Stop.REQUESTED : Stop.NOTICED;
+        signal(Cluster.CLOSED);
+      }
+    }
+  }
+
+  /** Declares the work complete. Throws if its handle has told it to stop. */
+  void complete() {
+    synchronized (session) {
+      if (stop == Stop.NOTICED) {
+        throw lost();
+      }
+      stop = Stop.TOO_LATE;
+    }
+  }
+
+  /** Returns whether a request to stop may have cut the work short. */
+  boolean wasStopped() {
+    synchronized (session) {
+      return stop == Stop.NOTICED || (stop == Stop.REQUESTED && hasInterrupted);
+    }
+  }
+
+  /** Tells the application whether to continue. The library itself uses {@link #remaining}. */
+  boolean mayContinue() {
+    synchronized (session) {
+      if (stop == Stop.REQUESTED) {
+        stop = Stop.NOTICED;
+      }
+      return !mustStop();
+    }
   }
 
   double remaining() {
@@ -141,13 +195,29 @@ final class Acquisition {
     }
   }
 
+  boolean hasToken(long wanted) {
+    synchronized (session) {
+      return token == wanted;
+    }
+  }
+
+  /** Returns whether a listener runs or an interrupt is on its way. */
+  boolean isSignalling() {
+    return pendingSignals.get() > 0;
+  }
+
+  /** Returns whether the attached code has consumed the library's interrupt. */
+  synchronized boolean hasTakenInterrupt() {
+    return hasInterrupted && runner != null && !runner.isInterrupted();
+  }
+
   boolean isFinished() {
     synchronized (session) {
       return isFinished;
     }
   }
 
-  void check() {
+  void checkNotLost() {
     if (remaining() == 0) {
       throw lost();
     }
@@ -155,16 +225,20 @@ final class Acquisition {
 
   LostException lost() {
     synchronized (session) {
-      return new LostException(claim.subject() + " is lost: " + loss);
+      boolean isOnlyStopped = wasStopped() && (loss.isEmpty() || loss.equals(RELEASED));
+      return new LostException(
+          isOnlyStopped
+              ? "the work under " + claim.subject() + " was asked to stop: " + Cluster.CLOSED
+              : claim.subject() + " is lost: " + loss);
     }
   }
 
   void onLost(Consumer<String> listener) {
     synchronized (session) {
-      if (remaining() > 0) {
+      if (mayContinue()) {
         lossListeners.add(listener);
       } else if (isRunning) {
-        tell(listener, loss);
+        tell(listener, loss.isEmpty() ? Cluster.CLOSED : loss);
       }
     }
   }
@@ -184,7 +258,7 @@ final class Acquisition {
     }
   }
 
-  /** Lets a loss interrupt the current thread, until {@link #detach}. */
+  /** Lets a loss or a request to stop interrupt the current thread, until {@link #detach}. */
   synchronized void attach() {
     synchronized (session) {
       runner = Thread.currentThread();
@@ -192,8 +266,8 @@ final class Acquisition {
   }
 
   /**
-   * Ends {@link #attach}, and clears an interrupt that a loss has caused. Returns whether there was
-   * one.
+   * Ends {@link #attach}, and clears an interrupt that the library has caused. Returns whether
+   * there was one.
    */
   synchronized boolean detach() {
     synchronized (session) {
@@ -215,10 +289,13 @@ final class Acquisition {
     synchronized (session) {
       wasValid = remaining() > 0;
       mustExpire = isRunning && !wasValid && session.isOverdue();
+      if (isRunning && wasValid) {
+        session.cluster.statistics.onReleased();
+      }
       isRunning = false;
       isFinished = true;
       if (wasValid) {
-        loss = "it was released";
+        loss = RELEASED;
       }
     }
 
@@ -261,12 +338,27 @@ final class Acquisition {
     }
   }
 
-  synchronized void interruptIfLost() {
+  synchronized void interruptIfDue() {
     // A pending interrupt is the application's, and must not be cleared later.
-    if (runner != null && remaining() == 0 && !runner.isInterrupted()) {
+    if (runner != null && mustStop() && !runner.isInterrupted()) {
       hasInterrupted = true;
       runner.interrupt();
     }
+  }
+
+  private boolean mustStop() {
+    synchronized (session) {
+      return remaining() == 0 || stop == Stop.REQUESTED || stop == Stop.NOTICED;
+    }
+  }
+
+  private void signal(String reason) {
+    // Interrupting can block, as it closes the channel that the thread is using.
+    if (runner != null) {
+      deliver(this::interruptIfDue);
+    }
+    lossListeners.forEach(listener -> tell(listener, reason));
+    lossListeners.clear();
   }
 
   private void announce(String request) {
@@ -276,7 +368,19 @@ final class Acquisition {
     }
   }
 
-  private static void tell(Consumer<String> listener, String text) {
-    Threads.start(() -> listener.accept(text));
+  private void tell(Consumer<String> listener, String text) {
+    deliver(() -> listener.accept(text));
+  }
+
+  private void deliver(Runnable signal) {
+    pendingSignals.incrementAndGet();
+    Threads.start(
+        () -> {
+          try {
+            signal.run();
+          } finally {
+            pendingSignals.decrementAndGet();
+          }
+        });
   }
 }

@@ -16,6 +16,7 @@ final class Cluster {
   private static final int CALLS_MAX = 64;
 
   final Members members;
+  final Statistics statistics = new Statistics();
 
   /** Seconds for an ordinary call with all its attempts. */
   final double timeout;

@@ -63,7 +63,9 @@ public final class Election {
   public <E extends Exception> void run(String value, Task<E> task) throws E, InterruptedException {
     Objects.requireNonNull(task, "task");
     Claim claim = claim(value);
-    holder.cluster.checkOpen();
+    if (holder.isClosed()) {
+      throw new IllegalStateException(Cluster.CLOSED);
+    }
 
     Backoff backoff = new Backoff();
     while (!holder.isClosed()) {

@@ -1,6 +1,7 @@
 package org.example.tenure;
 
 import java.time.Duration;
+import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
@@ -19,6 +20,25 @@ public final class Held implements AutoCloseable {
     this.acquisition = acquisition;
     this.token = token;
     this.guard = guard;
+  }
+
+  /**
+   * Returns a check to run before committing a transaction that begins now. It throws {@link
+   * LostException} if a grant in whose {@code run} or {@code call} this thread is has been lost, or
+   * if closing the client has interrupted the transaction.
+   */
+  public static Runnable commitCheck() {
+    List<Acquisition> grants = Holder.enclosing();
+    List<Acquisition> undisturbed =
+        grants.stream().filter(grant -> !grant.hasTakenInterrupt()).toList();
+    return () -> {
+      grants.forEach(Acquisition::checkNotLost);
+      for (Acquisition grant : undisturbed) {
+        if (grant.hasTakenInterrupt()) {
+          throw grant.lost();
+        }
+      }
+    };
   }
 
   /** Returns the name of the lock or election. */
@@ -41,23 +61,32 @@ public final class Held implements AutoCloseable {
     return new Keys(acquisition.session.cluster, Guard.parse(guard), acquisition.session.timeline);
   }
 
-  /** Returns how long the grant may be relied on without another renewal. */
+  /**
+   * Returns how long the grant may be relied on without another renewal, also after the client was
+   * closed.
+   */
   public Duration remaining() {
     return Clock.duration(acquisition.remaining());
   }
 
-  /** Returns whether the grant may be relied on. Sends no request. Once false, it stays false. */
+  /**
+   * Returns false if the work should stop, because the grant has ended or the client was closed.
+   * Sends no request. Once false, it stays false.
+   */
   public boolean isValid() {
-    return acquisition.remaining() > 0;
+    return acquisition.mayContinue();
   }
 
   /** Throws {@link LostException} unless the grant {@linkplain #isValid is valid}. */
   public void check() {
-    acquisition.check();
+    if (!isValid()) {
+      throw acquisition.lost();
+    }
   }
 
   /**
-   * Calls the listener with the reason, on its own thread, if the grant is lost before its release.
+   * Calls the listener with the reason, on its own thread, if the grant is lost or the client is
+   * closed before the release.
    */
   public void onLost(Consumer<String> listener) {
     acquisition.onLost(Objects.requireNonNull(listener, "listener"));
@@ -80,7 +109,8 @@ public final class Held implements AutoCloseable {
    * Releases the grant, also on an interrupted thread. After 3 s without a confirmation, it returns
    * and continues in the background.
    *
-   * @return false if the grant had been lost or released
+   * @return false if the grant had been lost or released, or if closing the client has stopped the
+   *     work
    */
   public boolean release() {
     if (isReleased.getAndSet(true)) {
@@ -88,13 +118,14 @@ public final class Held implements AutoCloseable {
     }
     wasLost =
         !acquisition.end(
-            Limit.after(Math.min(acquisition.session.cluster.timeout, Cluster.ATTEMPT_SECONDS)));
+                Limit.after(Math.min(acquisition.session.cluster.timeout, Cluster.ATTEMPT_SECONDS)))
+            || acquisition.wasStopped();
     return !wasLost;
   }
 
   /**
    * Releases the grant, unless that has been done, and throws {@link LostException} if it had been
-   * lost.
+   * lost, or if closing the client has stopped the work.
    */
   @Override
   public void close() {

@@ -2,6 +2,7 @@ package org.example.tenure;
 
 import java.util.ArrayDeque;
 import java.util.Deque;
+import java.util.List;
 import java.util.concurrent.locks.ReentrantLock;
 import org.jspecify.annotations.Nullable;
 
@@ -25,6 +26,11 @@ final class Holder {
     this.ttl = ttl;
   }
 
+  /** Returns the grants under which the library runs the current thread's code. */
+  static List<Acquisition> enclosing() {
+    return List.copyOf(ENCLOSING.get());
+  }
+
   boolean isClosed() {
     return isClosed;
   }
@@ -44,9 +50,9 @@ final class Holder {
       if (current == null || current.isLost()) {
         current = Session.open(cluster, ttl, limit);
         session = current;
-      }
-      if (isClosed) {
-        current.close(0);
+        if (isClosed) {
+          current.close(0, cluster::close);
+        }
       }
       return current;
     } finally {
@@ -79,7 +85,7 @@ final class Holder {
         isInterruptedByLoss = held.acquisition.detach();
         ENCLOSING.get().pop();
         // The code may have consumed an interrupt that also stood for an enclosing grant.
-        ENCLOSING.get().forEach(Acquisition::interruptIfLost);
+        ENCLOSING.get().forEach(Acquisition::interruptIfDue);
         held.release();
       }
     } catch (Exception e) {
@@ -98,11 +104,14 @@ final class Holder {
     return result;
   }
 
+  /** Closes the session, and after it the connections. */
   void close(double graceSeconds) {
     isClosed = true;
     Session current = session;
     if (current != null) {
-      current.close(graceSeconds);
+      current.close(graceSeconds, cluster::close);
+    } else {
+      cluster.close();
     }
   }
 }

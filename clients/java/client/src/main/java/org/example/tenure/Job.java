@@ -128,7 +128,7 @@ public final class Job {
     Json response =
         send(
             held.acquisition.session.call("/v1/jobs/start", start),
-            Limit.until(() -> !held.isValid()));
+            Limit.until(() -> held.acquisition.remaining() == 0));
     if (!response.flag("started")) {
       return false;
     }
@@ -136,8 +136,9 @@ public final class Job {
     Json run = response.object("run");
     Json result = Json.of("name", claim.name()).with("token", held.token());
     try {
-      held.check();
+      held.acquisition.checkNotLost();
       body.run(held, new Run(Instant.ofEpochSecond(run.number("slot")), run.number("attempt")));
+      held.acquisition.complete();
       return true;
     } catch (Exception | Error e) {
       String error = e.toString();

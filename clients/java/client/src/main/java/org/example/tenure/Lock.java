@@ -158,7 +158,7 @@ public final class Lock {
         break;
       } catch (InterruptedException e) {
         // Cancelling does not wait for the code to stop, so a valid grant must be kept.
-        if (!held.isValid()) {
+        if (held.acquisition.remaining() == 0) {
           future.cancel(true);
           throw e;
         }
@@ -168,6 +168,8 @@ public final class Lock {
 
     if (isInterrupted) {
       Thread.currentThread().interrupt();
+      // The interrupt has reached only this wait, not the future's code.
+      held.acquisition.complete();
     }
     return result;
   }

@@ -8,9 +8,22 @@ final class Log {
 
   static void warning(String message) {
     LOGGER.log(System.Logger.Level.WARNING, message);
+    // The JDK removes its log handlers in a shutdown hook, while other hooks still close clients.
+    if (isExiting() && LOGGER.isLoggable(System.Logger.Level.WARNING)) {
+      System.err.println("tenure: " + message);
+    }
   }
 
   static void debug(String message) {
     LOGGER.log(System.Logger.Level.DEBUG, message);
+  }
+
+  private static boolean isExiting() {
+    try {
+      Runtime.getRuntime().removeShutdownHook(Thread.currentThread());
+      return false;
+    } catch (IllegalStateException e) {
+      return true;
+    }
   }
 }

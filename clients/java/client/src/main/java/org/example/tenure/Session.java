@@ -1,6 +1,7 @@
 package org.example.tenure;
 
 import java.util.ArrayDeque;
+import java.util.ArrayList;
 import java.util.Deque;
 import java.util.HashMap;
 import java.util.HashSet;
@@ -12,6 +13,7 @@ import java.util.Objects;
 import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.ThreadLocalRandom;
@@ -30,8 +32,11 @@ final class Session {
   /** The stream of reports has a heartbeat every 5 s. */
   private static final double SILENCE_SECONDS_MAX = 8;
 
-  /** Seconds that running code gets to stop when the client is closed. */
+  /** Seconds that closing waits for code that it has asked to stop. */
   private static final double STOP_SECONDS = 2;
+
+  /** The sessions of this JVM that are not lost. */
+  static final Set<Session> LIVE = ConcurrentHashMap.newKeySet();
 
   /** An acquisition id with the owner id that goes with it. */
   record Ticket(long id, String owner) {}
@@ -81,6 +86,7 @@ final class Session {
     }
 
     Session session = new Session(cluster, call, response.object("session"));
+    LIVE.add(session);
     Threads.start(session::keepAlive);
     Threads.start(session::follow);
     return session;
@@ -115,6 +121,7 @@ final class Session {
   synchronized void lose(String reason) {
     if (loss.isEmpty()) {
       loss = reason;
+      LIVE.remove(this);
       acquisitions.values().forEach(acquisition -> acquisition.lose(reason));
     }
   }
@@ -136,6 +143,10 @@ final class Session {
     Acquisition acquisition = new Acquisition(this, claim, ticket);
     acquisitions.put(ticket.id, acquisition);
     return acquisition;
+  }
+
+  synchronized List<Acquisition> acquisitions() {
+    return List.copyOf(acquisitions.values());
   }
 
   /** Compares a response with the newest report, which may have overtaken it. */
@@ -165,21 +176,44 @@ final class Session {
     }
   }
 
-  /** Closes the session once no code runs under its grants, or else leaves it to expire. */
-  void close(double graceSeconds) {
+  /**
+   * Asks running code to stop after the grace period, and waits briefly for it. The session is
+   * renewed until that code has returned, however long it takes.
+   */
+  void close(double graceSeconds, Runnable afterwards) {
     List<Acquisition> all;
     synchronized (this) {
       isClosing = true;
-      all = List.copyOf(acquisitions.values());
+      all = acquisitions();
       all.stream().filter(one -> !one.isRunning()).forEach(one -> one.lose(Cluster.CLOSED));
     }
 
-    Limit grace = Limit.after(graceSeconds).or(this::isLost).interruptibly();
-    all.forEach(acquisition -> grace.await(acquisition.ended::await));
-    lose(Cluster.CLOSED);
-    Limit stop = Limit.after(STOP_SECONDS);
-    all.forEach(acquisition -> stop.await(acquisition.ended::await));
+    // The caller's own code cannot return before this call does.
+    List<Acquisition> others = new ArrayList<>(all);
+    others.removeAll(Holder.enclosing());
+    awaitEnds(others, Limit.after(graceSeconds).or(this::isLost).interruptibly());
+    all.forEach(Acquisition::requestStop);
+    awaitEnds(others, Limit.after(STOP_SECONDS));
 
+    if (isLost() || all.stream().noneMatch(Acquisition::isRunning)) {
+      finishClosing(all, afterwards);
+      return;
+    }
+
+    Log.warning(this + " stays open until the code under its grants has returned");
+    Threads.start(
+        () -> {
+          awaitEnds(all, Limit.until(this::isLost));
+          finishClosing(all, afterwards);
+        });
+  }
+
+  private static void awaitEnds(List<Acquisition> acquisitions, Limit limit) {
+    acquisitions.forEach(acquisition -> limit.await(acquisition.ended::await));
+  }
+
+  private void finishClosing(List<Acquisition> all, Runnable afterwards) {
+    lose(Cluster.CLOSED);
     if (all.stream().anyMatch(Acquisition::isRunning)) {
       Log.warning(this + " is left to expire: code still runs under its grants");
     } else if (!isOverdue() && !timeline.hasEnded()) {
@@ -191,6 +225,7 @@ final class Session {
         Log.warning(this + " is left to expire: " + e.getMessage());
       }
     }
+    afterwards.run();
   }
 
   Call call(String path, Json request) {

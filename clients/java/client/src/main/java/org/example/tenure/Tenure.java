@@ -76,21 +76,33 @@ public final class Tenure implements AutoCloseable {
   }
 
   /**
-   * Ends all waiters, registrations and resolvers, and marks all grants as lost. A grant that is
-   * not released within 2 s keeps others out until it is released or its session expires.
+   * Checks that the cluster has a quorum and accepts this client's credentials, and throws {@link
+   * TenureException} otherwise. It needs no permission.
+   */
+  public void ping() {
+    cluster.send(new Call("/v3/cluster/member/list", Json.of("linearizable", true)).stateless());
+  }
+
+  /** Returns the live counts of this client's grants. */
+  public Statistics statistics() {
+    return cluster.statistics;
+  }
+
+  /**
+   * Ends all waiters and registrations, asks the code under grants to stop, and waits up to 2 s for
+   * it. Grants are renewed, and calls are served, until the last grant is released.
    */
   @Override
   public void close() {
     close(Duration.ZERO);
   }
 
-  /** Does the same as {@link #close()}, but grants first stay valid for up to this time. */
+  /** Does the same as {@link #close()}, but first gives running code up to this time to finish. */
   public void close(Duration grace) {
     double seconds = Arguments.seconds("the grace period", grace);
     if (!isClosed.getAndSet(true)) {
       registry.close();
       holder.close(seconds);
-      cluster.close();
     }
   }
 
@@ -103,7 +115,7 @@ public final class Tenure implements AutoCloseable {
     private @Nullable Path ca;
     private @Nullable Path certificate;
     private @Nullable Path key;
-    private @Nullable SSLContext sslContext;
+    private @Nullable Supplier<SSLContext> sslContext;
     private Members.Lookup lookup = InetAddress::getAllByName;
 
     private Builder(String endpoints) {
@@ -144,7 +156,13 @@ public final class Tenure implements AutoCloseable {
 
     /** Uses these TLS settings instead of PEM files. Host names are still verified. */
     public Builder sslContext(SSLContext sslContext) {
-      this.sslContext = Objects.requireNonNull(sslContext, "sslContext");
+      Objects.requireNonNull(sslContext, "sslContext");
+      return sslContextFrom(() -> sslContext);
+    }
+
+    /** Does the same as {@link #sslContext}, but gets the settings for each new connection. */
+    public Builder sslContextFrom(Supplier<SSLContext> source) {
+      sslContext = Objects.requireNonNull(source, "source");
       return this;
     }
 
@@ -155,13 +173,13 @@ public final class Tenure implements AutoCloseable {
 
     /** Checks the endpoints and TLS files, and returns the client. Sends nothing. */
     public Tenure build() {
-      SSLContext given = sslContext;
+      Supplier<SSLContext> given = sslContext;
       boolean hasFiles = ca != null || certificate != null;
       Arguments.require(
           given == null || !hasFiles, "set either an SSLContext or PEM files, not both");
       List<Endpoint> parsed = Endpoint.parseAll(endpoints, hasFiles || given != null);
 
-      Supplier<SSLContext> tls = given == null ? new TlsFiles(ca, certificate, key) : () -> given;
+      Supplier<SSLContext> tls = given == null ? new TlsFiles(ca, certificate, key) : given;
       if (parsed.stream().anyMatch(Endpoint::isTls)) {
         Objects.requireNonNull(tls.get());
       }

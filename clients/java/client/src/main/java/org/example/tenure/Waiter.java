@@ -97,7 +97,7 @@ final class Waiter {
       if (e instanceof RefusedException refusal && refusal.reason().equals("SESSION_GONE")) {
         acquisition.session.lose("the server ended the session");
       }
-      acquisition.check();
+      acquisition.checkNotLost();
       throw e;
     } finally {
       if (held == null) {

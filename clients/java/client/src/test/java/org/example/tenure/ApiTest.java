@@ -108,7 +108,7 @@ final class ApiTest extends ClientTestBase {
     var endless = new CompletableFuture<Boolean>();
     Computation<Future<Boolean>, RuntimeException> work =
         held -> {
-          Threads.start(db::close);
+          Threads.start(() -> held.acquisition.session.lose("the test ended it"));
           return endless;
         };
 

@@ -7,6 +7,7 @@ import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Optional;
@@ -35,7 +36,7 @@ public final class HolderDriver {
     Optional<Work> job = Optional.ofNullable(jobs.get(command.text("job")));
     switch (command.text("op")) {
       case "open" -> open(command);
-      case "close" -> new Thread(clients.remove(command.text("client"))::close).start();
+      case "close" -> close(command.text("client"));
       case "start" -> {
         Work work = new Work(clients.get(command.text("client")), command);
         jobs.put(work.id, work);
@@ -60,6 +61,16 @@ public final class HolderDriver {
       builder.user(command.text("user"), command.text("password"));
     }
     clients.put(command.text("client"), builder.build());
+  }
+
+  private void close(String name) {
+    Tenure client = clients.remove(name);
+    new Thread(
+            () -> {
+              client.close();
+              System.out.println(Json.of("time", now()).with("job", name).with("kind", "closed"));
+            })
+        .start();
   }
 
   private double now() {
@@ -97,6 +108,11 @@ public final class HolderDriver {
           try (Held term = election.priority((int) command.number("priority")).lead("")) {
             work(term);
           }
+        } else if (command.number("slot") != 0) {
+          lock()
+              .once(Instant.ofEpochSecond(command.number("slot")))
+              .retry()
+              .run((held, run) -> work(held));
         } else if (command.flag("scoped")) {
           lock().run(this::work);
         } else {
@@ -123,6 +139,11 @@ public final class HolderDriver {
 
     private void work(Held held) {
       emit("enter", Json.of("token", held.token()));
+      if (command.flag("oblivious")) {
+        workObliviously(held);
+        return;
+      }
+
       held.onReleaseRequested(reason -> emit("asked", new Json()));
       if (!command.text("write_after").isEmpty()) {
         new Thread(() -> addToSet(held.kv())).start();
@@ -135,6 +156,20 @@ public final class HolderDriver {
           stopSlowly();
         }
       }
+      emit("exit", new Json());
+    }
+
+    /** Ignores all signals until the job is finished, and then writes. */
+    private void workObliviously(Held held) {
+      emit("tick", Json.of("until", now() + held.remaining().toNanos() / 1e9));
+      Limit.until(() -> isFinished).sleep();
+
+      try {
+        emit("wrote", Json.of("token", held.kv().put(name, id)));
+      } catch (RuntimeException e) {
+        emitFailure(e instanceof StaleException ? "refused" : "unsure", e);
+      }
+      emit("tick", Json.of("until", now() + held.remaining().toNanos() / 1e9));
       emit("exit", new Json());
     }
 

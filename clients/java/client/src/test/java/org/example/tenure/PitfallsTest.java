@@ -194,9 +194,9 @@ final class PitfallsTest extends ClientTestBase {
     lock.acquire(Fixtures.PATIENCE).close();
   }
 
-  private static void awaitRenewal(Held held) {
+  static void awaitRenewal(Held held) {
     double deadline = Clock.now() + held.acquisition.remaining();
     eventually(() -> Clock.now() + held.acquisition.remaining() > deadline + 1);
-    held.check();
+    held.acquisition.checkNotLost();
   }
 }

@@ -1,0 +1,229 @@
+package org.example.tenure;
+
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.ArrayList;
+import java.util.Comparator;
+import java.util.List;
+import java.util.UUID;
+import java.util.function.BooleanSupplier;
+import java.util.stream.Stream;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * A real server for an application's tests, on a free loopback port and with temporary data. With
+ * JUnit, use {@link TenureExtension}.
+ */
+@SuppressWarnings("AddressSelection") // The server listens on this one address.
+public class TestingServer implements AutoCloseable {
+  private static final String HOST = "127.0.0.1";
+  private static final double WAIT_SECONDS_MAX = 60;
+  private static final double LISTENER_SECONDS_MAX = 2;
+  private static final double POLL_SECONDS = 0.01;
+
+  private final Path folder;
+  private final int port;
+  private final ProcessBuilder command;
+  private final Tenure operator;
+  private final List<Tenure> clients = new ArrayList<>();
+  private final Thread exitHook = new Thread(this::remove);
+  private @Nullable Process process;
+  private boolean isClosed;
+
+  /**
+   * Starts the binary that the variable {@code TENURED} names, or else {@code tenured} on the
+   * {@code PATH}, and waits until it serves.
+   */
+  public TestingServer(String... flags) {
+    this(Path.of(System.getenv().getOrDefault("TENURED", "tenured")), flags);
+  }
+
+  /** Starts this binary with further flags, and waits until it serves. */
+  public TestingServer(Path binary, String... flags) {
+    String peer;
+    try (var first = new ServerSocket(0, 1, InetAddress.getByName(HOST));
+        var second = new ServerSocket(0, 1, InetAddress.getByName(HOST))) {
+      port = first.getLocalPort();
+      peer = "http://" + HOST + ":" + second.getLocalPort();
+      folder = Files.createTempDirectory("tenure-testing-");
+    } catch (IOException e) {
+      throw new UncheckedIOException(e);
+    }
+
+    command =
+        new ProcessBuilder(
+            binary.toString(),
+            "--data-dir=" + folder.resolve("data"),
+            "--listen-client-urls=http://" + endpoints(),
+            "--advertise-client-urls=http://" + endpoints(),
+            "--listen-peer-urls=" + peer,
+            "--initial-advertise-peer-urls=" + peer,
+            "--initial-cluster=default=" + peer,
+            "--initial-cluster-token=" + UUID.randomUUID());
+    command.command().addAll(List.of(flags));
+    command.environment().keySet().removeIf(name -> name.matches("(TENURED?|ETCD)_.*"));
+    command.redirectErrorStream(true).redirectOutput(folder.resolve("log").toFile());
+
+    operator = connect();
+    Runtime.getRuntime().addShutdownHook(exitHook);
+    try {
+      start();
+    } catch (RuntimeException e) {
+      close();
+      throw e;
+    }
+  }
+
+  /** Returns the address for {@link Tenure#builder} or Spring's {@code tenure.endpoints}. */
+  public final String endpoints() {
+    return HOST + ":" + port;
+  }
+
+  /** Returns a new client, which is closed with the server. */
+  public final synchronized Tenure connect() {
+    checkOpen();
+    Tenure client = Tenure.connect(endpoints());
+    clients.add(client);
+    return client;
+  }
+
+  /**
+   * Revokes all grants of a lock, and frees it at once. When this returns, the checks of its
+   * holders in this JVM fail, their tasks are interrupted, and their listeners have had up to 2 s
+   * to run.
+   *
+   * @throws IllegalStateException if the lock is not held
+   */
+  public final void breakLock(String name) {
+    Call inspect = new Call("/v1/locks/inspect", Json.of("name", name).with("limit", 1000));
+    List<Json> holders = operator.cluster.send(inspect).list("holders");
+    if (holders.isEmpty()) {
+      throw new IllegalStateException("cannot break lock " + name + ": it is not held");
+    }
+
+    for (Json holder : holders) {
+      Json request =
+          Json.of("name", name)
+              .with("token", holder.number("token"))
+              .with("session_id", holder.number("session_id"))
+              .with("owner_id", holder.text("owner_id"))
+              .with("reason", "broken by a test")
+              .with("skip_delay", true);
+      List<Acquisition> grants = localGrants(holder);
+      operator.cluster.send(new Call("/v1/locks/break", request));
+      grants.forEach(TestingServer::awaitLoss);
+    }
+  }
+
+  /** Begins an outage by killing the server. Holders lose their grants after their TTL. */
+  public final synchronized void stop() {
+    if (process != null) {
+      process.destroyForcibly().onExit().join();
+      process = null;
+    }
+  }
+
+  /** Ends an outage, if there is one. The server returns with its port and its data. */
+  public final synchronized void start() {
+    checkOpen();
+    if (process != null) {
+      return;
+    }
+
+    try {
+      Process started = command.start();
+      process = started;
+      if (!await(WAIT_SECONDS_MAX, () -> !started.isAlive() || serves()) || !started.isAlive()) {
+        stop();
+        throw new IllegalStateException(
+            "the server did not start:\n" + Files.readString(folder.resolve("log")));
+      }
+    } catch (IOException e) {
+      throw new UncheckedIOException(
+          "cannot run "
+              + command.command().get(0)
+              + "; install Tenure, or set TENURED to the server's binary",
+          e);
+    }
+  }
+
+  /** Closes the clients of {@link #connect}, kills the server and deletes its data. */
+  @Override
+  public final synchronized void close() {
+    clients.forEach(Tenure::close);
+    remove();
+    try {
+      Runtime.getRuntime().removeShutdownHook(exitHook);
+    } catch (IllegalStateException e) {
+      // The JVM is already exiting, and the hook finds nothing left to do.
+    }
+  }
+
+  private void checkOpen() {
+    if (isClosed) {
+      throw new IllegalStateException("the server was closed");
+    }
+  }
+
+  private boolean serves() {
+    try {
+      // Connecting first avoids the client's pauses between attempts.
+      new Socket(HOST, port).close();
+      operator.cluster.send(new Call("/v3/kv/range", Json.of("key", new byte[1])), Limit.after(1));
+      return true;
+    } catch (IOException | TenureException e) {
+      // A test may have enabled authentication.
+      return e instanceof RefusedException;
+    }
+  }
+
+  private List<Acquisition> localGrants(Json holder) {
+    return Session.LIVE.stream()
+        .filter(session -> session.timeline.id == operator.cluster.timeline().id)
+        .filter(session -> session.id == holder.number("session_id"))
+        .flatMap(session -> session.acquisitions().stream())
+        .filter(grant -> grant.ticket.owner().equals(holder.text("owner_id")))
+        .filter(grant -> grant.hasToken(holder.number("token")))
+        .toList();
+  }
+
+  private static void awaitLoss(Acquisition grant) {
+    if (!await(WAIT_SECONDS_MAX, () -> grant.remaining() == 0)) {
+      throw new IllegalStateException(
+          "the holder of " + grant.claim.subject() + " was not told of the break");
+    }
+    await(LISTENER_SECONDS_MAX, () -> !grant.isSignalling());
+  }
+
+  private static boolean await(double seconds, BooleanSupplier condition) {
+    Limit limit = Limit.after(seconds);
+    while (!condition.getAsBoolean()) {
+      if (limit.isReached()) {
+        return false;
+      }
+      limit.atMost(POLL_SECONDS).sleep();
+    }
+    return true;
+  }
+
+  private synchronized void remove() {
+    if (isClosed) {
+      return;
+    }
+    isClosed = true;
+    stop();
+
+    try (Stream<Path> paths = Files.walk(folder)) {
+      for (Path path : paths.sorted(Comparator.reverseOrder()).toList()) {
+        Files.delete(path);
+      }
+    } catch (IOException e) {
+      Log.warning("cannot delete " + folder + ": " + e);
+    }
+  }
+}
