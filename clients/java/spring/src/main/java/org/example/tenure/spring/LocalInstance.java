@@ -6,12 +6,14 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
 import java.util.stream.Stream;
-import org.springframework.cloud.client.serviceregistry.Registration;
 import org.springframework.core.env.Environment;
 import org.springframework.util.Assert;
 
-/** This application as an instance of a service. */
-final class LocalInstance implements Registration {
+/**
+ * This application as an instance of a service. It has the methods of Spring Cloud's {@code
+ * Registration}, but loads without that interface.
+ */
+class LocalInstance {
   private static final Set<String> WILDCARDS = Set.of("", "0.0.0.0", "::", "[::]");
 
   private final TenureProperties.Discovery properties;
@@ -38,33 +40,27 @@ final class LocalInstance implements Registration {
                 environment.getProperty("spring.cloud.client.ip-address", ""))
             .filter(address -> !WILDCARDS.contains(address))
             .findFirst()
-            .orElseThrow(
-                () -> new IllegalStateException("no address found; set tenure.discovery.host"));
+            .orElse("");
   }
 
-  @Override
   public String getServiceId() {
     return service;
   }
 
-  @Override
   public String getInstanceId() {
-    return properties.id().isEmpty() ? address() : properties.id();
+    return properties.id().isEmpty() && !host.isEmpty() ? address() : properties.id();
   }
 
-  @Override
   public String getHost() {
     return host;
   }
 
   /** Returns the configured port, or else that of the running web server, or else 0. */
-  @Override
   public int getPort() {
     return Objects.requireNonNullElse(
         properties.port(), environment.getProperty("local.server.port", Integer.class, 0));
   }
 
-  @Override
   public boolean isSecure() {
     boolean hasCertificate =
         Stream.of("server.ssl.bundle", "server.ssl.certificate", "server.ssl.key-store")
@@ -74,17 +70,25 @@ final class LocalInstance implements Registration {
         environment.getProperty("server.ssl.enabled", Boolean.class, hasCertificate));
   }
 
-  @Override
   public URI getUri() {
     return URI.create((isSecure() ? "https://" : "http://") + address());
   }
 
-  @Override
   public Map<String, String> getMetadata() {
     return metadata;
   }
 
+  Registrar.Description describe() {
+    return new Registrar.Description(
+        service, getInstanceId(), host, getPort(), isSecure(), metadata);
+  }
+
+  /** Puts an IPv6 address in brackets, because Spring copies a host into URIs unchanged. */
+  static String uriHost(String host) {
+    return host.contains(":") && !host.startsWith("[") ? "[" + host + "]" : host;
+  }
+
   private String address() {
-    return TenureDiscoveryClient.uriHost(host) + ":" + getPort();
+    return uriHost(host) + ":" + getPort();
   }
 }

@@ -1,15 +1,15 @@
 package org.example.tenure.spring;
 
-import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.function.Supplier;
+import org.apache.commons.logging.Log;
+import org.apache.commons.logging.LogFactory;
 import org.example.tenure.Health;
+import org.example.tenure.Service;
 import org.example.tenure.TenureException;
+import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.availability.AvailabilityChangeEvent;
 import org.springframework.boot.availability.ReadinessState;
-import org.springframework.cloud.client.discovery.event.InstanceRegisteredEvent;
-import org.springframework.cloud.client.serviceregistry.AutoServiceRegistration;
-import org.springframework.cloud.client.serviceregistry.Registration;
-import org.springframework.context.ApplicationEventPublisher;
 import org.springframework.context.ApplicationListener;
 import org.springframework.context.SmartLifecycle;
 
@@ -19,40 +19,49 @@ import org.springframework.context.SmartLifecycle;
  * <p>The default phase starts after the web server and stops before it, so the port is open for as
  * long as the instance is registered.
  */
-final class RegistrationLifecycle
-    implements AutoServiceRegistration,
-        SmartLifecycle,
-        ApplicationListener<AvailabilityChangeEvent<ReadinessState>> {
-  private static final System.Logger LOG = System.getLogger(RegistrationLifecycle.class.getName());
+class RegistrationLifecycle
+    implements SmartLifecycle, ApplicationListener<AvailabilityChangeEvent<ReadinessState>> {
+  static final String AUTOMATIC = "spring.cloud.service-registry.auto-registration.enabled";
+  private static final Log LOG = LogFactory.getLog(RegistrationLifecycle.class);
 
-  private final TenureServiceRegistry registry;
-  private final Registration instance;
+  private final Registrar registrar;
+  private final Supplier<Registrar.Description> instance;
   private final Duration shutdownDelay;
-  private final ApplicationEventPublisher events;
+  private final Duration readinessInterval;
+  private final ObjectProvider<Readiness> readiness;
   private boolean ready;
   private boolean running;
 
   RegistrationLifecycle(
-      TenureServiceRegistry registry,
-      Registration instance,
-      Duration shutdownDelay,
-      ApplicationEventPublisher events) {
-    this.registry = registry;
+      Registrar registrar,
+      Supplier<Registrar.Description> instance,
+      TenureProperties.Discovery properties,
+      ObjectProvider<Readiness> readiness) {
+    this.registrar = registrar;
     this.instance = instance;
-    this.shutdownDelay = shutdownDelay;
-    this.events = events;
+    this.readiness = readiness;
+    shutdownDelay = properties.parsedShutdownDelay();
+    readinessInterval = properties.parsedReadinessInterval();
   }
 
   @Override
   public synchronized void start() {
-    if (instance.getPort() <= 0) {
-      LOG.log(Level.INFO, "not registering: there is no web server and no tenure.discovery.port");
+    if (instance.get().port() <= 0) {
+      LOG.info("not registering: there is no web server and no tenure.discovery.port");
       return;
     }
 
-    registry.register(instance, ready ? Health.PASSING : Health.STARTING);
+    registrar.register(instance.get(), this::addHealth);
     running = true;
-    events.publishEvent(new InstanceRegisteredEvent<>(this, instance));
+  }
+
+  private void addHealth(Service service) {
+    service.health(ready ? Health.PASSING : Health.STARTING);
+
+    Readiness group = readiness.getIfAvailable();
+    if (!readinessInterval.isZero() && group != null && group.exists()) {
+      service.check(group::passes, readinessInterval);
+    }
   }
 
   @Override
@@ -63,10 +72,10 @@ final class RegistrationLifecycle
     }
 
     try {
-      registry.setStatus(instance, ready ? "UP" : "DOWN");
+      registrar.setStatus(instance.get(), ready ? "UP" : "DOWN");
     } catch (TenureException | IllegalStateException e) {
       // An exception here would abort the application's shutdown. Heartbeats repeat the status.
-      LOG.log(Level.WARNING, "cannot report the readiness: {0}", e.getMessage());
+      LOG.warn("cannot report the readiness: %s".formatted(e.getMessage()));
     }
   }
 
@@ -74,7 +83,7 @@ final class RegistrationLifecycle
   @Override
   public synchronized void stop() {
     running = false;
-    registry.deregister(instance);
+    registrar.deregister(instance.get());
 
     try {
       Thread.sleep(shutdownDelay.toMillis());

@@ -1,8 +1,12 @@
 package org.example.tenure.spring;
 
 import java.time.Duration;
+import java.util.EnumSet;
+import java.util.Set;
 import net.javacrumbs.shedlock.core.LockProvider;
 import org.example.tenure.Tenure;
+import org.example.tenure.spring.TenureLockProvider.Option;
+import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.DisposableBean;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
@@ -12,6 +16,7 @@ import org.springframework.boot.context.properties.EnableConfigurationProperties
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.integration.support.locks.LockRegistry;
+import org.springframework.transaction.TransactionExecutionListener;
 
 /** The client, and the lock adapters for the frameworks on the class path. */
 @AutoConfiguration
@@ -26,9 +31,9 @@ public final class TenureAutoConfiguration {
     private final Tenure tenure;
     private final Duration grace;
 
-    Client(TenureProperties properties) {
+    Client(TenureProperties properties, BeanFactory beans) {
       grace = properties.parsedShutdownGrace();
-      tenure = properties.newClient();
+      tenure = properties.newClient(beans);
     }
 
     @Bean(destroyMethod = "")
@@ -49,7 +54,14 @@ public final class TenureAutoConfiguration {
     @Bean
     @ConditionalOnMissingBean(LockProvider.class)
     TenureLockProvider tenureLockProvider(Tenure tenure, TenureProperties properties) {
-      return new TenureLockProvider(tenure, properties.shedlockPrefix());
+      Set<Option> options = EnumSet.noneOf(Option.class);
+      if (properties.shedlockQuickTakeover()) {
+        options.add(Option.QUICK_TAKEOVER);
+      }
+      if (properties.shedlockEnforceAtMostFor()) {
+        options.add(Option.ENFORCE_AT_MOST_FOR);
+      }
+      return new TenureLockProvider(tenure, properties.shedlockPrefix(), options);
     }
   }
 
@@ -60,6 +72,16 @@ public final class TenureAutoConfiguration {
     @ConditionalOnMissingBean(LockRegistry.class)
     TenureLockRegistry tenureLockRegistry(Tenure tenure, TenureProperties properties) {
       return new TenureLockRegistry(tenure, properties.lockRegistryPrefix());
+    }
+  }
+
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnClass(TransactionExecutionListener.class)
+  @ConditionalOnProperty(name = "tenure.guard-transactions", matchIfMissing = true)
+  static class Transactions {
+    @Bean
+    static TransactionGuard tenureTransactionGuard() {
+      return new TransactionGuard();
     }
   }
 }

@@ -1,19 +1,26 @@
 package org.example.tenure.spring;
 
+import java.util.Objects;
 import org.example.tenure.Tenure;
+import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.cloud.client.ConditionalOnReactiveDiscoveryEnabled;
 import org.springframework.cloud.client.discovery.DiscoveryClient;
+import org.springframework.cloud.client.discovery.event.InstanceRegisteredEvent;
 import org.springframework.cloud.client.serviceregistry.AutoServiceRegistration;
 import org.springframework.cloud.client.serviceregistry.Registration;
 import org.springframework.cloud.client.serviceregistry.ServiceRegistry;
 import org.springframework.context.ApplicationEventPublisher;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Conditional;
 import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Fallback;
 import org.springframework.core.env.Environment;
+import org.springframework.util.Assert;
 import reactor.core.publisher.Flux;
 
 /**
@@ -21,23 +28,29 @@ import reactor.core.publisher.Flux;
  * move its locks to Tenure and keep another registry.
  */
 @AutoConfiguration(
-    after = TenureAutoConfiguration.class,
+    after = TenureMonitoringAutoConfiguration.class,
     beforeName = {
       "org.springframework.cloud.client.CommonsClientAutoConfiguration",
       "org.springframework.cloud.client.ReactiveCommonsClientAutoConfiguration",
-      "org.springframework.cloud.client.serviceregistry.ServiceRegistryAutoConfiguration"
+      "org.springframework.cloud.client.serviceregistry.ServiceRegistryAutoConfiguration",
+      "org.springframework.cloud.consul.serviceregistry.ConsulServiceRegistryAutoConfiguration"
     })
 @ConditionalOnClass(DiscoveryClient.class)
-@ConditionalOnProperty("tenure.discovery.enabled")
-@ConditionalOnProperty(
-    name = {"tenure.enabled", "spring.cloud.discovery.enabled"},
-    matchIfMissing = true)
+@Conditional(Switches.OnDiscovery.class)
 public final class TenureDiscoveryAutoConfiguration {
   @Bean
   @ConditionalOnMissingBean
   @ConditionalOnProperty(name = "spring.cloud.discovery.blocking.enabled", matchIfMissing = true)
-  TenureDiscoveryClient tenureDiscoveryClient(Tenure tenure) {
-    return new TenureDiscoveryClient(tenure);
+  TenureDiscoveryClient tenureDiscoveryClient(
+      Tenure tenure, ObjectProvider<ClusterMonitor> monitor) {
+    return new TenureDiscoveryClient(tenure, monitor.getIfAvailable());
+  }
+
+  @Bean
+  @ConditionalOnBean(ClusterMonitor.class)
+  DiscoveryHeartbeat tenureDiscoveryHeartbeat(
+      ClusterMonitor monitor, ApplicationEventPublisher events, TenureProperties properties) {
+    return new DiscoveryHeartbeat(monitor, events, properties.parsedCheckInterval());
   }
 
   @Configuration(proxyBeanMethods = false)
@@ -46,40 +59,79 @@ public final class TenureDiscoveryAutoConfiguration {
   static class Reactive {
     @Bean
     @ConditionalOnMissingBean
-    TenureReactiveDiscoveryClient tenureReactiveDiscoveryClient(Tenure tenure) {
-      return new TenureReactiveDiscoveryClient(tenure);
+    TenureReactiveDiscoveryClient tenureReactiveDiscoveryClient(
+        Tenure tenure, ObjectProvider<ClusterMonitor> monitor) {
+      return new TenureReactiveDiscoveryClient(tenure, monitor.getIfAvailable());
     }
   }
 
+  /** Spring Cloud injects one bean of each type, so these yield to those of a second registry. */
   @Configuration(proxyBeanMethods = false)
   @ConditionalOnMissingBean(ServiceRegistry.class)
   @ConditionalOnProperty(name = "tenure.discovery.register", matchIfMissing = true)
   static class Registry {
-    private static final String AUTOMATIC =
-        "spring.cloud.service-registry.auto-registration.enabled";
-
     @Bean
+    @Fallback
     TenureServiceRegistry tenureServiceRegistry(Tenure tenure, TenureProperties properties) {
       return new TenureServiceRegistry(tenure, properties.parsedTtl());
     }
 
     @Bean
-    @ConditionalOnMissingBean
-    @ConditionalOnProperty(name = AUTOMATIC, matchIfMissing = true)
-    Registration tenureRegistration(TenureProperties properties, Environment environment) {
-      return new LocalInstance(properties.discovery(), environment);
+    @Fallback
+    @ConditionalOnMissingBean(Registration.class)
+    @ConditionalOnProperty(name = RegistrationLifecycle.AUTOMATIC, matchIfMissing = true)
+    CloudInstance tenureRegistration(TenureProperties properties, Environment environment) {
+      return new CloudInstance(properties.discovery(), environment);
     }
 
     @Bean
+    @Fallback
     @ConditionalOnMissingBean(AutoServiceRegistration.class)
-    @ConditionalOnProperty(name = AUTOMATIC, matchIfMissing = true)
-    RegistrationLifecycle tenureRegistrationLifecycle(
+    @ConditionalOnProperty(name = RegistrationLifecycle.AUTOMATIC, matchIfMissing = true)
+    CloudLifecycle tenureRegistrationLifecycle(
+        TenureServiceRegistry registry,
+        ObjectProvider<CloudInstance> own,
+        ObjectProvider<Registration> custom,
+        TenureProperties properties,
+        ObjectProvider<Readiness> readiness,
+        ApplicationEventPublisher events) {
+      Registration instance =
+          Objects.requireNonNullElseGet(own.getIfAvailable(), custom::getObject);
+      return new CloudLifecycle(registry, instance, properties, readiness, events);
+    }
+  }
+
+  static final class CloudInstance extends LocalInstance implements Registration {
+    CloudInstance(TenureProperties.Discovery properties, Environment environment) {
+      super(properties, environment);
+      Assert.state(!getHost().isEmpty(), "no address found; set tenure.discovery.host");
+    }
+  }
+
+  static final class CloudLifecycle extends RegistrationLifecycle
+      implements AutoServiceRegistration {
+    private final Runnable announce;
+
+    CloudLifecycle(
         TenureServiceRegistry registry,
         Registration instance,
         TenureProperties properties,
+        ObjectProvider<Readiness> readiness,
         ApplicationEventPublisher events) {
-      return new RegistrationLifecycle(
-          registry, instance, properties.discovery().parsedShutdownDelay(), events);
+      super(
+          registry.registrar,
+          () -> TenureServiceRegistry.describe(instance),
+          properties.discovery(),
+          readiness);
+      announce = () -> events.publishEvent(new InstanceRegisteredEvent<>(this, instance));
+    }
+
+    @Override
+    public synchronized void start() {
+      super.start();
+      if (isRunning()) {
+        announce.run();
+      }
     }
   }
 }

@@ -1,21 +1,40 @@
 package org.example.tenure.spring;
 
 import java.util.HashMap;
+import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import org.example.tenure.Instance;
+import org.example.tenure.Resolver;
 import org.example.tenure.Tenure;
+import org.jspecify.annotations.Nullable;
 import org.springframework.cloud.client.DefaultServiceInstance;
 import org.springframework.cloud.client.ServiceInstance;
 import org.springframework.cloud.client.discovery.DiscoveryClient;
+import org.springframework.util.Assert;
 
 /** Spring Cloud's view of the registry. */
-public final class TenureDiscoveryClient implements DiscoveryClient {
+public final class TenureDiscoveryClient implements DiscoveryClient, AutoCloseable {
+  /** Each watch has a connection, and a gateway may look up any name that its callers send. */
+  private static final int EMPTY_SERVICES_MAX = 32;
+
   private final Tenure tenure;
+  private final @Nullable ClusterMonitor monitor;
+
+  /** The watched services, least recently used first. */
+  private final Map<String, Resolver> resolvers = new LinkedHashMap<>(16, 0.75f, true);
+
+  private boolean isClosed;
 
   public TenureDiscoveryClient(Tenure tenure) {
+    this(tenure, null);
+  }
+
+  TenureDiscoveryClient(Tenure tenure, @Nullable ClusterMonitor monitor) {
     this.tenure = Objects.requireNonNull(tenure, "tenure");
+    this.monitor = monitor;
   }
 
   @Override
@@ -29,7 +48,7 @@ public final class TenureDiscoveryClient implements DiscoveryClient {
    */
   @Override
   public List<ServiceInstance> getInstances(String service) {
-    return tenure.resolve(service).all().stream()
+    return watched(service).orElseGet(() -> keep(service, tenure.resolve(service))).stream()
         .filter(instance -> instance.port() > 0)
         .map(TenureDiscoveryClient::convert)
         .toList();
@@ -38,6 +57,42 @@ public final class TenureDiscoveryClient implements DiscoveryClient {
   @Override
   public List<String> getServices() {
     return tenure.services();
+  }
+
+  /** Throws if the cluster is unusable. The auto-configured bean uses the last periodic check. */
+  @Override
+  public void probe() {
+    if (monitor == null) {
+      tenure.ping();
+    } else {
+      ClusterMonitor.State state = monitor.state();
+      Assert.state(state.isUp(), state.error());
+    }
+  }
+
+  /** Ends all watches. Tasks that outlast this can still look up services, but none is kept. */
+  @Override
+  public synchronized void close() {
+    isClosed = true;
+    resolvers.values().forEach(Resolver::close);
+    resolvers.clear();
+  }
+
+  private synchronized Optional<List<Instance>> watched(String service) {
+    return Optional.ofNullable(resolvers.get(service)).map(Resolver::all);
+  }
+
+  private synchronized List<Instance> keep(String service, Resolver resolver) {
+    List<Instance> instances = resolver.all();
+    if (isClosed || resolvers.putIfAbsent(service, resolver) != null) {
+      resolver.close();
+    }
+
+    List<Resolver> empty = resolvers.values().stream().filter(one -> one.all().isEmpty()).toList();
+    List<Resolver> surplus = empty.subList(0, Math.max(empty.size() - EMPTY_SERVICES_MAX, 0));
+    resolvers.values().removeAll(surplus);
+    surplus.forEach(Resolver::close);
+    return instances;
   }
 
   private static ServiceInstance convert(Instance instance) {
@@ -53,14 +108,9 @@ public final class TenureDiscoveryClient implements DiscoveryClient {
     return new DefaultServiceInstance(
         instance.id(),
         instance.service(),
-        uriHost(instance.host()),
+        LocalInstance.uriHost(instance.host()),
         instance.port(),
         instance.protocol().equals("https"),
         metadata);
-  }
-
-  /** Puts an IPv6 address in brackets, because Spring copies a host into URIs unchanged. */
-  static String uriHost(String host) {
-    return host.contains(":") && !host.startsWith("[") ? "[" + host + "]" : host;
   }
 }

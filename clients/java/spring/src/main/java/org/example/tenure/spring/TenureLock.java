@@ -1,15 +1,16 @@
 package org.example.tenure.spring;
 
 import java.time.Duration;
+import java.util.HashSet;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.Set;
 import java.util.concurrent.ConcurrentMap;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.Lock;
 import java.util.concurrent.locks.ReentrantLock;
 import org.example.tenure.Held;
-import org.example.tenure.Tenure;
 import org.jspecify.annotations.Nullable;
 
 /**
@@ -18,7 +19,10 @@ import org.jspecify.annotations.Nullable;
  *
  * <p>After a loss, locking again and the last {@link #unlock} throw {@code LostException}.
  */
-public final class TenureLock implements Lock {
+public class TenureLock implements Lock {
+  /** The grants that the current thread holds through any registry. */
+  private static final ThreadLocal<Set<Held>> OWNED = ThreadLocal.withInitial(HashSet::new);
+
   /** The state that all handles of one name share. */
   static final class State {
     private final ReentrantLock local = new ReentrantLock(true);
@@ -42,9 +46,9 @@ public final class TenureLock implements Lock {
   private final org.example.tenure.Lock remote;
   private final ConcurrentMap<String, State> inUse;
 
-  TenureLock(Tenure tenure, String name, ConcurrentMap<String, State> inUse) {
+  TenureLock(org.example.tenure.Lock remote, String name, ConcurrentMap<String, State> inUse) {
     this.name = name;
-    this.remote = tenure.lock(name);
+    this.remote = remote;
     this.inUse = inUse;
   }
 
@@ -110,6 +114,7 @@ public final class TenureLock implements Lock {
       if (state.local.getHoldCount() == 1) {
         Held held = held();
         state.held = null;
+        OWNED.get().remove(held);
         held.close();
       }
     } finally {
@@ -121,6 +126,22 @@ public final class TenureLock implements Lock {
   @Override
   public Condition newCondition() {
     throw new UnsupportedOperationException("Tenure's locks have no conditions");
+  }
+
+  TenureLock withLockDelay(Duration delay) {
+    return new TenureLock(remote.lockDelay(delay), name, inUse);
+  }
+
+  /** Throws {@code LostException} if the current thread holds a lock that is lost. */
+  static void checkThisThread() {
+    OWNED.get().forEach(TenureLock::checkNotLost);
+  }
+
+  /** Does the same as {@link Held#check}, but passes while the client is merely closing. */
+  static void checkNotLost(Held held) {
+    if (held.remaining().isZero()) {
+      held.check();
+    }
   }
 
   /** Takes the local lock and the grant, or neither. */
@@ -136,10 +157,12 @@ public final class TenureLock implements Lock {
       }
 
       if (state.held == null) {
-        state.held = remoteStep.acquire().orElse(null);
+        Optional<Held> grant = remoteStep.acquire();
+        grant.ifPresent(OWNED.get()::add);
+        state.held = grant.orElse(null);
       } else {
         // LockRegistryLeaderInitiator unlocks after an exception, but never after `false`.
-        state.held.check();
+        checkNotLost(state.held);
       }
       granted = state.held != null;
       return granted;

@@ -1,15 +1,11 @@
 package org.example.tenure.spring;
 
-import java.lang.System.Logger.Level;
-import java.time.Duration;
 import java.time.Instant;
-import java.time.format.DateTimeParseException;
+import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
-import java.util.concurrent.CompletableFuture;
+import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.ConcurrentMap;
-import java.util.concurrent.TimeUnit;
 import net.javacrumbs.shedlock.core.AbstractSimpleLock;
 import net.javacrumbs.shedlock.core.ClockProvider;
 import net.javacrumbs.shedlock.core.ExtensibleLockProvider;
@@ -20,36 +16,54 @@ import org.example.tenure.KeyValue;
 import org.example.tenure.Tenure;
 
 /**
- * ShedLock's locks. A task holds its lock until it returns or its session ends, even beyond {@code
- * lockAtMostFor}. A key with the lock's name stores the end of {@code lockAtLeastFor}.
+ * ShedLock's locks. A task needs both a lock and the key of the same name. The lock protects it
+ * beyond {@code lockAtMostFor}, and the key until then, even if the lock is lost.
  */
 public final class TenureLockProvider implements ExtensibleLockProvider {
-  private static final System.Logger LOG = System.getLogger(TenureLockProvider.class.getName());
+  /** A way to resume a task sooner, at the risk of overlapping runs. */
+  public enum Option {
+    /** Frees a task when its session ends, without waiting for {@code lockAtMostFor}. */
+    QUICK_TAKEOVER,
+    /** Frees a task at {@code lockAtMostFor}, even if it still runs. */
+    ENFORCE_AT_MOST_FOR
+  }
 
   private final Tenure tenure;
   private final String prefix;
+  private final Set<Option> options;
 
-  /** The grants by task. A lost one stays until its task ends, so it never sees a later token. */
-  private final ConcurrentMap<String, Held> running = new ConcurrentHashMap<>();
+  /** A run stays here after its grant has ended, so that its task never sees a later token. */
+  private final Set<TaskRun> runs = ConcurrentHashMap.newKeySet();
 
   /** Creates a provider whose locks and keys start with {@code prefix}. */
   public TenureLockProvider(Tenure tenure, String prefix) {
+    this(tenure, prefix, Set.of());
+  }
+
+  public TenureLockProvider(Tenure tenure, String prefix, Set<Option> options) {
     this.tenure = Objects.requireNonNull(tenure, "tenure");
     this.prefix = Objects.requireNonNull(prefix, "prefix");
+    this.options = Set.copyOf(options);
   }
 
   /**
    * Returns the grant of a running task, for its fencing token and for checks. Do not close it.
    *
-   * @throws IllegalStateException if no task with this name runs in this application
+   * @throws IllegalStateException if no task with this name runs in this application, or if several
+   *     do and none of them on this thread
    */
   public Held held(String task) {
-    Held held = running.get(task);
-    if (held == null) {
-      throw new IllegalStateException(
-          "task " + task + " is not running; call held() from its @SchedulerLock method");
-    }
-    return held;
+    List<TaskRun> named = runsOf(prefix + task);
+    return named.stream()
+        .filter(run -> named.size() == 1 || run.isOnThisThread())
+        .map(run -> run.held)
+        .findAny()
+        .orElseThrow(
+            () ->
+                new IllegalStateException(
+                    "task "
+                        + task
+                        + " is not running here; call held() from its @SchedulerLock method"));
   }
 
   /** Tries once to start a task. Throws {@code TenureException} during an outage. */
@@ -59,8 +73,8 @@ public final class TenureLockProvider implements ExtensibleLockProvider {
     Instant triggered = ClockProvider.now();
     String name = prefix + task.getName();
     Optional<KeyValue> previous = tenure.kv().get(name);
-    if (running.containsKey(task.getName())
-        || (previous.isPresent() && lockedUntil(previous.get()).isAfter(triggered))) {
+    if (!runsOf(name).stream().allMatch(TaskRun::expireIfDue)
+        || (previous.isPresent() && TaskKey.lockedUntil(previous.get()).isAfter(triggered))) {
       return Optional.empty();
     }
 
@@ -68,72 +82,38 @@ public final class TenureLockProvider implements ExtensibleLockProvider {
     return tenure.lock(name).tryAcquire().flatMap(held -> start(task, held, revision));
   }
 
-  /** Records the run, unless another has started since {@code revision}, or releases the lock. */
   private Optional<SimpleLock> start(LockConfiguration task, Held held, long revision) {
-    boolean started = false;
-    try {
-      if (held.kv().replace(held.name(), revision, task.getLockAtLeastUntil().toString())) {
-        held.check();
-        started = running.putIfAbsent(task.getName(), held) == null;
-      }
-    } finally {
-      if (!started) {
-        held.release();
-      }
+    var run = new TaskRun(task, held, new TaskKey(tenure.kv(), held), options);
+    if (!run.start(revision)) {
+      return Optional.empty();
     }
-    return started ? Optional.of(new TaskLock(task, held)) : Optional.empty();
+
+    runs.removeIf(earlier -> earlier.isAbandoned(held.name()));
+    runs.add(run);
+    return Optional.of(new TaskLock(task, run));
   }
 
-  private static Instant lockedUntil(KeyValue entry) {
-    try {
-      return Instant.parse(entry.value());
-    } catch (DateTimeParseException e) {
-      throw new IllegalStateException(
-          "the value of key " + entry.key() + " is not a time; delete it or use another prefix", e);
-    }
+  private List<TaskRun> runsOf(String name) {
+    return runs.stream().filter(run -> run.held.name().equals(name)).toList();
   }
 
   private final class TaskLock extends AbstractSimpleLock {
-    private final Held held;
-    private final CompletableFuture<Boolean> overdue = new CompletableFuture<>();
+    private final TaskRun run;
 
-    @SuppressWarnings("FutureReturnValueIgnored") // The callback only logs.
-    TaskLock(LockConfiguration task, Held held) {
+    TaskLock(LockConfiguration task, TaskRun run) {
       super(task);
-      this.held = held;
-
-      Duration limit = task.getLockAtMostFor();
-      overdue
-          .completeOnTimeout(true, TimeUnit.MILLISECONDS.convert(limit), TimeUnit.MILLISECONDS)
-          .thenRun(
-              () ->
-                  LOG.log(
-                      Level.WARNING,
-                      "task {0} exceeds lockAtMostFor ({1}); it keeps lock {2} until it returns",
-                      task.getName(),
-                      limit,
-                      held.name()));
+      this.run = run;
     }
 
     @Override
     protected void doUnlock() {
-      overdue.cancel(false);
-      running.remove(lockConfiguration.getName(), held);
-
-      // ShedLock unlocks in a finally block, where an exception would hide that of the task.
-      if (!held.release()) {
-        LOG.log(Level.ERROR, "lock {0} was lost while its task was running", held.name());
-      }
+      runs.remove(run);
+      run.finish();
     }
 
-    /** Throws after a loss. An empty result would make ShedLock refuse the final unlock. */
     @Override
     protected Optional<SimpleLock> doExtend(LockConfiguration extended) {
-      held.check();
-      held.kv().put(held.name(), extended.getLockAtLeastUntil().toString());
-
-      overdue.cancel(false);
-      return Optional.of(new TaskLock(extended, held));
+      return run.extend(extended) ? Optional.of(new TaskLock(extended, run)) : Optional.empty();
     }
   }
 }

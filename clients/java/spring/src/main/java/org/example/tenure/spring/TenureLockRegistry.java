@@ -7,11 +7,17 @@ import java.util.concurrent.ConcurrentMap;
 import org.example.tenure.Tenure;
 import org.springframework.integration.support.locks.LockRegistry;
 import org.springframework.util.Assert;
+import org.springframework.util.ClassUtils;
 
 /** Spring Integration's registry of reentrant locks. A lock that is not in use takes no memory. */
 // LockRegistry has no type parameter before version 7, where naming one would break reflection.
 @SuppressWarnings({"rawtypes", "unchecked"})
 public final class TenureLockRegistry implements LockRegistry {
+  private static final boolean HAS_DISTRIBUTED_LOCK =
+      ClassUtils.isPresent(
+          "org.springframework.integration.support.locks.DistributedLock",
+          TenureLockRegistry.class.getClassLoader());
+
   private final Tenure tenure;
   private final String prefix;
   final ConcurrentMap<String, TenureLock.State> inUse = new ConcurrentHashMap<>();
@@ -31,6 +37,10 @@ public final class TenureLockRegistry implements LockRegistry {
     Assert.isTrue(
         key instanceof CharSequence || key instanceof Number || key instanceof UUID,
         () -> "a lock key must be a string, a number or a UUID, got " + key);
-    return new TenureLock(tenure, prefix + key, inUse);
+
+    String name = prefix + key;
+    return HAS_DISTRIBUTED_LOCK
+        ? TenureDistributedLock.create(tenure.lock(name), name, inUse)
+        : new TenureLock(tenure.lock(name), name, inUse);
   }
 }

@@ -6,6 +6,7 @@ import java.util.List;
 import java.util.Map;
 import org.example.tenure.Tenure;
 import org.jspecify.annotations.Nullable;
+import org.springframework.beans.factory.BeanFactory;
 import org.springframework.boot.context.properties.ConfigurationProperties;
 import org.springframework.boot.context.properties.bind.DefaultValue;
 import org.springframework.boot.convert.DurationStyle;
@@ -14,6 +15,24 @@ import org.springframework.util.Assert;
 /**
  * The properties {@code tenure.*}, which the README describes. Those of the connection have the
  * names of the command line's environment variables, so that one environment configures both.
+ *
+ * @param enabled Whether to configure Tenure's beans.
+ * @param endpoints Client addresses of the members, as HOST:PORT.
+ * @param ttl Time for which the session and the instance of a dead process remain.
+ * @param timeout Limit of an ordinary call with its retries.
+ * @param shutdownGrace Time that closing waits for held locks before it asks their code to stop.
+ * @param checkInterval Time between checks of the connection, and between Gateway's route updates.
+ * @param user User to authenticate as.
+ * @param password Password of the user.
+ * @param cacert Path of a PEM file with the trusted CA certificates.
+ * @param cert Path of a PEM file with the client certificate.
+ * @param key Path of a PEM file with the client certificate's PKCS#8 key.
+ * @param shedlockPrefix Prefix of ShedLock's locks and keys.
+ * @param shedlockQuickTakeover Whether a task is free when its session ends, even before
+ *     lockAtMostFor.
+ * @param shedlockEnforceAtMostFor Whether a task is free at lockAtMostFor, even if it still runs.
+ * @param lockRegistryPrefix Prefix of the LockRegistry's locks.
+ * @param guardTransactions Whether to roll back transactions whose thread has lost its lock.
  */
 @ConfigurationProperties(prefix = "tenure", ignoreUnknownFields = false)
 record TenureProperties(
@@ -22,16 +41,41 @@ record TenureProperties(
     @DefaultValue("15s") String ttl,
     @DefaultValue("10s") String timeout,
     @DefaultValue("10s") String shutdownGrace,
+    @DefaultValue("5s") String checkInterval,
     @DefaultValue("") String user,
     @DefaultValue("") String password,
     @DefaultValue("") String cacert,
     @DefaultValue("") String cert,
     @DefaultValue("") String key,
     @DefaultValue("shedlock/") String shedlockPrefix,
+    boolean shedlockQuickTakeover,
+    boolean shedlockEnforceAtMostFor,
     @DefaultValue("") String lockRegistryPrefix,
+    @DefaultValue("true") boolean guardTransactions,
+    @DefaultValue Ssl ssl,
     @DefaultValue Discovery discovery) {
 
-  /** The properties {@code tenure.discovery.*}. */
+  /**
+   * The properties {@code tenure.ssl.*}.
+   *
+   * @param bundle Name of an SSL bundle to use instead of PEM files.
+   */
+  record Ssl(@DefaultValue("") String bundle) {}
+
+  /**
+   * The properties {@code tenure.discovery.*}.
+   *
+   * @param enabled Whether to enable discovery and registration.
+   * @param register Whether to register this application.
+   * @param service Name of the service. Defaults to spring.application.name.
+   * @param id ID of the instance. Defaults to HOST:PORT.
+   * @param host Published address. Defaults to server.address, or else an address of this machine.
+   * @param port Published port. Defaults to that of the web server.
+   * @param secure Whether the instance serves HTTPS. Defaults to the web server's setting.
+   * @param metadata Weight, zone, version and labels of the instance.
+   * @param readinessInterval Time between checks of Actuator's readiness group; 0 disables them.
+   * @param shutdownDelay Time between deregistering and closing the port.
+   */
   record Discovery(
       boolean enabled,
       @DefaultValue("true") boolean register,
@@ -41,12 +85,17 @@ record TenureProperties(
       @Nullable Integer port,
       @Nullable Boolean secure,
       @DefaultValue Map<String, String> metadata,
+      @DefaultValue("3s") String readinessInterval,
       @DefaultValue("2s") String shutdownDelay) {
 
     Discovery {
       Assert.isTrue(
           port == null || (port >= 1 && port <= 65_535),
           "tenure.discovery.port must be between 1 and 65535, got " + port);
+    }
+
+    Duration parsedReadinessInterval() {
+      return duration("tenure.discovery.readiness-interval", readinessInterval);
     }
 
     Duration parsedShutdownDelay() {
@@ -56,6 +105,14 @@ record TenureProperties(
 
   Duration parsedTtl() {
     return duration("tenure.ttl", ttl);
+  }
+
+  Duration parsedCheckInterval() {
+    Duration interval = duration("tenure.check-interval", checkInterval);
+    Assert.isTrue(
+        interval.toMillis() > 0,
+        "tenure.check-interval must be at least 1ms, got " + checkInterval);
+    return interval;
   }
 
   Duration parsedShutdownGrace() {
@@ -80,7 +137,7 @@ record TenureProperties(
   }
 
   /** Builds a client, which connects at its first call. */
-  Tenure newClient() {
+  Tenure newClient(BeanFactory beans) {
     Assert.notEmpty(
         endpoints,
         "tenure.endpoints is not set; list the members as HOST:PORT, or set tenure.enabled=false");
@@ -102,6 +159,12 @@ record TenureProperties(
     }
     if (!cacert.isEmpty()) {
       builder.ca(Path.of(cacert));
+    }
+    if (!ssl.bundle().isEmpty()) {
+      Assert.isTrue(
+          cert.isEmpty() && cacert.isEmpty(),
+          "set either tenure.ssl.bundle or tenure.cacert and tenure.cert, not both");
+      builder.sslContextFrom(new BundleContext(beans, ssl.bundle()));
     }
     return builder.build();
   }

@@ -3,17 +3,23 @@ package org.example.tenure.spring;
 import java.util.List;
 import java.util.function.Supplier;
 import org.example.tenure.Tenure;
+import org.jspecify.annotations.Nullable;
 import org.springframework.cloud.client.ServiceInstance;
 import org.springframework.cloud.client.discovery.ReactiveDiscoveryClient;
 import reactor.core.publisher.Flux;
+import reactor.core.publisher.Mono;
 import reactor.core.scheduler.Schedulers;
 
 /** The equivalent of {@link TenureDiscoveryClient} for WebFlux. It never blocks a subscriber. */
-public final class TenureReactiveDiscoveryClient implements ReactiveDiscoveryClient {
+public final class TenureReactiveDiscoveryClient implements ReactiveDiscoveryClient, AutoCloseable {
   private final TenureDiscoveryClient blocking;
 
   public TenureReactiveDiscoveryClient(Tenure tenure) {
-    blocking = new TenureDiscoveryClient(tenure);
+    this(tenure, null);
+  }
+
+  TenureReactiveDiscoveryClient(Tenure tenure, @Nullable ClusterMonitor monitor) {
+    blocking = new TenureDiscoveryClient(tenure, monitor);
   }
 
   @Override
@@ -29,6 +35,16 @@ public final class TenureReactiveDiscoveryClient implements ReactiveDiscoveryCli
   @Override
   public Flux<String> getServices() {
     return offload(blocking::getServices);
+  }
+
+  @Override
+  public Mono<Void> reactiveProbe() {
+    return Mono.<Void>fromRunnable(blocking::probe).subscribeOn(Schedulers.boundedElastic());
+  }
+
+  @Override
+  public void close() {
+    blocking.close();
   }
 
   private static <T> Flux<T> offload(Supplier<List<T>> call) {

@@ -9,6 +9,8 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.io.File;
 import java.net.URL;
 import java.net.URLClassLoader;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Locale;
@@ -40,6 +42,8 @@ class AutoConfigurationTest {
     "tenure.shutdown-grace=10, tenure.shutdown-grace needs a unit",
     "tenure.discovery.shutdown-delay=2000, shutdown-delay needs a unit",
     "tenure.shutdown-grace=-1s, tenure.shutdown-grace",
+    "tenure.check-interval=0, tenure.check-interval",
+    "tenure.ssl.bundle=web, not both",
     "tenure.user=guest, tenure.password",
     "tenure.password=secret, tenure.user",
     "tenure.key=, tenure.key",
@@ -60,9 +64,9 @@ class AutoConfigurationTest {
 
   @ParameterizedTest
   @CsvSource({
-    "shedlock, tenureLockProvider, tenureLockRegistry",
-    "spring-cloud, tenureDiscoveryClient, tenureLockProvider",
-    "spring-integration|reactor|reactive, tenureLockRegistry, tenureDiscoveryClient"
+    "shedlock|spring-boot-(health|actuator)|micrometer-core, tenureLockProvider, tenureLockRegistry",
+    "spring-cloud, tenureDiscoveryClient, tenureRegistrationLifecycle",
+    "spring-integration|spring-tx|reactor|reactive, tenureLockRegistry, tenureDiscoveryClient"
   })
   void startsWithoutAnOptionalDependency(String jars, String absent, String present)
       throws Exception {
@@ -89,9 +93,17 @@ class AutoConfigurationTest {
   }
 
   @Test
-  void onlyLocksAreOnByDefault() {
+  void discoveryIsOffByDefault() {
     assertEquals(
-        Set.of("tenure", "tenureLockProvider", "tenureLockRegistry"),
+        Set.of(
+            "tenure",
+            "tenureLockProvider",
+            "tenureLockRegistry",
+            "tenureTransactionGuard",
+            "tenureClusterMonitor",
+            "tenureHealthIndicator",
+            "tenureReadiness",
+            "tenureMeterBinder"),
         Set.copyOf(Application.beans(Server.SHARED.arguments())));
   }
 
@@ -101,6 +113,16 @@ class AutoConfigurationTest {
         List.of(),
         Application.beans(
             Server.SHARED.arguments("tenure.enabled=false", "tenure.discovery.enabled=true")));
+  }
+
+  @Test
+  void propertiesHaveMetadata() throws Exception {
+    String metadata =
+        Files.readString(Path.of("target/classes/META-INF/spring-configuration-metadata.json"));
+    for (String text :
+        List.of("tenure.ssl.bundle", "tenure.discovery.port", "Published port.", "15s")) {
+      assertTrue(metadata.contains(text), text);
+    }
   }
 
   static class OwnBeans {

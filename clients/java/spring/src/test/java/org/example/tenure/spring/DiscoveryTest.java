@@ -3,10 +3,16 @@ package org.example.tenure.spring;
 import static org.example.tenure.spring.Server.await;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.sun.net.httpserver.HttpServer;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
 import java.net.URI;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Stream;
 import org.example.tenure.Tenure;
 import org.junit.jupiter.api.AfterEach;
@@ -16,9 +22,14 @@ import org.junit.jupiter.api.Timeout;
 import org.springframework.boot.ApplicationRunner;
 import org.springframework.boot.availability.AvailabilityChangeEvent;
 import org.springframework.boot.availability.ReadinessState;
+import org.springframework.boot.health.contributor.Health;
+import org.springframework.boot.health.contributor.HealthIndicator;
 import org.springframework.cloud.client.ServiceInstance;
 import org.springframework.cloud.client.discovery.DiscoveryClient;
+import org.springframework.cloud.client.discovery.event.HeartbeatEvent;
+import org.springframework.cloud.client.discovery.event.HeartbeatMonitor;
 import org.springframework.cloud.client.serviceregistry.Registration;
+import org.springframework.cloud.consul.serviceregistry.ConsulAutoServiceRegistration;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 
@@ -37,6 +48,7 @@ class DiscoveryTest {
             "server.address=127.0.0.1",
             "local.server.port=8080",
             "tenure.discovery.enabled=true",
+            "tenure.discovery.readiness-interval=50ms",
             "tenure.discovery.shutdown-delay=0");
     return Application.start(beans, Stream.concat(common, Stream.of(more)).toArray(String[]::new));
   }
@@ -66,8 +78,8 @@ class DiscoveryTest {
       assertEquals(URI.create("https://[::1]:8080"), found.getUri());
       assertEquals(Map.of("weight", "7", "zone", "east", "team", "shop"), found.getMetadata());
 
-      try (var outage = Server.SHARED.freeze()) {
-        var reactive = new TenureReactiveDiscoveryClient(observer.getBean(Tenure.class));
+      try (var outage = Server.SHARED.freeze();
+          var reactive = new TenureReactiveDiscoveryClient(observer.getBean(Tenure.class))) {
         assertEquals(List.of(found), reactive.getInstances("web").collectList().block());
       }
     }
@@ -94,7 +106,7 @@ class DiscoveryTest {
   @Test
   void trafficFollowsReadinessAndStatus() throws Exception {
     try (var withoutPort = observer.getBean(Tenure.class).service("web").register();
-        var web = instance(SlowStart.class)) {
+        var web = instance(SlowStart.class, "tenure.discovery.readiness-interval=0")) {
       awaitInstances(1);
       AvailabilityChangeEvent.publish(web, ReadinessState.REFUSING_TRAFFIC);
       awaitInstances(0);
@@ -112,6 +124,94 @@ class DiscoveryTest {
       AvailabilityChangeEvent.publish(web, ReadinessState.ACCEPTING_TRAFFIC);
       awaitInstances(1);
     }
+  }
+
+  static class Store {
+    volatile String status = "UP";
+
+    @Bean
+    HealthIndicator database() {
+      return () -> Health.status(status).build();
+    }
+  }
+
+  @Test
+  void trafficFollowsTheReadinessGroup() throws Exception {
+    try (var web =
+        instance(Store.class, "management.endpoint.health.group.readiness.include=database")) {
+      awaitInstances(1);
+      web.getBean(Store.class).status = "DOWN";
+      awaitInstances(0);
+      web.getBean(Store.class).status = "UP";
+      awaitInstances(1);
+    }
+  }
+
+  @Test
+  void heartbeatsMakeAGatewayRefresh() throws Exception {
+    try (var gateway = instance(Application.class, "tenure.check-interval=50ms")) {
+      var monitor = new HeartbeatMonitor();
+      var refreshes = new AtomicInteger();
+      gateway.addApplicationListener(
+          event -> {
+            if (event instanceof HeartbeatEvent heartbeat && monitor.update(heartbeat.getValue())) {
+              refreshes.incrementAndGet();
+            }
+          });
+      await(() -> refreshes.get() >= 2);
+    }
+  }
+
+  @Test
+  void registersInConsulToo() throws Exception {
+    var calls = new LinkedBlockingQueue<String>();
+    var consul = HttpServer.create(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0), 0);
+    consul.createContext(
+        "/",
+        exchange -> {
+          calls.add(exchange.getRequestURI().getPath());
+          exchange.sendResponseHeaders(200, -1);
+          exchange.close();
+        });
+    consul.start();
+
+    try (var web =
+        instance(
+            Application.class,
+            "spring.cloud.consul.enabled=true",
+            "spring.cloud.consul.host=127.0.0.1",
+            "spring.cloud.consul.port=" + consul.getAddress().getPort(),
+            "spring.cloud.consul.discovery.port=9090",
+            "management.endpoints.web.exposure.include=health,serviceregistry")) {
+      // A web server's start would do this.
+      web.getBean(ConsulAutoServiceRegistration.class).start();
+      assertTrue(calls.contains("/v1/agent/service/register"));
+      assertEquals(8080, awaitInstances(1).get(0).getPort());
+    } finally {
+      consul.stop(0);
+    }
+  }
+
+  private static long watches() {
+    return Thread.getAllStackTraces().values().stream()
+        .filter(
+            stack ->
+                Stream.of(stack).anyMatch(frame -> frame.getClassName().endsWith(".ServiceWatch")))
+        .count();
+  }
+
+  @Test
+  void watchesOfUnknownServicesAreLimitedAndEndOnClose() throws Exception {
+    Server.SHARED.administer("grant app service unknown/ --read");
+    long before = watches();
+    try (var discovery = new TenureDiscoveryClient(observer.getBean(Tenure.class))) {
+      for (int i = 0; i < 40; i++) {
+        assertEquals(List.of(), discovery.getInstances("unknown/" + i));
+      }
+      await(() -> watches() <= before + 32);
+      assertTrue(watches() >= 32);
+    }
+    await(() -> watches() <= before);
   }
 
   @Test

@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.Callable;
@@ -28,6 +29,8 @@ import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.integration.leader.Context;
 import org.springframework.integration.leader.DefaultCandidate;
 import org.springframework.integration.support.leader.LockRegistryLeaderInitiator;
+import org.springframework.integration.support.locks.DistributedLock;
+import org.springframework.integration.support.locks.LockRegistry;
 
 @Timeout(180)
 class LockRegistryTest {
@@ -119,6 +122,26 @@ class LockRegistryTest {
     assertThrows(LostException.class, lock::unlock);
     assertTrue(lock.tryLock());
     lock.unlock();
+  }
+
+  @Test
+  @SuppressWarnings("unchecked") // Spring injects the raw registry in the same way.
+  void distributedLockKeepsOthersOutForItsTtlOnlyAfterALoss() throws Exception {
+    LockRegistry<DistributedLock> typed = registry;
+    DistributedLock lock = typed.obtain("distributed");
+    lock.lock(Duration.ofDays(1));
+    try {
+      assertFalse(rival.obtain("distributed").tryLock());
+    } finally {
+      lock.unlock();
+    }
+    assertTrue(lock.tryLock(Duration.ZERO, Duration.ofMinutes(10)));
+
+    Held held = registry.obtain("distributed").held();
+    Server.SHARED.administer("break app/distributed --token " + held.token());
+    await(() -> !held.isValid());
+    assertThrows(LostException.class, lock::unlock);
+    assertFalse(rival.obtain("distributed").tryLock());
   }
 
   @Test

@@ -75,6 +75,8 @@ final class Server {
     properties.put("tenure.cert", file("app.crt"));
     properties.put("tenure.key", file("app.key"));
     properties.put("spring.main.banner-mode", "off");
+    properties.put("management.endpoints.web.exposure.include", "health");
+    properties.put("spring.cloud.consul.enabled", "false");
     properties.put("logging.level.root", "off");
     for (String property : more) {
       String[] pair = property.split("=", 2);

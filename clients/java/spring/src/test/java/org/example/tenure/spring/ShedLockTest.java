@@ -12,6 +12,8 @@ import java.time.Duration;
 import java.time.Instant;
 import java.time.ZoneOffset;
 import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.FutureTask;
 import java.util.concurrent.Semaphore;
 import java.util.logging.Logger;
 import net.javacrumbs.shedlock.core.ClockProvider;
@@ -23,6 +25,7 @@ import net.javacrumbs.shedlock.spring.annotation.SchedulerLock;
 import org.example.tenure.LostException;
 import org.example.tenure.Tenure;
 import org.example.tenure.UnavailableException;
+import org.example.tenure.spring.TenureLockProvider.Option;
 import org.junit.jupiter.api.AutoClose;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
@@ -91,9 +94,9 @@ class ShedLockTest {
     var overtaken =
         new LockConfiguration(ClockProvider.now(), "race", HOUR, HOUR) {
           @Override
-          public Instant getLockAtLeastUntil() {
+          public Instant getLockAtMostUntil() {
             tenure.kv().put("shedlock/race", Instant.EPOCH.toString());
-            return super.getLockAtLeastUntil();
+            return super.getLockAtMostUntil();
           }
         };
 
@@ -112,17 +115,78 @@ class ShedLockTest {
   }
 
   @Test
-  void taskThatLostItsLockKeepsItsOldToken() throws Exception {
-    SimpleLock lock = provider.lock(task("lost", ZERO)).orElseThrow();
-    Server.SHARED.revoke(provider.held("lost"));
+  void taskThatLostItsLockKeepsOthersOutUntilItReturns() throws Exception {
+    SimpleLock lock = provider.lock(task("protected", ZERO)).orElseThrow();
+    Server.SHARED.revoke(provider.held("protected"));
+    assertFalse(rivalRuns("protected"));
 
-    assertTrue(rivalRuns("lost"));
-    assertTrue(provider.lock(task("lost", ZERO)).isEmpty());
-    assertThrows(LostException.class, provider.held("lost")::check);
-    assertThrows(LostException.class, () -> lock.extend(HOUR, HOUR));
+    SimpleLock extended = lock.extend(HOUR.multipliedBy(2), ZERO).orElseThrow();
+    assertFalse(rivalRuns("protected"));
+    extended.unlock();
+    assertTrue(rivalRuns("protected"));
+  }
 
-    lock.unlock();
-    provider.lock(task("lost", ZERO)).orElseThrow().unlock();
+  @Test
+  void formerTaskLeavesTheKeyOfItsSuccessorAlone() throws Exception {
+    LockConfiguration sameTime = task("succeeded", ZERO);
+    SimpleLock former = provider.lock(sameTime).orElseThrow();
+    Server.SHARED.revoke(provider.held("succeeded"));
+    tenure.kv().delete("shedlock/succeeded");
+    SimpleLock successor = rival.lock(sameTime).orElseThrow();
+    Server.SHARED.revoke(rival.held("succeeded"));
+
+    assertThrows(LostException.class, () -> former.extend(HOUR, ZERO));
+    former.unlock();
+    assertTrue(provider.lock(task("succeeded", ZERO)).isEmpty());
+    successor.unlock();
+  }
+
+  @Test
+  void taskThatEndsInAnOutageIsFreeAfterIt() throws Exception {
+    try (var hasty = Application.start("tenure.timeout=2s")) {
+      SimpleLock lock = hasty.getBean(LockProvider.class).lock(task("cut-off", ZERO)).orElseThrow();
+      try (var outage = Server.SHARED.freeze()) {
+        lock.unlock();
+      }
+      await(() -> rivalRuns("cut-off"));
+    }
+  }
+
+  @Test
+  void quickTakeoverFreesALostTaskWhichKeepsItsOldToken() throws Exception {
+    try (var application = Application.start("tenure.shedlock-quick-takeover=true")) {
+      var quick = application.getBean(TenureLockProvider.class);
+      SimpleLock lock = quick.lock(task("lost", ZERO)).orElseThrow();
+      long token = quick.held("lost").token();
+      Server.SHARED.revoke(quick.held("lost"));
+
+      assertTrue(rivalRuns("lost"));
+      assertTrue(quick.lock(task("lost", ZERO)).isEmpty());
+      assertEquals(token, quick.held("lost").token());
+      assertThrows(LostException.class, () -> lock.extend(HOUR, HOUR));
+
+      lock.unlock();
+      quick.lock(task("lost", ZERO)).orElseThrow().unlock();
+    }
+  }
+
+  @Test
+  void enforcedLimitFreesAHungTaskWhichKeepsItsOldToken() throws Exception {
+    var limited = new TenureLockProvider(tenure, "shedlock/", Set.of(Option.ENFORCE_AT_MOST_FOR));
+    SimpleLock hung =
+        limited.lock(new LockConfiguration(ClockProvider.now(), "hung", ZERO, ZERO)).orElseThrow();
+    long token = limited.held("hung").token();
+    await(() -> rivalRuns("hung"));
+
+    var next = new FutureTask<>(() -> limited.lock(task("hung", ZERO)).orElseThrow());
+    new Thread(next).start();
+    SimpleLock successor = next.get();
+    assertEquals(token, limited.held("hung").token());
+    assertFalse(limited.held("hung").isValid());
+
+    hung.unlock();
+    assertFalse(rivalRuns("hung"));
+    successor.unlock();
   }
 
   @Test
@@ -170,6 +234,7 @@ class ShedLockTest {
 
     assertFalse(rivalRuns("stubborn"));
     Stubborn.mayReturn.release();
+    await(() -> rivalRuns("stubborn"));
   }
 
   @Test

@@ -1,0 +1,101 @@
+package org.example.tenure.spring;
+
+import java.time.Duration;
+import java.util.Map;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.TimeUnit;
+import org.apache.commons.logging.Log;
+import org.apache.commons.logging.LogFactory;
+import org.example.tenure.ClusterChangedException;
+import org.example.tenure.RefusedException;
+import org.example.tenure.Tenure;
+import org.example.tenure.UntrustedException;
+
+/** Checks the connection from the application's start on, so that health checks never wait. */
+final class ClusterMonitor extends Periodic {
+  private static final Log LOG = LogFactory.getLog(ClusterMonitor.class);
+  private static final long START_SECONDS_MAX = 2;
+
+  /** Failed logins are throttled and audited, so a refusal is checked less often. */
+  private static final int INTERVALS_AFTER_REFUSAL = 6;
+
+  /** The result of a check, with a status of Actuator. */
+  record State(String status, String error) {
+    boolean isUp() {
+      return status.equals("UP");
+    }
+
+    Map<String, String> details() {
+      return isUp() ? Map.of() : Map.of("error", error);
+    }
+  }
+
+  private final Tenure tenure;
+  private final Duration interval;
+  private final CountDownLatch firstCheck = new CountDownLatch(1);
+  private volatile State state = new State("UNKNOWN", "the cluster has not responded yet");
+
+  ClusterMonitor(Tenure tenure, Duration interval) {
+    this.tenure = tenure;
+    this.interval = interval;
+  }
+
+  State state() {
+    return state;
+  }
+
+  /** Waits briefly for the first check, so that a wrong login appears in the log of the start. */
+  @Override
+  public void start() {
+    super.start();
+    try {
+      if (!firstCheck.await(START_SECONDS_MAX, TimeUnit.SECONDS)) {
+        LOG.info("starting without a response from Tenure");
+      }
+    } catch (InterruptedException e) {
+      Thread.currentThread().interrupt();
+    }
+  }
+
+  /** Starts before the web server, which serves the health. */
+  @Override
+  public int getPhase() {
+    return 0;
+  }
+
+  @Override
+  Duration step() {
+    State found = check();
+    boolean isNews = firstCheck.getCount() > 0 || !found.status.equals(state.status);
+    if (isNews && isRunning()) {
+      report(found);
+    }
+
+    state = found;
+    firstCheck.countDown();
+    return found.status.equals("DOWN") ? interval.multipliedBy(INTERVALS_AFTER_REFUSAL) : interval;
+  }
+
+  private State check() {
+    try {
+      tenure.ping();
+      return new State("UP", "");
+    } catch (RefusedException | UntrustedException | ClusterChangedException e) {
+      return new State("DOWN", String.valueOf(e.getMessage()));
+    } catch (RuntimeException e) {
+      // DOWN would make probes restart or remove all instances at once, which ends no outage.
+      return new State("UNKNOWN", String.valueOf(e.getMessage()));
+    }
+  }
+
+  private static void report(State state) {
+    switch (state.status) {
+      case "UP" -> LOG.info("connected to Tenure");
+      case "DOWN" ->
+          LOG.error(
+              "cannot use Tenure: %s; check tenure.user, tenure.password and the TLS properties"
+                  .formatted(state.error));
+      default -> LOG.warn("cannot reach Tenure at tenure.endpoints: %s".formatted(state.error));
+    }
+  }
+}

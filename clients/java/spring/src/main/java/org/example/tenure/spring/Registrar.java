@@ -1,0 +1,110 @@
+package org.example.tenure.spring;
+
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.Locale;
+import java.util.Map;
+import java.util.Objects;
+import java.util.function.Consumer;
+import org.example.tenure.Health;
+import org.example.tenure.Registration;
+import org.example.tenure.Service;
+import org.example.tenure.Tenure;
+import org.springframework.util.Assert;
+
+/** The instances that an application has registered. It needs no class of Spring Cloud. */
+final class Registrar {
+  /** An instance. An empty ID or host stands for the library's default. */
+  record Description(
+      String service,
+      String id,
+      String host,
+      int port,
+      boolean secure,
+      Map<String, String> metadata) {
+    private Key key() {
+      return new Key(service, id);
+    }
+  }
+
+  private record Key(String service, String id) {}
+
+  private final Tenure tenure;
+  private final Duration ttl;
+  private final Map<Key, Registration> registered = new HashMap<>();
+
+  Registrar(Tenure tenure, Duration ttl) {
+    this.tenure = Objects.requireNonNull(tenure, "tenure");
+    this.ttl = Objects.requireNonNull(ttl, "ttl");
+  }
+
+  /** Registers an instance, and replaces any instance of the service with its ID. */
+  synchronized void register(Description instance, Consumer<Service> options) {
+    Service service =
+        tenure
+            .service(instance.service)
+            .takeover()
+            .port(instance.port)
+            .protocol(instance.secure ? "https" : "http")
+            .ttl(ttl);
+    if (!instance.id.isEmpty()) {
+      service.id(instance.id);
+    }
+    if (!instance.host.isEmpty()) {
+      service.host(instance.host);
+    }
+    instance.metadata.forEach((name, value) -> describe(service, name, value));
+    options.accept(service);
+
+    deregister(instance);
+    registered.put(instance.key(), service.register());
+  }
+
+  synchronized void deregister(Description instance) {
+    Registration registration = registered.remove(instance.key());
+    if (registration != null) {
+      registration.close();
+    }
+  }
+
+  synchronized void setStatus(Description instance, String status) {
+    Health health =
+        switch (status.toUpperCase(Locale.ROOT)) {
+          case "UP" -> Health.PASSING;
+          case "DOWN", "OUT_OF_SERVICE" -> Health.CRITICAL;
+          default ->
+              throw new IllegalArgumentException(
+                  "the status must be UP, DOWN or OUT_OF_SERVICE, got " + status);
+        };
+
+    Registration registration = registered.get(instance.key());
+    if (registration == null) {
+      throw new IllegalStateException(
+          instance.id + " of " + instance.service + " is not registered");
+    }
+    registration.health(health, "the application's status is " + status);
+  }
+
+  synchronized boolean isUp(Description instance) {
+    Registration registration = registered.get(instance.key());
+    return registration != null && registration.health() == Health.PASSING;
+  }
+
+  synchronized void close() {
+    registered.values().forEach(Registration::close);
+    registered.clear();
+  }
+
+  private static void describe(Service service, String name, String value) {
+    switch (name) {
+      case "weight" -> {
+        Assert.isTrue(
+            value.matches("[0-9]{1,9}"), "the weight must be a whole number, got " + value);
+        service.weight(Integer.parseInt(value));
+      }
+      case "zone" -> service.zone(value);
+      case "version" -> service.version(value);
+      default -> service.label(name, value);
+    }
+  }
+}
