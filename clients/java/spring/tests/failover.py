@@ -38,11 +38,15 @@ class Run(NamedTuple):
     port: int
 
 
-def build(home: Path, versions: dict[str, str]) -> Path:
-    """Build a copy of the example with other versions, and return its jar."""
+def build(home: Path, versions: dict[str, str], program: Path | None = None) -> Path:
+    """Build a copy of the example with other versions or another program, and return its jar."""
     source = Path(__file__).resolve().parents[1] / "example"
     project = home / "example"
     shutil.copytree(source, project, ignore=shutil.ignore_patterns("target"))
+    if program:
+        shutil.rmtree(project / "src")
+        (project / "src/main/java").mkdir(parents=True)
+        shutil.copy(program, project / "src/main/java")
 
     pom = project / "pom.xml"
     for old, new in versions.items():
