@@ -29,7 +29,7 @@ pub fn refusal(shared: &Shared, request: &Request<Body>) -> Option<Response<Body
         || (http.v2 && request.uri().path().starts_with(v2::PATH));
     if needs_trust && !is_trusted {
         let text = format!(
-            "host name {host:?} is not allowed; use an IP address, or add the name to --host-whitelist\n"
+            "host name {host:?} is not allowed; use an IP address, or add this exact name to --host-whitelist\n"
         );
         return Some(text_response(StatusCode::MISDIRECTED_REQUEST, text));
     }

@@ -309,7 +309,8 @@ fn write_that_is_refused_anyway_raises_no_alarm() {
     let form = format!("value={}", "x".repeat(200_000));
     assert_eq!([put(&server, "/v1/keys/k", &form), put(&server, "/v2/keys/k", &form)], [400, 400]);
     caller.assert_status(400, "/v3/kv/put", &write(199_998));
-    caller.assert_status(400, "/v3/election/campaign", &write(200_000));
+    let (_, error) = caller.send("/v3/election/campaign", &write(200_000));
+    assert_eq!(error["message"], "the request is larger than --max-request-bytes");
     assert!(alarms(&caller).is_null());
 
     for name in ["root", "stranger"] {
