@@ -256,7 +256,8 @@ async fn migration_imports_snapshots_and_rejects_corrupt_ones() {
             let mut tenure_client = Client::connect(&tenure.endpoint(0));
             let args = ["migrate", "--from-snapshot", path_str(file), "--to", &tenure.endpoint(0)];
             let stdout = run_ok(&args);
-            assert!(stdout.contains("both sides agree") && stdout.contains("305 keys"), "{stdout}");
+            assert!(stdout.contains("305 keys"), "{stdout}");
+            assert!(stdout.ends_with("both sides agree, except for any v2 keys\n"), "{stdout}");
             assert_eq!(contents(&mut tenure_client).await, saved);
             assert_revisions_rose(&mut etcd_client, &mut tenure_client).await;
             let copied = time_to_live(&mut tenure_client, lease).await;

@@ -67,7 +67,9 @@ impl V2Keys {
             return Ok(if are_expected {
                 V2Keys::left_behind(reason.to_owned(), false)
             } else {
-                V2Keys::None
+                // The file does not tell whether its cluster has any.
+                warn(&format!("v2 keys, if the source has any, are not copied: {reason}"));
+                V2Keys::LeftBehind(Gap::Omitted("any v2 keys".to_owned()))
             });
         };
         let source = http::probe(cluster, &flags.access.certificates(), source_login.user()?, root).await;
