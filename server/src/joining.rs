@@ -110,12 +110,20 @@ pub enum Error {
          {remedy}"
     )]
     ClusterRunning { cluster: ClusterId, urls: String, remedy: &'static str },
+    #[error(
+        "this data directory is from `tenure init` or `install --init`, but cluster {cluster} still has a quorum at \
+         {urls}; to join it, empty this directory and start without either"
+    )]
+    AlreadyFounded { cluster: ClusterId, urls: String },
 }
 
 impl Error {
     /// Returns the refusal of a seed beside the running `cluster`.
     pub fn cluster_running(seed: &Candidate, cluster: ClusterId, addresses: &[Address]) -> Error {
         let remedy = match seed.data {
+            _ if seed.is_initial() => {
+                return Error::AlreadyFounded { cluster, urls: Address::join(addresses) };
+            }
             Data::Forced { cluster: own, .. } if own == cluster => {
                 "to return to it, remove --force-new-cluster; to repair only this member, run `tenure member \
                  replace` and start it with an empty --data-dir"
