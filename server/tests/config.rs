@@ -337,7 +337,7 @@ fn unparsable_flags_exit_with_code_2() {
         ("--runtime-threads 0", "invalid value \"0\" for --runtime-threads: 0 is not in 1..=256"),
         (
             "--initial-cluster-state foo",
-            "invalid value \"foo\" for --initial-cluster-state: expected new or existing",
+            "invalid value \"foo\" for --initial-cluster-state: expected new or existing or wait",
         ),
         ("--log-format xml", "invalid value \"xml\" for --log-format: expected json or console"),
         (

@@ -152,7 +152,9 @@ fn metric(server: &Server, name: &str, label: &str) -> usize {
 
 fn put(server: &Server, path: &str, body: &str) -> u16 {
     let headers = &format!("Content-Type: {FORM}\r\n");
-    Request { method: "PUT", headers, ..Request::post(path, body) }.send(server.launch.client_port).status
+    Request { method: "PUT", host: "localhost", headers, ..Request::post(path, body) }
+        .send(server.launch.client_port)
+        .status
 }
 
 /// Returns a server with a held lock `l`, a caller and the holder's session.

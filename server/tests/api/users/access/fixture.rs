@@ -185,7 +185,9 @@ impl Fixture {
 
         let token = self.tokens.get(&caller).map(String::as_str);
         let exchange = Exchange { port: self.port, channel: &self.channel, token, method, request };
-        tokio::time::timeout(TIMEOUT, exchange.send(entrance)).await.expect(method.full_name())
+        tokio::time::timeout(TIMEOUT, exchange.send(entrance))
+            .await
+            .unwrap_or_else(|error| panic!("{}: {error}", method.full_name()))
     }
 }
 
