@@ -9,6 +9,7 @@ import functools
 import json
 import math
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -249,6 +250,31 @@ def test_any_exception_is_recorded_and_passed_on(
         once(server.endpoint, "job", raising(error))
     assert last_run(fake, "job").state == state
     assert is_free(fake, "job")
+
+
+def exit_once(number, frame):
+    signal.signal(number, signal.SIG_IGN)
+    sys.exit(0)
+
+
+def exit_without_arguments(number, frame):
+    del number, frame
+    sys.exit(0)
+
+
+@pytest.mark.parametrize(
+    "handler", [exit_once, exit_without_arguments, functools.partial(lambda code, *_: sys.exit(code), 0)]
+)
+def test_a_job_that_a_signal_handler_ends_has_failed(once, server, fake, handler):
+    previous = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with pytest.raises(SystemExit):
+            once(server.endpoint, "job", lambda *_: signal.raise_signal(signal.SIGUSR1))
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+
+    run = last_run(fake, "job")
+    assert (run.state, run.error) == ("failed", "ended by a signal handler")
 
 
 @pytest.mark.parametrize("ending", ["cancelled", "closed", "broken"])

@@ -7,6 +7,7 @@ import contextlib
 import inspect
 import math
 import os
+import signal
 import socket
 import traceback
 from collections.abc import Coroutine, Iterator
@@ -333,9 +334,26 @@ def _describe(error: BaseException | None, grant: Acquisition) -> str | None:
     is_clean_exit = isinstance(error, SystemExit) and error.code in (None, 0)
     if (is_clean_exit or isinstance(error, asyncio.CancelledError)) and grant.should_stop():
         return f"lost: {grant.notice.reason}"
-    if error is None or is_clean_exit:
+    if error is None:
         return None
+    if is_clean_exit:
+        return "ended by a signal handler" if _is_from_signal_handler(error) else None
     return "".join(traceback.format_exception_only(type(error), error)).strip()
+
+
+def _is_from_signal_handler(error: BaseException) -> bool:
+    """Return whether a handler raised `error`, which ends a job in the middle of its work."""
+    handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+
+    for caller, frame in zip(frames, frames[1:]):
+        # A handler that is wrapped, or no longer installed, still has the interrupted frame as an argument.
+        names, variadic, _, values = inspect.getargvalues(frame)
+        rest = values.get(variadic or "")
+        arguments = [*map(values.get, names), *(rest if isinstance(rest, tuple) else ())]
+        if frame.f_code in handlers or any(argument is caller for argument in arguments):
+            return True
+    return False
 
 
 @contextlib.contextmanager
