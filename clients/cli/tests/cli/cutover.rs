@@ -141,12 +141,16 @@ fn snapshot_import_replaces_passwords_only_with_the_again_flag() {
     let target = Single::start(&[]);
     target.ok("user add root --no-password --role root");
     let migrate = format!("migrate --from-snapshot {file}");
-    assert!(target.ok(&migrate).ends_with("agree, except for the passwords of root\n"));
-    assert!(target.ok(&format!("{migrate} --again")).ends_with("both sides agree\n"));
+    assert!(target.ok(&migrate).ends_with("agree, except for the passwords of root and any v2 keys\n"));
+    assert!(target.ok(&format!("{migrate} --again")).ends_with("both sides agree, except for any v2 keys\n"));
 
     target.ok("auth enable");
     target.ok("user password root --new-password changed --user root:of-root");
-    assert!(target.ok(&format!("{migrate} --again --user root:changed")).ends_with("passwords of root\n"));
+    assert!(
+        target
+            .ok(&format!("{migrate} --again --user root:changed"))
+            .ends_with("passwords of root and any v2 keys\n")
+    );
     target.ok("user ls --user root:changed");
 }
 
