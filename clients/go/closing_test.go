@@ -53,6 +53,23 @@ func TestJobFailsOnlyIfItHasSeenClose(t *testing.T) {
 	}
 }
 
+func TestJobFailsOnlyIfItHasSeenItsCancellation(t *testing.T) {
+	db := connect(t, tenuretest.New(t).Endpoint())
+	for name, want := range map[string]error{"seen": context.Canceled, "unseen": nil} {
+		ctx, cancel := context.WithCancel(t.Context())
+		_, _, err := db.Lock(name).DoOnce(ctx, hourly, func(ctx context.Context, _ *tenure.Locked, _ tenure.Run) error {
+			cancel()
+			if name == "seen" {
+				<-ctx.Done()
+			}
+			return nil
+		})
+
+		is(t, err, want)
+		equal(t, lastRun(t, db.Lock(name)).State == tenure.RunSucceeded, want == nil)
+	}
+}
+
 func TestClosingClientServesItsFunctionsButStartsNothing(t *testing.T) {
 	ctx, server := t.Context(), tenuretest.New(t)
 	db, other := connect(t, server.Endpoint()), connect(t, server.Endpoint())

@@ -57,7 +57,8 @@ type Once struct {
 //
 // The start is recorded in the key "once/" + name before work is called, so a crash can lose a run, but
 // never repeats one. The result is recorded afterwards, also after a panic or a cancellation. A failure
-// to record it is only logged.
+// to record it is only logged. Work that has seen its context end may have returned early, so it has
+// failed even if it returns nil.
 func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context, *Locked, Run) error) (run Run, ran bool, err error) {
 	job, err := newOnceJob(l, once, work)
 	if err != nil {
@@ -159,7 +160,13 @@ func (j *onceJob) runUnder(ctx context.Context, held *Locked) (err error) {
 	}
 
 	j.ran = true
-	failure = held.supervise(ctx, func(ctx context.Context) error { return j.work(ctx, held, j.run) })
+	failure = held.supervise(ctx, func(workCtx context.Context) error {
+		err := j.work(workCtx, held, j.run)
+		if err == nil && held.acquisition.signals.work.Load().deliveredCause() != nil {
+			return ctx.Err()
+		}
+		return err
+	})
 	return failure
 }
 

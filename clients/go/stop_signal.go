@@ -16,7 +16,7 @@ type stopSignal struct {
 	context.Context
 	cancel      context.CancelCauseFunc
 	acquisition *acquisition
-	// done gets one value before it is closed for errClosing, so its length shows any receive.
+	// done gets one value before it is closed, so its length shows any receive.
 	done      chan struct{}
 	subscribe sync.Once
 	fire      sync.Once
@@ -77,24 +77,25 @@ func (s *stopSignal) update() {
 		s.cancel(cause)
 	}
 
-	if cause := context.Cause(s.Context); cause != nil {
+	if s.Context.Err() != nil {
 		s.fire.Do(func() {
-			if cause == errClosing {
-				s.done <- struct{}{}
-			}
+			s.done <- struct{}{}
 			close(s.done)
 		})
 	}
 }
 
-// hasDeliveredClosing reports whether the signal has ended because of Close, and was read since.
-func (s *stopSignal) hasDeliveredClosing() bool {
-	if s == nil || context.Cause(s.Context) != errClosing {
-		return false
+// deliveredCause returns why the signal has ended if it was read since, and otherwise nil.
+func (s *stopSignal) deliveredCause() error {
+	if s == nil || s.Context.Err() == nil {
+		return nil
 	}
 
 	s.update()
-	return len(s.done) == 0
+	if len(s.done) > 0 {
+		return nil
+	}
+	return context.Cause(s.Context)
 }
 
 // update ends the signals now instead of on another goroutine, if there is a cause.
@@ -105,5 +106,5 @@ func (s *stopSignals) update() {
 
 // haveDeliveredClosing reports whether the holder has learnt of Close.
 func (s *stopSignals) haveDeliveredClosing() bool {
-	return s.wasTold.Load() || s.work.Load().hasDeliveredClosing() || s.lost.Load().hasDeliveredClosing()
+	return s.wasTold.Load() || s.work.Load().deliveredCause() == errClosing || s.lost.Load().deliveredCause() == errClosing
 }

@@ -263,13 +263,26 @@ def exit_without_arguments(number, frame):
 
 
 @pytest.mark.parametrize(
-    "handler", [exit_once, exit_without_arguments, functools.partial(lambda code, *_: sys.exit(code), 0)]
+    "handler",
+    [
+        exit_once,
+        exit_without_arguments,
+        functools.partial(lambda code, *_: sys.exit(code), 0),
+        signal.default_int_handler,
+        raising(EOFError()),
+    ],
 )
 def test_a_job_that_a_signal_handler_ends_has_failed(once, server, fake, handler):
+    def job(*_):
+        try:
+            signal.raise_signal(signal.SIGUSR1)
+        except (KeyboardInterrupt, EOFError):
+            sys.exit(0)
+
     previous = signal.signal(signal.SIGUSR1, handler)
     try:
         with pytest.raises(SystemExit):
-            once(server.endpoint, "job", lambda *_: signal.raise_signal(signal.SIGUSR1))
+            once(server.endpoint, "job", job)
     finally:
         signal.signal(signal.SIGUSR1, previous)
 

@@ -337,12 +337,17 @@ def _describe(error: BaseException | None, grant: Acquisition) -> str | None:
     if error is None:
         return None
     if is_clean_exit:
-        return "ended by a signal handler" if _is_from_signal_handler(error) else None
+        # Frameworks such as click turn a handler's exception into an exit.
+        causes = filter(None, (error, error.__context__))
+        return "ended by a signal handler" if any(map(_is_from_signal_handler, causes)) else None
     return "".join(traceback.format_exception_only(type(error), error)).strip()
 
 
 def _is_from_signal_handler(error: BaseException) -> bool:
     """Return whether a handler raised `error`, which ends a job in the middle of its work."""
+    if isinstance(error, KeyboardInterrupt):
+        return True
+
     handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
 
