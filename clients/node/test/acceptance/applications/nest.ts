@@ -3,7 +3,7 @@
 import { appendFileSync, openSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Injectable, Module, type OnModuleDestroy } from "@nestjs/common";
+import { Injectable, Module, type OnApplicationShutdown } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
 import { Interval, ScheduleModule } from "@nestjs/schedule";
 import { ClosedError, Tenure } from "tenure-client";
@@ -18,12 +18,12 @@ function log(kind: string, value: unknown): void {
 }
 
 @Injectable()
-class TenureService extends Tenure implements OnModuleDestroy {
+class TenureService extends Tenure implements OnApplicationShutdown {
   constructor() {
     super(undefined, { ttlMs: TTL_MS });
   }
 
-  onModuleDestroy(): Promise<void> {
+  onApplicationShutdown(): Promise<void> {
     log("closing", "");
     return this.close({ graceMs: 25_000 });
   }
