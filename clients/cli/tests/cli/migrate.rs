@@ -257,7 +257,8 @@ async fn migration_imports_snapshots_and_rejects_corrupt_ones() {
             let args = ["migrate", "--from-snapshot", path_str(file), "--to", &tenure.endpoint(0)];
             let stdout = run_ok(&args);
             assert!(stdout.contains("305 keys"), "{stdout}");
-            assert!(stdout.ends_with("both sides agree, except for any v2 keys\n"), "{stdout}");
+            let log = if number == 0 { "" } else { "any writes that are only in etcd's log and " };
+            assert!(stdout.ends_with(&format!("agree, except for {log}any v2 keys\n")), "{stdout}");
             assert_eq!(contents(&mut tenure_client).await, saved);
             assert_revisions_rose(&mut etcd_client, &mut tenure_client).await;
             let copied = time_to_live(&mut tenure_client, lease).await;

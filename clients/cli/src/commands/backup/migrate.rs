@@ -382,6 +382,9 @@ impl Migrate {
 
         let mut gaps = Vec::from_iter(writer.or(later_change).map(Gap::Writer));
         gaps.extend(cluster_wide.iter().flat_map(ClusterWide::report).map(Gap::Omitted));
+        if matches!(&migration.source, Source::File(file) if !file.has_checksum) {
+            gaps.push(Gap::Omitted("any writes that are only in etcd's log".to_owned()));
+        }
         gaps.extend(v2_gaps);
         verdict::conclude(&gaps, comparison.revision, !self.once)
     }
@@ -492,7 +495,10 @@ fn require_distinct(source: Client, target: &Client) -> Result<Client, Failure> 
 fn open_snapshot(path: &std::path::Path) -> Result<EtcdFile, Failure> {
     let file = EtcdFile::open(path)?;
     if !file.has_checksum {
-        warn("the file is a database without a checksum, not a snapshot; make sure that etcd was stopped");
+        warn(
+            "the file is a database without a checksum, not a snapshot; it lacks the latest writes if etcd is \
+             running or was killed, so start etcd and use `etcdctl snapshot save` if you can",
+        );
     }
     Ok(file)
 }
