@@ -15,7 +15,7 @@
 //!
 //! ```text
 //! tenure cluster --members 1
-//! pg_virtualenv cargo run --bin fenced_lock
+//! pg_virtualenv cargo run -p tenure-examples --bin fenced_lock
 //! ```
 
 #![allow(clippy::print_stdout)]

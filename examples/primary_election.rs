@@ -7,9 +7,9 @@
 //!
 //! ```text
 //! tenure cluster --members 1
-//! cargo run --bin primary_election n1
-//! cargo run --bin primary_election n2
-//! cargo run --bin primary_election n3
+//! cargo run -p tenure-examples --bin primary_election n1
+//! cargo run -p tenure-examples --bin primary_election n2
+//! cargo run -p tenure-examples --bin primary_election n3
 //! ```
 
 #![allow(clippy::print_stdout)]

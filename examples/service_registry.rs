@@ -4,9 +4,9 @@
 //!
 //! ```text
 //! tenure cluster --members 1
-//! cargo run --bin service_registry serve web-1
-//! cargo run --bin service_registry serve web-2
-//! cargo run --bin service_registry consume
+//! cargo run -p tenure-examples --bin service_registry serve web-1
+//! cargo run -p tenure-examples --bin service_registry serve web-2
+//! cargo run -p tenure-examples --bin service_registry consume
 //! tenure drain greeter web-1
 //! ```
 

@@ -241,6 +241,7 @@ PAGES = {
         {
             BUILD: Serve(),
             "from tenure import": Program("written under token"),
+            "flowchart": Skip("it is a diagram"),
             "cargo build --release": Skip("`just release --quick` makes this build"),
             "cargo test": Skip("the step `test` of .ci/run runs this command"),
         },

@@ -165,6 +165,19 @@ fn sources_have_no_unfinished_work_markers() {
 }
 
 #[test]
+fn index_lists_every_page() {
+    let mut violations = Violations::new("add the page to the manual's index");
+    let index = read("docs/README.md");
+    for name in pages().iter().filter_map(|page| page.strip_prefix("docs/")) {
+        if name != "README.md" && !index.contains(&format!("({name})")) {
+            violations.add("docs/README.md", 1, &format!("has no link to {name}"));
+        }
+    }
+
+    violations.assert_none();
+}
+
+#[test]
 fn readme_lists_every_page() {
     let mut violations = Violations::new("add the page to the table under \"Documentation\"");
     let readme = read("README.md");
