@@ -87,6 +87,24 @@ def test_every_block_is_used():
     assert set(BLOCKS) == set(re.findall(r'BLOCKS\["(.*?)"\]', Path(__file__).read_text()))
 
 
+@pytest.mark.parametrize("statement", ["SET token", "SET balance"])
+def test_example_deposits_unless_a_successor_has_read(database, monkeypatch, statement):
+    exec(BLOCKS["deposit.py"], {})
+    assert balances(database) == [110, 0]
+
+    execute = psycopg.Connection.execute
+
+    def execute_after_successor(connection, query, *arguments):
+        if statement in query:
+            execute(database, "UPDATE accounts SET token = %s", [LARGE[0]])
+        return execute(connection, query, *arguments)
+
+    monkeypatch.setattr(psycopg.Connection, "execute", execute_after_successor)
+    with pytest.raises(SystemExit, match="rejected"):
+        exec(BLOCKS["deposit.py"], {})
+    assert balances(database) == [110, 0]
+
+
 def test_late_blind_write_is_rejected(database, hold):
     former = hold(SHORT)
     assert former.sql(BLOCKS["Write"], id=3, balance=1) == 1
