@@ -35,6 +35,7 @@ use tenure_grpc::tenure_v1::elections_server::ElectionsServer;
 use tenure_grpc::tenure_v1::jobs_server::JobsServer;
 use tenure_grpc::tenure_v1::keys_server::KeysServer;
 use tenure_grpc::tenure_v1::locks_server::LocksServer;
+use tenure_grpc::tenure_v1::members_server::MembersServer;
 use tenure_grpc::tenure_v1::multiplexer_server::MultiplexerServer;
 use tenure_grpc::tenure_v1::registry_server::RegistryServer;
 use tenure_grpc::tenure_v1::revisions_server::RevisionsServer;
@@ -63,7 +64,7 @@ use pipeline::preconditions::Preconditions;
 pub use reason::not_serving as not_serving_status;
 pub use reply::reserved_body;
 use store::ClientStore;
-use tenure::{elections, jobs, keys, locks, multiplexer, registry, revisions, sessions};
+use tenure::{elections, jobs, keys, locks, members, multiplexer, registry, revisions, sessions};
 
 /// Maximum number of concurrent snapshots and hashes. Each occupies a thread until its client has
 /// finished.
@@ -172,6 +173,7 @@ fn services(
         entry!(JobsServer, jobs::JobsService::new(headers(), store())),
         entry!(LockServer, lock::LockService { headers: headers(), store: store() }),
         entry!(ElectionServer, election::ElectionService { headers: headers(), store: store() }),
+        entry!(MembersServer, members::MembersService::new(node, stopping())),
         entry!(ClusterServer, cluster_service(headers(), node)),
         entry!(MaintenanceServer, maintenance_service(headers(), node)),
         entry!(AuthServer, auth),

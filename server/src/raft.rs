@@ -27,6 +27,7 @@ mod codec;
 mod config;
 mod contacts;
 mod disks;
+mod distance;
 mod durable;
 mod erased;
 mod failure_detector;

@@ -52,6 +52,9 @@ pub struct Endpoints {
     /// Connection timeout for each endpoint, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 3, value_parser = crate::duration::parse_seconds)]
     dial_timeout: u64,
+    /// Stay with a member until it fails, instead of moving to the fastest one
+    #[arg(long)]
+    ordered_endpoints: bool,
     #[command(flatten)]
     certificates: Certificates,
     #[command(flatten)]
@@ -79,7 +82,8 @@ impl Endpoints {
     pub fn client_with_timeout(&self, addresses: &str, request_timeout: Duration) -> Result<Client, Failure> {
         self.record_target();
         let options = Options { request_timeout, ..self.timeout_options() };
-        self.login.apply_to(self.certificates.client(addresses, options)?)
+        let client = self.certificates.client(addresses, options)?;
+        self.login.apply_to(if self.ordered_endpoints { client.ordered_endpoints() } else { client })
     }
 
     fn record_target(&self) {

@@ -1,7 +1,8 @@
 //! The connection to a cluster, on which all other modules build.
 //!
 //! ```text
-//! client  pool  options            calls: choice of the member, timeouts
+//! client  pool  options            calls, their connections and timeouts
+//! choice  probes                   leaving a silent member, and finding the fastest
 //! failures  backoff                when a call is retried, and the error if it is not
 //! address  dialer  availability    members' names and addresses; how many members respond
 //! login  pin                       the user's token and the cluster's ID for each call
@@ -14,6 +15,7 @@
 pub(crate) mod address;
 pub(crate) mod availability;
 pub(crate) mod backoff;
+pub(crate) mod choice;
 pub(crate) mod client;
 pub(crate) mod clock;
 pub(crate) mod dialer;
@@ -27,5 +29,6 @@ pub(crate) mod multiplexer;
 pub(crate) mod options;
 pub(crate) mod pin;
 pub(crate) mod pool;
+pub(crate) mod probes;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;

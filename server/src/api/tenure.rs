@@ -4,6 +4,7 @@ pub mod elections;
 pub mod jobs;
 pub mod keys;
 pub mod locks;
+pub mod members;
 pub mod multiplexer;
 pub mod registry;
 pub mod revisions;

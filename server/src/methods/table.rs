@@ -95,6 +95,7 @@ const fn columns(rpc: Rpc) -> Columns {
         RegistryEndProtection    => (Root,        Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
 
         ClusterMemberList        => (User,        Read,        None,    Ordinary, Checked,   Voters,   Served),
+        MembersProbe             => (Anyone,      Read,        None,    Renewal,  Checked,   Voters,   Held),
         ClusterMemberAdd         => (Root,        Admin,       None,    Ordinary, Checked,   Voters,   Held),
         ClusterMemberRemove      => (Root,        Admin,       None,    Ordinary, Checked,   Voters,   Held),
         ClusterMemberUpdate      => (Root,        Admin,       None,    Ordinary, Checked,   Voters,   Held),

@@ -23,6 +23,8 @@ pub struct ContactTable {
     /// The latest leader from which a message has arrived.
     pub leader: LeaderTerm,
     pub leader_committed: u64,
+    /// A term, and the round trip to this member that its leader has reported.
+    pub leader_round_trip_us: Option<(u64, u32)>,
     /// Time since a message from the leader. On the leader: since a response from a quorum.
     pub silent_ms: u64,
     /// The last term in which this member asked another one to lead.

@@ -49,6 +49,7 @@ pub use service::{Service, SnapshotReceiver};
 
 use super::acks::{EntriesInFlight, FollowerAcks};
 use super::contacts::Contacts;
+use super::distance::Distance;
 use super::log_holds::LogHolds;
 use super::snapshot::{Data, Snapshot};
 use super::types::{Peer, TypeConfig, Vote};
@@ -105,6 +106,7 @@ impl Network {
             purpose,
             heartbeats: self.heartbeats.clone(),
             heartbeat_stream: None,
+            distance: Distance::default(),
             silence: Silence::default(),
             holds: self.holds.clone(),
             meter: self.meters.peers.for_member(target),
@@ -126,6 +128,7 @@ pub struct Connection {
     heartbeats: Heartbeats,
     /// The stream of heartbeats, as long as it works.
     heartbeat_stream: Option<HeartbeatStream>,
+    distance: Distance,
     silence: Silence,
     holds: LogHolds,
     meter: metrics::Peer,

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_grpc::tenure_v1::members_client::MembersClient;
 use tenure_proto::etcdserverpb::{StatusRequest, StatusResponse};
+use tenure_proto::tenure::v1::ProbeRequest;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::clock::Moment;
@@ -37,7 +39,7 @@ pub struct Client {
 }
 
 struct Shared {
-    pool: Pool,
+    pool: Arc<Pool>,
     login: Arc<Login>,
     options: Options,
     lifecycle: Lifecycle,
@@ -82,7 +84,7 @@ impl Client {
         secure: Option<Secure>,
     ) -> Result<Client, Error> {
         let login = Arc::default();
-        let pool = Pool::new(endpoints, &options, secure, &login)?;
+        let pool = Arc::new(Pool::new(endpoints, &options, secure, &login)?);
         let shared = Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() });
         Ok(Client { shared, generation: None, deadline: None })
     }
@@ -92,6 +94,13 @@ impl Client {
     /// disabled.
     pub fn as_user(self, name: impl Into<String>, password: impl Into<String>) -> Client {
         self.shared.login.set_user(name.into(), password.into());
+        self
+    }
+
+    /// Makes this client and all its clones stay with a member until it fails or falls silent. By
+    /// default, they move to the member that serves them fastest.
+    pub fn ordered_endpoints(self) -> Client {
+        self.pool().choice.lock().is_ordered = true;
         self
     }
 
@@ -177,7 +186,7 @@ impl Client {
         &self.shared.options
     }
 
-    pub(crate) fn pool(&self) -> &Pool {
+    pub(crate) fn pool(&self) -> &Arc<Pool> {
         &self.shared.pool
     }
 
@@ -228,17 +237,87 @@ impl Client {
         self.call_with_retries(Retry::Stateless, Duration::ZERO, |channel, _| send(channel)).await
     }
 
-    /// Sends a request to the current member once, with the time limit `timeout`. If the member does
-    /// not respond, later calls go to the next one.
+    /// Sends a request that is safe to repeat to the current member, with the time limit `timeout`.
+    /// If that member falls silent, also sends it to the next one, and returns the first result.
     pub(crate) async fn call_once<T, F, A>(&self, timeout: Duration, send: F) -> Result<(Route, T), Fault>
     where
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        let pool = self.pool();
-        let route = pool.route();
-        let member = pool.member(route);
+        let route = self.pool().route();
+        let may_wait = false;
+        let mut is_repeated = false;
+        let repetition = async {
+            self.pool().fell_silent(route).await;
+            is_repeated = true;
+            Box::pin(self.attempt(self.pool().route(), timeout, may_wait, &send)).await
+        };
+        let result = tokio::select! {
+            biased;
+            result = self.attempt(route, timeout, may_wait, &send) => result,
+            result = repetition => result,
+        };
+
+        match result {
+            // The other attempt may have been executed.
+            Err(fault) if is_repeated && !matches!(fault, Fault::Definite(_)) => {
+                Err(Fault::Lost(fault.into_error("after a silent member").to_string()))
+            }
+            result => result,
+        }
+    }
+
+    /// Sends a request that must not be repeated. A new client first looks for a member that
+    /// responds, because a silent one would leave the outcome unknown.
+    async fn call_unrepeatable<T, F, A>(&self, timeout: Duration, send: F) -> Result<(Route, T), Fault>
+    where
+        F: Fn(Channel) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
         let deadline = Moment::now().after(timeout);
+        if !self.pool().was_served() && self.pool().round_len() > 1 {
+            match Box::pin(self.call_once(timeout, expect_response)).await {
+                Ok(_) => {}
+                Err(Fault::Lost(text)) => return Err(Fault::NotExecuted(text)),
+                Err(fault) => return Err(fault),
+            }
+        }
+
+        let may_wait = false;
+        self.attempt(self.pool().route(), deadline.since(Moment::now()), may_wait, send).await
+    }
+
+    /// Sends a request that may wait for a grant. Fails when the client leaves the member.
+    async fn call_waiting<T, F, A>(&self, timeout: Duration, send: F) -> Result<(Route, T), Fault>
+    where
+        F: Fn(Channel) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        let route = self.pool().route();
+        let may_wait = true;
+        tokio::select! {
+            biased;
+            result = self.attempt(route, timeout, may_wait, send) => result,
+            () = self.pool().abandoned(route) => Err(Fault::Lost("the client has changed its member".into())),
+        }
+    }
+
+    /// Sends a request to one member. If that does not respond, later calls go to another one.
+    async fn attempt<T, F, A>(
+        &self,
+        route: Route,
+        timeout: Duration,
+        may_wait: bool,
+        send: F,
+    ) -> Result<(Route, T), Fault>
+    where
+        F: Fn(Channel) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        let pool = self.pool();
+        let member = pool.member(route);
+        let sent = Moment::now();
+        let deadline = sent.after(timeout);
         // Checked after the route was chosen, so that the route has this handle's generation.
         self.check_cluster().map_err(Fault::Definite)?;
 
@@ -248,10 +327,11 @@ impl Client {
             biased;
             _ = self.lifecycle().closed() => return Err(Fault::Definite(Error::Closed)),
             response = tokio::time::timeout(timeout, call) => response,
+            never = pool.notice_silence(route, sent, may_wait) => match never {},
         };
         let fault = match response {
             Ok(Ok(response)) => {
-                pool.mark_served();
+                pool.record_success(route, sent, may_wait);
                 return Ok((route, response));
             }
             Ok(Err(fault)) => fault.with_address(&member.address),
@@ -260,7 +340,9 @@ impl Client {
 
         tracing::debug!(member = member.address, ?fault, "attempt failed");
         match fault {
-            Fault::Definite(_) | Fault::Busy { .. } => {}
+            Fault::Definite(_) | Fault::Busy { .. } => {
+                pool.update_choice(route, |choice| choice.record_response(Moment::now()));
+            }
             // A member that times out may be frozen, so its open streams fail over too.
             Fault::Lost(_) if Moment::now() >= deadline => pool.abandon(route),
             _ => pool.fail_over(route),
@@ -393,14 +475,11 @@ impl Client {
             };
 
             let route = self.pool().route();
-            let response = tokio::select! {
-                biased;
-                response = client.call_once(timeout, |channel| send(channel, timeout)) => response,
-                // A long poll cannot detect a frozen member, so retry when another call detects
-                // one.
-                () = self.pool().abandoned(route), if !max_wait.is_zero() => {
-                    Err(Fault::Lost("the member stopped responding".into()))
-                }
+            let send = |channel| send(channel, timeout);
+            let response = match retry {
+                Retry::IfNotExecuted => client.call_unrepeatable(timeout, send).await,
+                _ if max_wait.is_zero() => client.call_once(timeout, send).await,
+                _ => client.call_waiting(timeout, send).await,
             };
             let fault = match response {
                 Ok(response) => return Ok(response),
@@ -426,6 +505,14 @@ impl Client {
             }
             tokio::time::sleep(delay).await;
         }
+    }
+}
+
+/// Sends a probe. Also succeeds if it is refused for good, as by an older server or a proxy.
+async fn expect_response(channel: Channel) -> Result<Response<()>, Status> {
+    match MembersClient::new(channel).probe(ProbeRequest {}).await {
+        Err(status) if !matches!(Fault::from_status(&status), Fault::Definite(_)) => Err(status),
+        _ => Ok(Response::new(())),
     }
 }
 

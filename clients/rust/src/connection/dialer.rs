@@ -48,8 +48,7 @@ pub async fn connect_to_address(
     connect_timeout: Duration,
 ) -> Result<Channel, tonic::transport::Error> {
     let options = Options { connect_timeout, ..Options::default() };
-    let dialer = Dialer::with_lookup(Arc::new(move || Box::pin(async move { Ok(vec![address]) })), &options);
-    endpoint.connect_with_connector(dialer).await
+    endpoint.connect_with_connector(Dialer::for_address(address, &options)).await
 }
 
 impl Dialer {
@@ -61,6 +60,10 @@ impl Dialer {
             Box::pin(async move { Ok(tokio::net::lookup_host(authority).await?.collect()) })
         };
         Dialer::with_lookup(Arc::new(lookup), options)
+    }
+
+    pub fn for_address(address: SocketAddr, options: &Options) -> Dialer {
+        Dialer::with_lookup(Arc::new(move || Box::pin(async move { Ok(vec![address]) })), options)
     }
 
     fn with_lookup(lookup: Arc<Lookup>, options: &Options) -> Dialer {
@@ -83,6 +86,22 @@ impl Dialer {
         if !addresses.is_empty() {
             addresses.rotate_left(1);
         }
+    }
+
+    /// Returns the address that new connections try first.
+    pub fn current(&self) -> Option<SocketAddr> {
+        self.addresses.lock().first().copied()
+    }
+
+    /// Makes new connections go to `preferred`.
+    pub fn select(&self, preferred: SocketAddr) {
+        self.addresses.lock().sort_by_key(|address| *address != preferred);
+    }
+
+    /// Returns the addresses in order, without waiting long for a name server.
+    pub async fn known_addresses(&self) -> Vec<SocketAddr> {
+        let _ = timeout(LOOKUP_WAIT, self.resolve()).await;
+        self.addresses.lock().clone()
     }
 
     /// Resolves the name if that has never succeeded, so that a later connection needs no name server.

@@ -28,7 +28,8 @@ const TOKEN: &str = "token";
 const HAS_PASSWORD: &str = "tenure-has-password";
 const CLUSTER_ID: &str = "tenure-cluster-id";
 /// The calls that keep or end grants, and those that precede them.
-const URGENT_METHODS: [&str; 13] = [
+const URGENT_METHODS: [&str; 14] = [
+    "/tenure.v1.Members/Probe",
     "/tenure.v1.Sessions/Open",
     "/tenure.v1.Sessions/Beat",
     "/tenure.v1.Sessions/EndAcquisitions",
@@ -43,6 +44,9 @@ const URGENT_METHODS: [&str; 13] = [
     "/etcdserverpb.Lease/LeaseRevoke",
     "/etcdserverpb.Auth/Authenticate",
 ];
+/// Small calls that follow the opening of a session. One at a time shares the connection of urgent
+/// calls, so that a client's first grant does not wait for a second handshake.
+const ACQUIRING_METHODS: [&str; 2] = ["/tenure.v1.Locks/Acquire", "/tenure.v1.Elections/Stand"];
 
 /// The user of a client, and the token of its last login. Shared by all connections.
 #[derive(Default)]
@@ -97,6 +101,8 @@ pub struct Channel {
     /// A second connection for [`URGENT_METHODS`], which must wait neither for a free HTTP/2 stream
     /// nor behind large messages.
     urgent: tonic::transport::Channel,
+    /// Held by the call of [`ACQUIRING_METHODS`] that uses `urgent`.
+    beside_urgent: Arc<tokio::sync::Mutex<()>>,
     multiplexer: Arc<Multiplexer>,
     login: Arc<Login>,
     /// Held during a login, so that calls that fail together log in once. Each connection has its
@@ -111,6 +117,7 @@ impl Channel {
         Channel {
             ordinary: connect(),
             urgent: connect(),
+            beside_urgent: Arc::default(),
             multiplexer: Arc::new(Multiplexer::new(connect())),
             login,
             logging_in: Arc::default(),
@@ -121,6 +128,11 @@ impl Channel {
     /// Restricts the channel's calls to the cluster of `generation`.
     pub(crate) fn expecting(self, pin: Arc<ClusterPin>, generation: Generation) -> Channel {
         Channel { expected: Some((pin, generation)), ..self }
+    }
+
+    /// Makes the channel's calls carry no token.
+    pub(crate) fn anonymous(self) -> Channel {
+        Channel { login: Arc::default(), ..self }
     }
 
     /// Returns the generation that the channel is restricted to, or 0 if there is none.
@@ -148,8 +160,7 @@ impl Channel {
         let Some((name, password)) = self.login.user.read().clone() else { return Ok(()) };
         let request = AuthenticateRequest { name, password };
         // The login itself must not carry the rejected token.
-        let anonymous = Channel { login: Arc::default(), ..self.clone() };
-        let token = match AuthClient::new(anonymous).authenticate(request).await {
+        let token = match AuthClient::new(self.clone().anonymous()).authenticate(request).await {
             Ok(response) => Some(HeaderValue::try_from(response.into_inner().token).map_err(|_| {
                 Status::internal("the auth token from the member is not a valid header value")
             })?),
@@ -223,9 +234,12 @@ impl Service<Request<Body>> for Channel {
         self.add_metadata(request.headers_mut());
 
         let expected = self.expected.clone();
-        let is_urgent = URGENT_METHODS.contains(&request.uri().path());
+        let path = request.uri().path();
+        let turn = ACQUIRING_METHODS.contains(&path).then(|| self.beside_urgent.clone().try_lock_owned());
+        let is_urgent = URGENT_METHODS.contains(&path) || matches!(turn, Some(Ok(_)));
         let mut connection = if is_urgent { self.urgent.clone() } else { self.ordinary.clone() };
         let response = async move {
+            let _turn = turn;
             std::future::poll_fn(|context| connection.poll_ready(context)).await?;
             connection.call(request).await.map(translate_error_page)
         };

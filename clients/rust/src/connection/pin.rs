@@ -7,6 +7,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -35,6 +36,8 @@ pub(crate) struct ClusterPin {
     /// Notifies its receivers when a generation ends.
     state: watch::Sender<State>,
     login: Arc<Login>,
+    /// The Raft term of the latest response.
+    term: AtomicU64,
 }
 
 #[derive(Default)]
@@ -49,7 +52,11 @@ struct State {
 
 impl ClusterPin {
     pub fn new(login: Arc<Login>) -> ClusterPin {
-        ClusterPin { state: watch::Sender::default(), login }
+        ClusterPin { state: watch::Sender::default(), login, term: AtomicU64::new(0) }
+    }
+
+    pub fn term(&self) -> u64 {
+        self.term.load(Ordering::Relaxed)
     }
 
     pub fn generation(&self) -> Generation {
@@ -113,6 +120,9 @@ impl ClusterPin {
             && let Ok(header) = ResponseHeader::decode_length_delimited(field)
         {
             self.observe(generation, header.cluster_id, header.revision)?;
+            if header.raft_term != 0 {
+                self.term.store(header.raft_term, Ordering::Relaxed);
+            }
         }
         Ok(())
     }

@@ -1,11 +1,15 @@
 //! The members and a connection to each, opened when it is first needed. All calls go to the same
-//! member until one fails there. Each client starts with a random member, so that the members share
-//! the load. A member whose name has several addresses moves to the next one with each failure.
+//! member until one fails there, or `probes.rs` finds a better one. Each client starts with a random
+//! member, so that the members share the load. A member whose name has several addresses moves to
+//! the next one with each failure.
 
+use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_proto::etcdserverpb::AuthStatusRequest;
@@ -13,6 +17,7 @@ use tokio::sync::watch;
 use tonic::transport::Endpoint;
 
 use super::address;
+use super::choice::Choice;
 use super::clock::Moment;
 use super::dialer::Dialer;
 use super::error::Error;
@@ -22,6 +27,8 @@ use super::pin::{ClusterPin, Generation};
 
 /// Pause between two attempts to use certificates that a member has refused.
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a survey ignores an address that has failed.
+const FAILURE_MEMORY: Duration = Duration::from_secs(10);
 
 /// Applies TLS settings to an endpoint.
 pub(crate) type Secure = Arc<dyn Fn(Endpoint) -> Result<Endpoint, Error> + Send + Sync>;
@@ -33,6 +40,14 @@ pub(crate) struct Pool {
     members: Vec<Member>,
     /// Increases with each change of member. Its remainder is the index of the current member.
     current: AtomicUsize,
+    /// Locked while `current` changes.
+    pub choice: Mutex<Choice>,
+    /// The number of the last route that was left because its member was silent.
+    silent_route: watch::Sender<Option<usize>>,
+    /// The addresses that have failed recently, and until when they are remembered.
+    failed: Mutex<HashMap<SocketAddr, Moment>>,
+    /// Ends the background tasks.
+    is_closed: watch::Sender<bool>,
     reached: AtomicBool,
     served: AtomicBool,
     login: Arc<Login>,
@@ -51,6 +66,16 @@ pub(crate) struct Member {
     link: Arc<Mutex<Link>>,
     /// Number of times that this member was abandoned, which moves its streams to another one.
     evictions: watch::Sender<u64>,
+}
+
+impl Member {
+    /// Gives later calls a new connection, unless that might be refused.
+    fn reconnect(&self) {
+        let mut link = self.link.lock();
+        if !link.is_changing {
+            link.connection = None;
+        }
+    }
 }
 
 struct Link {
@@ -126,6 +151,15 @@ pub(crate) struct Route {
     pub generation: Generation,
 }
 
+/// An address to which the client could move.
+pub(crate) struct Alternative {
+    index: usize,
+    address: SocketAddr,
+    /// A connection of its own, for probes.
+    pub channel: Channel,
+    pub has_failed_recently: bool,
+}
+
 impl Pool {
     /// Validates the addresses and picks a random first member. Opens no connection yet.
     pub fn new(
@@ -166,6 +200,10 @@ impl Pool {
         Ok(Pool {
             members,
             current,
+            choice: Mutex::default(),
+            silent_route: watch::Sender::default(),
+            failed: Mutex::default(),
+            is_closed: watch::Sender::default(),
             reached: AtomicBool::new(false),
             served: AtomicBool::new(false),
             login: login.clone(),
@@ -237,13 +275,13 @@ impl Pool {
         }
 
         let Link { endpoint, connection, .. } = &mut *member.link.lock();
-        connection.get_or_insert_with(|| self.connect(member, endpoint)).0.clone()
+        connection.get_or_insert_with(|| self.connect(&member.dialer, endpoint)).0.clone()
     }
 
-    fn connect(&self, member: &Member, endpoint: &Endpoint) -> Connection {
+    fn connect(&self, dialer: &Dialer, endpoint: &Endpoint) -> Connection {
         // The connection's task must run in the client's runtime, not in the caller's.
         let _runtime = self.runtime.enter();
-        let connect = || endpoint.connect_with_connector_lazy(member.dialer.clone());
+        let connect = || endpoint.connect_with_connector_lazy(dialer.clone());
         (Channel::new(connect, self.login.clone()), Moment::now())
     }
 
@@ -265,7 +303,7 @@ impl Pool {
             link.is_changing = link.connection.is_some();
             let Some(previous) = link.connection.take() else { continue };
 
-            let renewed = self.connect(member, &endpoint);
+            let renewed = self.connect(&member.dialer, &endpoint);
             link.connection = Some(renewed.clone());
             let change = CertificateChange {
                 link: Arc::downgrade(&member.link),
@@ -285,22 +323,86 @@ impl Pool {
     /// Switches new calls to the next member after a failure on `route`. The failed member gets a
     /// new connection, because behind a name or a load balancer only that can reach another one.
     pub fn fail_over(&self, route: Route) {
-        let Some(member) = self.advance(route) else { return };
-        let mut link = member.link.lock();
-        if !link.is_changing {
-            link.connection = None;
+        if let Some(member) = self.advance(route) {
+            member.reconnect();
         }
     }
 
     /// Moves on from the member of `route` and from its current address, and returns that member.
     /// Returns `None` if a concurrent call has already done so.
     fn advance(&self, route: Route) -> Option<&Member> {
-        let next = route.number.wrapping_add(1);
-        self.current.compare_exchange(route.number, next, Ordering::Relaxed, Ordering::Relaxed).ok()?;
-
         let member = self.member(route);
-        member.dialer.advance();
-        Some(member)
+        self.update_choice(route, |choice| {
+            self.remember_failure(member);
+            member.dialer.advance();
+            choice.change_member();
+            self.current.store(route.number.wrapping_add(1), Ordering::Relaxed);
+            member
+        })
+    }
+
+    fn remember_failure(&self, member: &Member) {
+        let now = Moment::now();
+        let mut failed = self.failed.lock();
+        failed.retain(|_, until| now < *until);
+        failed.extend(member.dialer.current().map(|address| (address, now.after(FAILURE_MEMORY))));
+    }
+
+    /// Applies `update` unless the client has left `route`.
+    pub fn update_choice<T>(&self, route: Route, update: impl FnOnce(&mut Choice) -> T) -> Option<T> {
+        let mut choice = self.choice.lock();
+        (self.current.load(Ordering::Relaxed) == route.number).then(|| update(&mut choice))
+    }
+
+    /// Returns all addresses except that of `route`.
+    pub async fn alternatives(&self, route: Route) -> Vec<Alternative> {
+        let own = self.member(route).dialer.current();
+        let addresses = join_all(self.members.iter().map(|member| member.dialer.known_addresses())).await;
+
+        let mut alternatives = Vec::new();
+        for (index, mut addresses) in addresses.into_iter().enumerate() {
+            // The same name in another IP version probably leads to the same members.
+            if let Some(own) = own.filter(|own| addresses.contains(own)) {
+                addresses.retain(|address| *address != own && address.is_ipv6() == own.is_ipv6());
+            }
+
+            let endpoint = self.members[index].link.lock().endpoint.clone();
+            for address in addresses {
+                let (channel, _) = self.connect(&Dialer::for_address(address, &self.options), &endpoint);
+                let has_failed_recently = self.failed.lock().get(&address) > Some(&Moment::now());
+                alternatives.push(Alternative { index, address, channel, has_failed_recently });
+            }
+        }
+        alternatives
+    }
+
+    /// Moves new calls, streams and long polls from `route` to `target`.
+    pub fn prefer(&self, route: Route, target: &Alternative) {
+        let count = self.members.len();
+        let member = &self.members[target.index];
+        self.update_choice(route, |choice| {
+            tracing::debug!(from = self.member(route).address, to = %target.address, "changing the member");
+            member.dialer.select(target.address);
+            member.reconnect();
+            self.member(route).reconnect();
+
+            choice.change_member();
+            self.current.store((route.number / count + 1) * count + target.index, Ordering::Relaxed);
+            self.evict(route);
+        });
+    }
+
+    /// Moves to `target`, and signals the calls on `route` that they may be repeated there.
+    pub fn leave_silent(&self, route: Route, target: &Alternative) {
+        self.remember_failure(self.member(route));
+        self.prefer(route, target);
+        self.silent_route.send_replace(Some(route.number));
+    }
+
+    /// Waits until [`Pool::leave_silent`] is called for `route`.
+    pub async fn fell_silent(&self, route: Route) {
+        // Cannot fail: `self` owns the sender.
+        let _ = self.silent_route.subscribe().wait_for(|number| *number == Some(route.number)).await;
     }
 
     /// Fails over from a member that may be frozen, and signals the streams and long polls on
@@ -313,8 +415,11 @@ impl Pool {
                 has_alternative || Moment::now().since(*created) >= self.options.connect_timeout
             });
         }
+        self.evict(route);
+    }
 
-        // Several failures on the same route move the streams only once.
+    /// Moves the streams of `route`, but only once for several failures.
+    fn evict(&self, route: Route) {
         self.member(route).evictions.send_if_modified(|evictions| {
             let is_first = *evictions == route.evictions;
             *evictions += u64::from(is_first);
@@ -333,8 +438,21 @@ impl Pool {
         }
     }
 
+    /// Runs `task` in the background, at most until [`Pool::disconnect`].
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut is_closed = self.is_closed.subscribe();
+        self.runtime.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = is_closed.wait_for(|is_closed| *is_closed) => {}
+                () = task => {}
+            }
+        });
+    }
+
     /// Drops all cached connections. Each one closes when its in-flight calls have finished.
     pub fn disconnect(&self) {
+        self.is_closed.send_replace(true);
         for member in &self.members {
             member.link.lock().connection = None;
         }

@@ -45,14 +45,16 @@ impl Connection {
             self.heartbeats.contacts.lock().acknowledge(self.target, term, matched.index);
         }
 
+        let round_trip_us = self.distance.round_trip_us();
+        let request = AppendRequest { round_trip_us, ..message::encode_append_request(request) };
         let stopwatch = Stopwatch::start();
         let timeout = self.peers.response_timeout();
-        let response =
-            tokio::time::timeout(timeout, self.heartbeat(message::encode_append_request(request), term))
-                .await
-                .map_err(|_| self.unreachable("the request timed out"))??;
+        let response = tokio::time::timeout(timeout, self.heartbeat(request, term))
+            .await
+            .map_err(|_| self.unreachable("the request timed out"))??;
         let round_trip = stopwatch.elapsed();
         self.meter.record_response(round_trip);
+        self.distance.record(round_trip);
 
         let record = HeartbeatResponse {
             age_ms: 0,

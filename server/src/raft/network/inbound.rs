@@ -74,9 +74,19 @@ impl Inbound {
     }
 
     /// Returns the response to a heartbeat, and whether it was accepted.
-    pub(super) async fn heartbeat(&self, request: Request) -> io::Result<(AppendResponse, bool)> {
+    pub(super) async fn heartbeat(
+        &self,
+        request: Request,
+        round_trip_us: Option<u32>,
+    ) -> io::Result<(AppendResponse, bool)> {
+        let term = request.vote.leader_id.term;
         let result = self.handle_heartbeat(request).await?;
-        let disks = Some(self.contacts.lock().disks);
+
+        let mut table = self.contacts.lock();
+        if result.is_ok() {
+            table.leader_round_trip_us = round_trip_us.map(|round_trip_us| (term, round_trip_us));
+        }
+        let disks = Some(table.disks);
         Ok((AppendResponse { disks, ..message::encode_append_response(&result) }, result.is_ok()))
     }
 

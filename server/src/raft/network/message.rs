@@ -57,6 +57,7 @@ pub fn encode_append_request(request: AppendEntriesRequest<TypeConfig>) -> Appen
         runs,
         committed: request.leader_commit.as_ref().map(encode_log_id),
         silent: false,
+        round_trip_us: None,
     }
 }
 

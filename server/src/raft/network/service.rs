@@ -79,9 +79,13 @@ impl Service {
             let Some((service, mut requests, guard)) = state else { return Ok(None) };
             let Some(message) = requests.message().await? else { return Ok(None) };
 
+            let round_trip_us = message.round_trip_us;
             let (request, _) = decode_request(message, caller)?;
-            let (response, accepted) =
-                service.inbound.heartbeat(request).await.map_err(|error| service.stopped(error))?;
+            let (response, accepted) = service
+                .inbound
+                .heartbeat(request, round_trip_us)
+                .await
+                .map_err(|error| service.stopped(error))?;
             Ok(Some((response, accepted.then_some((service, requests, guard)))))
         })
     }

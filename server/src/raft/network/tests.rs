@@ -49,6 +49,7 @@ fn request() -> AppendRequest {
         ],
         committed: Some(LogPosition { term: 5, node: 1, index: 12 }),
         silent: false,
+        round_trip_us: None,
     }
 }
 
