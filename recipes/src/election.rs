@@ -100,6 +100,14 @@ pub(crate) fn handover_key(root: &Root, name: &str) -> Vec<u8> {
     Keys::new(root.clone(), name).handover()
 }
 
+/// Returns the epoch if `key` is a leader key of the election `name`.
+pub(crate) fn epoch_of(root: &Root, name: &str, key: &[u8]) -> Option<i64> {
+    match Keys::new(root.clone(), name).parse_role(key)? {
+        KeyRole::Leader(epoch) => Some(epoch),
+        _ => None,
+    }
+}
+
 /// Result of a decision.
 struct Decision<T> {
     outcome: T,

@@ -179,7 +179,7 @@ impl<P: LeaseKeys> Call<'_, P> {
     /// Ends one grant or term. For a waiter, whose keys are deleted already, reconciles its queue.
     async fn clear_one(&self, item: Item, kill: Option<&Ended>) -> Result<(), Error> {
         let Call { primitives, root, unix_ms, .. } = *self;
-        let Item { acquisition_id, name, created: token, role } = item;
+        let Item { acquisition_id, name, created: token, role, .. } = item;
 
         match (role, kill) {
             (Role::Waiter { keys }, _) => self.reconcile(&keys[0]).await?,

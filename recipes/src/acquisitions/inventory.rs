@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 
+use bytes::Bytes;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Candidate, LockHolding, LockQueued};
 
@@ -48,6 +49,7 @@ pub(super) struct Item {
     pub name: String,
     /// Creation revision of the key, which is the token of a grant.
     pub created: i64,
+    pub key: Bytes,
     pub role: Role,
 }
 
@@ -104,7 +106,7 @@ fn decode_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
         _ => return Ok(None),
     };
 
-    Ok(Some(Item { acquisition_id, name, created: kv.create_revision, role }))
+    Ok(Some(Item { acquisition_id, name, created: kv.create_revision, key: kv.key.clone(), role }))
 }
 
 fn decode_election_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
@@ -117,5 +119,11 @@ fn decode_election_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Fail
     };
 
     let Candidate { acquisition_id, .. } = decode(kv)?;
-    Ok(Some(Item { acquisition_id, name: name.to_owned(), created: kv.create_revision, role }))
+    Ok(Some(Item {
+        acquisition_id,
+        name: name.to_owned(),
+        created: kv.create_revision,
+        key: kv.key.clone(),
+        role,
+    }))
 }

@@ -14,7 +14,7 @@ use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::decode;
 use crate::tracking::{self, revocation};
-use crate::{election, session};
+use crate::{election, guard, session};
 
 const ATTEMPTS_MAX: usize = 8;
 
@@ -24,8 +24,18 @@ pub async fn report<P: LeaseKeys>(
     root: &Root,
     session: i64,
 ) -> Result<Option<SessionReport>, Failure> {
+    report_with_guards(primitives, root, session, i64::MAX).await
+}
+
+/// Returns a report in which the grants after the revision `guards_after` have their guards.
+async fn report_with_guards<P: LeaseKeys>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+    guards_after: i64,
+) -> Result<Option<SessionReport>, Failure> {
     for _ in 0..ATTEMPTS_MAX {
-        match read(primitives, root, session).await {
+        match read(primitives, root, session, guards_after).await {
             // The inventory's revision was compacted before the remaining keys were read.
             Err(Failure::Compacted { .. }) => {}
             result => return result,
@@ -41,6 +51,7 @@ async fn read<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
     session: i64,
+    guards_after: i64,
 ) -> Result<Option<SessionReport>, Failure> {
     let all_ids = None;
     let inventory = Inventory::read(primitives, root, session, all_ids).await?;
@@ -50,6 +61,14 @@ async fn read<P: LeaseKeys>(
     items.sort_by_key(|item| item.acquisition_id);
     for items in items.chunk_by(|a, b| a.acquisition_id == b.acquisition_id) {
         let mut acquisition = describe(items);
+        if let [item] = items
+            && item.created > guards_after
+            && acquisition.state() == State::Granted
+        {
+            acquisition.guard = Some(guard::of(&item.key, item.created));
+            acquisition.epoch = election::epoch_of(root, &item.name, &item.key).unwrap_or(0);
+        }
+
         // A leader's entry also carries the election's pending handover request.
         if let [Item { role: Role::Leader, name, .. }] = items {
             let handover =
@@ -120,11 +139,13 @@ pub struct Reports<P: Primitives> {
     session: i64,
     /// Watches of the notice key and of the session's record. `None` while a report is due.
     watches: Option<(P::Changes, P::Changes)>,
+    /// The revision of the previous report.
+    reported: Option<i64>,
 }
 
 /// Follows a session's reports. The watches start with the first [`Reports::read`].
 pub fn follow<P: LeaseKeys>(primitives: &P, root: &Root, session: i64) -> Reports<P> {
-    Reports { primitives: primitives.clone(), root: root.clone(), session, watches: None }
+    Reports { primitives: primitives.clone(), root: root.clone(), session, watches: None, reported: None }
 }
 
 impl<P: LeaseKeys> Reports<P> {
@@ -145,8 +166,10 @@ impl<P: LeaseKeys> Reports<P> {
     /// Reads the session's current report and starts watching for later changes. Returns `None` if
     /// the session has ended.
     pub async fn read(&mut self) -> Result<Option<SessionReport>, Failure> {
-        let Reports { primitives, root, session, watches } = self;
-        let Some(report) = report(primitives, root, *session).await? else { return Ok(None) };
+        let Reports { primitives, root, session, watches, reported } = self;
+        let report = report_with_guards(primitives, root, *session, reported.unwrap_or(i64::MAX)).await?;
+        let Some(report) = report else { return Ok(None) };
+        *reported = Some(report.revision);
 
         let from = report.revision + 1;
         let notices = primitives.watch(tracking::notice_key(root, *session), Vec::new(), from).await?;

@@ -80,9 +80,14 @@ impl LocalStore {
             Ok(()) = self.wait_for_revocations(sessions, known_revision), if known_revision > 0 => {}
         }
 
+        Ok(self.caught_up())
+    }
+
+    /// Returns a store whose reports show this member's state, without asking the leader again.
+    pub fn caught_up(&self) -> LocalStore {
         let mut store = self.clone();
         store.has_caught_up = true;
-        Ok(store)
+        store
     }
 
     /// Waits until `revision` and all revocations that concern the sessions are applied here.

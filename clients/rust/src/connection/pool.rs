@@ -28,7 +28,9 @@ use super::pin::{ClusterPin, Generation};
 /// Pause between two attempts to use certificates that a member has refused.
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a survey ignores an address that has failed.
-const FAILURE_MEMORY: Duration = Duration::from_secs(10);
+pub(crate) const FAILURE_MEMORY: Duration = Duration::from_secs(10);
+/// Time for which errors of other members do not lead back to a silent one.
+const SILENCE_MEMORY: Duration = Duration::from_secs(2);
 
 /// Applies TLS settings to an endpoint.
 pub(crate) type Secure = Arc<dyn Fn(Endpoint) -> Result<Endpoint, Error> + Send + Sync>;
@@ -42,8 +44,8 @@ pub(crate) struct Pool {
     current: AtomicUsize,
     /// Locked while `current` changes.
     pub choice: Mutex<Choice>,
-    /// The number of the last route that was left because its member was silent.
-    silent_route: watch::Sender<Option<usize>>,
+    /// The last member that was left because it was silent.
+    silence: watch::Sender<Option<Silence>>,
     /// The addresses that have failed recently, and until when they are remembered.
     failed: Mutex<HashMap<SocketAddr, Moment>>,
     /// Ends the background tasks.
@@ -151,6 +153,13 @@ pub(crate) struct Route {
     pub generation: Generation,
 }
 
+#[derive(Clone, Copy)]
+struct Silence {
+    route_number: usize,
+    address: Option<SocketAddr>,
+    left_at: Moment,
+}
+
 /// An address to which the client could move.
 pub(crate) struct Alternative {
     index: usize,
@@ -201,7 +210,7 @@ impl Pool {
             members,
             current,
             choice: Mutex::default(),
-            silent_route: watch::Sender::default(),
+            silence: watch::Sender::default(),
             failed: Mutex::default(),
             is_closed: watch::Sender::default(),
             reached: AtomicBool::new(false),
@@ -335,9 +344,24 @@ impl Pool {
         self.update_choice(route, |choice| {
             self.remember_failure(member);
             member.dialer.advance();
+
+            let mut next = route.number.wrapping_add(1);
+            let dialer = &self.members[next % self.members.len()].dialer;
+            if self.round_len() > 2 && self.was_just_silent(dialer) {
+                dialer.advance();
+                next = next.wrapping_add(1);
+            }
+
             choice.change_member();
-            self.current.store(route.number.wrapping_add(1), Ordering::Relaxed);
+            self.current.store(next, Ordering::Relaxed);
             member
+        })
+    }
+
+    fn was_just_silent(&self, dialer: &Dialer) -> bool {
+        let silence = *self.silence.borrow();
+        silence.is_some_and(|left| {
+            left.address == dialer.current() && Moment::now().since(left.left_at) < SILENCE_MEMORY
         })
     }
 
@@ -395,14 +419,21 @@ impl Pool {
     /// Moves to `target`, and signals the calls on `route` that they may be repeated there.
     pub fn leave_silent(&self, route: Route, target: &Alternative) {
         self.remember_failure(self.member(route));
+        let address = self.member(route).dialer.current();
         self.prefer(route, target);
-        self.silent_route.send_replace(Some(route.number));
+        self.silence.send_replace(Some(Silence {
+            route_number: route.number,
+            address,
+            left_at: Moment::now(),
+        }));
     }
 
     /// Waits until [`Pool::leave_silent`] is called for `route`.
     pub async fn fell_silent(&self, route: Route) {
+        let has_left =
+            |silence: &Option<Silence>| silence.is_some_and(|left| left.route_number == route.number);
         // Cannot fail: `self` owns the sender.
-        let _ = self.silent_route.subscribe().wait_for(|number| *number == Some(route.number)).await;
+        let _ = self.silence.subscribe().wait_for(has_left).await;
     }
 
     /// Fails over from a member that may be frozen, and signals the streams and long polls on

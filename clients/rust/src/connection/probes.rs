@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 use super::choice::{GAIN_MIN, SURVEY_INTERVAL, faster_member};
 use super::clock::Moment;
 use super::login::Channel;
-use super::pool::{Alternative, Pool, Route};
+use super::pool::{Alternative, FAILURE_MEMORY, Pool, Route};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBES_PER_COST: usize = 3;
@@ -116,21 +116,28 @@ impl Pool {
         if self.round_len() == 1 {
             return SURVEY_INTERVAL;
         }
-        let own_cost = match self.cost(route, &self.channel(self.member(route))).await {
+        let own = self.channel(self.member(route));
+        let own_cost = match self.cost(route, &own).await {
             Ok(cost) if cost >= GAIN_MIN => cost,
             Ok(_) | Err(NoCost::Failed) => return SURVEY_INTERVAL,
             Err(NoCost::NotReady) => return UNREADY_INTERVAL,
         };
 
         let mut others = self.alternatives(route).await;
+        let has_skipped = others.iter().any(|other| other.has_failed_recently);
         others.retain(|other| !other.has_failed_recently);
         let costs = join_all(others.iter().map(|other| self.cost(route, &other.channel))).await;
+        let is_incomplete = has_skipped || costs.iter().any(|cost| matches!(cost, Err(NoCost::NotReady)));
         let costs: Vec<_> = costs.into_iter().map(Result::ok).collect();
 
-        if let Some(index) = faster_member(own_cost, &costs) {
+        // The first measurement may only have shown that this process was busy.
+        if faster_member(own_cost, &costs).is_some()
+            && let Ok(repeated) = self.cost(route, &own).await
+            && let Some(index) = faster_member(own_cost.min(repeated), &costs)
+        {
             self.prefer(route, &others[index]);
         }
-        SURVEY_INTERVAL
+        if is_incomplete { FAILURE_MEMORY } else { SURVEY_INTERVAL }
     }
 
     /// Measures the round trip to the leader by way of one member.

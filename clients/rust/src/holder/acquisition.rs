@@ -112,6 +112,13 @@ impl Acquisition {
         ledger.reported(self.id).map(|entry| entry.state())
     }
 
+    /// Returns the epoch and the guard of the grant, if the latest session report has them.
+    pub fn reported_grant(&self) -> Option<(i64, Guard)> {
+        let ledger = self.session().core().ledger.lock();
+        let entry = ledger.reported(self.id)?;
+        Some((entry.epoch, entry.guard.clone()?))
+    }
+
     /// Records a grant received from the server and returns a handle to it. After a lock upgrade,
     /// updates the token of the existing grant. Fails if the grant has already ended, which can
     /// happen if the response was delayed.

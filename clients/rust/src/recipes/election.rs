@@ -375,6 +375,10 @@ impl Candidate {
         let mut backoff = Backoff::default();
 
         loop {
+            if let Some((epoch, guard)) = acquisition.reported_grant() {
+                return Ok(Some(Elected { epoch, token: guard.token, guard: Some(guard) }));
+            }
+
             let response = match admin.stand(request.clone()).await {
                 Ok(response) => response,
                 Err(error) if error.reason() == ACQUISITION_ENDED => return Ok(None),

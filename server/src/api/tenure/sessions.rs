@@ -117,7 +117,8 @@ impl Sessions for SessionService {
         self.store.catch_up().await?;
         let store = self.store.open(&author, claims::with_session(Claims::default(), session)).await?;
 
-        let reports = acquisitions::follow(&store, &Root::server(), session);
+        // These reports extend no grant, and each follows a change that this member has applied.
+        let reports = acquisitions::follow(&store.caught_up(), &Root::server(), session);
         let responses =
             stream::unfold(Some((self.clone(), store.clone(), reports)), move |state| async move {
                 let (service, store, mut reports) = state?;

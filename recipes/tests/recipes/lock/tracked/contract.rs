@@ -162,7 +162,13 @@ fn streams_announce_the_revocation_and_the_successors_grant() {
 
         fixture.run(|store| end(store, 1, 1)).unwrap();
         fixture.tasks.settle();
-        assert_eq!(waiter.done().state(), State::Granted);
+        let granted = waiter.done();
+        assert_eq!(granted.state(), State::Granted);
+        assert_eq!(granted.epoch, if matches!(kind, Kind::Election) { 2 } else { 0 });
+
+        let compare = Vec::from_iter(granted.guard.unwrap().compare);
+        let guarded = tenure_proto::etcdserverpb::TxnRequest { compare, ..Default::default() };
+        assert!(fixture.run(|store| async move { store.txn(guarded).await }).unwrap().succeeded);
     }
 }
 
