@@ -74,21 +74,73 @@ func clusterID(t *testing.T, s *server) (id string) {
 	return id
 }
 
-func TestRestoreEndsGrantsAndWatchesAndRestartsLoops(t *testing.T) {
+// acrossRestore runs a test with a server whose backup is empty, so that a restore waits for no TTL.
+func acrossRestore(t *testing.T, test func(t *testing.T, server *server, db *tenure.Client, isLost func(error))) {
 	bothServers(t, func(t *testing.T, outcome error, options ...tenure.Option) {
-		ctx, server := t.Context(), start(t)
-		// The sessions are not in the backup, so the server does not wait for their TTL.
+		server := start(t)
 		server.cli("snapshot", "save", "backup")
 		db, _ := connectMultiplexed(t, server.endpoint, options...)
-		held := acquire(t, db.Lock("job"))
-		waiter := background(func() error { return db.Lock("job").Do(ctx, nothing) })
-		awaitWaiters(t, db.Lock("job"), 1)
-		lease, err := db.Lease(ctx, time.Hour)
-		must(t, err)
-		_, watching := collect(db.KV().Watch(ctx, "k", 0))
 
-		election, terms := db.Election("e"), make(chan *tenure.Term, 2)
+		test(t, server, db, func(err error) {
+			t.Helper()
+			mentions(t, err, "lost")
+			// A server that ignores the ID may first report that it lacks the session, without a header.
+			if outcome == tenure.ErrUnavailable {
+				is(t, err, tenure.ErrClusterChanged)
+			}
+		})
+	})
+}
+
+func TestRestoreEndsLocksAndTheirWaiters(t *testing.T) {
+	acrossRestore(t, func(t *testing.T, server *server, db *tenure.Client, isLost func(error)) {
+		held := acquire(t, db.Lock("job"))
+		waiter := background(func() error { return db.Lock("job").Do(t.Context(), nothing) })
+		awaitWaiters(t, db.Lock("job"), 1)
+
+		server.restore()
+		equal(t, valueOf(t, db, "k"), "")
+
+		isLost(next(t, waiter))
+		isLost(held.Check())
+		_, err := held.KV().Put(t.Context(), "k", "stale")
+		is(t, err, tenure.ErrStale)
+		must(t, held.Release())
+		equal(t, acquire(t, db.Lock("job")).Token() > held.Token(), true)
+	})
+}
+
+func TestRestoreEndsLeases(t *testing.T) {
+	acrossRestore(t, func(t *testing.T, server *server, db *tenure.Client, isLost func(error)) {
+		lease, err := db.Lease(t.Context(), time.Hour)
+		must(t, err)
+
+		server.restore()
+		equal(t, valueOf(t, db, "k"), "")
+
+		isLost(lease.Check())
+		must(t, lease.Close(t.Context()))
+	})
+}
+
+func TestRestoreEndsWatchesAsCompacted(t *testing.T) {
+	acrossRestore(t, func(t *testing.T, server *server, db *tenure.Client, _ func(error)) {
+		_, watching := collect(db.KV().Watch(t.Context(), "k", 0))
+
+		server.restore()
+
+		err := next(t, watching)
+		is(t, err, tenure.ErrCompacted)
+		is(t, err, tenure.ErrClusterChanged)
+	})
+}
+
+func TestRestoreReplacesATermAndItsObserverFollows(t *testing.T) {
+	acrossRestore(t, func(t *testing.T, server *server, db *tenure.Client, isLost func(error)) {
+		ctx, election := t.Context(), db.Election("e")
+		// After an earlier term, the restore takes the epoch back.
 		must(t, election.Lead(ctx, tenure.Candidate{}, nothing))
+		terms := make(chan *tenure.Term, 2)
 		background(func() error { return election.Run(ctx, tenure.Candidate{}, untilCancelled(terms)) })
 		former := next(t, terms)
 		events, _ := collect(election.Observe(ctx))
@@ -96,25 +148,10 @@ func TestRestoreEndsGrantsAndWatchesAndRestartsLoops(t *testing.T) {
 
 		server.restore()
 
-		err = next(t, watching)
-		is(t, err, tenure.ErrCompacted)
-		is(t, err, tenure.ErrClusterChanged)
-		for _, err := range []error{held.Check(), lease.Check(), former.Check(), next(t, waiter)} {
-			// A server that ignores the ID may first report that it lacks the session, without a header.
-			if outcome == tenure.ErrUnavailable {
-				is(t, err, tenure.ErrClusterChanged)
-			}
-			mentions(t, err, "lost")
-		}
-		_, err = held.KV().Put(ctx, "k", "stale")
-		is(t, err, tenure.ErrStale)
-		is(t, former.Proclaim(ctx, "stale"), tenure.ErrStale)
-		must(t, held.Release())
-		must(t, lease.Close(ctx))
-
 		present := next(t, terms)
+		isLost(former.Check())
+		is(t, former.Proclaim(ctx, "stale"), tenure.ErrStale)
 		eventually(t, "the new term is observed", func() bool { return next(t, events).Leader.Token == present.Token() })
-		equal(t, acquire(t, db.Lock("job")).Token() > held.Token(), true)
 	})
 }
 
