@@ -24,8 +24,6 @@ const (
 	outagePause = 100 * time.Millisecond
 	// redialInterval limits how often errors of a member cause a new connection to it.
 	redialInterval = time.Second
-	// unansweredMax is how long a member is kept whose callers all give up before it responds.
-	unansweredMax = 500 * time.Millisecond
 )
 
 var errSilent = &fault{"no response in time", true}
@@ -50,6 +48,8 @@ type call struct {
 	cluster    *cluster
 	trace      *trace
 	interrupts interrupts
+	// giveUp is when retries end. If it is 0, do derives it from the client's timeout, and try makes none.
+	giveUp moment
 }
 
 // trace records the attempts of one or more calls.
@@ -88,8 +88,8 @@ func (c *Client) do(ctx context.Context, call call) error {
 	}
 	record := cmp.Or(call.trace, &trace{})
 	attemptStart := now()
-	giveUp := attemptStart.after(call.held() + c.timeout)
-	patience := c.pool.patience(attemptTimeout, c.timeout/time.Duration(min(c.pool.size(), 2)))
+	call.giveUp = cmp.Or(call.giveUp, attemptStart.after(call.held()+c.timeout))
+	timeout := c.pool.pace.timeout(attemptTimeout, c.timeout/time.Duration(min(c.pool.size(), 2)))
 	var pauses backoff
 	var skipped skips
 
@@ -100,9 +100,9 @@ func (c *Client) do(ctx context.Context, call call) error {
 
 	for attempt := 1; call.interrupts.cause(ctx) == nil; attempt++ {
 		record.sent, record.cluster = attemptStart, call.cluster
-		bound := max(time.Duration(giveUp-attemptStart), 0)
+		bound := max(time.Duration(call.giveUp-attemptStart), 0)
 		if !call.once {
-			bound = min(bound, call.held()+patience)
+			bound = min(bound, call.held()+timeout)
 		}
 		c.pool.avoid(skipped.rejected)
 		err := c.try(ctx, call, bound)
@@ -128,7 +128,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 		}
 		if record.sent.elapsed() >= bound {
 			// The link may be slow rather than dead.
-			patience = min(2*patience, c.timeout)
+			timeout = min(2*timeout, c.timeout)
 		}
 
 		// Another member is tried without a pause, unless all have failed in turn.
@@ -136,7 +136,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 		if _, stays := err.(*postponed); stays || attempt%c.pool.size() == 0 {
 			pause = pauses.pause()
 		}
-		if pause >= giveUp.until() {
+		if pause >= call.giveUp.until() {
 			return cmp.Or(skipped.last, failed).final(record.uncertain, attempt)
 		}
 		c.pool.watchdog.await(ctx, call.interrupts, nil, pause)
@@ -145,9 +145,18 @@ func (c *Client) do(ctx context.Context, call call) error {
 	return call.interrupts.cause(ctx)
 }
 
-// try sends a request to the current member once. The call must name its cluster.
+// try sends a request to the current member once, and to others only if that one falls silent. The call
+// must name its cluster.
 func (c *Client) try(ctx context.Context, call call, bound time.Duration) error {
-	return c.attempt(ctx, call, call.traffic(), bound, call.invoke)
+	if c.pool.size() > 1 {
+		call.interrupts.flight = &flight{client: c, caller: ctx, call: call, response: call.out.ProtoReflect().Type()}
+	}
+
+	err := c.attempt(ctx, call, call.traffic(), bound, call.invoke)
+	if flight := call.interrupts.flight; flight != nil && flight.hedge != nil {
+		return flight.hedge.settle(call, err)
+	}
+	return err
 }
 
 // invoke sends the request over a connection, and discards a response of another cluster.
@@ -185,50 +194,66 @@ func (c *Client) attempt(ctx context.Context, call call, kind traffic, bound tim
 	if kind == lasting {
 		call.interrupts.route = route.active
 	}
+	if flight := call.interrupts.flight; flight != nil {
+		flight.route, flight.connection = route, connection
+	}
 	ctx, entry := c.pool.watchdog.watch(ctx, call.interrupts, bound, errSilent)
 	defer c.pool.watchdog.release(entry)
 
-	sent := uptime()
 	err = c.authenticated(ctx, pinned, route.loginTurn(kind), link{connection: connection, clusterID: pinned.demand()}, run)
 	if other, isMismatch := err.(*mismatch); isMismatch {
 		return c.resolveMismatch(pinned, route, other)
-	}
-	if err == nil && kind != lasting {
-		c.pool.roundTrip.Store(int64(uptime() - sent))
-	}
-	if err == nil && slices.Contains(renewalMethods, call.method) {
-		c.pool.renewedOver(route, connection)
 	}
 	if err == errStop || isOutage(err) {
 		// These come from a stream's own code, and are no response of the member.
 		return err
 	}
-	if later, stays := err.(*postponed); stays {
-		route.unansweredSince.Store(0)
-		return &postponed{c.note(route, later.fault)}
-	}
-	failed, isFault := errors.AsType[*fault](err)
-	if !isFault {
-		route.unansweredSince.Store(0)
-		c.setState(nil, StateConnected, nil)
-		return err
+	later, stays := err.(*postponed)
+	if failed, isFault := errors.AsType[*fault](err); isFault && !stays {
+		return c.blame(ctx, route, kind, entry.since, failed)
 	}
 
-	return c.blame(ctx, route, kind, sent, failed)
+	answered := c.pool.watchdog.awake()
+	route.answeredAt.Store(int64(answered))
+	route.abandonedSince.Store(0)
+	if stays {
+		return &postponed{c.note(route, later.fault)}
+	}
+	if err == nil {
+		c.recordSuccess(call, route, connection, answered-entry.since)
+	}
+	c.setState(nil, StateConnected, nil)
+	return err
+}
+
+// recordSuccess passes a successful attempt on to the choice of a member.
+func (c *Client) recordSuccess(call call, route *route, used *connection, took time.Duration) {
+	if call.wait == nil {
+		c.pool.pace.record(took)
+	}
+	if slices.Contains(renewalMethods, call.method) {
+		c.pool.renewedOver(route, used)
+	}
+	if call.interrupts.flight != nil && !c.orderedEndpoints && route.surveys.startsAfter(took, headerOf(call.out).GetRaftTerm()) {
+		go c.survey(route)
+	}
 }
 
 // blame leaves the member of a failed attempt, unless the caller only gave up early. It returns the
 // fault to report.
 func (c *Client) blame(ctx context.Context, route *route, kind traffic, sent time.Duration, failed *fault) error {
+	if context.Cause(ctx) == errMoved {
+		return &fault{errMoved.text, failed.mayBeDone}
+	}
+
 	silent := failed == errSilent || context.Cause(ctx) == errSilent
 	if !silent && expired(ctx) {
-		// The member is not to blame for an impatient caller, unless it never responds.
+		// The member is not to blame for an impatient caller, unless it never responds. Such attempts may
+		// all end too early to start a check.
 		if kind == lasting {
 			return failed
 		}
-		route.unansweredSince.CompareAndSwap(0, int64(sent))
-		since := time.Duration(route.unansweredSince.Load())
-		if silent = since != 0 && uptime()-since >= unansweredMax; !silent {
+		if silent = route.abandon(sent, c.pool.watchdog.awake()) >= 2*c.pool.pace.patience(); !silent {
 			return failed
 		}
 	}
@@ -246,7 +271,7 @@ func (c *Client) blame(ctx context.Context, route *route, kind traffic, sent tim
 
 	// The end of a stream says little about its member, as proxies cut idle ones.
 	suspect := silent || kind != lasting || !failed.mayBeDone
-	if suspect {
+	if suspect && route.responsive.Err() == nil {
 		c.setState(nil, StateSuspended, failed)
 	}
 	// Behind a load balancer, only a new connection leads away from a member that has no quorum.

@@ -65,6 +65,8 @@ type settings struct {
 	onState  func(State)
 	// unaryCalls turns the multiplexer off.
 	unaryCalls bool
+	// orderedEndpoints turns surveys off.
+	orderedEndpoints bool
 	// idleInterval is the time between two checks of a stream that delivers nothing.
 	idleInterval time.Duration
 }
@@ -104,6 +106,10 @@ func Dialing(options ...grpc.DialOption) Option {
 // UnaryCalls sends each acquisition, release and renewal as a gRPC call of its own instead of over a
 // shared stream. This is slower, but lets proxies and stats handlers see the individual calls.
 func UnaryCalls() Option { return func(s *settings) { s.unaryCalls = true } }
+
+// OrderedEndpoints keeps the client with the first endpoint until that fails or falls silent. By default,
+// it also moves to a member that is clearly faster.
+func OrderedEndpoints() Option { return func(s *settings) { s.orderedEndpoints = true } }
 
 // Open returns a client for the members with these addresses, separated by commas. It does not wait
 // for a connection. Every address of a host name counts as a member.

@@ -99,9 +99,13 @@ func (k *cluster) highestRevision() int64 {
 	return k.revision
 }
 
+func headerOf(response any) *etcd.ResponseHeader {
+	return response.(interface{ GetHeader() *etcd.ResponseHeader }).GetHeader()
+}
+
 // accept records the header of a response, or returns a mismatch if the response must be discarded.
 func (k *cluster) accept(response any) error {
-	header := response.(interface{ GetHeader() *etcd.ResponseHeader }).GetHeader()
+	header := headerOf(response)
 	id := header.GetClusterId()
 
 	k.pin.lock.Lock()

@@ -47,3 +47,15 @@ func SendWaiting(ctx context.Context, c *Client, in *wire.AcquireLockRequest) er
 	request := call{method: acquireMethod, in: in, out: &wire.AcquireLockResponse{}, cluster: c.pin.get()}
 	return c.attempt(ctx, request, lasting, forever, request.invoke)
 }
+
+// PatienceAfter returns the patience of a client whose calls took so long.
+func PatienceAfter(calls []time.Duration) time.Duration {
+	var p pace
+	for _, took := range calls {
+		p.record(took)
+	}
+	return p.patience()
+}
+
+// Cheapest and NoCost expose the decision of a survey.
+var Cheapest, NoCost = cheapest, noCost

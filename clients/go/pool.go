@@ -3,6 +3,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -46,8 +47,7 @@ type pool struct {
 	// listed has a member for each endpoint that the application gave. It never changes.
 	listed  []*member
 	network network
-	// roundTrip is the duration of the last successful call that did not wait at the server.
-	roundTrip atomic.Int64
+	pace    pace
 	// lastFault is the latest fault of any call.
 	lastFault atomic.Pointer[fault]
 	watchdog  watchdog
@@ -68,6 +68,8 @@ type member struct {
 	ip netip.Addr
 	// resolved has the addresses of a listed name from its last successful lookup.
 	resolved atomic.Pointer[[]netip.Addr]
+	// failedAt is the uptime at which the client last left the member after a failure or silence, or 0.
+	failedAt atomic.Int64
 
 	// The pool's lock guards the remaining fields.
 	connections []*connection
@@ -80,6 +82,14 @@ type member struct {
 	isSpare bool
 }
 
+func (m *member) markFailed() { m.failedAt.Store(int64(uptime())) }
+
+// failedWithin reports whether the client has left the member after a failure or silence in that time.
+func (m *member) failedWithin(span time.Duration) bool {
+	failedAt := time.Duration(m.failedAt.Load())
+	return failedAt != 0 && uptime()-failedAt < span
+}
+
 type connection struct {
 	*grpc.ClientConn
 	multiplexer *multiplexer
@@ -89,17 +99,23 @@ type connection struct {
 	retired bool
 }
 
-// admits reports whether the connection has room for a request.
+// admits reports whether the connection has room for a request. A member's first connection is kept
+// clear for urgent requests, and the others take the rest.
 func (c *connection) admits(method string, kind traffic, isFirst bool) bool {
 	others := c.users[ordinary] + c.users[lasting]
 	switch {
 	case !isFirst:
+		// Only lasting requests can use up a proxy's limit of streams for good.
 		return kind != lasting || c.users[lasting] < requestsMax
 	case kind == urgent:
+		// Another connection would cost a handshake, or carry large messages.
 		return true
 	case method == acquireMethod && c.multiplexer.isOpen():
+		// Multiplexed calls share one stream. The limit leaves room in it for renewals and releases.
 		return others < requestsMax+besideUrgentMax
 	}
+
+	// A few small requests delay no renewal, and save a holder its second connection.
 	return others < besideUrgentMax && slices.Contains(holderMethods, method)
 }
 
@@ -113,11 +129,11 @@ type route struct {
 	end    context.CancelCauseFunc
 	// Each of these admits one login at a time.
 	login, urgentLogin chan struct{}
-	// unansweredSince is the uptime at which the first call since the last response was sent that its
-	// caller gave up on, or 0.
-	unansweredSince atomic.Int64
-	// hasRenewed is set by the first response to a renewal. The pool's lock guards it.
-	hasRenewed bool
+	// isProven is set once the member has answered a renewal, or the probe that led to it. The pool's lock
+	// guards it.
+	isProven bool
+	silence
+	surveys surveys
 }
 
 // loginTurn keeps an urgent request from waiting for a login on a congested connection.
@@ -150,6 +166,20 @@ func (p *pool) members() (all []*member) {
 	return all
 }
 
+// othersAfter returns all members but one, starting after it. The lock must be held.
+func (p *pool) othersAfter(own *member) []*member {
+	all := p.members()
+	index := slices.Index(all, own)
+	return slices.Concat(all[index+1:], all[:max(index, 0)])
+}
+
+// others is like othersAfter, but takes the lock.
+func (p *pool) others(own *member) []*member {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	return p.othersAfter(own)
+}
+
 // size returns the number of members.
 func (p *pool) size() int {
 	p.lock.Lock()
@@ -169,12 +199,19 @@ func (p *pool) hasOnly(these []*member) bool {
 	return !slices.ContainsFunc(p.members(), func(m *member) bool { return !m.isSpare && !slices.Contains(these, m) })
 }
 
+// routeTo starts a route, and ends the previous one. The lock must be held.
 func (p *pool) routeTo(member *member) {
+	if p.current != nil {
+		p.current.end(errMoved)
+		p.watchdog.wake()
+	}
+
 	active, end := context.WithCancelCause(context.Background())
 	p.current = &route{
 		member: member, since: member.dialed, active: active, end: end,
 		login: make(chan struct{}, 1), urgentLogin: make(chan struct{}, 1),
 	}
+	p.current.responsive, p.current.markSilent = context.WithCancelCause(context.Background())
 }
 
 // add creates a connection, which connects when it is first used.
@@ -199,12 +236,6 @@ func (p *pool) route() *route {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	return p.current
-}
-
-// patience returns how long to wait for a response. A limit below the link's round trip would replace
-// working connections again and again, and renewals would have to wait for the handshakes.
-func (p *pool) patience(least, most time.Duration) time.Duration {
-	return min(max(least, 2*time.Duration(p.roundTrip.Load())), most)
 }
 
 // borrow returns a connection to a member, which the caller must give back.
@@ -250,32 +281,57 @@ func (p *pool) leave(from *route, redial bool) {
 	if redial {
 		p.retire(from.member)
 	}
-	if members := p.members(); redial || len(members) > 1 {
-		p.routeTo(members[(slices.Index(members, from.member)+1)%len(members)])
-		from.end(errMoved)
-		p.watchdog.wake()
+	from.markFailed()
+
+	// This is the order of the list, unless the client has skipped ahead from a silent member.
+	byFailure := func(a, b *member) int { return cmp.Compare(a.failedAt.Load(), b.failedAt.Load()) }
+	if others := p.othersAfter(from.member); len(others) > 0 {
+		p.routeTo(slices.MinFunc(others, byFailure))
+	} else if redial {
+		p.routeTo(from.member)
+	}
+}
+
+// move switches to a member that has answered a probe. It returns false if the route has ended before.
+// The old connections close after their last attempt.
+func (p *pool) move(from *route, to *member) bool {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	if p.current != from {
+		return false
+	}
+
+	p.retire(from.member)
+	p.routeTo(to)
+	p.current.isProven = true
+	return true
+}
+
+// disconnectUnlessCurrent replaces connections that may be dead, and that no call would find to be so.
+func (p *pool) disconnectUnlessCurrent(m *member) {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	if p.current.member != m {
+		p.retire(m)
 	}
 }
 
 // renewedOver records a response to a renewal. If the client has given that connection up for one that
-// has answered none yet, it goes back: the member was only slow, and the next one may be frozen. The
+// is not proven yet, it goes back: the member was only slow, and the next one may be frozen. The
 // connection must still be borrowed.
 func (p *pool) renewedOver(used *route, answered *connection) {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 
-	used.hasRenewed = true
-	unproven := p.current
-	if !answered.retired || unproven.hasRenewed || !slices.Contains(p.members(), used.member) {
+	used.isProven = true
+	if !answered.retired || p.current.isProven || !slices.Contains(p.members(), used.member) {
 		return
 	}
 
 	p.retire(used.member)
 	answered.retired, used.connections = false, []*connection{answered}
 	p.routeTo(used.member)
-	p.current.hasRenewed = true
-	unproven.end(errMoved)
-	p.watchdog.wake()
+	p.current.isProven = true
 }
 
 // avoid switches to the next member that is not one of these.

@@ -279,7 +279,7 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 			return
 		}
 		next = now()
-		bound := r.client.pool.patience(least, ttl/2)
+		bound := r.client.pool.pace.timeout(least, ttl/2)
 		result, err := r.beatOnce(ctx, bound)
 		if result.GetOutcome() == wire.HeartbeatResult_ALIVE {
 			err = r.restoreDrain(ctx)
@@ -332,7 +332,7 @@ func (r *Registered) sendBeat(send func(call) error) (*wire.HeartbeatResult, err
 // beatOnce sends a heartbeat. If the registry has lost the instance, it registers it again.
 func (r *Registered) beatOnce(ctx context.Context, bound time.Duration) (*wire.HeartbeatResult, error) {
 	result, err := r.sendBeat(func(beat call) error {
-		beat.cluster = r.cluster
+		beat.cluster, beat.giveUp = r.cluster, now().after(bound)
 		return r.client.try(ctx, beat, bound)
 	})
 	moved := r.cluster.left() != nil

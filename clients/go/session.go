@@ -203,26 +203,31 @@ func (s *Session) renew() {
 	}()
 
 	var pauses backoff
-	for sleepUntil(s.life, s.deadline().beatAt(mathrand.Float64())) && s.Remaining() > 0 {
+	// A retry keeps its chance, so that it is due at once.
+	chance := mathrand.Float64()
+	for sleepUntil(s.life, s.deadline().beatAt(chance)) && s.Remaining() > 0 {
 		before := s.deadline()
 		patience := before.attempt(now())
 		route := s.client.pool.route()
 		result := make(chan error, 1)
 		go func() { result <- s.beat() }()
 
-		limit, entry := s.client.pool.watchdog.watch(context.Background(), interrupts{}, patience, errSilent)
+		limit, entry := s.client.pool.watchdog.watch(context.Background(), interrupts{route: route.responsive}, patience, errSilent)
 		select {
 		case err := <-result:
 			if err == nil {
 				pauses.reset()
+				chance = mathrand.Float64()
 				break
 			}
 			s.suspend(before, err)
 			sleep(s.life, min(pauses.pause(), patience/4))
 		case <-limit.Done():
 			// The request stays open: on a slow link, its response is the first to arrive.
-			s.client.pool.leave(route, true)
-			s.suspend(before, errSilent)
+			if context.Cause(limit) == errSilent {
+				s.client.pool.leave(route, true)
+				s.suspend(before, errSilent)
+			}
 		}
 		s.client.pool.watchdog.release(entry)
 	}

@@ -14,8 +14,8 @@ const reviewPause = time.Millisecond
 
 const (
 	// reviewInterval is the longest time between two reviews while a limit is pending. A pause of the
-	// process shows only once a review is overdue.
-	reviewInterval = 250 * time.Millisecond
+	// process shows only once a review is overdue, and silence only at a review.
+	reviewInterval = patienceMin
 	// reviewJitter is how late a review may be without counting as a pause.
 	reviewJitter = 20 * time.Millisecond
 )
@@ -25,6 +25,8 @@ type interrupts struct {
 	session, client, route context.Context
 	// waiter interrupts the call when its response is overdue.
 	waiter *acquisition
+	// flight is reviewed for the silence of its member.
+	flight *flight
 }
 
 // cause returns why a call with this context has to end, or nil.
@@ -75,6 +77,8 @@ func (w *watchdog) now() time.Duration {
 type watched struct {
 	interrupts
 	cancel context.CancelCauseFunc
+	// since is the watchdog's time at the start.
+	since time.Duration
 	// due is the watchdog's time at which the context ends with the cause late.
 	due   time.Duration
 	late  error
@@ -91,6 +95,7 @@ func (w *watchdog) watch(ctx context.Context, events interrupts, limit time.Dura
 
 	w.lock.Lock()
 	current := w.now()
+	entry.since = current
 	entry.due = current + min(limit, forever)
 	entry.index = len(w.watched)
 	w.watched = append(w.watched, entry)
@@ -156,6 +161,9 @@ func (w *watchdog) review() {
 			entry.cancel(entry.late)
 		case entry.due < forever:
 			next = min(next, entry.due, current+reviewInterval)
+			if entry.flight != nil {
+				next = min(next, entry.flight.review(entry, current))
+			}
 		}
 	}
 
