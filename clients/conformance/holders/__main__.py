@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import json
 import os
 import random
 import resource
@@ -18,22 +17,20 @@ from collections import Counter
 from pathlib import Path
 
 from . import liveness
-from .drivers import DRIVERS, HERE
 from .environments import COVERING_SECONDS, ENVIRONMENTS, SECONDS_PER_ROUND, pairs, plan_rounds
 from .episode import Setup
 from .history import Finding, now
 from .hosts import private_hosts
 from .members import Cluster
+from .programs import add_program_arguments, prepare_driver
 from .rounds import run_briefly, run_in_turn
 from .runner import Runner, select
 
-CLIENTS = HERE.parent.parent
 #: The part of a long run that its rounds get.
 ROUNDS_SHARE = 0.6
 
 
 def parse_arguments() -> argparse.Namespace:
-    built = Path(os.environ.get("CARGO_TARGET_DIR", CLIENTS.parent / "target")) / "debug"
     parser = argparse.ArgumentParser(prog="holders", description=__doc__)
     add = parser.add_argument
     add("--seconds", type=int, default=90, help="time after which no random episode starts (90)")
@@ -45,7 +42,6 @@ def parse_arguments() -> argparse.Namespace:
     )
     add("--only", nargs="+", default=[""], metavar="GLOB", help="run the episodes whose names contain one")
     add("--list", action="store_true", help="print the names of the selected episodes")
-    add("--drivers", nargs="+", choices=DRIVERS, default=list(DRIVERS), help="clients to test (all)")
     add(
         "--environments",
         nargs="+",
@@ -57,11 +53,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--fail-fast", action="store_true", help="stop at the first finding")
     add("--keep", action="store_true", help="keep the logs and timelines of a successful run too")
     add("--mixed", action="store_true", help="excuse the documented exceptions for untracked acquisitions")
-    add("--server", type=Path, default=built / "tenured", help="the server binary")
-    add("--cli", type=Path, default=built / "tenure", help="the CLI binary")
-    add("--rust", type=Path, default=built / "examples/holder_driver", help="the Rust driver binary")
-    add("--python", type=Path, default=CLIENTS / "python", help="directory of the Python library")
-    add("--go", type=Path, default=CLIENTS / "go", help="directory of the Go library")
+    add_program_arguments(parser)
     arguments = parser.parse_args()
 
     if not 1 <= arguments.concurrency <= 200:
@@ -91,36 +83,6 @@ def prepare_rounds(arguments: argparse.Namespace, home: Path) -> None:
         subprocess.run(["haproxy", "-v"], stdout=subprocess.DEVNULL, check=True)
     if "one-name" in needed:
         subprocess.run([*private_hosts(home), "true"], check=True)
-
-
-def prepare_driver(kind: str, arguments: argparse.Namespace, home: Path) -> list[str]:
-    """Return a driver's command. It runs from a copy, which later edits and builds do not change."""
-    if kind in ("cli", "rust"):
-        return [str(shutil.copy(getattr(arguments, kind), home))]
-
-    if kind in ("node", "java"):
-        folder = home / kind
-        folder.mkdir()
-        return subprocess.check_output([CLIENTS / kind / "driver", folder], text=True).splitlines()
-
-    if kind == "go":
-        # The overlay puts the current driver into any version of the library.
-        source = "internal/driver/main.go"
-        overlay = home / "overlay.json"
-        overlay.write_text(json.dumps({"Replace": {source: str(CLIENTS / "go" / source)}}))
-        build = [
-            "go",
-            "build",
-            "-buildvcs=false",
-            f"-overlay={overlay}",
-            f"-o={home}/go-driver",
-            "./internal/driver",
-        ]
-        subprocess.run(build, cwd=arguments.go, check=True)
-        return [f"{home}/go-driver"]
-
-    shutil.copytree(arguments.python / "src", home / "python", dirs_exist_ok=True)
-    return [sys.executable, str(shutil.copy(HERE / "python_driver.py", home / "python")), kind]
 
 
 async def run_episodes(

@@ -199,6 +199,12 @@ class Link:
         for listener in self.listeners:
             asyncio.get_running_loop().call_later(30, listener.close)
 
+    async def relay(
+        self, connection: Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        """Carry one direction of a connection. A subclass may do so differently."""
+        await connection.pump(reader, writer)
+
     async def serve(self, target: int, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
         # Before Python 3.12, asyncio logs an error for each handler that is cancelled at exit.
         with contextlib.closing(client), contextlib.suppress(OSError, asyncio.CancelledError):
@@ -207,5 +213,7 @@ class Link:
             self.connections.add(connection)
             self.apply(connection)
 
-            await asyncio.gather(connection.pump(requests, server), connection.pump(responses, client))
+            await asyncio.gather(
+                self.relay(connection, requests, server), self.relay(connection, responses, client)
+            )
             self.connections.discard(connection)

@@ -1,0 +1,1 @@
+"""Checks how every client chooses and leaves a member; see ../README.md."""

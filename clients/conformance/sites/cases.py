@@ -1,0 +1,179 @@
+"""The cases. Each runs for all drivers at once, and returns its figures for one of them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Awaitable, Collection
+from typing import Callable
+
+from holders.episode import Setup
+from holders.history import Request, require
+from holders.members import MEMBERS, Cluster
+from holders.waiting import attempts, until
+
+from .application import Application, connect
+
+#: Seconds. It allows for a member that is avoided after an error, but not for the survey of each minute.
+MOVE_LIMIT = 25
+#: Seconds. Both are below the timeouts by which a client would leave without probes.
+FOLLOWER_PAUSE_LIMIT = 2.5
+LEADER_PAUSE_LIMIT = 4.0
+#: Seconds, as in slow_disk.c.
+SYNC_DELAY = 0.3
+EXTRA_CALLS_SHARE = 0.2
+#: A new process knows nothing of the cluster: it checks for silence once, and may make one survey.
+PROBES_PER_PROCESS = 2
+
+
+class Stage:
+    """What the drivers share during one case."""
+
+    def __init__(self, setup: Setup, cluster: Cluster, kinds: list[str], leader: int, scale: int) -> None:
+        self.setup = setup
+        self.cluster = cluster
+        self.leader = leader
+        self.followers = [(leader + offset) % len(MEMBERS) for offset in (1, 2)]
+        #: Multiplies the lengths of the loads.
+        self.scale = scale
+        self.cleanup = contextlib.AsyncExitStack()
+        #: The drivers that have neither failed nor reached the change.
+        self.preparing = set(kinds)
+        self.change: asyncio.Future[None] | None = None
+
+    async def connect(self, kind: str, first: int, far: Collection[int] = ()) -> Application:
+        return await self.cleanup.enter_async_context(connect(self.setup, self.cluster, kind, first, far))
+
+    async def together(self, kind: str, change: Callable[[], Awaitable[None]]) -> None:
+        """Wait for the other drivers, and change the cluster once for all."""
+        self.preparing.discard(kind)
+        await until(lambda: not self.preparing, "stuck", "other drivers are not ready")
+        self.change = self.change or asyncio.ensure_future(change())
+        await self.change
+
+    async def move_leader(self) -> None:
+        ports = self.cluster.ports
+        async for _ in attempts("unavailable", "the leader does not change"):
+            if (leader := await self.cluster.leader()) == self.followers[1]:
+                return
+            if status := await self.cluster.ask(ports[self.followers[1]], "/v3/maintenance/status", {}):
+                request = {"targetID": status["header"]["member_id"]}
+                await self.cluster.ask(ports[leader], "/v3/maintenance/transfer-leadership", request)
+
+    async def hang(self, member: int) -> None:
+        self.cluster.inject("pause-member", member)
+
+    async def slow_down_disks(self) -> None:
+        switch = self.cluster.home / "slow-disk"
+        switch.touch()
+        self.cleanup.callback(switch.unlink)
+
+
+async def distance(stage: Stage, kind: str) -> str:
+    """One client is at the first leader's site, and one at a fourth site. Both start at a far follower."""
+    first, successor = stage.followers
+    local = await stage.connect(kind, first, far=stage.followers)
+    remote = await stage.connect(kind, first, far=MEMBERS)
+    found = await asyncio.gather(*(one.reach([stage.leader], MOVE_LIMIT) for one in (local, remote)))
+
+    # For the local client, its own member and the new leader are then equally fast.
+    await stage.together(kind, stage.move_leader)
+    followed, _ = await asyncio.gather(
+        remote.reach([successor], MOVE_LIMIT), local.reach([stage.leader, successor], MOVE_LIMIT)
+    )
+    stayed = await asyncio.gather(*(one.stay(5 * stage.scale) for one in (local, remote)))
+    return (
+        f"at the fastest member after {max(found)} calls, at a new leader after {followed}; "
+        f"no move in {sum(stayed)} more"
+    )
+
+
+async def one_site(stage: Stage, kind: str) -> str:
+    """A client that is near all members stays with a follower."""
+    application = await stage.connect(kind, stage.followers[0])
+    await application.reach(stage.followers[:1], within=0)
+    calls = await application.stay(4 * stage.scale)
+    return f"no move in {calls} calls, with {application.link.probes} probes"
+
+
+async def hung_member(stage: Stage, kind: str, is_leader: bool) -> str:
+    """The client's own member hangs between two locks."""
+    victim = stage.leader if is_leader else stage.followers[0]
+    application = await stage.connect(kind, victim)
+    await application.lock(1 if application.is_cli else 8)
+
+    await stage.together(kind, functools.partial(stage.hang, victim))
+    is_affected = application.is_cli or application.link.calls[-1] == stage.cluster.ports[victim]
+    require(is_affected, "flap", "the client left its member before that hung")
+
+    pause = max(await application.lock(2))
+    limit = LEADER_PAUSE_LIMIT if is_leader else FOLLOWER_PAUSE_LIMIT
+    require(pause < limit, "pause", f"a lock took {pause:.2f} s; the limit is {limit} s")
+    return f"the longest lock took {pause:.2f} s"
+
+
+async def count(application: Application, load: Awaitable[object]) -> tuple[int, int]:
+    """Return the numbers of calls and of probes during a load."""
+    link = application.link
+    calls = len(link.calls)
+    probes = link.probes
+    await load
+    return len(link.calls) - calls, link.probes - probes
+
+
+def limit_extra_calls(application: Application, jobs: int, usual: int, calls: int, probes: int) -> str:
+    extra = calls + probes - usual
+    figures = f"{calls} calls and {probes} probes instead of {usual} calls: {extra / usual:+.0%}"
+
+    excused = min(probes, PROBES_PER_PROCESS * jobs) if application.is_cli else 0
+    require(extra - excused <= usual * EXTRA_CALLS_SHARE, "storm", figures)
+    return figures
+
+
+async def slow_disk(stage: Stage, kind: str) -> str:
+    """All disks become slow under a client that is used to fast ones."""
+    application = await stage.connect(kind, stage.leader)
+    jobs = (3 if application.is_cli else 8) * stage.scale
+    await application.lock(3)
+    usual, _ = await count(application, application.lock(jobs))
+
+    async def lock_slowly() -> None:
+        require(min(await application.lock(jobs)) >= SYNC_DELAY, "environment", "the disks are not slow")
+
+    await stage.together(kind, stage.slow_down_disks)
+    return limit_extra_calls(application, jobs, usual, *await count(application, lock_slowly()))
+
+
+async def long_queue(stage: Stage, kind: str) -> str:
+    """The same queue waits for a holder that releases at once, and for one that takes its time."""
+    application = await stage.connect(kind, stage.leader)
+    name = application.client.name
+    waiters = 2 if application.is_cli else 8
+
+    async def queue(seconds: float) -> None:
+        holder = await application.client.start(Request((name,))).running()
+        jobs = [application.request() for _ in range(waiters)]
+        async for _ in attempts("stuck", "the queue does not fill"):
+            lock = await stage.cluster.call("locks/inspect", name=name)
+            if len(lock.get("waiters", [])) == waiters:
+                break
+
+        await asyncio.sleep(seconds)
+        holder.order("finish")
+        for job in (holder, *jobs):
+            await application.complete(job)
+
+    await application.lock(3)
+    usual, _ = await count(application, queue(0))
+    return limit_extra_calls(application, waiters, usual, *await count(application, queue(3 * stage.scale)))
+
+
+CASES: dict[str, Callable[[Stage, str], Awaitable[str]]] = {
+    "distance": distance,
+    "slow-disk": slow_disk,
+    "long-queue": long_queue,
+    "one-site": one_site,
+    "hung-follower": functools.partial(hung_member, is_leader=False),
+    "hung-leader": functools.partial(hung_member, is_leader=True),
+}
