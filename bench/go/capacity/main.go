@@ -81,7 +81,7 @@ func parse(arguments []string) (options, error) {
 	flags.IntVar(&o.clients, "clients", 0, "locks: number of clients (default: one per 100 locks)")
 	flags.IntVar(&o.concurrency, "concurrency", 64, "concurrent requests while the load is built up")
 	flags.IntVar(&o.serviceSize, "service-size", 100, "registry: instances per service, and per host")
-	flags.StringVar(&o.heartbeats, "heartbeats", "batched", "registry: batched, or library for one call per instance")
+	flags.StringVar(&o.heartbeats, "heartbeats", "library", "registry: library for one call per instance, or batched for one per host")
 	flags.BoolVar(&o.memberWrites, "member-writes", true, "patroni: each node rewrites its member key in each loop")
 	flags.DurationVar(&o.steady, "steady", 30*time.Second, "duration of the steady phase")
 	flags.DurationVar(&o.limit, "limit", 5*time.Minute, "time limit of the whole run")

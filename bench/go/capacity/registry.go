@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	fullServices = 1_000
+	fullServices = 200
 	registryKeys = "/_tenure/registry/"
 	// lateID is the instance that joins each service at the end, to show that its watcher still works.
 	lateID = "late"
