@@ -104,13 +104,13 @@ age *flags:
     target/release/tenure-bench age --server 'target/release/tenured --compact-when-full' \
         --cli target/release/tenure --dir target {{ flags }}
 
-# Compares locks with etcd, ZooKeeper and Redis through their Go libraries, on one and three members; see bench/README.md.
+# Compares locks with etcd, ZooKeeper and Redis through their Go libraries: throughput, distance and hangs; see bench/README.md.
 bench-locks *flags:
     cargo build --release --bin tenured
     .ci/fetch/etcd-newest.sh
     go build -C bench/go -o "$PWD/target/bench-locks" ./locks
-    for members in 1 3; do \
-        target/bench-locks --members "$members" --tenured "${CARGO_TARGET_DIR:-target}/release/tenured" \
+    for setup in --members=1 --members=3 --sites; do \
+        target/bench-locks "$setup" --tenured "${CARGO_TARGET_DIR:-target}/release/tenured" \
             --etcd "${TENURE_PEERS:-$HOME/.cache/tenure-peers}/etcd-3.7.4/etcd" {{ flags }} || exit; \
     done
 

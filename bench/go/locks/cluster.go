@@ -21,6 +21,10 @@ const (
 type cluster struct {
 	system
 	members []*servers.Member
+	// roundTrip is the distance between any two members, or 0.
+	roundTrip time.Duration
+	// allEndpoints gives the clients of a workload all members instead of one.
+	allEndpoints bool
 }
 
 // usage is the user and system CPU time of both sides.
@@ -33,6 +37,16 @@ type usage struct {
 // exits. The caller must call stop, also after an error.
 func (c *cluster) start(ctx context.Context, dir string, size int, fail func(error)) (err error) {
 	if c.members, err = servers.Plan(dir, c.name, size); err != nil {
+		return err
+	}
+
+	for _, member := range c.members {
+		if member.IsFar = c.roundTrip > 0; member.IsFar {
+			err = errors.Join(err, delayPort(ctx, member.FarClientPort, member.ClientPort, c.roundTrip),
+				delayPort(ctx, member.FarPeerPort, member.PeerPort, c.roundTrip))
+		}
+	}
+	if err != nil {
 		return err
 	}
 

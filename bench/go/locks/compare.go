@@ -23,6 +23,9 @@ func compare(ctx context.Context, s *settings, progress io.Writer) (_ *report, e
 	if err != nil {
 		return nil, err
 	}
+	if s.sites {
+		return compareSites(ctx, s, progress)
+	}
 
 	dir, err := os.MkdirTemp(s.dir, "bench-locks-")
 	if err != nil {
@@ -36,7 +39,7 @@ func compare(ctx context.Context, s *settings, progress io.Writer) (_ *report, e
 	var clusters []*cluster
 	for _, system := range s.systems {
 		fmt.Fprintf(progress, "starting %s, then warming it up for %v\n", system, system.warmup)
-		c := &cluster{system: system}
+		c := &cluster{system: system, allEndpoints: s.allEndpoints}
 		defer c.stop()
 
 		if err := c.start(ctx, dir, s.members, fail); err != nil {

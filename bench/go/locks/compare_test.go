@@ -72,6 +72,22 @@ func TestAllWorkloadsRunOnTenure(t *testing.T) {
 	}
 }
 
+func TestSitesShowDistanceAndHangs(t *testing.T) {
+	server := filepath.Join(os.Getenv("TENURE_BIN"), "tenured")
+	s := briefSettings(t, "--systems=tenure", "--sites", "--round-trip=20ms", "--tenured", server)
+
+	report, err := compare(t.Context(), s, io.Discard)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	// No commit is faster than a round trip, and no election than half a second.
+	if got := report.Sites[0]; min(got.Acquire[0], got.Acquire[1]) < 1 || got.Pause[0] < 0.5 || got.Pause[1] >= report.Hang {
+		t.Errorf("got %+v", got)
+	}
+	requireNoData(t, s)
+}
+
 func TestSecondHolderFailsTheMeasurement(t *testing.T) {
 	c := fakeCluster(1, func(_ string, work func()) error {
 		work()
@@ -139,6 +155,7 @@ func TestBadFlagsAreRejected(t *testing.T) {
 	for _, line := range []string{
 		"--members=2", "--rounds=0", "--duration=0", "--warmup=-1s", "--redis-retry=0", "--systems=",
 		"--systems=tenure,consul", "--workloads=all", "--systems=redis --members=3", "tenure",
+		"--round-trip=0", "--hang=0", "--systems=redis --sites",
 	} {
 		if _, err := parseFlags(strings.Fields(line), io.Discard); err == nil {
 			t.Errorf("%s was accepted", line)

@@ -4,6 +4,7 @@ package main
 
 import (
 	"context"
+	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
@@ -28,7 +29,7 @@ func etcdSystem(s *settings) system {
 }
 
 func dialEtcd(ctx context.Context, address string) (*clientv3.Client, error) {
-	return clientv3.New(clientv3.Config{Endpoints: []string{address}, Context: ctx, Logger: zap.NewNop()})
+	return clientv3.New(clientv3.Config{Endpoints: strings.Split(address, ","), Context: ctx, Logger: zap.NewNop()})
 }
 
 func isEtcdLeader(ctx context.Context, address string) (bool, error) {

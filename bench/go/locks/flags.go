@@ -22,6 +22,11 @@ type settings struct {
 	jvmWarmup  time.Duration
 	redisRetry time.Duration
 
+	allEndpoints bool
+	sites        bool
+	roundTrip    time.Duration
+	hang         time.Duration
+
 	tenured      string
 	tenuredFlags string
 	etcd         string
@@ -49,6 +54,10 @@ func parseFlags(arguments []string, output io.Writer) (*settings, error) {
 	flags.DurationVar(&s.warmup, "warmup", 6*time.Second, "unmeasured load per system, divided among the workloads")
 	flags.DurationVar(&s.jvmWarmup, "jvm-warmup", 36*time.Second, "the same for ZooKeeper, whose code is compiled while it runs")
 	flags.DurationVar(&s.redisRetry, "redis-retry", 10*time.Millisecond, "pause between attempts on a busy Redis lock")
+	flags.BoolVar(&s.allEndpoints, "all-endpoints", false, "give each client of a workload all members instead of one")
+	flags.BoolVar(&s.sites, "sites", false, "instead of the workloads, measure three members at three sites, and with one that hangs")
+	flags.DurationVar(&s.roundTrip, "round-trip", 40*time.Millisecond, "with --sites: round trip between two sites")
+	flags.DurationVar(&s.hang, "hang", 15*time.Second, "with --sites: longest time for which a member hangs")
 	flags.StringVar(&s.tenured, "tenured", "tenured", "path of Tenure's server")
 	flags.StringVar(&s.tenuredFlags, "tenured-flags", "", "additional flags for Tenure's server, separated by spaces")
 	flags.StringVar(&s.etcd, "etcd", "etcd", "path of etcd")
@@ -77,7 +86,7 @@ func parseFlags(arguments []string, output io.Writer) (*settings, error) {
 	if s.workloads, err = choose("workload", *workloadNames, allWorkloads); err != nil {
 		return nil, err
 	}
-	if s.members > 1 {
+	if s.members > 1 || s.sites {
 		s.systems = slices.DeleteFunc(s.systems, func(candidate system) bool { return candidate.isLeader == nil })
 	}
 	return s, s.validate()
@@ -93,6 +102,8 @@ func (s *settings) validate() error {
 		return fmt.Errorf("--rounds must be at least 1, got %d", s.rounds)
 	case s.duration <= 0:
 		return fmt.Errorf("--duration must be positive, got %v", s.duration)
+	case s.roundTrip <= 0 || s.hang <= 0 || s.hang > time.Hour:
+		return fmt.Errorf("--round-trip and --hang must be positive, and --hang at most 1h, got %v and %v", s.roundTrip, s.hang)
 	case s.redisRetry <= 0:
 		return fmt.Errorf("--redis-retry must be positive, got %v", s.redisRetry)
 	case s.warmup < 0 || s.jvmWarmup < 0:

@@ -22,6 +22,11 @@ type report struct {
 	Seconds   float64          `json:"duration_seconds"`
 	Cores     int              `json:"cores"`
 	Workloads []workloadResult `json:"workloads"`
+
+	// These are set with --sites.
+	RoundTrip float64      `json:"round_trip_ms,omitempty"`
+	Hang      float64      `json:"hang_seconds,omitempty"`
+	Sites     []siteResult `json:"sites,omitempty"`
 }
 
 type workloadResult struct {
@@ -65,6 +70,11 @@ func (r *report) writeJSON(output io.Writer) error {
 
 func (r *report) writeTable(output io.Writer) error {
 	table := tabwriter.NewWriter(output, 0, 0, 2, ' ', tabwriter.AlignRight)
+	if r.Sites != nil {
+		r.writeSites(table)
+		return table.Flush()
+	}
+
 	fmt.Fprintf(table, "members: %d, cores: %d, rounds: %d of %g s. Figures are medians; CPU is per lock.\n", r.Members, r.Cores, r.Rounds, r.Seconds)
 
 	for _, workload := range r.Workloads {
@@ -82,4 +92,21 @@ func (r *report) writeTable(output io.Writer) error {
 		}
 	}
 	return table.Flush()
+}
+
+func (r *report) writeSites(table io.Writer) {
+	fmt.Fprintf(table, "Time to acquire in round trips of %g ms, and the longest pause of any client.\n\n", r.RoundTrip)
+	fmt.Fprintln(table, "system\tat the leader's site\tat another site\thung leader\thung follower\t")
+
+	for _, result := range r.Sites {
+		fmt.Fprintf(table, "%s\t%.2f\t%.2f\t", result.System, result.Acquire[0], result.Acquire[1])
+		for _, pause := range result.Pause {
+			if pause < r.Hang {
+				fmt.Fprintf(table, "%.2f s\t", pause)
+			} else {
+				fmt.Fprintf(table, "over %g s\t", r.Hang)
+			}
+		}
+		fmt.Fprintln(table)
+	}
 }

@@ -25,6 +25,7 @@ type system struct {
 	// isLeader asks a member for its role. It is nil for a system without replication.
 	isLeader func(ctx context.Context, address string) (bool, error)
 	// connect opens a connection and a session for the named locks. Calls fail once ctx has ended.
+	// With replication, the address may list several members, separated by commas.
 	connect func(ctx context.Context, address string, locks []string) (*client, error)
 }
 

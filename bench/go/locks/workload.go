@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"runtime"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -53,12 +54,7 @@ func (w workload) measure(ctx context.Context, c *cluster, round int, duration t
 	}
 
 	clients := make([]*client, w.clients)
-	defer concurrently(w.clients, fail, func(i int) error {
-		if clients[i] != nil {
-			clients[i].close()
-		}
-		return nil
-	})
+	defer closeAll(clients)
 
 	// The first lock establishes the connection and the session, and is not measured.
 	concurrently(w.clients, fail, func(i int) (err error) {
@@ -70,7 +66,11 @@ func (w workload) measure(ctx context.Context, c *cluster, round int, duration t
 		for lock := range w.goroutines {
 			names = append(names, fmt.Sprintf("%s-%d", w.name, (i*w.goroutines+lock)%w.locks))
 		}
-		if clients[i], err = c.connect(own, addresses[(i+round)%len(addresses)], names); err != nil {
+		endpoints := rotated(addresses, i+round)
+		if !c.allEndpoints {
+			endpoints = endpoints[:1]
+		}
+		if clients[i], err = c.connect(own, strings.Join(endpoints, ","), names); err != nil {
 			return err
 		}
 
@@ -129,6 +129,17 @@ func (w workload) load(ctx context.Context, fail func(error), clients []*client,
 		return nil
 	})
 	return latencies
+}
+
+// closeAll closes the clients that have connected.
+func closeAll(clients []*client) {
+	var group sync.WaitGroup
+	for _, client := range clients {
+		if client != nil {
+			group.Go(client.close)
+		}
+	}
+	group.Wait()
 }
 
 // concurrently runs count steps and waits for them. It passes errors to fail.

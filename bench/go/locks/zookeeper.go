@@ -12,6 +12,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 
 	"github.com/go-zookeeper/zk"
 
@@ -52,7 +53,12 @@ func zookeeperCommand(s *settings, self *servers.Member, all []*servers.Member) 
 	config := fmt.Appendf(nil, zookeeperConfig, self.Dir, self.ClientPort)
 	if len(all) > 1 {
 		for _, peer := range all {
-			config = fmt.Appendf(config, "server.%d=%s:%d\n", peer.ID, servers.Loopback(peer.PeerPort), peer.ElectionPort)
+			// A member listens on the address in its own line.
+			address := peer.PeerAddress()
+			if peer == self {
+				address = servers.Loopback(self.PeerPort)
+			}
+			config = fmt.Appendf(config, "server.%d=%s:%d\n", peer.ID, address, peer.ElectionPort)
 		}
 	}
 
@@ -93,7 +99,7 @@ func isZookeeperLeader(ctx context.Context, address string) (bool, error) {
 }
 
 func connectZookeeper(ctx context.Context, address string, names []string) (*client, error) {
-	connection, _, err := zk.Connect([]string{address}, sessionTTL, zk.WithLogger(log.New(io.Discard, "", 0)))
+	connection, _, err := zk.Connect(strings.Split(address, ","), sessionTTL, zk.WithLogger(log.New(io.Discard, "", 0)))
 	if err != nil {
 		return nil, err
 	}

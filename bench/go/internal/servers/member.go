@@ -27,6 +27,9 @@ type Member struct {
 	PeerPort   int
 	// ElectionPort is used only by ZooKeeper.
 	ElectionPort int
+	// IsFar makes the member advertise the far ports, which the caller must forward to its own.
+	IsFar                      bool
+	FarClientPort, FarPeerPort int
 
 	command *exec.Cmd
 	pid     int
@@ -39,7 +42,7 @@ func Plan(dir, prefix string, size int) ([]*Member, error) {
 	var members []*Member
 	for id := 1; id <= size; id++ {
 		m := &Member{ID: id, Dir: filepath.Join(dir, fmt.Sprintf("%s-%d", prefix, id))}
-		for _, port := range []*int{&m.ClientPort, &m.PeerPort, &m.ElectionPort} {
+		for _, port := range []*int{&m.ClientPort, &m.PeerPort, &m.ElectionPort, &m.FarClientPort, &m.FarPeerPort} {
 			listener, err := net.Listen("tcp", Loopback(0))
 			if err != nil {
 				return nil, err
@@ -64,6 +67,14 @@ func IsSetting(variable string) bool {
 func (m *Member) Name() string    { return "m" + strconv.Itoa(m.ID) }
 func (m *Member) Address() string { return Loopback(m.ClientPort) }
 
+// PeerAddress returns the address at which the other members reach this one.
+func (m *Member) PeerAddress() string {
+	if m.IsFar {
+		return Loopback(m.FarPeerPort)
+	}
+	return Loopback(m.PeerPort)
+}
+
 // Pid returns the process ID, or 0 before Start.
 func (m *Member) Pid() int { return m.pid }
 
@@ -71,19 +82,21 @@ func (m *Member) Pid() int { return m.pid }
 func (m *Member) EtcdCommand(program string, all []*Member) []string {
 	var peers []string
 	for _, peer := range all {
-		peers = append(peers, peer.Name()+"=http://"+Loopback(peer.PeerPort))
+		peers = append(peers, peer.Name()+"=http://"+peer.PeerAddress())
 	}
 
-	clientURL := "http://" + m.Address()
-	peerURL := "http://" + Loopback(m.PeerPort)
+	advertised := m.Address()
+	if m.IsFar {
+		advertised = Loopback(m.FarClientPort)
+	}
 	return []string{
 		program,
 		"--name=" + m.Name(),
 		"--data-dir=" + m.Dir,
-		"--listen-client-urls=" + clientURL,
-		"--advertise-client-urls=" + clientURL,
-		"--listen-peer-urls=" + peerURL,
-		"--initial-advertise-peer-urls=" + peerURL,
+		"--listen-client-urls=http://" + m.Address(),
+		"--advertise-client-urls=http://" + advertised,
+		"--listen-peer-urls=http://" + Loopback(m.PeerPort),
+		"--initial-advertise-peer-urls=http://" + m.PeerAddress(),
 		"--initial-cluster=" + strings.Join(peers, ","),
 	}
 }
