@@ -1,14 +1,17 @@
-// The client's cost of an uncontended lock.
+// The client's cost of an uncontended lock, and of a change of leader.
 
 package tenure_test
 
 import (
+	"context"
 	"os"
 	"strconv"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	tenure "example.org/tenure.git/clients/go"
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
 func BenchmarkFreeLock(b *testing.B) {
@@ -47,4 +50,30 @@ func TestFreeLockNeedsFewAllocationsAndStillNamesItsProcess(t *testing.T) {
 
 	acquire(t, lock)
 	equal(t, inspect(t, lock).Holders[0].Labels["pid"], strconv.Itoa(os.Getpid()))
+}
+
+func TestSuccessorTakesItsTermFromTheReportWithoutACall(t *testing.T) {
+	endpoint := start(t).endpoint
+	leading, resign := context.WithCancel(t.Context())
+	terms, _ := lead(leading, connect(t, endpoint).Election("e"), "a")
+	first := next(t, terms)
+
+	var follows, refusesStand atomic.Bool
+	db := connect(t, endpoint, tenure.Timeout(3*time.Second), failWhile(&refusesStand, "/Stand"), filterStreams(func(message any) bool {
+		if _, isReport := message.(*wire.FollowSessionResponse); isReport {
+			follows.Store(true)
+		}
+		return true
+	}))
+	terms, _ = lead(t.Context(), db.Election("e"), "b")
+	awaitCandidates(t, db.Election("e"), 1)
+	eventually(t, "the session's stream is open", follows.Load)
+
+	refusesStand.Store(true)
+	resign()
+	second := next(t, terms)
+
+	equal(t, second.Epoch(), first.Epoch()+1)
+	_, err := second.KV().Put(t.Context(), "k", "")
+	must(t, err)
 }

@@ -211,7 +211,23 @@ func (a *acquisition) stand(ctx context.Context, in *wire.CampaignRequest, giveU
 		case !await(ctx, a.stoppedWaiting, giveUp.until()):
 			return nil, cmp.Or(context.Cause(ctx), notElected(in.GetName()))
 		}
+
+		if elected := a.reportedTerm(); elected != nil {
+			return elected, nil
+		}
 	}
+}
+
+// reportedTerm returns the candidate's term if the latest report has its guard, which saves another Stand.
+func (a *acquisition) reportedTerm() *wire.CampaignEvent_Elected {
+	a.session.lock.Lock()
+	defer a.session.lock.Unlock()
+
+	entry := a.session.reported[a.id]
+	if entry.GetState() != wire.Acquisition_GRANTED || entry.GetGuard() == nil {
+		return nil
+	}
+	return &wire.CampaignEvent_Elected{Epoch: entry.GetEpoch(), Token: entry.GetToken(), Guard: entry.GetGuard()}
 }
 
 func notElected(name string) error {
