@@ -235,7 +235,7 @@ func (c *Client) recordSuccess(call call, route *route, used *connection, took t
 		c.pool.renewedOver(route, used)
 	}
 	if call.interrupts.flight != nil && !c.orderedEndpoints && route.surveys.startsAfter(took, headerOf(call.out).GetRaftTerm()) {
-		go c.survey(route)
+		go func() { route.surveys.finish(c.survey(route)) }()
 	}
 }
 

@@ -3,7 +3,6 @@
 package tenure
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -68,8 +67,8 @@ type member struct {
 	ip netip.Addr
 	// resolved has the addresses of a listed name from its last successful lookup.
 	resolved atomic.Pointer[[]netip.Addr]
-	// failedAt is the uptime at which the client last left the member after a failure or silence, or 0.
-	failedAt atomic.Int64
+	// failed is when the client last left the member after a failure or silence, and fellSilent after silence.
+	failed, fellSilent occurrence
 
 	// The pool's lock guards the remaining fields.
 	connections []*connection
@@ -82,12 +81,14 @@ type member struct {
 	isSpare bool
 }
 
-func (m *member) markFailed() { m.failedAt.Store(int64(uptime())) }
+// occurrence is the last time that something happened.
+type occurrence struct{ uptime atomic.Int64 }
 
-// failedWithin reports whether the client has left the member after a failure or silence in that time.
-func (m *member) failedWithin(span time.Duration) bool {
-	failedAt := time.Duration(m.failedAt.Load())
-	return failedAt != 0 && uptime()-failedAt < span
+func (o *occurrence) record() { o.uptime.Store(int64(uptime())) }
+
+func (o *occurrence) within(span time.Duration) bool {
+	at := time.Duration(o.uptime.Load())
+	return at != 0 && uptime()-at < span
 }
 
 type connection struct {
@@ -281,12 +282,12 @@ func (p *pool) leave(from *route, redial bool) {
 	if redial {
 		p.retire(from.member)
 	}
-	from.markFailed()
+	from.failed.record()
 
-	// This is the order of the list, unless the client has skipped ahead from a silent member.
-	byFailure := func(a, b *member) int { return cmp.Compare(a.failedAt.Load(), b.failedAt.Load()) }
+	// While a hung leader is replaced, the errors of the others must not lead back to it.
+	mayRespond := func(m *member) bool { return !m.fellSilent.within(silencePenalty) }
 	if others := p.othersAfter(from.member); len(others) > 0 {
-		p.routeTo(slices.MinFunc(others, byFailure))
+		p.routeTo(others[max(slices.IndexFunc(others, mayRespond), 0)])
 	} else if redial {
 		p.routeTo(from.member)
 	}

@@ -21,6 +21,9 @@ import (
 // waiterPatiences is the number of patiences for which waiters rely on a check that was answered.
 const waiterPatiences = 10
 
+// silencePenalty is how long a silent member is omitted from the round of endpoints.
+const silencePenalty = 2 * time.Second
+
 // silence is what the attempts of a route share about their member's responses.
 type silence struct {
 	answeredAt atomic.Int64
@@ -113,7 +116,8 @@ func (c *Client) checkSilence(route *route, patience time.Duration) {
 	case other != nil:
 		// The patience doubles, so that a client of an overloaded cluster soon stops moving.
 		c.pool.pace.record(patience)
-		route.markFailed()
+		route.failed.record()
+		route.fellSilent.record()
 		if c.pool.move(route, other) {
 			c.log(slog.LevelInfo, "left a silent member", "from", route.address, "to", other.address)
 		}

@@ -61,50 +61,57 @@ func (s *surveys) finish(repeatAfter time.Duration) {
 	s.isRunning, s.repeatAt = false, uptime()+repeatAfter
 }
 
-// survey measures the members, and moves to the cheapest if that is worth it.
-func (c *Client) survey(route *route) {
-	// Just after a change of leader, the own member may not be ready, or the best one may have failed a
-	// call. Such a survey is repeated sooner.
-	repeatAfter := surveyInterval
-	defer func() { route.surveys.finish(repeatAfter) }()
-
-	own, err := c.cost(route, route.member)
-	if own == noCost && err == nil {
-		repeatAfter = unreadyInterval
+// survey measures the members, and moves to the cheapest if that is worth it. It returns the time until
+// the next survey, which is shorter if a recent change of leader may have hidden the best member.
+func (c *Client) survey(route *route) time.Duration {
+	own, isUnready := c.cost(route, route.member)
+	if isUnready {
+		return unreadyInterval
 	}
 	if own < gainMin || own == noCost {
-		return
+		return surveyInterval
 	}
 
 	others := c.pool.others(route.member)
 	costs := make([]time.Duration, len(others))
+	missed := make([]bool, len(others))
 	var probes sync.WaitGroup
 	for index, other := range others {
-		if other.failedWithin(failurePenalty) {
-			costs[index], repeatAfter = noCost, failurePenalty
+		if other.failed.within(failurePenalty) {
+			costs[index], missed[index] = noCost, true
 		} else {
-			probes.Go(func() { costs[index], _ = c.cost(route, other) })
+			probes.Go(func() { costs[index], missed[index] = c.cost(route, other) })
 		}
 	}
 	probes.Wait()
 
+	if _, isWorthIt := cheapest(own, costs); isWorthIt {
+		// This process may have been busy during the first measurement.
+		again, _ := c.cost(route, route.member)
+		own = min(own, again)
+	}
 	if best, isWorthIt := cheapest(own, costs); isWorthIt && c.pool.move(route, others[best]) {
 		c.log(slog.LevelDebug, "moved to a faster member", "from", route.address, "to", others[best].address, "saving", own-costs[best])
 	}
+
+	if slices.Contains(missed, true) {
+		return failurePenalty
+	}
+	return surveyInterval
 }
 
-// cost returns the round trip to the leader through a member, or noCost with the error of a failed probe.
-func (c *Client) cost(during *route, m *member) (time.Duration, error) {
-	least := noCost
+// cost returns the round trip to the leader through a member, or noCost.
+func (c *Client) cost(during *route, m *member) (least time.Duration, isUnready bool) {
+	least = noCost
 	for count := 0; count < probesPerCost && least >= gainMin; count++ {
 		sent := uptime()
 		out, err := c.probe(during.active, m)
 		if err != nil || !out.GetReady() {
-			return noCost, err
+			return noCost, err == nil
 		}
 		least = min(least, uptime()-sent+time.Duration(out.GetLeaderRoundTripUs())*time.Microsecond)
 	}
-	return least, nil
+	return least, false
 }
 
 // cheapest returns the index of the least cost, and whether that saves enough for a move.
