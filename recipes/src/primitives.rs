@@ -82,6 +82,12 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     /// Returns a lease's times, or `None` if it does not exist.
     fn time_to_live(&self, lease: i64) -> impl Future<Output = Result<Option<TimeLeft>, Failure>> + Send;
 
+    /// Returns whether a lease exists. A store may know that without its times.
+    fn has_lease(&self, lease: i64) -> impl Future<Output = Result<bool, Failure>> + Send {
+        let times = self.time_to_live(lease);
+        async { Ok(times.await?.is_some()) }
+    }
+
     /// Fails with [`Failure::Exhausted`] if the store has no space for about `bytes` more.
     ///
     /// A recipe calls this before it creates something: a session, an acquisition, an instance or a

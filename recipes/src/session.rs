@@ -233,7 +233,7 @@ async fn record_end<P: Primitives>(
     unused_lease: i64,
     ended: &Ended,
 ) -> Result<bool, Error> {
-    if primitives.time_to_live(ended.session).await?.is_none() {
+    if !primitives.has_lease(ended.session).await? {
         return Ok(false);
     }
 

@@ -43,7 +43,7 @@ pub struct LocalStore {
     pub(super) node: Arc<Handles>,
     /// `None` for the cluster itself.
     caller: Option<Arc<CallerContext>>,
-    /// The state is recent enough for reports; see [`LocalStore::for_reports`].
+    /// The state is recent enough for the current call; see [`LocalStore::caught_up`].
     pub(super) has_caught_up: bool,
 }
 
@@ -90,7 +90,8 @@ impl Primitives for LocalStore {
         self.transact(request, deferrable).await
     }
 
-    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
+    async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse, Failure> {
+        request.serializable |= self.has_caught_up;
         check::range(&request).map_err(|refusal| self.refusal_failure(&refusal))?;
         let author = None;
         let result = self.node.reader.range(author, &request).await;
@@ -153,6 +154,9 @@ impl Primitives for LocalStore {
     }
 
     async fn grant(&self, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
+        if self.knows_lease(lease) {
+            return Err(Failure::LeaseExists);
+        }
         let granted = self.node.leases.grant(self.owner_of_new_lease(lease)?, lease, ttl_s).await;
         granted.map(|(_, ttl_s, _)| ttl_s).map_err(|error| self.write_failure(error))
     }
@@ -192,6 +196,10 @@ impl Primitives for LocalStore {
             Err(Error::Refused(Refusal::LeaseNotFound)) => Ok(false),
             Err(error) => Err(self.write_failure(error)),
         }
+    }
+
+    async fn has_lease(&self, lease: i64) -> Result<bool, Failure> {
+        Ok(self.knows_lease(lease) || self.time_to_live(lease).await?.is_some())
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {

@@ -83,11 +83,17 @@ impl LocalStore {
         Ok(self.caught_up())
     }
 
-    /// Returns a store whose reports show this member's state, without asking the leader again.
+    /// Returns a store for a call that has caught up with the leader. It reads ranges and the keys of
+    /// leases from this member's state, which saves a round trip for each.
     pub fn caught_up(&self) -> LocalStore {
         let mut store = self.clone();
         store.has_caught_up = true;
         store
+    }
+
+    /// Returns whether this store has caught up, and so can tell by itself that a lease exists.
+    pub(super) fn knows_lease(&self, lease: i64) -> bool {
+        self.has_caught_up && self.node.view.machine().leases().get(LeaseId(lease)).is_some()
     }
 
     /// Waits until `revision` and all revocations that concern the sessions are applied here.
@@ -104,13 +110,7 @@ impl LeaseKeys for LocalStore {
         lease: i64,
         prefixes: &[Vec<u8>],
     ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
-        let select = |lease: &Lease| {
-            let matching = prefixes.iter().flat_map(|prefix| {
-                let following = lease.keys.range::<[u8], _>((Included(&prefix[..]), Unbounded));
-                following.take_while(|key| key.starts_with(prefix))
-            });
-            matching.cloned().collect()
-        };
+        let select = |lease: &Lease| prefixes.iter().flat_map(|prefix| keys_below(lease, prefix)).collect();
         self.read_lease(lease, select).await
     }
 
@@ -126,6 +126,12 @@ impl LeaseKeys for LocalStore {
 }
 
 impl LocalStore {
+    /// Returns the keys of a lease that start with `prefix`, in this member's state.
+    pub fn keys_of_lease(&self, lease: i64, prefix: &[u8]) -> Vec<Key> {
+        let machine = self.node.view.machine();
+        machine.leases().get(LeaseId(lease)).map_or_else(Vec::new, |lease| keys_below(lease, prefix))
+    }
+
     /// Reads the keys that `select` chooses from a lease, and returns them with their revision.
     /// Returns `None` if the lease does not exist.
     async fn read_lease(
@@ -134,7 +140,7 @@ impl LocalStore {
         select: impl FnOnce(&Lease) -> Vec<Key>,
     ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
         // Only a member that has caught up may report a lease as missing.
-        if !self.has_caught_up || self.node.view.machine().leases().get(LeaseId(lease)).is_none() {
+        if !self.knows_lease(lease) {
             self.authorizer().catch_up().await.map_err(|error| self.read_failure(error))?;
         }
 
@@ -156,4 +162,9 @@ impl LocalStore {
         }
         Ok(Some((found, revision)))
     }
+}
+
+fn keys_below(lease: &Lease, prefix: &[u8]) -> Vec<Key> {
+    let following = lease.keys.range::<[u8], _>((Included(prefix), Unbounded));
+    following.take_while(|key| key.starts_with(prefix)).cloned().collect()
 }

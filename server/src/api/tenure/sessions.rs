@@ -148,7 +148,7 @@ impl Sessions for SessionService {
 
         // The writes below have no author, so the check must not rely on an outdated state.
         self.store.catch_up().await?;
-        let store = self.open_to_acknowledge(&author, id).await?.as_system();
+        let store = self.open_to_acknowledge(&author, id).await?.as_system().caught_up();
 
         // Resign and acknowledge revocations first, so that successors need not wait.
         resign(&store, id).await.map_err(reason::from_error)?;
@@ -331,9 +331,8 @@ impl SessionService {
 /// that each successor takes over in the same revision and the history records why the term
 /// ended.
 async fn resign(store: &LocalStore, session: i64) -> Result<(), Error> {
-    let with_keys = true;
-    let Some(lease) = store.lease(session, with_keys).await? else { return Ok(()) };
-    for key in lease.keys {
+    let (elections, _) = Root::server().below(&["election"]);
+    for key in store.keys_of_lease(session, &elections) {
         election::leave(store, &Root::server(), &key).await?;
     }
     Ok(())
