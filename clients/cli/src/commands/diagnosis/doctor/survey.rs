@@ -226,7 +226,7 @@ impl Response {
         }
     }
 
-    /// Returns the entry for [`Survey::waiting`], if the member waits.
+    /// Returns the entry for [`Overview::waiting`], if the member waits.
     fn waiting(&self, name: Option<&str>) -> Option<(String, String)> {
         let subject = name.map_or_else(|| "the member".to_owned(), |name| format!("member {name}"));
         Some((format!("{subject} at {}", self.address), self.waiting_reason()?))
