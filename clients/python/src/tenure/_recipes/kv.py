@@ -301,15 +301,8 @@ async def _watch_timeline(keys: Message, after: int, cluster: Cluster, sink: Sin
             if message.get("created"):
                 has_heartbeats = False
                 # The member may only be lagging, which a linearizable read rules out.
-                backoff = Backoff()
-                while revision < reached:
-                    try:
-                        if (revision := revision_of(await cluster.call(*read))) < reached:
-                            raise Compacted("the cluster has lost history; read the keys again")
-                    except (Unavailable, OutcomeUnknown) as error:
-                        if isinstance(error, ClusterChanged):
-                            raise
-                        await asyncio.sleep(backoff.pause())
+                if revision < reached and await _current_revision(cluster, *read) < reached:
+                    raise Compacted("the cluster has lost history; read the keys again")
             elif message.get("events"):
                 # A message has whole revisions.
                 for change in map(_change, message["events"]):
@@ -320,6 +313,18 @@ async def _watch_timeline(keys: Message, after: int, cluster: Cluster, sink: Sin
                 create["start_revision"] = max(create["start_revision"], revision + 1)
                 has_heartbeats |= int(message.get("watch_id", 0)) == -1
             reached = max(reached, revision)
+
+
+async def _current_revision(cluster: Cluster, path: str, read: Message) -> int:
+    """Return the revision of a linearizable read, which is retried through any outage."""
+    backoff = Backoff()
+    while True:
+        try:
+            return revision_of(await cluster.call(path, read))
+        except ClusterChanged:
+            raise
+        except (Unavailable, OutcomeUnknown):
+            await asyncio.sleep(backoff.pause())
 
 
 def encode(text: object) -> str:
