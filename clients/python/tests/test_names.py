@@ -28,8 +28,7 @@ def frozen(ip, port):
         yield listener
 
 
-def test_a_call_moves_to_the_next_address_of_a_name(dns, port, monkeypatch):
-    monkeypatch.setattr("tenure._connection.cluster.ATTEMPT_TIMEOUT", 1.0)
+def test_a_call_moves_to_the_next_address_of_a_name(dns, port):
     dns[:] = ["127.0.0.2", "127.0.0.1"]
     with frozen("127.0.0.2", port) as listener, Client(f"cluster.test:{port}", timeout=PATIENCE) as db:
         assert db.kv.get("k") is None

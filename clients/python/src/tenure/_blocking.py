@@ -46,13 +46,24 @@ class Client:
         user: str = "",
         timeout: Duration = 10.0,
         ttl: Duration = 15.0,
+        ordered_endpoints: bool = False,
     ) -> None:
         """Connections are made when they are first needed.
 
         `user` is `NAME:PASSWORD`. `timeout` is the time limit for a call, with all its attempts.
         `ttl` says how long others wait for what this process holds if it dies.
+        With `ordered_endpoints`, the client leaves a member only if it fails, not for a faster one.
         """
-        self._client = aio.Client(endpoints, ca=ca, cert=cert, key=key, user=user, timeout=timeout, ttl=ttl)
+        self._client = aio.Client(
+            endpoints,
+            ca=ca,
+            cert=cert,
+            key=key,
+            user=user,
+            timeout=timeout,
+            ttl=ttl,
+            ordered_endpoints=ordered_endpoints,
+        )
         #: Keys and values.
         self.kv = Kv(self._client.kv)
 

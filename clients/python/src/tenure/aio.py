@@ -82,13 +82,15 @@ class Client:
         user: str = "",
         timeout: Duration = 10.0,
         ttl: Duration = 15.0,
+        ordered_endpoints: bool = False,
     ) -> None:
         """Connections are made when they are first needed.
 
         `user` is `NAME:PASSWORD`. `timeout` is the time limit for a call, with all its attempts.
         `ttl` says how long others wait for what this process holds if it dies.
+        With `ordered_endpoints`, the client leaves a member only if it fails, not for a faster one.
         """
-        options = Options(endpoints, ca, cert, key, user, to_seconds(timeout))
+        options = Options(endpoints, ca, cert, key, user, to_seconds(timeout), ordered_endpoints)
         self._scopes = Scopes(options, max(whole_seconds("ttl", ttl), 1))
         #: Keys and values.
         self.kv = Kv(self._scopes)

@@ -4,27 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Iterator
-from typing import Any, Callable, TypeVar
+from typing import Any, Callable, NamedTuple, TypeVar
 
 from .. import _clock
 from .._callbacks import log
 from .._latch import Interrupted, Latch, ignore_error, unless, wait_any
 from ..errors import Closed, ClusterChanged, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
 from .backoff import Backoff
-from .http import Broken, NotConnected, Rejected, Silent
+from .http import Broken, Connection, NotConnected, Rejected, Silent
 from .members import Members
-from .options import ATTEMPT_TIMEOUT, Options
+from .options import ATTEMPT_TIMEOUT, Address, Options
 from .patience import Patience, awake
 from .pool import Pool
+from .requests import AUTH_DISABLED, encode
 from .responses import Fault, LoginNeeded, Message, Mismatch, cluster_id_of, decode, revision_of
+from .silence import SilenceDetector
 from .slots import Slots
+from .survey import Surveyor
 from .timeline import Pin, Timeline
 
 _Result = TypeVar("_Result")
-Probe = Callable[[], Awaitable[bool]]
+IdleCheck = Callable[[], Awaitable[bool]]
 
 #: Maximum number of concurrent calls, each of which needs a connection. Renewals do not count.
 _CALLS_MAX = 32
@@ -45,8 +47,6 @@ _OPENINGS = {"/v1/registry/register", "/v1/sessions/open", "/v3/lease/grant"}
 _SILENCE_MAX = 13.0
 #: Ask the member to end a stream when it has no Raft leader, and to send heartbeats on a watch.
 _STREAM_HEADERS = "Grpc-Metadata-Hasleader: true\r\nGrpc-Metadata-Tenure-Heartbeat: true\r\n"
-#: Stands for the token of a client that logged in while authentication was disabled.
-_AUTH_DISABLED = "authentication disabled"
 #: Reads, and calls that depend on no earlier state. Only these are repeated in a new cluster.
 _STATELESS = {
     "/v1/elections/history",
@@ -59,7 +59,25 @@ _STATELESS = {
     "/v3/kv/txn",
     "/v3/lease/grant",
 }
-_JSON = json.JSONEncoder(separators=(",", ":"))
+
+
+class _Call(NamedTuple):
+    """What an attempt shares with its copies. `Cluster.once` explains the fields."""
+
+    timeline: Timeline
+    path: str
+    message: Message
+    timeout: float
+    patience: float
+    sent: list[float]
+    repeat: bool = False
+    waits: bool = False
+
+
+class _Answer(NamedTuple):
+    response: Message
+    #: When the request was sent that led to this response.
+    sent: float
 
 
 class Cluster:
@@ -71,7 +89,9 @@ class Cluster:
         self.pin = pin
         self.loop = asyncio.get_running_loop()
         self._on_contact = on_contact
-        self._members = Members(options, self.spawn)
+        self._members = Members(options, self.spawn, lambda: on_contact(False))
+        self._silence = SilenceDetector(self._members, pin, self.spawn)
+        self._surveyor = Surveyor(self._members, pin, self.spawn)
         self._slots = Slots(_CALLS_MAX)
         self._release_slots = Slots(_CALLS_MAX)
         self._logins: dict[tuple[Pool, Timeline], asyncio.Task[None]] = {}
@@ -81,6 +101,11 @@ class Cluster:
         self.is_closed = False
         #: Why the latest attempt of any call has failed. Empty after a success.
         self.last_failure = ""
+
+    @property
+    def address(self) -> Address:
+        """The endpoint in use."""
+        return self._members.current.address
 
     def spawn(self, work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
         """Start a task that `close` cancels."""
@@ -92,7 +117,7 @@ class Cluster:
     async def close(self) -> None:
         """End all tasks, calls and connections. Later calls work, but keep no connection."""
         self.is_closed = True
-        self._aborted.set("closed")
+        self._aborted.set("the client was closed")
         self._aborted = Latch()
         self._members.close()
         for task in self._tasks:
@@ -116,7 +141,7 @@ class Cluster:
         """Send a request until a member responds.
 
         `wait` is the time for which the server may hold the response. Without `repeat`, a request
-        that may have been executed is not sent again. The time of each sending is appended to `sent`.
+        that may have been executed is not sent again. `sent` is as in `once`.
         A request that depends on a `timeline` is sent in no other; `Stale` means that it has ended before.
         """
         if timeline is not None and timeline.ended.reason:
@@ -125,7 +150,7 @@ class Cluster:
             timeline = self.pin.timeline
 
         give_up = awake() + wait + self.options.timeout
-        # A frozen member must not use up a short time limit.
+        # A stalled connection, which no probe reveals, must not use up a short time limit.
         patience = min(ATTEMPT_TIMEOUT, self.options.timeout / (2 if self._members.may_be_several else 1))
         aborted = self._aborted
         backoff = Backoff()
@@ -150,11 +175,12 @@ class Cluster:
                         await asyncio.sleep(0)
                         await asyncio.sleep(0)
                     self._check(timeline, foreign)
-                    member = self._skip(untrusted)
+                    member = self._members.skip(untrusted)
                     left = give_up - awake()
                     if left <= 0 or aborted.reason or not admitted.reason:
                         break
-                    return await self.once(path, message, left, wait + patience if repeat else left, sent)
+                    limit = wait + patience if repeat else left
+                    return await self.once(path, message, left, limit, sent, repeat, wait > 0)
             except Fault as fault:
                 if fault.is_foreign:
                     foreign[member] = fault
@@ -190,45 +216,46 @@ class Cluster:
         timeout: float,
         patience: float = math.inf,
         sent: list[float] | None = None,
+        repeat: bool = True,
+        waits: bool = False,
     ) -> Message:
-        """Send a request to the current member once. `patience` limits the time without any data.
+        """Make one attempt at the current member. `patience` limits the time without any data.
 
+        With `repeat`, a copy goes to another member if this one falls silent or, if the request `waits`
+        for a grant, is left for any reason. `sent` receives the time of each sending, the answered one last.
         If the member does not respond, raise `Fault`, and let later calls go to the next one.
         """
         if path in _OPENINGS:
             self._members.resolve_ahead()
 
-        member = self._members.current
-        give_up = awake() + timeout
-        timeline = self.pin.timeline
-        token = await self._authenticate(member, timeline, min(timeout, patience))
-        with self._attempt(member, timeline, token):
-            request = _request(member, timeline, path, message, token)
-            response = await self._exchange(member, timeline, request, give_up, patience, sent)
+        sent = [] if sent is None else sent
+        call = _Call(self.pin.timeline, path, message, timeout, patience, sent, repeat, waits)
+        answer = await self._send(call)
+        sent.sort(key=lambda moment: moment == answer.sent)
 
         self.last_failure = ""
         self._on_contact(True)
-        return response
+        return answer.response
 
     @contextlib.asynccontextmanager
     async def stream(
-        self, path: str, request: Message, silence: float = _SILENCE_MAX, probe: Probe | None = None
+        self, path: str, request: Message, silence: float = _SILENCE_MAX, is_idle: IdleCheck | None = None
     ) -> AsyncIterator[AsyncIterator[Message]]:
         """Provide the messages of a stream that is reopened whenever it breaks.
 
         An empty message follows each break and each opening. `request` may be changed for the next
-        opening. A stream that is quiet for `silence` seconds is reopened, unless `probe` returns true.
+        opening. A stream that is quiet for `silence` seconds is reopened, unless `is_idle` returns true.
         Raise `ClusterChanged` when the timeline ends, or if all members are foreign. Raise `Untrusted` only
         if the client has never reached the cluster, as a stream must outlast a change of certificates.
         """
-        messages = self._messages(path, request, silence, probe)
+        messages = self._messages(path, request, silence, is_idle)
         try:
             yield messages
         finally:
             await messages.aclose()
 
     async def _messages(
-        self, path: str, request: Message, silence: float, probe: Probe | None
+        self, path: str, request: Message, silence: float, is_idle: IdleCheck | None
     ) -> AsyncGenerator[Message, None]:
         backoff = Backoff()
         timeline = self.pin.timeline
@@ -240,18 +267,8 @@ class Cluster:
             opened = _clock.now()
             try:
                 with contextlib.ExitStack() as cleanup:
-                    token = await self._authenticate(member, timeline, ATTEMPT_TIMEOUT)
-                    cleanup.enter_context(self._attempt(member, timeline, token))
-                    connection = await member.take(ATTEMPT_TIMEOUT)
-                    cleanup.callback(member.give_back, connection, False)
-                    member.streams.add(connection)
-
-                    connection.patience = ATTEMPT_TIMEOUT
-                    connection.deadline = math.inf
-                    opening = _request(member, timeline, path, request, token, _STREAM_HEADERS)
-                    status = await connection.send(opening)
-                    if status != 200:
-                        self._decode(timeline, status, connection.headers, await connection.read_all())
+                    with self._silence.watch(member):
+                        connection = await self._open_stream(member, timeline, path, request, cleanup)
                     self._on_contact(True)
                     yield {}
 
@@ -260,7 +277,7 @@ class Cluster:
                         try:
                             line = await connection.read_line()
                         except Silent:
-                            if probe is not None and await probe():
+                            if is_idle is not None and await is_idle():
                                 continue
                             raise
                         if line.strip() and (message := self._decode(timeline, 200, {}, line)):
@@ -277,30 +294,99 @@ class Cluster:
             yield {}
         raise Closed
 
-    async def _exchange(
-        self,
-        member: Pool,
-        timeline: Timeline,
-        request: bytes,
-        give_up: float,
-        patience: float,
-        sent: list[float] | None,
-    ) -> Message:
-        aborted = self._aborted
-        connection = await member.take(min(give_up - awake(), patience))
+    async def _open_stream(
+        self, member: Pool, timeline: Timeline, path: str, request: Message, cleanup: contextlib.ExitStack
+    ) -> Connection:
+        token = await self._authenticate(member, timeline, ATTEMPT_TIMEOUT)
+        cleanup.enter_context(self._attempt(member, timeline, token))
+        # If it took the idle connection, the next call would wait for a handshake.
+        connection = await member.open(ATTEMPT_TIMEOUT)
+        cleanup.callback(member.give_back, connection, False)
+        if self.is_closed or member is not self._members.current:
+            raise NotConnected("the client has left this member")
+        member.streams.add(connection)
+
+        connection.patience = ATTEMPT_TIMEOUT
+        status = await connection.send(encode(member, timeline, path, request, token, _STREAM_HEADERS))
+        self._silence.on_response(member)
+        if status != 200:
+            self._decode(timeline, status, connection.headers, await connection.read_all())
+        return connection
+
+    async def _send(self, call: _Call) -> _Answer:
+        member = self._members.current
+        give_up = awake() + call.timeout
+        with self._silence.watch(member, call.waits):
+            token = await self._authenticate(member, call.timeline, min(call.timeout, call.patience))
+            with self._attempt(member, call.timeline, token):
+                return await self._exchange(member, call, token, give_up)
+
+    async def _exchange(self, member: Pool, call: _Call, token: str, give_up: float) -> _Answer:
+        """Return the member's response, or that to a copy if it comes first."""
+        request = encode(member, call.timeline, call.path, call.message, token)
+        obstacles = (self._aborted, call.timeline.ended, member.silenced)
+        connection = await member.take(min(give_up - awake(), call.patience))
+        connection.patience = call.patience
+        connection.deadline = give_up
+        copy: asyncio.Task[_Answer | None] | None = None
+
+        async def send_copy() -> _Answer | None:
+            try:
+                return await self._send_until_answered(call)
+            finally:
+                # After a cancellation, the connection may already serve another call.
+                if copy is not None:
+                    connection.close("the client moved to another member")
+
+        def on_move(_reason: str) -> None:
+            nonlocal copy
+            if call.repeat:
+                copy = self.spawn(send_copy())
+                copy.add_done_callback(ignore_error)
+
+        unsubscribe = (member.left if call.waits else member.silenced).on_set(on_move)
         try:
-            if aborted.reason:
-                raise NotConnected("the client was closed")
-            if timeline.ended.reason:
-                raise NotConnected(timeline.ended.reason)
-            connection.patience = patience
-            connection.deadline = give_up
-            if sent is not None:
-                sent.append(_clock.now())
-            status = await connection.send(request)
-            return self._decode(timeline, status, connection.headers, await connection.read_all())
+            for obstacle in obstacles:
+                if obstacle.reason:
+                    raise NotConnected(obstacle.reason)
+            return await self._round_trip(member, connection, call, request)
+        except (Broken, Fault, NotConnected) as error:
+            if copy is None:
+                raise
+            if copy.done() and not copy.cancelled() and (answer := copy.result()):
+                return answer
+            # Whatever this member says, the copy may have been executed.
+            raise Fault(str(error), True) from None
         finally:
+            unsubscribe()
+            if copy is not None:
+                copy.cancel()
+                copy = None
             member.give_back(connection, not self.is_closed)
+
+    async def _send_until_answered(self, call: _Call) -> _Answer | None:
+        """Retry the copy of an attempt, whose end cancels this. Return `None` if the timeline ends."""
+        backoff = Backoff()
+        while not call.timeline.ended.reason:
+            with contextlib.suppress(Fault):
+                return await self._send(call)
+            await asyncio.sleep(backoff.pause())
+        return None
+
+    async def _round_trip(self, member: Pool, connection: Connection, call: _Call, request: bytes) -> _Answer:
+        sent = _clock.now()
+        started = awake()
+        call.sent.append(sent)
+        status = await connection.send(request)
+        self._silence.on_response(member)
+        response = self._decode(call.timeline, status, connection.headers, await connection.read_all())
+
+        duration = awake() - started
+        if not call.waits:
+            self._silence.pace.record(duration)
+        if not self.options.ordered_endpoints:
+            self._surveyor.on_success(member, response, duration)
+        return _Answer(response, sent)
 
     def _check(self, timeline: Timeline | None, foreign: dict[Pool, Fault]) -> None:
         """Raise `ClusterChanged` if `timeline` has ended, or if all members were skipped as `foreign`."""
@@ -308,12 +394,6 @@ class Cluster:
             raise ClusterChanged(timeline.ended.reason) from None
         if self._have_all_failed(foreign):
             raise ClusterChanged(str(next(iter(foreign.values())))) from None
-
-    def _skip(self, faults: dict[Pool, Fault]) -> Pool:
-        """Move on to a member without a fault, if there is one, and return the current member."""
-        while self._members.current in faults and not self._have_all_failed(faults):
-            self._members.advance()
-        return self._members.current
 
     def _have_all_failed(self, faults: dict[Pool, Fault]) -> bool:
         return bool(faults) and all(member in faults for member in self._members.all())
@@ -349,7 +429,8 @@ class Cluster:
                 # Behind a proxy, streams may still lead to the previous cluster.
                 member.close_streams(timeline.ended.reason)
             elif not fault.stays:
-                self._leave(member, error)
+                log.debug("request to %s failed: %s", member.address.text, error)
+                self._members.leave_failed(member)
 
             self.last_failure = f"{member.address.text}: {error}"
             if type(error) is Broken and not self.pin.has_contact:
@@ -362,18 +443,6 @@ class Cluster:
                 is_untrusted=isinstance(error, Rejected),
             ) from None
 
-    def _leave(self, member: Pool, error: Exception) -> None:
-        """Send later calls, and the streams of `member`, to the next member."""
-        log.debug("request to %s failed: %s", member.address.text, error)
-        member.close_idle()
-        if member is not self._members.current:
-            return
-
-        self._on_contact(False)
-        self._members.advance()
-        if self._members.current is not member:
-            member.close_streams("the client moved to another member")
-
     async def _authenticate(self, member: Pool, timeline: Timeline, timeout: float) -> str:
         """Return the auth token. Concurrent calls share one login, which outlives their time limits."""
         if timeline.token is not None or not self.options.user:
@@ -384,7 +453,7 @@ class Cluster:
             login = self._logins[member, timeline] = self.spawn(self._log_in(member, timeline))
             login.add_done_callback(ignore_error)
         with Patience(min(timeout, ATTEMPT_TIMEOUT)) as timed_out, contextlib.suppress(Interrupted):
-            await unless(asyncio.wait([login]), timed_out)
+            await unless(asyncio.wait([login]), timed_out, member.silenced)
 
         with self._attempt(member, timeline, ""):
             if timeline.token is None:
@@ -395,11 +464,10 @@ class Cluster:
 
     async def _log_in(self, member: Pool, timeline: Timeline) -> None:
         name, _, password = self.options.user.partition(":")
-        request = _request(
-            member, timeline, "/v3/auth/authenticate", {"name": name, "password": password}, ""
-        )
+        credentials = {"name": name, "password": password}
+        call = _Call(timeline, "/v3/auth/authenticate", credentials, math.inf, ATTEMPT_TIMEOUT * 2, [])
         try:
-            response = await self._exchange(member, timeline, request, math.inf, ATTEMPT_TIMEOUT * 2, None)
+            response = (await self._exchange(member, call, "", math.inf)).response
         except LoginNeeded as error:
             raise error.refusal from None
         except Broken as error:
@@ -411,7 +479,7 @@ class Cluster:
         except Refused as error:
             if "authentication is not enabled" not in str(error):
                 raise
-            response = {"token": _AUTH_DISABLED}
+            response = {"token": AUTH_DISABLED}
         timeline.token = response.get("token", "")
 
 
@@ -419,18 +487,3 @@ def _advice(member: Pool) -> str:
     """Return what to check if an endpoint accepts connections, but has never responded in HTTP/1.1."""
     advice = "; check that this is a client port, not a peer port or a proxy only for gRPC"
     return advice if member.address.is_tls else f"{advice}, and whether it needs TLS (`ca` or TENURE_CACERT)"
-
-
-def _request(
-    member: Pool, timeline: Timeline, path: str, message: Message, token: str, headers: str = ""
-) -> bytes:
-    body = _JSON.encode(message).encode()
-    head = f"POST {path} HTTP/1.1\r\nHost: {member.address.host_header}\r\nContent-Length: {len(body)}\r\n"
-    if timeline.cluster_id:
-        head += f"Grpc-Metadata-Tenure-Cluster-Id: {timeline.cluster_id:x}\r\n"
-    if token == _AUTH_DISABLED:
-        # Once it is enabled, the server asks for a login instead of using the client's certificate.
-        head += "Grpc-Metadata-Tenure-Has-Password: true\r\n"
-    elif token:
-        head += f"Authorization: {token}\r\n"
-    return f"{head}{headers}\r\n".encode() + body

@@ -32,13 +32,14 @@ class Host:
             self.ips = [address.socket or str(ipaddress.ip_address(address.host))]
         self._is_name = not self.ips
 
-    async def route(self, index: int, timeout: float) -> list[str]:
+    async def route(self, index: int, timeout: float, may_block: bool = True) -> list[str]:
         """Return the address number `index` and, as a fallback, one of the other IP version.
 
         Names such as `localhost` have addresses of both versions, of which often only one is served.
+        With `may_block`, a lookup runs on the event loop if no thread can be started.
         """
         if self._is_name:
-            await self._refresh(min(timeout / 4, _REFRESH_TIMEOUT) if self.ips else timeout)
+            await self._refresh(min(timeout / 4, _REFRESH_TIMEOUT) if self.ips else timeout, may_block)
         if not self.ips:
             raise NotConnected(self._failure or f"cannot resolve {self.address.host} in time")
 
@@ -51,9 +52,9 @@ class Host:
         if not self.ips:
             self._shared_lookup(may_block=False)
 
-    async def _refresh(self, timeout: float) -> None:
+    async def _refresh(self, timeout: float, may_block: bool) -> None:
         """Wait for a lookup. Concurrent callers share one, which outlives their time limits."""
-        await asyncio.wait([self._shared_lookup(may_block=True)], timeout=timeout)
+        await asyncio.wait([self._shared_lookup(may_block)], timeout=timeout)
 
     def _shared_lookup(self, may_block: bool) -> asyncio.Task[None]:
         if self._lookup is None or self._lookup.done():

@@ -46,7 +46,9 @@ class Silent(Broken):
     """Nothing arrived in time. Reading the body may be continued."""
 
 
-async def connect(address: Address, ips: list[str], tls: ssl.SSLContext | None, timeout: float) -> Connection:
+async def connect(
+    address: Address, ips: list[str], tls: ssl.SSLContext | None, timeout: float, stop: Latch
+) -> Connection:
     """Connect to the first of `ips` that accepts. They share the time limit. TLS verifies the host name."""
     loop = asyncio.get_running_loop()
     give_up = awake() + timeout
@@ -60,7 +62,7 @@ async def connect(address: Address, ips: list[str], tls: ssl.SSLContext | None, 
             opening = loop.create_connection(lambda: connection, host, address.port, **secure)
         try:
             with Patience(limit) as timed_out:
-                await unless(opening, timed_out)
+                await unless(opening, timed_out, stop)
         except BaseException:
             connection.close()
             raise

@@ -78,12 +78,21 @@ class Options:
     """The arguments of a client, completed from the environment variables of the command line."""
 
     def __init__(
-        self, endpoints: str | Sequence[str], ca: str, cert: str, key: str, user: str, timeout: float
+        self,
+        endpoints: str | Sequence[str],
+        ca: str,
+        cert: str,
+        key: str,
+        user: str,
+        timeout: float,
+        ordered_endpoints: bool = False,
     ) -> None:
         if not timeout > 0:
             raise ValueError(f"timeout must be greater than 0 seconds, got {timeout!r}")
         #: Seconds for a call with all its attempts.
         self.timeout = timeout
+        #: Never move to a member because it is faster.
+        self.ordered_endpoints = ordered_endpoints
 
         #: `NAME:PASSWORD`.
         self.user = user or os.environ.get("TENURE_USER", "")

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 from .. import _clock
+from .._latch import Latch
 from .host import Host
 from .http import Connection, connect
 from .options import ATTEMPT_TIMEOUT, Options
@@ -31,17 +33,36 @@ class Pool:
         self._timer: asyncio.TimerHandle | None = None
         #: The busy connections that carry streams.
         self.streams: set[Connection] = set()
+        #: Seconds that the latest connection took to open.
+        self.connect_time = 0.0
 
-    async def take(self, timeout: float) -> Connection:
+        #: Set, and then replaced, when the client moves away for any reason.
+        self.left = Latch()
+        #: The same when the member is found to be silent.
+        self.silenced = Latch()
+        #: When the client last left after a failure or silence, and when it last found silence.
+        self.failed_at = -math.inf
+        self.silent_at = -math.inf
+
+    async def take(self, timeout: float, may_block: bool = True) -> Connection:
         """Return an idle or a new connection, which must be given back."""
         while self._idle:
             used, connection = self._idle.pop()
             if connection.is_reusable and _clock.now() - used < _IDLE_MAX:
-                break
+                self._busy.add(connection)
+                return connection
             connection.close()
-        else:
-            connection = await self._connect(min(timeout, ATTEMPT_TIMEOUT))
+        return await self.open(min(timeout, ATTEMPT_TIMEOUT), may_block)
 
+    async def open(self, timeout: float, may_block: bool = True) -> Connection:
+        """Return a new connection, which must be given back. `may_block` is as in `Host.route`."""
+        started = awake()
+        silenced = self.silenced
+        ips = await self._host.route(self._index, timeout, may_block)
+        tls = self._options.tls() if self.address.is_tls else None
+        connection = await connect(self.address, ips, tls, started + timeout - awake(), silenced)
+
+        self.connect_time = awake() - started
         self._busy.add(connection)
         return connection
 
@@ -56,6 +77,20 @@ class Pool:
         self._idle.append((_clock.now(), connection))
         if self._timer is None:
             self._sweep()
+
+    def announce_move(self) -> None:
+        """Make streams and waiting calls continue at the current member."""
+        reason = "the client moved to another member"
+        self.close_streams(reason)
+        self.left.set(reason)
+        self.left = Latch()
+
+    def announce_silence(self) -> None:
+        """Make all calls continue at the current member that are unsent, or safe to repeat."""
+        self.silent_at = _clock.now()
+        self.announce_move()
+        self.silenced.set("the member is silent")
+        self.silenced = Latch()
 
     def close_idle(self) -> None:
         """Close the connections that are not in use."""
@@ -72,12 +107,6 @@ class Pool:
         self.close_idle()
         for connection in self._busy:
             connection.close("the client was closed")
-
-    async def _connect(self, timeout: float) -> Connection:
-        give_up = awake() + timeout
-        ips = await self._host.route(self._index, timeout)
-        tls = self._options.tls() if self.address.is_tls else None
-        return await connect(self.address, ips, tls, give_up - awake())
 
     def _sweep(self) -> None:
         self._timer = None

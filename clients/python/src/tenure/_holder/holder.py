@@ -254,6 +254,7 @@ class HolderSession(Session):
         known, request = self._beat_request()
         options = copy.copy(self.cluster.options)
         options.timeout = timeout
+        options.addresses = sorted(options.addresses, key=lambda address: address != self.cluster.address)
 
         async def send() -> Message:
             cluster = Cluster(options, self.cluster.pin, lambda _: None)
