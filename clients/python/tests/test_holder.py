@@ -6,12 +6,13 @@ import queue
 import urllib.error
 
 import pytest
-from support import PATIENCE, background, eventually, is_free, post
+from support import PATIENCE, Proxy, background, eventually, is_free, post
 
 from tenure import (
     Busy,
     Client,
     Lost,
+    Stale,
     aio,
 )
 
@@ -114,6 +115,36 @@ def test_an_earlier_request_to_release_reaches_a_new_callback(proxy, name):
         eventually(lambda: b"please" in proxy.responses)
         held.on_release_requested(reasons.put)
         assert reasons.get(timeout=PATIENCE) == "please"
+
+
+def test_a_waiter_takes_its_lock_from_the_report(proxy: Proxy, other: Client, name: str) -> None:
+    with Client(proxy.endpoint, ttl=600) as db:
+        with other.lock(name):
+            waiting = background(db.lock(name).acquire)
+            eventually(lambda: b"QUEUED" in proxy.responses and b"report" in proxy.responses)
+            proxy.hold_requests = "/v1/locks/acquire"
+
+        held = waiting.result(PATIENCE)
+        assert held.tokens == {name: other.lock(name).inspect().holders[0].token}
+        held.kv.put(name, "held")
+        held.release()
+        with pytest.raises(Stale):
+            held.kv.put(name, "late")
+
+
+def test_a_successor_takes_its_term_from_the_report(proxy: Proxy, other: Client, name: str) -> None:
+    with Client(proxy.endpoint, ttl=600) as db:
+        with other.election(name).lead() as first:
+            standing = background(db.election(name).lead().stand)
+            eventually(lambda: b"QUEUED" in proxy.responses and b"report" in proxy.responses)
+            proxy.hold_requests = "/v1/elections/stand"
+
+        term = standing.result(PATIENCE)
+        assert term.epoch == first.epoch + 1
+        other.kv.guarded(term.guard).put(name, "led")
+        term.resign()
+        with pytest.raises(Stale):
+            term.kv.put(name, "late")
 
 
 def test_candidates_with_one_id_lead_in_turn(db, name):

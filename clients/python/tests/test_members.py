@@ -272,9 +272,14 @@ def test_ordered_or_single_endpoints_get_no_survey(
     assert not any(member.counts[PROBE] for member in members)
 
 
+@pytest.mark.parametrize("first_wait", [0, 10 * PATIENCE], ids=["for a report", "in a call"])
 def test_a_waiter_keeps_its_place_when_it_leaves_a_silent_member(
-    proxy: Proxy, endpoints: str, other: Client, name: str
+    proxy: Proxy, endpoints: str, other: Client, name: str, first_wait: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("tenure._recipes.lock._FIRST_WAIT", first_wait)
+    monkeypatch.setattr("tenure._holder.holder._SILENCE_MAX", 10 * PATIENCE)
+    monkeypatch.setattr("tenure._holder.acquisition._REPEAT_AFTER", 10 * PATIENCE)
+    monkeypatch.setattr("tenure._connection.silence._WAITING_FACTOR", 2)
     held = other.lock(name).acquire()
     listed = [proxy.endpoint, *endpoints.split(",")]
     with Client(listed, ttl=600, timeout=10 * PATIENCE, ordered_endpoints=True) as db:

@@ -90,7 +90,7 @@ class Cluster:
         self.loop = asyncio.get_running_loop()
         self._on_contact = on_contact
         self._members = Members(options, self.spawn, lambda: on_contact(False))
-        self._silence = SilenceDetector(self._members, pin, self.spawn)
+        self.silence = SilenceDetector(self._members, pin, self.spawn)
         self._surveyor = Surveyor(self._members, pin, self.spawn)
         self._slots = Slots(_CALLS_MAX)
         self._release_slots = Slots(_CALLS_MAX)
@@ -267,7 +267,7 @@ class Cluster:
             opened = _clock.now()
             try:
                 with contextlib.ExitStack() as cleanup:
-                    with self._silence.watch(member):
+                    with self.silence.watch(member):
                         connection = await self._open_stream(member, timeline, path, request, cleanup)
                     self._on_contact(True)
                     yield {}
@@ -308,7 +308,7 @@ class Cluster:
 
         connection.patience = ATTEMPT_TIMEOUT
         status = await connection.send(encode(member, timeline, path, request, token, _STREAM_HEADERS))
-        self._silence.on_response(member)
+        self.silence.on_response(member)
         if status != 200:
             self._decode(timeline, status, connection.headers, await connection.read_all())
         return connection
@@ -316,7 +316,7 @@ class Cluster:
     async def _send(self, call: _Call) -> _Answer:
         member = self._members.current
         give_up = awake() + call.timeout
-        with self._silence.watch(member, call.waits):
+        with self.silence.watch(member, call.waits):
             token = await self._authenticate(member, call.timeline, min(call.timeout, call.patience))
             with self._attempt(member, call.timeline, token):
                 return await self._exchange(member, call, token, give_up)
@@ -378,12 +378,12 @@ class Cluster:
         started = awake()
         call.sent.append(sent)
         status = await connection.send(request)
-        self._silence.on_response(member)
+        self.silence.on_response(member)
         response = self._decode(call.timeline, status, connection.headers, await connection.read_all())
 
         duration = awake() - started
         if not call.waits:
-            self._silence.pace.record(duration)
+            self.silence.pace.record(duration)
         if not self.options.ordered_endpoints:
             self._surveyor.on_success(member, response, duration)
         return _Answer(response, sent)

@@ -79,11 +79,19 @@ class SilenceDetector:
             for task in tasks:
                 task.cancel()
 
+    def check_if_idle(self) -> None:
+        """Check the current member if it has answered nothing for long."""
+        member = self._members.current
+        if awake() - self._heard.get(member, -math.inf) >= self.pace.patience * _WAITING_FACTOR:
+            self._start_check(member)
+
     async def _check_when_due(self, member: Pool, waits: bool) -> None:
         while (delay := self._due(member, waits) - awake()) > 0:
             with Patience(delay) as passed:
                 await passed.wait()
+        self._start_check(member)
 
+    def _start_check(self, member: Pool) -> None:
         is_running = member in self._checks and not self._checks[member].reason
         if self._members.has_choice and not is_running:
             ended = self._checks[member] = Latch()

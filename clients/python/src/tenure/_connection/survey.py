@@ -24,6 +24,8 @@ _FIRST_CALLS = 3
 _INTERVAL = 60.0
 #: The same if the current member is not ready, as just after an election.
 _UNREADY_INTERVAL = 1.0
+#: The same if another member is not ready, or was omitted.
+_INCOMPLETE_INTERVAL = 10.0
 #: Seconds for which surveys omit a member that was left after a failure or silence.
 _AVOID_FAILED = 10.0
 _PROBES_MAX = 3
@@ -73,7 +75,7 @@ class Surveyor:
             if other is member:
                 continue
             if _clock.now() < other.failed_at + _AVOID_FAILED:
-                self._repeat_within(_AVOID_FAILED)
+                self._repeat_within(_INCOMPLETE_INTERVAL)
             else:
                 others.append(other)
         costs = await asyncio.gather(*map(self._measure, others))
@@ -91,8 +93,10 @@ class Surveyor:
         least = math.inf
         for _ in range(_PROBES_MAX):
             probed = await probe(member, self._pin.timeline)
-            if probed.is_unready and member is self._members.current:
-                self._repeat_within(_UNREADY_INTERVAL)
+            if probed.is_unready:
+                self._repeat_within(
+                    _UNREADY_INTERVAL if member is self._members.current else _INCOMPLETE_INTERVAL
+                )
             if not enough <= probed.cost < math.inf:
                 return probed.cost
             least = min(least, probed.cost)

@@ -14,7 +14,7 @@ from .. import _clock
 from .._callbacks import log, on_loop
 from .._connection.backoff import Backoff
 from .._connection.options import ATTEMPT_TIMEOUT
-from .._connection.responses import Message
+from .._connection.responses import Message, revision_of
 from .._latch import Interrupted, Latch, Notice, schedule, unless, wait_any
 from ..errors import Busy, ClusterChanged, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
 from .holder import HolderSession, describe_end
@@ -76,6 +76,8 @@ class Acquisition(abc.ABC):
         #: The server certainly has no trace of this acquisition.
         self._left_nothing = True
         self._news = Latch()
+        #: Revision of the latest response. Older reports may not list this acquisition yet.
+        self._answered_at = math.inf
         self._tasks: list[asyncio.Task[None]] = []
         self._request_seen: tuple[Message, str] | None = None
         self._listeners: list[Callable[[str], object]] = []
@@ -161,7 +163,8 @@ class Acquisition(abc.ABC):
 
         entry = self.session.report.get(self.id, {})
         if not self.token:
-            if entry.get("state") != "WAITING":
+            is_informed = entry or self.session.report_revision >= self._answered_at
+            if is_informed and entry.get("state") != "WAITING":
                 self._news.set("the state has changed")
         elif entry.get("state") != "GRANTED" or int(entry.get("token", 0)) != self.token:
             self.apply_revocation(entry.get("revocation", {}))
@@ -291,11 +294,19 @@ class Acquisition(abc.ABC):
             raise
 
         self._unanswered.pop()
+        self._answered_at = revision_of(response)
+        # A later report may have overtaken the response.
+        if self.session.report_revision > self._answered_at:
+            self.apply_report()
         return response
 
-    async def _wait_for_report(self, give_up: float) -> None:
+    async def _wait_for_report(self, give_up: float) -> Message:
+        """Return the grant if a report carries it, or an empty message if the request must be repeated."""
         interval = _REPEAT_AFTER * random.uniform(0.5, 1)
         await wait_any(self._news, timeout=min(interval, give_up - _clock.now()))
+
+        entry = self.session.report.get(self.id, {})
+        return entry if entry.get("state") == "GRANTED" and entry.get("guard") else {}
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` until the acquisition ends."""

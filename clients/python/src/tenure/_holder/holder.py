@@ -243,6 +243,10 @@ class HolderSession(Session):
             self._tried_directly = self.deadline
             self._renew_directly(min(step, self.remaining / 2, _DIRECT_RENEWAL_MAX))
 
+        # A waiter may have no open attempt that could become overdue.
+        if any(not acquisition.token for acquisition in self.acquisitions):
+            self.cluster.silence.check_if_idle()
+
         self._watched_at = _clock.now()
         super()._watch_deadline()
 

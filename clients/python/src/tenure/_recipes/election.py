@@ -295,8 +295,8 @@ class _Campaign(Acquisition):
                     return [self._elected]
             elif is_leading:
                 return [{**response["term"], "guard": response["guard"]}]
-            else:
-                await self._wait_for_report(give_up)
+            elif term := await self._wait_for_report(give_up):
+                return [term]
 
     async def _take_turn(self, give_up: float) -> None:
         """Wait until no other candidacy of the session has this ID, as the server knows only one."""

@@ -27,7 +27,7 @@ from .lock_info import LockInfo, busy, inspect_request, lock_info
 from .once import Job, OnceResult, check_function, last_run
 from .once_record import Run
 
-#: Seconds that a first request waits at the server, which saves a round trip if the lock is soon free.
+#: Seconds that a first request waits at the server, whose response is faster than a report.
 _FIRST_WAIT = 1.0
 #: Maximum number of such requests per session. Other waiters need no connection at all.
 _WAITING_CALLS_MAX = 8
@@ -287,8 +287,8 @@ class _LockAcquisition(Acquisition):
 
             if self._outer_owners:
                 await self._refuse_deadlock()
-            if self.id:
-                await self._wait_for_report(give_up)
+            if self.id and (grant := await self._wait_for_report(give_up)) and len(self._lock.names) == 1:
+                return [{**grant, "name": self._lock.names[0]}]
             wait = 0.0 if self.id else _UNTRACKED_WAIT
 
     async def _wait_for_predecessors(self) -> None:
