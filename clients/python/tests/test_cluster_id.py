@@ -28,7 +28,7 @@ LONG_TTL = 600
 @pytest.fixture(params=["refused", "ignored"])
 def requests(request, monkeypatch):
     """Record the path and the pinned cluster ID of each request."""
-    build = _cluster._request
+    build = _cluster.encode
     sent = []
 
     def record(member, timeline, path, *rest):
@@ -36,7 +36,7 @@ def requests(request, monkeypatch):
         data = build(member, timeline, path, *rest)
         return data.replace(b"Tenure-Cluster-Id", b"Ignored") if request.param == "ignored" else data
 
-    monkeypatch.setattr(_cluster, "_request", record)
+    monkeypatch.setattr(_cluster, "encode", record)
     return sent
 
 

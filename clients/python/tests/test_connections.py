@@ -41,7 +41,7 @@ def test_run_survives_an_outage_and_reports_each_state(proxy, name):
 
 
 def test_streams_leave_a_frozen_member(proxy, endpoints, other, name):
-    with Client([proxy.endpoint, *endpoints.split(",")]) as db:
+    with Client([proxy.endpoint, *endpoints.split(",")], ordered_endpoints=True) as db:
         changes = db.kv.watch(name)
         events = db.election(name).observe()
         resolver = db.resolve(name)

@@ -47,7 +47,7 @@ class Silent(Broken):
 
 
 async def connect(
-    address: Address, ips: list[str], tls: ssl.SSLContext | None, timeout: float, stop: Latch
+    address: Address, ips: list[str], tls: ssl.SSLContext | None, timeout: float, *stops: Latch
 ) -> Connection:
     """Connect to the first of `ips` that accepts. They share the time limit. TLS verifies the host name."""
     loop = asyncio.get_running_loop()
@@ -62,7 +62,7 @@ async def connect(
             opening = loop.create_connection(lambda: connection, host, address.port, **secure)
         try:
             with Patience(limit) as timed_out:
-                await unless(opening, timed_out, stop)
+                await unless(opening, timed_out, *stops)
         except BaseException:
             connection.close()
             raise
