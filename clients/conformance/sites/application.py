@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 from collections.abc import AsyncIterator, Collection
@@ -17,7 +18,9 @@ from .network import SiteLink
 #: Seconds. No renewal falls into a case, so none is counted, and none finds a hung member first.
 LONG_TTL = 300
 #: Seconds. The only repeated calls of one `tenure lock` are its renewals.
-RENEWING_TTL = 4
+RENEWING_TTL = 6
+#: Seconds. Without it, the drivers would saturate the machine and make near members slow.
+STEP_PAUSE = 0.25
 SERIALS = itertools.count()
 
 
@@ -55,6 +58,7 @@ class Application:
             require(not holder.saw("done"), "error", f"the holder ended: {holder.saw('log')}")
         else:
             await self.lock(1)
+            await asyncio.sleep(STEP_PAUSE)
         return {self.cluster.ports.index(port) for port in self.link.calls[before:]}
 
     async def reach(self, members: Collection[int], within: float) -> int:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Awaitable, Collection
-from typing import Callable
+from typing import Callable, NamedTuple
 
 from holders.episode import Setup
 from holders.history import Request, require
@@ -100,10 +100,12 @@ async def one_site(stage: Stage, kind: str) -> str:
 async def hung_member(stage: Stage, kind: str, is_leader: bool) -> str:
     """The client's own member hangs between two locks."""
     victim = stage.leader if is_leader else stage.followers[0]
-    application = await stage.connect(kind, victim)
+    # Until then the others are far, so that a busy machine causes no move.
+    application = await stage.connect(kind, victim, far=set(MEMBERS) - {victim})
     await application.lock(1 if application.is_cli else 8)
 
     await stage.together(kind, functools.partial(stage.hang, victim))
+    application.link.far = ()
     is_affected = application.is_cli or application.link.calls[-1] == stage.cluster.ports[victim]
     require(is_affected, "flap", "the client left its member before that hung")
 
@@ -113,21 +115,29 @@ async def hung_member(stage: Stage, kind: str, is_leader: bool) -> str:
     return f"the longest lock took {pause:.2f} s"
 
 
-async def count(application: Application, load: Awaitable[object]) -> tuple[int, int]:
-    """Return the numbers of calls and of probes during a load."""
+class Traffic(NamedTuple):
+    calls: int
+    probes: int
+
+    def __str__(self) -> str:
+        return f"{self.calls} calls and {self.probes} probes"
+
+
+async def count(application: Application, load: Awaitable[object]) -> Traffic:
     link = application.link
-    calls = len(link.calls)
-    probes = link.probes
+    before = Traffic(len(link.calls), link.probes)
     await load
-    return len(link.calls) - calls, link.probes - probes
+    return Traffic(len(link.calls) - before.calls, link.probes - before.probes)
 
 
-def limit_extra_calls(application: Application, jobs: int, usual: int, calls: int, probes: int) -> str:
-    extra = calls + probes - usual
-    figures = f"{calls} calls and {probes} probes instead of {usual} calls: {extra / usual:+.0%}"
+def limit_extra_calls(application: Application, jobs: int, usual: Traffic, slow: Traffic) -> str:
+    extra = sum(slow) - sum(usual)
+    figures = f"{slow} instead of {usual}: {extra / sum(usual):+.0%}"
 
-    excused = min(probes, PROBES_PER_PROCESS * jobs) if application.is_cli else 0
-    require(extra - excused <= usual * EXTRA_CALLS_SHARE, "storm", figures)
+    # Probes of the usual load must not hide repeated calls.
+    excused = usual.probes + (PROBES_PER_PROCESS * jobs if application.is_cli else 0)
+    counted = slow.calls + max(slow.probes - excused, 0)
+    require(counted <= usual.calls * (1 + EXTRA_CALLS_SHARE), "storm", figures)
     return figures
 
 
@@ -136,13 +146,13 @@ async def slow_disk(stage: Stage, kind: str) -> str:
     application = await stage.connect(kind, stage.leader)
     jobs = (3 if application.is_cli else 8) * stage.scale
     await application.lock(3)
-    usual, _ = await count(application, application.lock(jobs))
+    usual = await count(application, application.lock(jobs))
 
     async def lock_slowly() -> None:
         require(min(await application.lock(jobs)) >= SYNC_DELAY, "environment", "the disks are not slow")
 
     await stage.together(kind, stage.slow_down_disks)
-    return limit_extra_calls(application, jobs, usual, *await count(application, lock_slowly()))
+    return limit_extra_calls(application, jobs, usual, await count(application, lock_slowly()))
 
 
 async def long_queue(stage: Stage, kind: str) -> str:
@@ -165,8 +175,8 @@ async def long_queue(stage: Stage, kind: str) -> str:
             await application.complete(job)
 
     await application.lock(3)
-    usual, _ = await count(application, queue(0))
-    return limit_extra_calls(application, waiters, usual, *await count(application, queue(3 * stage.scale)))
+    usual = await count(application, queue(0))
+    return limit_extra_calls(application, waiters, usual, await count(application, queue(3 * stage.scale)))
 
 
 CASES: dict[str, Callable[[Stage, str], Awaitable[str]]] = {

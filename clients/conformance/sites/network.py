@@ -64,18 +64,20 @@ class SiteLink(Link):
         self, connection: Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         in_transit: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
-        delay = ROUND_TRIP / 2 if connection.target in self.far else 0
         requests = Requests()
+
+        def arrival() -> float:
+            return now() + (ROUND_TRIP / 2 if connection.target in self.far else 0)
 
         async def send() -> None:
             with contextlib.suppress(OSError):
                 while data := await reader.read(65536):
-                    in_transit.put_nowait((now() + delay, data))
+                    in_transit.put_nowait((arrival(), data))
                     if self.records and writer is connection.server:
                         are_probes = list(requests.parse(data))
                         self.probes += are_probes.count(True)
                         self.calls += [connection.target] * are_probes.count(False)
-            in_transit.put_nowait((now() + delay, b""))
+            in_transit.put_nowait((arrival(), b""))
 
         async def deliver() -> None:
             while not writer.is_closing():
