@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { Patience, worthMoving } from "../src/connection/chooser.js";
 import { parseEndpoints } from "../src/connection/endpoint.js";
 import { decode, Fault, type Reply } from "../src/connection/response.js";
 import { RefusedError, Tenure } from "../src/index.js";
@@ -24,6 +25,23 @@ test("endpoints.json", () => {
     assert.deepEqual(parseEndpoints(text, has_ca), expected);
   }
   for (const { text } of refused) assert.throws(() => new Tenure(text), /^TypeError(?!.*secret)/, text);
+});
+
+test("members.json", () => {
+  const samples = vectors<{
+    patience: { name: string; calls_ms: number[]; patience_ms: number }[];
+    moves: { name: string; own_ms: number; others_ms: (number | null)[]; to: number | null }[];
+  }>("members");
+
+  for (const { name, calls_ms, patience_ms } of samples.patience) {
+    const patience = new Patience();
+    for (const ms of calls_ms) patience.record(ms);
+    assert.equal(patience.ms, patience_ms, name);
+  }
+  for (const { name, own_ms, others_ms, to } of samples.moves) {
+    const costs = others_ms.map((ms) => ms ?? Infinity);
+    assert.equal(worthMoving(own_ms, costs), to ?? -1, name);
+  }
 });
 
 test("retries.json", () => {

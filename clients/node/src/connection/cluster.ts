@@ -2,7 +2,7 @@
 
 import { setImmediate } from "node:timers/promises";
 
-import { backoff, now, Stopwatch } from "../clock.js";
+import { afterReading, backoff, now, Stopwatch } from "../clock.js";
 import {
   ClusterChangedError,
   OutcomeUnknownError,
@@ -11,6 +11,7 @@ import {
   UntrustedError,
 } from "../errors.js";
 import { isStopped, join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import { Chooser } from "./chooser.js";
 import type { Limits, Member } from "./member.js";
 import { Members } from "./members.js";
 import { decode, Fault, type Message, type Reply, UNAUTHENTICATED } from "./response.js";
@@ -18,20 +19,28 @@ import type { Settings } from "./settings.js";
 import { Slots } from "./slots.js";
 import { Pin, type Timeline } from "./timeline.js";
 
-/** Time after which a request that may be repeated goes to the next member. */
+/** Limits an attempt that may be repeated. Probes miss a dead connection, or a member behind a load balancer. */
 export const ATTEMPT_MS = 3000;
 
-export interface CallOptions {
-  stops?: Stops;
-  /** The only timeline in which the request may be sent. Without one, it follows a restore. */
-  timeline?: Timeline;
+interface AttemptOptions {
   /** The request is not sent again if it may have been executed. */
   atMostOnce?: boolean;
-  /** The request gives something up, so no other kind of call may delay it. */
-  isRelease?: boolean;
+  /** The request may wait for a grant, so its duration says nothing about the member. */
+  mayWait?: boolean;
   /** Called before each attempt. */
   onAttempt?: () => void;
 }
+
+export interface CallOptions extends AttemptOptions {
+  stops?: Stops;
+  /** The only timeline in which the request may be sent. Without one, it follows a restore. */
+  timeline?: Timeline;
+  /** The request gives something up, so no other kind of call may delay it. */
+  isRelease?: boolean;
+}
+
+/** A response, with a stopwatch that was started just before the attempt that received it. */
+type Timed<T> = T & Message & { sent: Stopwatch };
 
 interface Stream<T> {
   /** Time without a heartbeat after which the stream is opened again. */
@@ -42,7 +51,7 @@ interface Stream<T> {
   onBreak?(error: unknown): void;
 }
 
-interface Attempt extends Limits {
+interface Attempt extends Limits, AttemptOptions {
   stream?: Stream<Message>;
   /** Collects the latest fault of each member. */
   faults?: Map<Member, Fault>;
@@ -50,6 +59,7 @@ interface Attempt extends Limits {
 
 export class Cluster {
   readonly members: Members;
+  readonly chooser: Chooser;
   /** The application has called `close`: waiters end, and holders are asked to stop. */
   readonly closing = new Latch();
   /** The last holder has stopped: all calls but releases end. */
@@ -61,6 +71,7 @@ export class Cluster {
 
   constructor(readonly settings: Settings) {
     this.members = new Members(settings);
+    this.chooser = new Chooser(this.members, this.#pin, this.closed, settings.orderedEndpoints);
     this.closed.onSet(() => this.members.close());
   }
 
@@ -69,7 +80,7 @@ export class Cluster {
   }
 
   /** Sends a request until a member serves it or the client's timeout has passed. */
-  async call<T = object>(path: string, request: object, options: CallOptions = {}): Promise<T & Message> {
+  async call<T = object>(path: string, request: object, options: CallOptions = {}): Promise<Timed<T>> {
     const stopwatch = new Stopwatch();
     const giveUp = stopwatch.started + this.settings.timeoutMs;
     const slots = options.isRelease ? this.#releaseSlots : this.#slots;
@@ -88,19 +99,51 @@ export class Cluster {
     }
   }
 
-  /** Sends a request once, outside all queues. After a `Fault`, the next call goes where it should. */
-  async attempt<T>(path: string, request: object, attempt: Attempt): Promise<T & Message> {
-    const timeline = this.timeline;
+  /**
+   * Sends a request outside all queues. If the member falls silent, the request is repeated at the others
+   * while this attempt stays open. After a `Fault`, the next call goes where it should.
+   */
+  async attempt<T>(path: string, request: object, attempt: Attempt): Promise<Timed<T>> {
     const preparation = new Stopwatch();
     const member = await this.members.pick(attempt);
+    const giveUp = attempt.giveUp + preparation.busyMs;
+    const settled = new Latch();
+    const stops = [...attempt.stops, settled];
+
+    return new Promise<Timed<T>>((resolve, reject) => {
+      let isRepeated = false;
+      const repeat = (): void => {
+        isRepeated = true;
+        // The limit applies out here, so that the new member is not blamed for the time already spent.
+        const timeOut = (): void => reject(new Fault(`${member.name}: no response`, true));
+        settled.onSet(afterReading(giveUp - now(), timeOut));
+        this.#retry<T>(path, request, attempt, stops, Infinity).then(resolve, reject);
+      };
+
+      settled.onSet(this.chooser.watch(member, Boolean(attempt.stream)));
+      if (!attempt.atMostOnce && !attempt.stream) settled.onSet(member.silent.onSet(repeat));
+      const first = this.#attemptAt<T>(member, path, request, { ...attempt, giveUp, stops });
+      first.then(resolve, (error: unknown) => isRepeated || reject(error));
+    }).finally(() => settled.set());
+  }
+
+  async #attemptAt<T>(member: Member, path: string, request: object, attempt: Attempt): Promise<Timed<T>> {
+    const timeline = this.timeline;
+    const preparation = new Stopwatch();
     let login = timeline.login;
+    attempt.onAttempt?.();
 
     try {
       if (this.settings.credentials) login ??= await this.#awaitLogin(member, timeline, attempt);
       const limits = { ...attempt, giveUp: attempt.giveUp + preparation.busyMs };
+      const sent = new Stopwatch();
       const response = await this.#exchange(member, timeline, path, request, { ...login }, limits);
+
+      const { idleMs } = sent;
+      if (!attempt.mayWait) this.chooser.patience.record(idleMs);
+      this.chooser.onSuccess(member, idleMs, response.header?.raft_term);
       this.lastFailure = "no response";
-      return response as T & Message;
+      return Object.assign(response as T & Message, { sent });
     } catch (error) {
       if (!(error instanceof Fault)) throw error;
 
@@ -126,7 +169,7 @@ export class Cluster {
       const ended = this.timeline.ended;
       const limits = {
         giveUp: Infinity,
-        patienceMs: this.#patience(failures),
+        timeoutMs: this.#attemptTimeout(failures),
         stops: [...stream.stops, ended],
       };
       const error: unknown = await this.attempt(path, request, { ...limits, stream, faults }).catch(
@@ -145,10 +188,10 @@ export class Cluster {
   async #retry<T>(
     path: string,
     request: object,
-    options: CallOptions,
+    options: AttemptOptions,
     stops: Stops,
     giveUp: number,
-  ): Promise<T & Message> {
+  ): Promise<Timed<T>> {
     const faults = new Map<Member, Fault>();
     let mayBeDone = false;
     let failure = "";
@@ -164,9 +207,8 @@ export class Cluster {
       throwIfStopped(stops);
 
       try {
-        options.onAttempt?.();
-        const patienceMs = options.atMostOnce ? Infinity : this.#patience(rounds);
-        return await this.attempt<T>(path, request, { giveUp, patienceMs, stops, faults });
+        const timeoutMs = options.atMostOnce ? Infinity : this.#attemptTimeout(rounds);
+        return await this.attempt<T>(path, request, { ...options, giveUp, timeoutMs, stops, faults });
       } catch (error) {
         if (!(error instanceof Fault)) throw error;
         throwIfStopped(stops);
@@ -190,7 +232,7 @@ export class Cluster {
   }
 
   /** One frozen member must not use up a short timeout, and a slow cluster gets more time later. */
-  #patience(rounds: number): number {
+  #attemptTimeout(rounds: number): number {
     return Math.min(ATTEMPT_MS, this.settings.timeoutMs / 2) * (rounds > 1 ? 2 : 1);
   }
 
@@ -222,9 +264,9 @@ export class Cluster {
     headers: Record<string, string>,
     attempt: Attempt,
   ): Promise<Message> {
-    if (timeline.clusterId) headers["grpc-metadata-tenure-cluster-id"] = timeline.clusterId.toString(16);
-    const { giveUp, patienceMs, stops, stream } = attempt;
-    const exchange = { path, headers, body: JSON.stringify(request), giveUp, patienceMs, stops };
+    Object.assign(headers, timeline.headers());
+    const { giveUp, timeoutMs, stops, stream } = attempt;
+    const exchange = { path, headers, body: JSON.stringify(request), giveUp, timeoutMs, stops };
     if (!stream) return this.#accept(timeline, await member.send(exchange));
 
     // Makes a member without a Raft leader end the stream.
@@ -260,14 +302,14 @@ export class Cluster {
       timeline.pendingLogins.set(member, pending);
     }
 
-    const waitMs = Math.min(limits.giveUp - now(), limits.patienceMs, ATTEMPT_MS);
-    const login = (await join(pending, limits.stops, waitMs)) ?? timeline.login;
+    const waitMs = Math.min(limits.giveUp - now(), limits.timeoutMs, ATTEMPT_MS);
+    const login = (await join(pending, [...limits.stops, member.silent], waitMs)) ?? timeline.login;
     if (!login) throw new Fault("no response to the login", false);
     return login;
   }
 
   async #logIn(member: Member, timeline: Timeline): Promise<Record<string, string>> {
-    const limits = { giveUp: Infinity, patienceMs: 2 * ATTEMPT_MS, stops: [] };
+    const limits = { giveUp: Infinity, timeoutMs: 2 * ATTEMPT_MS, stops: [] };
     const request = { ...this.settings.credentials };
     try {
       const response = await this.#exchange(member, timeline, "/v3/auth/authenticate", request, {}, limits);

@@ -19,7 +19,7 @@ export interface Limits {
   /** The time at which the attempt fails. While it progresses, the process's own work is added. */
   giveUp: number;
   /** The longest time without data. */
-  patienceMs: number;
+  timeoutMs: number;
   stops: Stops;
 }
 
@@ -34,6 +34,13 @@ export class Member {
   readonly name: string;
   /** Ends the streams when the client moves to another member. */
   left = new Latch();
+  /** Tells the open attempts that this member does not respond, while another does. */
+  silent = new Latch();
+  answeredAt = -Infinity;
+  /** The time at which the client last left it after a failure or silence. */
+  failedAt = -Infinity;
+  /** The successful calls since the client moved here. */
+  successes = 0;
   readonly #agent = new http.Agent({ keepAlive: true, maxFreeSockets: 32, timeout: IDLE_MS });
 
   constructor(
@@ -55,7 +62,7 @@ export class Member {
     const stopwatch = new Stopwatch();
     let isSent = false;
     let cancelTimer = (): void => {};
-    let unsubscribe = (): void => {};
+    const subscriptions: (() => void)[] = [];
 
     try {
       return await new Promise<Reply>((resolve, reject) => {
@@ -66,11 +73,14 @@ export class Member {
         };
         const onConnected = (): void => {
           isSent = true;
-          expectData(exchange.patienceMs);
+          expectData(exchange.timeoutMs);
         };
         const onError = (error: Error): void => reject(faultOf(error, request.socket, isSent));
 
-        unsubscribe = onAny(stops, reject);
+        subscriptions.push(
+          onAny(stops, reject),
+          this.silent.onSet((fault) => isSent || reject(fault)),
+        );
         request.on("error", onError);
         request.on(
           "close",
@@ -80,17 +90,15 @@ export class Member {
           socket.unref();
           if (!socket.connecting) return onConnected();
 
-          const expectHandshake = (): void => expectData(Math.min(exchange.patienceMs, CONNECT_MS));
+          const expectHandshake = (): void => expectData(Math.min(exchange.timeoutMs, CONNECT_MS));
           expectHandshake();
           socket.once("connect", expectHandshake);
           socket.once(this.endpoint.tlsName ? "secureConnect" : "connect", onConnected);
         });
         request.on("response", (response) => {
+          this.answeredAt = now();
           response.on("error", onError);
-          response.on(
-            "data",
-            () => request.destroyed || expectData(stream?.silenceMs ?? exchange.patienceMs),
-          );
+          response.on("data", () => request.destroyed || expectData(stream?.silenceMs ?? exchange.timeoutMs));
           read(response, response.statusCode === 200 ? stream?.onLine : undefined).then(resolve, reject);
         });
         request.end(exchange.body);
@@ -100,7 +108,7 @@ export class Member {
       throw error;
     } finally {
       cancelTimer();
-      unsubscribe();
+      for (const unsubscribe of subscriptions) unsubscribe();
     }
   }
 
@@ -111,6 +119,12 @@ export class Member {
   endStreams(): void {
     this.left.set(new Fault("the client moved to another member", true, "here"));
     this.left = new Latch();
+  }
+
+  declareSilent(): void {
+    const { silent } = this;
+    this.silent = new Latch();
+    silent.set(new Fault("no response", false));
   }
 
   /** Stops keeping connections. Requests still work, so that a grant can be released late. */

@@ -29,12 +29,12 @@ export class Members {
   }
 
   /** Returns the current member, after waiting for the first lookup of its name. */
-  async pick({ giveUp, patienceMs, stops }: Limits): Promise<Member> {
+  async pick({ giveUp, timeoutMs, stops }: Limits): Promise<Member> {
     if (this.#lookups.size === 0) this.#resolveAll();
     const member = this.current;
     if (member.address) return member;
 
-    const waitMs = Math.min(giveUp - now(), patienceMs, LOOKUP_WAIT_MS);
+    const waitMs = Math.min(giveUp - now(), timeoutMs, LOOKUP_WAIT_MS);
     const failure = await join(this.#lookups.get(member.endpoint)!.failure, stops, waitMs);
     if (this.current.address) return this.current;
 
@@ -42,20 +42,41 @@ export class Members {
     throw new Fault(`cannot resolve ${member.endpoint.host}: ${failure ?? "no response"}`, false);
   }
 
-  /** Sends later calls, and the streams of `member`, to the next address. */
-  leave(member: Member): void {
+  /** Returns the other members whose addresses are known. */
+  except(member: Member): Member[] {
+    return this.all.filter((other) => other !== member && other.address);
+  }
+
+  /** Moves on from a member that has failed, unless another call has done so. */
+  leave(member: Member, next = this.#successorOf(member)): void {
     // Behind a load balancer, only a new connection reaches another member.
     member.closeIdle();
     if (member !== this.current) return;
 
-    this.current = this.all[(this.all.indexOf(member) + 1) % this.all.length]!;
-    if (this.current !== member) member.endStreams();
+    member.failedAt = now();
+    this.move(member, next);
     this.#resolveAll();
+  }
+
+  /** Sends later calls and the streams to `to`, unless the client has already left `from`. */
+  move(from: Member, to: Member): void {
+    if (from !== this.current || from === to || !this.all.includes(to)) return;
+
+    this.current = to;
+    to.successes = 0;
+    from.endStreams();
   }
 
   close(): void {
     this.#isClosed = true;
     for (const member of this.all) member.retire();
+  }
+
+  /** Returns the other member whose last failure is the oldest; among equals, the next in the list. */
+  #successorOf(member: Member): Member {
+    const start = this.all.indexOf(member) + 1;
+    const rotated = [...this.all.slice(start), ...this.all.slice(0, start)];
+    return rotated.reduce((best, one) => (one !== member && one.failedAt < best.failedAt ? one : best));
   }
 
   #resolveAll(): void {

@@ -4,7 +4,7 @@ import { RefusedError, StaleError } from "../errors.js";
 
 /** Messages carry 64-bit numbers as strings, and omit fields that have their default value. */
 export interface Message {
-  header?: { cluster_id?: string; revision?: string };
+  header?: { cluster_id?: string; revision?: string; raft_term?: string };
 }
 
 /** An HTTP response, or one line of a stream. */

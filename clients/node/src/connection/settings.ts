@@ -14,6 +14,8 @@ export interface TenureOptions {
   ttlMs?: number;
   /** Time for a call with all its attempts. Default: 10 s. */
   timeoutMs?: number;
+  /** Stay with the first endpoint that responds, instead of moving to a faster member. Default: false. */
+  orderedEndpoints?: boolean;
   /** Path of the trusted CAs' PEM file. Enables TLS. Default: `TENURE_CACERT`, or else Node's CAs. */
   caFile?: string;
   /** Path of the client's certificate. Enables TLS. Default: `TENURE_CERT`. */
@@ -33,6 +35,7 @@ export class Settings {
   readonly endpoints: Endpoint[];
   readonly ttlSeconds: number;
   readonly timeoutMs: number;
+  readonly orderedEndpoints: boolean;
   readonly credentials: { name: string; password: string } | undefined;
   readonly #onWarning: (message: string) => void;
   readonly #tlsFiles: (string | undefined)[];
@@ -42,6 +45,7 @@ export class Settings {
     validate.options(options, [
       "ttlMs",
       "timeoutMs",
+      "orderedEndpoints",
       "caFile",
       "certFile",
       "keyFile",
@@ -51,6 +55,7 @@ export class Settings {
     ]);
     this.ttlSeconds = validate.ttl(options.ttlMs) ?? 15;
     this.timeoutMs = validate.number("timeoutMs", options.timeoutMs ?? 10_000, 1);
+    this.orderedEndpoints = validate.flag("orderedEndpoints", options.orderedEndpoints);
     this.#onWarning = validate.callback(
       "onWarning",
       options.onWarning ?? ((text) => console.warn(`tenure: ${text}`)),

@@ -14,6 +14,11 @@ export class Timeline {
   login: Record<string, string> | undefined;
   readonly pendingLogins = new Map<Member, Promise<Record<string, string>>>();
   readonly ended = new Latch();
+
+  /** Returns the headers that make another cluster refuse a request. */
+  headers(): Record<string, string> {
+    return this.clusterId ? { "grpc-metadata-tenure-cluster-id": this.clusterId.toString(16) } : {};
+  }
 }
 
 export class Pin {

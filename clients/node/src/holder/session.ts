@@ -3,7 +3,7 @@
 
 import { randomUUID } from "node:crypto";
 
-import { backoff, now, renewalInterval, Stopwatch } from "../clock.js";
+import { backoff, now, renewalInterval } from "../clock.js";
 import { ATTEMPT_MS, type Cluster } from "../connection/cluster.js";
 import type { Timeline } from "../connection/timeline.js";
 import { isOutage, LostError, RefusedError } from "../errors.js";
@@ -65,6 +65,8 @@ export class Session {
   readonly acquisitions = new Map<string, Tracked>();
   /** The newest report. */
   report = { revision: 0n, entries: new Map<string, Entry>() };
+  /** The number of requests that are waiting at the server. */
+  waitingCalls = 0;
   #knownRevision = 1n;
   #deadline: Deadline;
   #renewalFailure = "";
@@ -75,14 +77,10 @@ export class Session {
   static async open(cluster: Cluster): Promise<Session> {
     type Opened = { session?: { id: string; ttl: string }; tracks_acquisitions?: boolean };
     const request = { ttl: cluster.settings.ttlSeconds, labels: IDENTITY, client_key: randomUUID() };
-    // A repeated request renews the session, so the last attempt counts.
-    let sent = new Stopwatch();
-    const options = { stops: [cluster.closing], onAttempt: () => void (sent = new Stopwatch()) };
-    const { session, tracks_acquisitions } = await cluster.call<Opened>(
-      "/v1/sessions/open",
-      request,
-      options,
-    );
+    // A repeated request renews the session, so the attempt that was answered counts.
+    const { session, tracks_acquisitions, sent } = await cluster.call<Opened>("/v1/sessions/open", request, {
+      stops: [cluster.closing],
+    });
 
     if (!session || !tracks_acquisitions) {
       throw new RefusedError(
@@ -234,16 +232,11 @@ export class Session {
   }
 
   async #beat(): Promise<void> {
-    const sent = new Stopwatch();
     const known = this.#knownRevision;
     const request = { sessions: [this.id], report: true, known_revision: String(known) };
-    const limits = {
-      giveUp: sent.started + this.#deadline.attemptMs,
-      patienceMs: Infinity,
-      stops: [this.loss],
-    };
-    const beat = (await this.cluster.attempt<{ beats?: News[] }>("/v1/sessions/beat", request, limits))
-      .beats?.[0];
+    const limits = { giveUp: now() + this.#deadline.attemptMs, timeoutMs: Infinity, stops: [this.loss] };
+    const response = await this.cluster.attempt<{ beats?: News[] }>("/v1/sessions/beat", request, limits);
+    const beat = response.beats?.[0];
     if (!beat) throw new Error("the response contains no renewal");
 
     const ttlMs = Number(beat.ttl) * 1000;
@@ -256,7 +249,7 @@ export class Session {
     // The report comes first, so that a revoked grant never gets the new deadline.
     this.#apply(beat);
     if (!this.remainingMs()) return;
-    this.#deadline = new Deadline(ttlMs, sent, this.#deadline);
+    this.#deadline = new Deadline(ttlMs, response.sent, this.#deadline);
 
     for (const id of this.report.entries.keys()) if (!this.acquisitions.has(id)) this.end(id);
   }
