@@ -75,6 +75,7 @@ final class Acquisition {
     }
 
     Call call = new Call(claim.isTerm() ? "/v1/elections/stand" : "/v1/locks/acquire", request);
+    call.mayWait = waitsAtServer && !claim.isTerm();
     boolean isFirst = hasLeftNothing;
     hasLeftNothing = false;
     Json response;

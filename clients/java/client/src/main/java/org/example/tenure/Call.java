@@ -6,7 +6,7 @@ import org.jspecify.annotations.Nullable;
 /** A request, the rules for its retries, and what became of them. By default it is idempotent. */
 final class Call {
   final String path;
-  final Json body;
+  final String body;
   boolean isIdempotent = true;
   boolean isUrgent;
   boolean isStateless;
@@ -14,15 +14,32 @@ final class Call {
   @Nullable Consumer<Json> listener;
   double silenceMax;
 
-  /** The time just before the last attempt was sent. */
+  /** The call may wait for a grant, so its duration says nothing about the member. */
+  boolean mayWait;
+
+  /** The time just before the successful attempt was sent, or else the last one. */
   double sentAt;
 
-  /** An attempt has failed, and may have been executed or may still be. */
+  /** An attempt has failed or was abandoned, and may have been executed or may still be. */
   boolean isInDoubt;
 
   Call(String path, Json body) {
+    this(path, body.toString());
+  }
+
+  private Call(String path, String body) {
     this.path = path;
     this.body = body;
+  }
+
+  /** Returns a copy of an idempotent call, for attempts beside one that is still open. */
+  Call repetition() {
+    Call copy = new Call(path, body);
+    copy.isStateless = isStateless;
+    copy.timeline = timeline;
+    copy.mayWait = mayWait;
+    copy.isInDoubt = true;
+    return copy;
   }
 
   /** Repeats the call only after attempts that certainly had no effect. */

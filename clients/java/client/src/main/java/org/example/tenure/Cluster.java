@@ -9,13 +9,17 @@ import org.jspecify.annotations.Nullable;
 
 /** Sends calls with retries and failover, as the holder protocol's connection contract requires. */
 final class Cluster {
-  /** Seconds after which an idempotent call first tries another member. */
+  /**
+   * Limits the first attempts of an idempotent call. Probes miss a dead connection, or a member
+   * behind a load balancer.
+   */
   static final double ATTEMPT_SECONDS = 3;
 
   static final String CLOSED = "the client was closed";
   private static final int CALLS_MAX = 64;
 
   final Members members;
+  final Chooser chooser;
   final Statistics statistics = new Statistics();
 
   /** Seconds for an ordinary call with all its attempts. */
@@ -23,12 +27,12 @@ final class Cluster {
 
   private final Transport transport;
   private final Semaphore calls = new Semaphore(CALLS_MAX);
-  private volatile boolean isClosed;
 
-  Cluster(Members members, Transport transport, double timeout) {
+  Cluster(Members members, Transport transport, double timeout, boolean isOrdered) {
     this.members = members;
     this.transport = transport;
     this.timeout = timeout;
+    chooser = new Chooser(members, transport, isOrdered);
   }
 
   Timeline timeline() {
@@ -36,17 +40,16 @@ final class Cluster {
   }
 
   boolean isClosed() {
-    return isClosed;
+    return members.isClosed();
   }
 
   void checkOpen() {
-    if (isClosed) {
+    if (isClosed()) {
       throw new IllegalStateException(CLOSED);
     }
   }
 
   void close() {
-    isClosed = true;
     members.close();
   }
 
@@ -94,7 +97,7 @@ final class Cluster {
       Member member = null;
       try {
         member = members.current(limit);
-        return transport.attempt(member, timeline, call, limit.atMost(round.patience), limit);
+        return attempt(member, timeline, call, round.attemptSeconds, limit);
       } catch (Fault fault) {
         if (fault.kind == Fault.Kind.NEVER) {
           throw fault.refusal();
@@ -118,13 +121,20 @@ final class Cluster {
     throw call.isInDoubt ? new OutcomeUnknownException(failure) : new UnavailableException(failure);
   }
 
+  private Json attempt(Member member, Timeline timeline, Call call, double seconds, Limit limit) {
+    // A move ends a stream, which its owner then opens at the new member.
+    Limit life = call.listener == null ? limit : limit.or(() -> !members.isCurrent(member));
+    return new Attempt(chooser, member, call, this::retry)
+        .run(transport, timeline, life.atMost(seconds), life);
+  }
+
   /** The failures of a call since it last tried every member. */
   private final class Round {
     private final Limit limit;
     private final Backoff backoff = new Backoff();
     private final Set<Member> failed = new HashSet<>();
     private final Map<Endpoint, Fault> rejections = new HashMap<>();
-    private double patience = ATTEMPT_SECONDS;
+    private double attemptSeconds = ATTEMPT_SECONDS;
 
     Round(Limit limit) {
       this.limit = limit;
@@ -152,8 +162,8 @@ final class Cluster {
       }
 
       // The call may be slow rather than the members.
-      if (call.isInDoubt && Clock.now() - call.sentAt >= patience * 0.9) {
-        patience *= 2;
+      if (call.isInDoubt && Clock.now() - call.sentAt >= attemptSeconds * 0.9) {
+        attemptSeconds *= 2;
       }
       failed.clear();
       rejections.clear();

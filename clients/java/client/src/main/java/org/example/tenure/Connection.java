@@ -18,7 +18,12 @@ import javax.net.ssl.SSLException;
 import javax.net.ssl.SSLParameters;
 import javax.net.ssl.SSLSocket;
 
-/** A blocking HTTP/1.1 connection. One thread uses it at a time, and any thread may close it. */
+/**
+ * A blocking HTTP/1.1 connection. One thread uses it at a time, and any thread may close it.
+ *
+ * <p>The HttpClient of Java 17 cannot keep the connection contract: it cannot connect to a chosen
+ * address of a name, or close its idle connections.
+ */
 final class Connection {
   private final Socket socket = new Socket(Proxy.NO_PROXY);
   private InputStream input = InputStream.nullInputStream();
@@ -73,7 +78,7 @@ final class Connection {
   }
 
   /** Returns whether the peer has left an idle connection open. Takes a millisecond. */
-  boolean probe() {
+  boolean isStillOpen() {
     try {
       socket.setSoTimeout(1);
       try {

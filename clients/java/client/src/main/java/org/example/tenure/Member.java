@@ -3,6 +3,7 @@ package org.example.tenure;
 import java.net.InetAddress;
 import java.util.ArrayDeque;
 import java.util.Deque;
+import java.util.concurrent.atomic.AtomicLong;
 import org.jspecify.annotations.Nullable;
 
 /** One address of an endpoint, with its idle connections. */
@@ -12,10 +13,22 @@ final class Member {
   /** Below the idle timeouts of common proxies. */
   private static final double IDLE_SECONDS_MAX = 20;
 
-  private static final double PROBE_AFTER_SECONDS = 0.02;
+  private static final double VERIFY_AFTER_SECONDS = 0.02;
 
   final Endpoint endpoint;
   final InetAddress address;
+
+  /** The successful calls since the client moved here. */
+  final AtomicLong successes = new AtomicLong();
+
+  volatile double answeredAt = -Clock.NEVER;
+
+  /** The time at which it last did not respond, while another member did. */
+  volatile double silentAt = -Clock.NEVER;
+
+  /** The time at which the client last left it after a failure or silence. */
+  volatile double failedAt = -Clock.NEVER;
+
   private final Deque<Connection> idle = new ArrayDeque<>();
   private boolean isRetired;
 
@@ -24,10 +37,12 @@ final class Member {
     this.address = address;
   }
 
-  /** Returns an idle or new connection. A call that cannot be repeated needs a probed one. */
-  Connection take(boolean probed) {
+  /** Returns an idle or new connection. A call that cannot be repeated needs a verified one. */
+  Connection take(boolean verified) {
     for (Connection connection = poll(); connection != null; connection = poll()) {
-      if (!probed || connection.idleSeconds() < PROBE_AFTER_SECONDS || connection.probe()) {
+      if (!verified
+          || connection.idleSeconds() < VERIFY_AFTER_SECONDS
+          || connection.isStillOpen()) {
         return connection;
       }
       connection.close();

@@ -4,6 +4,7 @@ import java.net.InetAddress;
 import java.net.UnknownHostException;
 import java.util.ArrayList;
 import java.util.Collections;
+import java.util.Comparator;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.LinkedHashSet;
@@ -25,7 +26,7 @@ final class Members {
   private final Map<Endpoint, List<Member>> resolved = new HashMap<>();
   private final Set<Endpoint> resolving = new HashSet<>();
   private volatile @Nullable Member current;
-  private boolean isClosed;
+  private volatile boolean isClosed;
 
   Members(List<Endpoint> endpoints, Lookup lookup) {
     this.endpoints = endpoints;
@@ -47,14 +48,39 @@ final class Members {
     return chooseFirst();
   }
 
+  boolean isCurrent(Member member) {
+    return member.equals(current);
+  }
+
   /** Moves on from a member that has failed, unless another call has done so. */
   synchronized void leave(Member member) {
+    // The successor's last failure is the oldest. Among equals, it is the next in the list.
+    List<Member> others = new ArrayList<>(all());
+    Collections.rotate(others, -(others.indexOf(member) + 1));
+    others.remove(member);
+    others.sort(Comparator.comparingDouble(other -> other.failedAt));
+    leave(member, others.isEmpty() ? member : others.get(0));
+  }
+
+  synchronized void leave(Member member, Member next) {
     member.disconnect();
-    if (member.equals(current)) {
-      List<Member> all = all();
-      current = all.get((all.indexOf(member) + 1) % all.size());
+    if (isCurrent(member)) {
+      member.failedAt = Clock.now();
+      move(member, next);
       resolveAll();
     }
+  }
+
+  /** Sends later calls and the streams elsewhere, unless the client has already moved. */
+  synchronized void move(Member from, Member to) {
+    if (isCurrent(from)) {
+      to.successes.set(0);
+      current = to;
+    }
+  }
+
+  List<Member> except(Member member) {
+    return all().stream().filter(other -> !other.equals(member)).toList();
   }
 
   synchronized List<Member> all() {
@@ -65,6 +91,10 @@ final class Members {
 
   int endpointCount() {
     return endpoints.size();
+  }
+
+  boolean isClosed() {
+    return isClosed;
   }
 
   synchronized void close() {

@@ -12,7 +12,6 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
 import java.util.UUID;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
 import java.util.concurrent.Semaphore;
@@ -172,7 +171,7 @@ final class Session {
   synchronized void end(long acquisitionId) {
     toEnd.add(acquisitionId);
     if (ending == null || ending.isDone()) {
-      ending = CompletableFuture.runAsync(this::sendEnds, Threads::start);
+      ending = Threads.run(this::sendEnds);
     }
   }
 

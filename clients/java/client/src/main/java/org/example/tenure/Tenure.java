@@ -111,6 +111,7 @@ public final class Tenure implements AutoCloseable {
     private final String endpoints;
     private long ttl = 15;
     private double timeout = 10;
+    private boolean isOrdered;
     private @Nullable Json credentials;
     private @Nullable Path ca;
     private @Nullable Path certificate;
@@ -131,6 +132,12 @@ public final class Tenure implements AutoCloseable {
     /** Limits an ordinary call with all its retries; by default to 10 s. */
     public Builder timeout(Duration timeout) {
       this.timeout = Arguments.positiveSeconds("the timeout", timeout);
+      return this;
+    }
+
+    /** Stays with the first endpoint that responds, instead of moving to a faster member. */
+    public Builder orderedEndpoints(boolean isOrdered) {
+      this.isOrdered = isOrdered;
       return this;
     }
 
@@ -183,8 +190,9 @@ public final class Tenure implements AutoCloseable {
       if (parsed.stream().anyMatch(Endpoint::isTls)) {
         Objects.requireNonNull(tls.get());
       }
+      Transport transport = new Transport(tls, credentials);
       return new Tenure(
-          new Cluster(new Members(parsed, lookup), new Transport(tls, credentials), timeout), ttl);
+          new Cluster(new Members(parsed, lookup), transport, timeout, isOrdered), ttl);
     }
   }
 }

@@ -20,6 +20,10 @@ final class Threads {
     POOL.execute(task);
   }
 
+  static CompletableFuture<Void> run(Runnable task) {
+    return CompletableFuture.runAsync(task, POOL);
+  }
+
   static <T> CompletableFuture<T> supply(Supplier<T> task) {
     return CompletableFuture.supplyAsync(task, POOL);
   }

@@ -16,6 +16,7 @@ import org.jspecify.annotations.Nullable;
 /** Makes one attempt at one member, on the caller's thread. Every failure is a {@link Fault}. */
 final class Transport {
   private static final double LOGIN_SECONDS_MAX = 6;
+  private static final Call PROBE = new Call("/v1/members/probe", new Json());
 
   private record Login(Member member, Timeline timeline) {}
 
@@ -31,16 +32,16 @@ final class Transport {
 
   /**
    * Sends a call, after a login if needed. A call that cannot be repeated, and a stream, may
-   * outlast {@code patience} up to {@code limit}.
+   * outlast {@code timeout} up to {@code limit}.
    */
-  Json attempt(Member member, Timeline timeline, Call call, Limit patience, Limit limit) {
+  Json attempt(Member member, Timeline timeline, Call call, Limit timeout, Limit limit) {
     String token = Objects.requireNonNull(timeline.token.get());
     if (token.isEmpty() && credentials != null) {
-      token = awaitLogin(new Login(member, timeline), credentials, patience);
+      token = awaitLogin(new Login(member, timeline), credentials, timeout);
     }
 
     try {
-      return exchange(member, timeline, call, token, patience, limit);
+      return exchange(member, timeline, call, token, timeout, limit);
     } catch (Fault fault) {
       if (fault.kind == Fault.Kind.LOGIN) {
         if (credentials == null) {
@@ -49,6 +50,34 @@ final class Transport {
         timeline.token.compareAndSet(token, "");
       }
       throw fault;
+    }
+  }
+
+  /**
+   * Returns null after a failure. A member that lacks the method succeeds without the field
+   * "ready".
+   */
+  @Nullable Json probe(Member member, Limit limit) {
+    Connection connection = member.take(true);
+    boolean isReusable = false;
+    try {
+      Watchdog.watch(connection, limit);
+      connection.open(member.endpoint, member.address, tls);
+      Response response = connection.send(encode(member, pin.timeline(), PROBE, ""));
+      member.answeredAt = Clock.now();
+
+      String body = response.readBody();
+      isReusable = response.allowsReuse();
+      Json message = Json.parse(body);
+      return switch (response.status) {
+        case 200 -> message.with("ready", message.flag("ready"));
+        case 404, 501 -> new Json();
+        default -> null;
+      };
+    } catch (IOException e) {
+      return null;
+    } finally {
+      finish(member, connection, isReusable);
     }
   }
 
@@ -101,7 +130,7 @@ final class Transport {
   }
 
   private Json exchange(
-      Member member, Timeline timeline, Call call, String token, Limit patience, Limit limit) {
+      Member member, Timeline timeline, Call call, String token, Limit timeout, Limit limit) {
     // On a virtual thread, a pending interrupt would close the socket.
     boolean interrupted =
         Thread.currentThread().isInterrupted() && !limit.isCancelled() && Thread.interrupted();
@@ -109,7 +138,7 @@ final class Transport {
     boolean isSent = false;
     boolean isReusable = false;
     try {
-      Watchdog.watch(connection, patience);
+      Watchdog.watch(connection, timeout);
       connection.open(member.endpoint, member.address, tls);
       if (!call.isIdempotent) {
         Watchdog.watch(connection, limit);
@@ -118,6 +147,7 @@ final class Transport {
       isSent = true;
       call.sentAt = Clock.now();
       Response response = connection.send(encode(member, timeline, call, token));
+      member.answeredAt = Clock.now();
       while (call.listener != null && response.status == 200) {
         Watchdog.watch(connection, limit.atMost(call.silenceMax));
         call.listener.accept(decode(response, response.readLine(), timeline));
@@ -137,19 +167,23 @@ final class Transport {
       }
       throw new Fault(Fault.Kind.ELSEWHERE, isSent, member.endpoint + ": " + cause);
     } finally {
-      if (Watchdog.forget(connection) && isReusable) {
-        member.giveBack(connection);
-      } else {
-        connection.close();
-      }
+      finish(member, connection, isReusable);
       if (interrupted) {
         Thread.currentThread().interrupt();
       }
     }
   }
 
+  private static void finish(Member member, Connection connection, boolean isReusable) {
+    if (Watchdog.forget(connection) && isReusable) {
+      member.giveBack(connection);
+    } else {
+      connection.close();
+    }
+  }
+
   private static byte[] encode(Member member, Timeline timeline, Call call, String token) {
-    byte[] body = call.body.toString().getBytes(UTF_8);
+    byte[] body = call.body.getBytes(UTF_8);
     var head = new StringBuilder(256);
     head.append("POST ").append(call.path).append(" HTTP/1.1\r\nHost: ").append(member.endpoint);
     head.append("\r\nContent-Type: application/json\r\nContent-Length: ").append(body.length);

@@ -18,9 +18,14 @@ final class Waiter {
   private final Cluster cluster;
   private final Claim claim;
   private final double waitSeconds;
-  private final double giveUpAt;
   private final Backoff backoff = new Backoff();
+
+  /** The end of the application's wait, from which a busy lock gives an empty result. */
+  private final double giveUpAt;
+
+  /** The later end of all calls, which lets the cluster respond to the last one. */
   private Limit limit;
+
   private Predicate<Limit> isObsolete = ignored -> false;
   private @Nullable Session session;
 
@@ -76,16 +81,25 @@ final class Waiter {
         if (e instanceof BusyException && Clock.now() >= giveUpAt) {
           return Optional.empty();
         }
-        boolean retries = outlasts(e);
-        if (retries) {
-          backoff.pause(limit);
-        }
-        if (!holder.isClosed() && (!retries || limit.isReached())) {
-          throw e;
-        }
+        pauseOrThrow(e);
       }
     }
     throw new IllegalStateException(Cluster.CLOSED);
+  }
+
+  /** Pauses before the next acquisition, or throws the error if there will be none. */
+  private void pauseOrThrow(TenureException error) {
+    if (outlasts(error)) {
+      backoff.pause(limit);
+      if (!limit.isReached()) {
+        return;
+      }
+    }
+
+    // Closing makes calls fail in many ways, and the caller reports it instead.
+    if (!holder.isClosed()) {
+      throw error;
+    }
   }
 
   private @Nullable Held obtain(Acquisition acquisition) {
@@ -133,6 +147,9 @@ final class Waiter {
     while (Clock.now() < giveUpAt && !isObsolete.test(alive)) {
       if (wait.atMost(POLL_SECONDS).await(acquisition.news::tryAcquire) || alive.isCancelled()) {
         return true;
+      }
+      if (!claim.isTerm()) {
+        cluster.chooser.checkWhileQueued(cluster.members.current(alive));
       }
     }
     return false;

@@ -1,6 +1,7 @@
 package org.example.tenure;
 
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicBoolean;
 
@@ -15,12 +16,27 @@ final class Watchdog {
   private static final double BLOCKED_SECONDS_MIN = 0.2;
 
   private static final Map<Connection, Limit> WATCHED = new ConcurrentHashMap<>();
+  private static final Set<Runnable> POLLED = ConcurrentHashMap.newKeySet();
   private static final AtomicBoolean RUNNING = new AtomicBoolean();
 
   private Watchdog() {}
 
   static void watch(Connection connection, Limit limit) {
     WATCHED.put(connection, limit);
+    start();
+  }
+
+  /** Runs a task at every tick. It must not block. */
+  static void poll(Runnable task) {
+    POLLED.add(task);
+    start();
+  }
+
+  static void stopPolling(Runnable task) {
+    POLLED.remove(task);
+  }
+
+  private static void start() {
     if (RUNNING.compareAndSet(false, true)) {
       try {
         Threads.start(Watchdog::run);
@@ -61,10 +77,15 @@ final class Watchdog {
                 connection.close();
               }
             });
+
+        // After a pause, responses may be waiting unread.
+        if (late < BLOCKED_SECONDS_MIN) {
+          POLLED.forEach(Runnable::run);
+        }
       } catch (OutOfMemoryError e) {
         // All time limits depend on this thread, and the application may recover.
       }
       RUNNING.set(false);
-    } while (!WATCHED.isEmpty() && RUNNING.compareAndSet(false, true));
+    } while (!(WATCHED.isEmpty() && POLLED.isEmpty()) && RUNNING.compareAndSet(false, true));
   }
 }

@@ -19,6 +19,11 @@ final class FakeMember implements AutoCloseable {
   final BlockingQueue<Reply> script = new LinkedBlockingQueue<>();
   final AtomicInteger calls = new AtomicInteger();
   final AtomicInteger logins = new AtomicInteger();
+  final AtomicInteger probes = new AtomicInteger();
+  volatile int probeStatus = 200;
+  volatile int unreadyProbes;
+  volatile int leaderMillis;
+  volatile Runnable beforeProbeReply = () -> {};
   volatile Json header = Json.of("cluster_id", 10).with("revision", 5);
   volatile String host = "";
   volatile Runnable beforeReply = () -> {};
@@ -27,6 +32,8 @@ final class FakeMember implements AutoCloseable {
   FakeMember() throws IOException {
     server = HttpServer.create(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0), 0);
     server.createContext("/", this::serve);
+    server.createContext("/v1/members/probe", this::serveProbe);
+    server.setExecutor(Threads::start);
     server.start();
   }
 
@@ -52,6 +59,17 @@ final class FakeMember implements AutoCloseable {
       reply.headers.forEach(exchange.getResponseHeaders()::add);
       exchange.sendResponseHeaders(reply.status, 0);
       exchange.getResponseBody().write(reply.body.getBytes(UTF_8));
+    }
+  }
+
+  private void serveProbe(HttpExchange exchange) throws IOException {
+    try (exchange) {
+      boolean isReady = probes.incrementAndGet() > unreadyProbes;
+      beforeProbeReply.run();
+
+      Json body = Json.of("ready", isReady).with("leader_round_trip_us", leaderMillis * 1000);
+      exchange.sendResponseHeaders(probeStatus, 0);
+      exchange.getResponseBody().write(body.toString().getBytes(UTF_8));
     }
   }
 

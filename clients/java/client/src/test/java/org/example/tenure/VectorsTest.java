@@ -9,6 +9,7 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.google.gson.JsonParser;
 import java.io.IOException;
 import java.time.Duration;
 import java.time.Instant;
@@ -43,6 +44,34 @@ final class VectorsTest extends ClientTestBase {
               vector.toString());
       assertFalse(error.getMessage().contains("secret"));
     }
+  }
+
+  @Test
+  void patienceFollowsTheCalls() throws Exception {
+    for (Json vector : vectors("members.json", "patience")) {
+      Patience patience = new Patience();
+      seconds(vector, "calls_ms").forEach(patience::record);
+      assertEquals(
+          vector.number("patience_ms"), Math.round(patience.seconds() * 1000), vector.text("name"));
+    }
+  }
+
+  @Test
+  void onlyAClearGainIsWorthAMove() throws Exception {
+    for (Json vector : vectors("members.json", "moves")) {
+      assertEquals(
+          vector.text("to").isEmpty() ? -1 : vector.number("to"),
+          Chooser.worthMoving(
+              (double) vector.number("own_ms") / 1000, seconds(vector, "others_ms")),
+          vector.text("name"));
+    }
+  }
+
+  private static List<Double> seconds(Json vector, String field) {
+    var millis = JsonParser.parseString(vector.toString()).getAsJsonObject().getAsJsonArray(field);
+    return millis.asList().stream()
+        .map(one -> one.isJsonNull() ? Clock.NEVER : one.getAsDouble() / 1000)
+        .toList();
   }
 
   @Test

@@ -18,6 +18,8 @@ import org.springframework.util.Assert;
  *
  * @param enabled Whether to configure Tenure's beans.
  * @param endpoints Client addresses of the members, as HOST:PORT.
+ * @param orderedEndpoints Whether to stay with the first endpoint that responds, instead of moving
+ *     to a faster member.
  * @param ttl Time for which the session and the instance of a dead process remain.
  * @param timeout Limit of an ordinary call with its retries.
  * @param shutdownGrace Time that closing waits for held locks before it asks their code to stop.
@@ -38,6 +40,7 @@ import org.springframework.util.Assert;
 record TenureProperties(
     @DefaultValue("true") boolean enabled,
     @DefaultValue List<String> endpoints,
+    boolean orderedEndpoints,
     @DefaultValue("15s") String ttl,
     @DefaultValue("10s") String timeout,
     @DefaultValue("10s") String shutdownGrace,
@@ -143,13 +146,15 @@ record TenureProperties(
         "tenure.endpoints is not set; list the members as HOST:PORT, or set tenure.enabled=false");
     Tenure.Builder builder = Tenure.builder(String.join(",", endpoints));
     builder.ttl(parsedTtl()).timeout(duration("tenure.timeout", timeout));
+    builder.orderedEndpoints(orderedEndpoints);
 
-    String[] login = password.isEmpty() ? user.split(":", 2) : new String[] {user, password};
-    Assert.isTrue(
-        user.isEmpty() == (login.length == 1),
-        "tenure.user and tenure.password must be set together");
-    if (!user.isEmpty()) {
-      builder.user(login[0], login[1]);
+    if (!password.isEmpty()) {
+      Assert.hasLength(user, "tenure.password needs tenure.user");
+      builder.user(user, password);
+    } else if (!user.isEmpty()) {
+      int colon = user.indexOf(':');
+      Assert.isTrue(colon >= 0, "tenure.user needs tenure.password, or the form NAME:PASSWORD");
+      builder.user(user.substring(0, colon), user.substring(colon + 1));
     }
 
     Assert.isTrue(

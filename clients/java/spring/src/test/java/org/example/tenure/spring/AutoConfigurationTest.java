@@ -35,6 +35,7 @@ class AutoConfigurationTest {
     "tenure.endpoints=, tenure.endpoints is not set",
     "tenure.endpoints=127.0.0.1:port, 127.0.0.1:port",
     "tenure.endpoint=127.0.0.1, tenure.endpoint",
+    "tenure.ordered-endpoints=maybe, invalid boolean value",
     "tenure.ttl=soon, soon",
     "tenure.ttl=0, ttl",
     "tenure.ttl=15000, tenure.ttl needs a unit",
