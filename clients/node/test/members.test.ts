@@ -7,6 +7,7 @@ import { test, type TestContext } from "node:test";
 import { now } from "../src/clock.js";
 import { Cluster } from "../src/connection/cluster.js";
 import { Settings } from "../src/connection/settings.js";
+import type { Tenure } from "../src/index.js";
 import { connect, FIRST, program, proxy, unique, until } from "./fixture.js";
 
 /** A member that records its calls, and answers them with an empty success. */
@@ -164,14 +165,26 @@ test("a queued waiter leaves a silent member, and gets its lock from another", a
   (await waiting).check();
 });
 
-test("a request for a lock may wait at the server, so that a quick handover needs no second one", async (t) => {
-  const bodies: string[] = [];
-  const endpoint = await proxy(t, (path, { req }) => {
-    if (path.endsWith("/acquire")) req.on("data", (body: Buffer) => bodies.push(body.toString()));
-  });
+test("a waiter and a candidate take their grants from the report, without a second request", async (t) => {
+  const name = unique();
+  for (const obtain of [
+    (db: Tenure) => db.locks.acquire(name),
+    (db: Tenure) => db.election(name).lead("", { id: unique() }),
+  ]) {
+    const requests: ServerResponse[] = [];
+    let isFollowing = false;
+    const endpoint = await proxy(t, (path, response) => {
+      if (/acquire$|stand$/.test(path)) requests.push(response);
+      if (path.endsWith("/follow"))
+        response.on("pipe", (reply) => reply.once("data", () => (isFollowing = true)));
+    });
+    const blocker = await obtain(connect(t));
+    const waiting = obtain(connect(t, endpoint, { ttlMs: 600_000 }));
+    await until(() => isFollowing && requests.at(-1)?.writableEnded);
+    requests.length = 0;
 
-  // There are more requests than may wait at once, so each must give its place back.
-  const db = connect(t, endpoint);
-  for (let requests = 0; requests < 17; requests++) await db.locks.request(unique(), () => {});
-  assert.match(bodies.at(-1)!, /"wait_ms":500,/);
+    await blocker.release();
+    await (await waiting).kv.put(name, "");
+    assert.equal(requests.length, 0);
+  }
 });

@@ -1,7 +1,7 @@
 // Moves a client away from a silent member, and to a faster one. "The choice of a member" in
 // docs/internals/holder-protocol.md is the rule.
 
-import { afterReading, now, Stopwatch } from "../clock.js";
+import { afterReading, now } from "../clock.js";
 import { Latch, type Stops, waitAny } from "../latch.js";
 import type { Member } from "./member.js";
 import type { Members } from "./members.js";
@@ -45,7 +45,7 @@ export function worthMoving(ownMs: number, othersMs: number[]): number {
 }
 
 export class Chooser {
-  readonly patience = new Patience();
+  readonly #patience = new Patience();
   readonly #checking = new Set<Member>();
   #surveyAt = Infinity;
   #isSurveying = false;
@@ -59,7 +59,7 @@ export class Chooser {
   ) {}
 
   /** Checks `member` if it falls silent during an attempt. Returns a function that ends the watch. */
-  watch(member: Member, isStream: boolean): () => void {
+  watch(member: Member, isStream = false): () => void {
     if (this.members.all.length === 1) return () => {};
 
     const started = now();
@@ -67,26 +67,34 @@ export class Chooser {
       // A stream that has opened may be quiet.
       if (isStream && member.answeredAt > started) return;
 
-      const leftMs = Math.max(started, member.answeredAt) + this.patience.ms - now();
+      const leftMs = Math.max(started, member.answeredAt) + this.#patience.ms - now();
       if (leftMs > 0) cancel = afterReading(leftMs, look);
       else void this.#check(member);
     };
-    let cancel = afterReading(this.patience.ms, look);
+    let cancel = afterReading(this.#patience.ms, look);
     return () => cancel();
   }
 
-  /** Does the same for a waiter that has no call open. Returns the time after which to call it again. */
-  checkWhileQueued(): number {
-    const intervalMs = QUEUED_FACTOR * this.patience.ms;
-    const leftMs = this.members.current.answeredAt + intervalMs - now();
-    if (leftMs > 0) return leftMs;
+  /** Does the same for a queued waiter, which has no call open, and then repeats it at longer intervals. */
+  watchQueued(): () => void {
+    const look = (): void => {
+      const intervalMs = QUEUED_FACTOR * this.#patience.ms;
+      const leftMs = this.members.current.answeredAt + intervalMs - now();
+      if (leftMs <= 0) void this.#check(this.members.current);
+      cancelLater = afterReading(leftMs > 0 ? leftMs : intervalMs, look);
+    };
+    const cancelFirst = this.watch(this.members.current);
+    let cancelLater = afterReading(QUEUED_FACTOR * this.#patience.ms, look);
 
-    void this.#check(this.members.current);
-    return intervalMs;
+    return () => {
+      cancelFirst();
+      cancelLater();
+    };
   }
 
   /** Counts a successful call, and starts a survey if one is due. */
   onSuccess(member: Member, callMs: number, term = this.#term): void {
+    this.#patience.record(callMs);
     if (this.isOrdered || member !== this.members.current) return;
 
     if (callMs >= GAIN_MIN_MS && !this.#isSurveying && now() >= this.#surveyAt) {
@@ -106,7 +114,7 @@ export class Chooser {
     this.#checking.add(member);
 
     const { answeredAt } = member;
-    const patienceMs = this.patience.ms;
+    const patienceMs = this.#patience.ms;
     const ended = new Latch();
     const isSilent = (): boolean => !ended.isSet && member.answeredAt === answeredAt;
     void this.#probe(member, [ended]).then(() => isSilent() || ended.set());
@@ -115,7 +123,7 @@ export class Chooser {
     const tryOther = async (other: Member): Promise<void> => {
       if (!(await this.#probe(other, [ended])) || !isSilent()) return;
       ended.set();
-      this.patience.record(patienceMs);
+      this.#patience.record(patienceMs);
       this.members.leave(member, other);
       member.declareSilent();
     };
@@ -135,23 +143,25 @@ export class Chooser {
     if (others.length < all.length) this.#surveyWithin(AVOID_MS);
     if (others.length === 0) return;
 
-    // The process's own work counts only against the others, so a busy event loop causes no move.
-    const ownMs = await this.#cost(member, (probe) => probe.idleMs);
+    const ownMs = await this.#cost(member);
     if (ownMs < GAIN_MIN_MS || ownMs === Infinity) return;
-    const costs = others.map((other) => this.#cost(other, (probe) => now() - probe.started));
+    const costs = await Promise.all(others.map((other) => this.#cost(other)));
+    if (worthMoving(ownMs, costs) < 0) return;
 
-    const best = others[worthMoving(ownMs, await Promise.all(costs))];
+    // The process may have been busy during the first measurement.
+    const best = others[worthMoving(Math.min(ownMs, await this.#cost(member)), costs)];
     if (best) this.members.move(member, best);
   }
 
-  async #cost(member: Member, durationOf: (probe: Stopwatch) => number): Promise<number> {
+  async #cost(member: Member): Promise<number> {
     let least = Infinity;
     for (let probes = 0; probes < PROBES_PER_COST; probes++) {
-      const stopwatch = new Stopwatch();
+      const started = now();
       const probe = await this.#probe(member, []);
-      if (probe?.ready === false && member === this.members.current) this.#surveyWithin(NOT_READY_MS);
+      if (probe?.ready === false)
+        this.#surveyWithin(member === this.members.current ? NOT_READY_MS : AVOID_MS);
       if (!probe?.ready) return Infinity;
-      least = Math.min(least, durationOf(stopwatch) + (probe.leader_round_trip_us ?? 0) / 1000);
+      least = Math.min(least, now() - started + (probe.leader_round_trip_us ?? 0) / 1000);
     }
     return least;
   }

@@ -25,8 +25,6 @@ export const ATTEMPT_MS = 3000;
 interface AttemptOptions {
   /** The request is not sent again if it may have been executed. */
   atMostOnce?: boolean;
-  /** The request may wait for a grant, so its duration says nothing about the member. */
-  mayWait?: boolean;
   /** Called before each attempt. */
   onAttempt?: () => void;
 }
@@ -139,9 +137,7 @@ export class Cluster {
       const sent = new Stopwatch();
       const response = await this.#exchange(member, timeline, path, request, { ...login }, limits);
 
-      const { idleMs } = sent;
-      if (!attempt.mayWait) this.chooser.patience.record(idleMs);
-      this.chooser.onSuccess(member, idleMs, response.header?.raft_term);
+      this.chooser.onSuccess(member, sent.idleMs, response.header?.raft_term);
       this.lastFailure = "no response";
       return Object.assign(response as T & Message, { sent });
     } catch (error) {

@@ -36,6 +36,7 @@ export class Member {
   left = new Latch();
   /** Tells the open attempts that this member does not respond, while another does. */
   silent = new Latch();
+  silentAt = -Infinity;
   answeredAt = -Infinity;
   /** The time at which the client last left it after a failure or silence. */
   failedAt = -Infinity;
@@ -124,6 +125,7 @@ export class Member {
   declareSilent(): void {
     const { silent } = this;
     this.silent = new Latch();
+    this.silentAt = now();
     silent.set(new Fault("no response", false));
   }
 

@@ -13,6 +13,8 @@ import type { Settings } from "./settings.js";
 
 const LOOKUP_INTERVAL_MS = 1000;
 const LOOKUP_WAIT_MS = 3000;
+/** While a hung leader is replaced, the errors of the others must not lead back to it. */
+const SKIP_SILENT_MS = 2000;
 
 export class Members {
   all: Member[];
@@ -72,11 +74,10 @@ export class Members {
     for (const member of this.all) member.retire();
   }
 
-  /** Returns the other member whose last failure is the oldest; among equals, the next in the list. */
   #successorOf(member: Member): Member {
     const start = this.all.indexOf(member) + 1;
     const rotated = [...this.all.slice(start), ...this.all.slice(0, start)];
-    return rotated.reduce((best, one) => (one !== member && one.failedAt < best.failedAt ? one : best));
+    return rotated.find((one) => one !== member && now() - one.silentAt >= SKIP_SILENT_MS) ?? rotated[0]!;
   }
 
   #resolveAll(): void {

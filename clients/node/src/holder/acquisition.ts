@@ -4,19 +4,9 @@ import { now } from "../clock.js";
 import { ATTEMPT_MS } from "../connection/cluster.js";
 import { type Message, revisionOf } from "../connection/response.js";
 import { BusyError, isOutage, isRefusal, LostError } from "../errors.js";
-import { isStopped, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import { Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { describe } from "../text.js";
-import { BRIEFLY_MS, describeEnd, type Session, type Tracked } from "./session.js";
-
-/** A grant within this time arrives in the first response. A report would need another request for the guard. */
-const SERVER_WAIT_MS = 500;
-/** Leaves half of a client's concurrent calls for other requests. */
-const WAITING_CALLS_MAX = 16;
-
-interface Guard {
-  token: string;
-  text: string;
-}
+import { BRIEFLY_MS, describeEnd, type Guard, type Session, type Tracked } from "./session.js";
 
 /** The response to Acquire or Stand. */
 interface Response extends Message {
@@ -120,10 +110,7 @@ export class Acquisition implements Tracked {
       const response = await this.#send(queues, giveUp, stops);
       const guard = response.grants?.[0]?.guard ?? response.guard;
       if (guard && (response.outcome === "GRANTED" || response.outcome === "LEADING")) {
-        this.token = BigInt(guard.token);
-        this.guard = guard.text;
-        this.session.observe(this.token);
-        return this.applyReport();
+        return this.#accept(guard);
       }
 
       if (response.outcome === "BUSY") this.#attempts--;
@@ -131,8 +118,20 @@ export class Acquisition implements Tracked {
 
       this.#queued = { revision: revisionOf(response), changed: new Latch() };
       this.applyReport();
-      await this.#awaitNews(giveUp, [this.#queued.changed, ...stops]);
+      const endWatch = this.claim.kind === "lock" ? this.session.cluster.chooser.watchQueued() : undefined;
+      await waitAny([this.#queued.changed, ...stops], giveUp - now());
+      endWatch?.();
+
+      const entry = this.session.report.entries.get(this.#id);
+      if (entry?.state === "GRANTED" && entry.guard) return this.#accept(entry.guard);
     }
+  }
+
+  #accept(guard: Guard): void {
+    this.token = BigInt(guard.token);
+    this.guard = guard.text;
+    this.session.observe(this.token);
+    this.applyReport();
   }
 
   applyReport(): void {
@@ -207,43 +206,25 @@ export class Acquisition implements Tracked {
     }
   }
 
-  async #awaitNews(giveUp: number, news: Stops): Promise<void> {
-    while (!isStopped(news) && now() < giveUp) {
-      const checkMs = this.claim.kind === "lock" ? this.session.cluster.chooser.checkWhileQueued() : Infinity;
-      await waitAny(news, Math.min(checkMs, giveUp - now()));
-    }
-  }
-
   /** Sends the request, and repeats it during an outage, so that a waiter keeps its place. */
   async #send(queues: boolean, giveUp: number, stops: Stops): Promise<Response> {
     const { cluster, timeline } = this.session;
     const isLock = this.claim.kind === "lock";
     const path = isLock ? "/v1/locks/acquire" : "/v1/elections/stand";
+    const waiting = isLock ? { wait_ms: queues ? 1 : 0, keep_place: queues, notify: queues } : {};
+    const request = { ...this.claim.fields, ...this.#identity, ...waiting };
 
     for (;;) {
-      const mayWait = isLock && queues && !this.#attempts && this.session.waitingCalls < WAITING_CALLS_MAX;
-      const waitMs = mayWait ? Math.min(SERVER_WAIT_MS, giveUp - now(), cluster.settings.timeoutMs / 4) : 0;
-      const waiting = {
-        wait_ms: queues ? Math.max(Math.ceil(waitMs), 1) : 0,
-        keep_place: queues,
-        notify: queues,
-      };
-      const request = { ...this.claim.fields, ...this.#identity, ...(isLock && waiting) };
-
-      if (mayWait) this.session.waitingCalls++;
       try {
         return await cluster.call<Response>(path, request, {
           stops,
           timeline,
-          mayWait,
           onAttempt: () => this.#attempts++,
         });
       } catch (error) {
         if (isRefusal(error, "SESSION_GONE")) this.session.lose(describe(error));
         throwIfStopped(stops);
         if (!isOutage(error) || now() >= giveUp) throw error;
-      } finally {
-        if (mayWait) this.session.waitingCalls--;
       }
     }
   }

@@ -26,10 +26,17 @@ interface End {
   reason?: string;
 }
 
+export interface Guard {
+  token: string;
+  text: string;
+}
+
 interface Entry {
   id: string;
   state?: "WAITING" | "GRANTED" | "REVOKED";
   token?: string;
+  /** Only in the report of the stream that announces the grant. */
+  guard?: Guard;
   release_requested?: { reason?: string };
   handover?: { to_candidate_id?: string };
   revocation?: End;
@@ -65,8 +72,6 @@ export class Session {
   readonly acquisitions = new Map<string, Tracked>();
   /** The newest report. */
   report = { revision: 0n, entries: new Map<string, Entry>() };
-  /** The number of requests that are waiting at the server. */
-  waitingCalls = 0;
   #knownRevision = 1n;
   #deadline: Deadline;
   #renewalFailure = "";

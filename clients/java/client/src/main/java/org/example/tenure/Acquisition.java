@@ -61,6 +61,12 @@ final class Acquisition {
 
   /** Sends the request. Returns a valid grant, or null if it is queued or, without a wait, busy. */
   @Nullable Held request(double waitSeconds, Limit limit) {
+    // The report that has woken a waiter may spare it the repetition.
+    Json entry = session.entryOf(this);
+    if (entry.text("state").equals("GRANTED") && entry.has("guard")) {
+      return accept(entry.object("guard"), 0);
+    }
+
     Json request =
         claim.request().copy().with("session_id", session.id).with("acquisition_id", ticket.id());
     boolean queues = waitSeconds > 0;
@@ -89,16 +95,17 @@ final class Acquisition {
     }
 
     hasLeftNothing = isFirst && !isInDoubt && response.text("outcome").equals("BUSY");
-    return accept(response);
-  }
-
-  private @Nullable Held accept(Json response) {
     boolean isGranted = response.text("outcome").equals(claim.isTerm() ? "LEADING" : "GRANTED");
     Json guard = (claim.isTerm() ? response : response.first("grants")).object("guard");
+    return accept(isGranted ? guard : new Json(), response.object("header").number("revision"));
+  }
+
+  /** Records a grant or, with an empty guard, the revision at which there was none. */
+  private @Nullable Held accept(Json guard, long revision) {
     synchronized (session) {
       news.drainPermits();
-      token = isGranted ? guard.number("token") : 0;
-      listedFrom = isGranted ? token : response.object("header").number("revision");
+      token = guard.number("token");
+      listedFrom = token != 0 ? token : revision;
       session.reconcile(this, token);
       checkNotLost();
 

@@ -121,8 +121,7 @@ final class Chooser {
 
     if (silence.atMost(PROBE_SECONDS).awaitDone(first) && !silence.isCancelled()) {
       patience.record(seconds);
-      members.leave(member, first.join());
-      member.silentAt = Clock.now();
+      members.leaveSilent(member, first.join());
     }
   }
 
@@ -144,8 +143,14 @@ final class Chooser {
       return;
     }
 
-    var costs = others.stream().map(other -> Threads.supply(() -> cost(other))).toList();
-    int best = worthMoving(own, costs.stream().map(Threads::result).toList());
+    var measurements = others.stream().map(other -> Threads.supply(() -> cost(other))).toList();
+    List<Double> costs = measurements.stream().map(Threads::result).toList();
+    if (worthMoving(own, costs) < 0) {
+      return;
+    }
+
+    // The process may have been busy during the first measurement.
+    int best = worthMoving(Math.min(own, cost(member)), costs);
     if (best >= 0) {
       members.move(member, others.get(best));
     }
@@ -160,9 +165,7 @@ final class Chooser {
         return Clock.NEVER;
       }
       if (!probe.flag("ready")) {
-        if (members.isCurrent(member)) {
-          surveyWithin(NOT_READY_SECONDS);
-        }
+        surveyWithin(members.isCurrent(member) ? NOT_READY_SECONDS : AVOID_SECONDS);
         return Clock.NEVER;
       }
 

@@ -21,6 +21,9 @@ final class Members {
     InetAddress[] resolve(String host) throws UnknownHostException;
   }
 
+  /** While a hung leader is replaced, the errors of the others must not lead back to it. */
+  private static final double SKIP_SILENT_SECONDS = 2;
+
   private final List<Endpoint> endpoints;
   private final Lookup lookup;
   private final Map<Endpoint, List<Member>> resolved = new HashMap<>();
@@ -54,15 +57,22 @@ final class Members {
 
   /** Moves on from a member that has failed, unless another call has done so. */
   synchronized void leave(Member member) {
-    // The successor's last failure is the oldest. Among equals, it is the next in the list.
     List<Member> others = new ArrayList<>(all());
     Collections.rotate(others, -(others.indexOf(member) + 1));
     others.remove(member);
-    others.sort(Comparator.comparingDouble(other -> other.failedAt));
+
+    double now = Clock.now();
+    others.sort(Comparator.comparing(other -> now - other.silentAt < SKIP_SILENT_SECONDS));
     leave(member, others.isEmpty() ? member : others.get(0));
   }
 
-  synchronized void leave(Member member, Member next) {
+  /** Moves on from a silent member, and lets its open attempts know. */
+  synchronized void leaveSilent(Member member, Member next) {
+    leave(member, next);
+    member.silentAt = Clock.now();
+  }
+
+  private void leave(Member member, Member next) {
     member.disconnect();
     if (isCurrent(member)) {
       member.failedAt = Clock.now();

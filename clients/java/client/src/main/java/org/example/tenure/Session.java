@@ -151,7 +151,12 @@ final class Session {
   /** Compares a response with the newest report, which may have overtaken it. */
   synchronized void reconcile(Acquisition acquisition, long token) {
     knownRevision = Math.max(knownRevision, token);
-    acquisition.apply(reportRevision, report.getOrDefault(acquisition.ticket.id, new Json()));
+    acquisition.apply(reportRevision, entryOf(acquisition));
+  }
+
+  /** Returns an acquisition's entry in the newest report, or an empty one. */
+  synchronized Json entryOf(Acquisition acquisition) {
+    return report.getOrDefault(acquisition.ticket.id, new Json());
   }
 
   /** Forgets an acquisition. If a report still lists it, it is ended again. */

@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
@@ -145,6 +146,23 @@ final class MemberChoiceTest extends ClientTestBase {
     members.move(from, to);
     eventually(20, stream::isDone);
     assertTrue(members.isCurrent(to));
+  }
+
+  @Test
+  void successorTakesItsTermFromTheReportWithoutASecondRequest() throws Exception {
+    String endpoint = Fixtures.variable("TENURE_ENDPOINTS").split(",", 2)[0];
+    Tenure client = fixtures.client(Tenure.builder(endpoint).ttl(Duration.ofHours(1)));
+    Member member = client.cluster.members.current(Limit.after(10));
+    Held leader = client.election(name).lead("");
+    long before = member.successes.get();
+    Future<Held> successor = background(() -> client.election(name).lead(""));
+    eventually(() -> member.successes.get() > before);
+
+    leader.close();
+    try (Held term = successor.get()) {
+      assertEquals(before + 2, member.successes.get(), "one Stand and one EndAcquisitions");
+      term.kv().put(name, "");
+    }
   }
 
   private void elect(FakeMember leader, int term) {
