@@ -18,6 +18,8 @@ mod damping;
 mod drain;
 mod follow;
 mod heartbeat;
+mod host_drains;
+mod hosts;
 mod instance;
 mod keys;
 mod lookup;
@@ -48,6 +50,8 @@ use keys::Keys;
 
 pub use checks::{KeyChange, ServiceCheck, affected};
 pub use follow::{Follow, Update};
+pub use host_drains::{host_drain_key, host_drain_range};
+pub use hosts::{HostIndex, host_names, normalize_host};
 pub use instance::StoredInstance;
 pub use mirror::{Delta, InstanceChange, Mirror};
 pub use policy::Policy as EffectivePolicy;

@@ -21,10 +21,10 @@ use crate::primitives::{Failure, Primitives};
 /// that never return would fill the store.
 const RETENTION_S: i64 = 30 * 86_400;
 
-/// Returns the settings of a record that belong to the id instead of the process.
+/// Returns the settings of a record that belong to the id instead of the process or its host.
 pub(super) fn from_record(record: &InstanceRecord) -> InstanceOverrides {
     InstanceOverrides {
-        drain: record.drain.clone().filter(|drain| drain.persistent),
+        drain: record.drain.clone().filter(|drain| drain.persistent && drain.host.is_empty()),
         maintenance: record.maintenance,
         weight: record.weight,
     }

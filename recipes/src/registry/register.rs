@@ -12,10 +12,10 @@ use tenure_proto::tenure::v1::{
 use super::instance::{self, StoredInstance};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
-use super::transition::{Transition, read_keys};
+use super::transition::{Freshness, Read, Transition, read};
 use super::validate;
 use super::{Attempts, Registry, response_header};
-use super::{overrides, remote};
+use super::{host_drains, overrides, remote};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, NO_LEASE, Primitives, has_space};
 use crate::refusal::{Error, Reason, Refusal};
@@ -29,6 +29,8 @@ struct InstanceState {
     policy: Option<KeyValue>,
     saved_overrides: Option<KeyValue>,
     drain_timer: Option<KeyValue>,
+    /// The keys of the drains that its hosts can have, with their values.
+    host_drains: Vec<(Vec<u8>, Option<KeyValue>)>,
 }
 
 impl InstanceState {
@@ -96,7 +98,8 @@ impl<P: Primitives> Registry<P> {
         registration: &Registration,
         spare_lease: &mut Option<InstanceLease>,
     ) -> Result<Attempt<RegisterResponse>, Error> {
-        let state = self.read_instance_state(&registration.service, &registration.id).await?;
+        let host_keys = host_drains::keys_for(self.keys.root(), registration);
+        let state = self.read_instance_state(&registration.service, &registration.id, host_keys).await?;
         let requested_ttl_s = effective_ttl_s(registration, state.policy.as_ref())?;
         let keeps_lease = match decide(&state, request, registration, requested_ttl_s) {
             Verdict::Respond(outcome) => return Ok(self.respond_without_write(&state, outcome).await?),
@@ -219,13 +222,15 @@ impl<P: Primitives> Registry<P> {
         };
 
         let InstanceOverrides { drain, maintenance, weight } = state.overrides();
+        // A drain that is not persistent ends with the process.
+        let own_drain = continued.map_or(drain, |stored| stored.record.drain.clone());
+        let kept_drains = state.host_drains.iter().filter_map(|(_, kv)| kv.as_ref());
         InstanceRecord {
             registration: Some(registration.clone()),
             health: health.into(),
             note: note.clone(),
             lost: false,
-            // A drain that is not persistent ends with the process.
-            drain: continued.map_or(drain, |stored| stored.record.drain.clone()),
+            drain: host_drains::apply(own_drain, kept_drains, continued.map(StoredInstance::registration)),
             maintenance,
             weight,
             lease,
@@ -254,6 +259,9 @@ impl<P: Primitives> Registry<P> {
             .if_unchanged(&key(InstanceKey::Overrides), state.saved_overrides.as_ref())
             .put(&key(InstanceKey::Instance), record, NO_LEASE);
 
+        for (host_key, kv) in &state.host_drains {
+            transition = transition.if_unchanged(host_key, kv.as_ref());
+        }
         if state.saved_overrides.is_some() {
             transition = transition.delete(&key(InstanceKey::Overrides));
         }
@@ -313,7 +321,7 @@ impl<P: Primitives> Registry<P> {
             outcome: outcome.into(),
         };
 
-        let state = self.read_instance_state(&request.service, &request.id).await?;
+        let state = self.read_instance_state(&request.service, &request.id, Vec::new()).await?;
         let Some(stored) = &state.stored else {
             let Some(revision) = self.deregister_absent(request, &state).await? else {
                 return Ok(Attempt::Retry);
@@ -434,19 +442,27 @@ impl<P: Primitives> Registry<P> {
         if keeps_timer { transition } else { transition.delete(&key(InstanceKey::DrainTimer)) }
     }
 
-    async fn read_instance_state(&self, service: &str, id: &str) -> Result<InstanceState, Failure> {
+    async fn read_instance_state(
+        &self,
+        service: &str,
+        id: &str,
+        host_keys: Vec<Vec<u8>>,
+    ) -> Result<InstanceState, Failure> {
         let key = |kind| self.keys.instance_key(kind, service, id);
-        let keys: [&[u8]; 6] = [
-            &key(InstanceKey::Instance),
-            &key(InstanceKey::Alive),
-            &key(InstanceKey::Tombstone),
-            &self.keys.policy(service),
-            &key(InstanceKey::Overrides),
-            &key(InstanceKey::DrainTimer),
+        let mut keys = vec![
+            key(InstanceKey::Instance),
+            key(InstanceKey::Alive),
+            key(InstanceKey::Tombstone),
+            self.keys.policy(service),
+            key(InstanceKey::Overrides),
+            key(InstanceKey::DrainTimer),
         ];
+        keys.extend_from_slice(&host_keys);
 
-        let (revision, [instance, alive, tombstone, policy, saved_overrides, drain_timer]) =
-            read_keys(&self.primitives, keys).await?;
+        let Read { revision, kvs } = read(&self.primitives, &keys, Freshness::Linearizable).await?;
+        let mut kvs = kvs.into_iter();
+        let [instance, alive, tombstone, policy, saved_overrides, drain_timer] =
+            std::array::from_fn(|_| kvs.next().flatten());
         Ok(InstanceState {
             revision,
             stored: instance.and_then(StoredInstance::decode),
@@ -455,6 +471,7 @@ impl<P: Primitives> Registry<P> {
             policy,
             saved_overrides,
             drain_timer,
+            host_drains: host_keys.into_iter().zip(kvs).collect(),
         })
     }
 }

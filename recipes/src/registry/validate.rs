@@ -4,11 +4,11 @@ use tenure_proto::tenure::v1::service_range::Which;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::{
     DeregisterRequest, Drain, Endpoint, Health, Heartbeat, InstanceSelector, ListServicesRequest,
-    LookupRequest, RegisterRequest, Registration, ServicePolicy, ServiceRange, SetInstanceRequest,
-    SetServicePolicyRequest, WatchInstancesRequest,
+    LookupRequest, RegisterRequest, Registration, ServicePolicy, ServiceRange, SetHostDrainRequest,
+    SetInstanceRequest, SetServicePolicyRequest, WatchInstancesRequest,
 };
 
-use super::{HEARTBEATS_MAX, policy};
+use super::{HEARTBEATS_MAX, normalize_host, policy};
 use crate::check;
 use crate::refusal::{Reason, Refusal};
 
@@ -39,6 +39,7 @@ pub fn register(request: &RegisterRequest) -> Result<&Registration, Refusal> {
     check::labels(&registration.labels)?;
     check_length("the version", &registration.version)?;
     check_length("the zone", &registration.zone)?;
+    check_length("the machine", &registration.machine)?;
     if registration.ttl_s != 0 {
         check::ttl_s(registration.ttl_s)?;
     }
@@ -133,7 +134,17 @@ fn check_drain(drain: &Drain) -> Validation {
     if tenure_proto::tenure::v1::drain::End::try_from(drain.end).is_err() {
         return Err(invalid(format!("invalid drain end action {}", drain.end)));
     }
+    check::host(&drain.host)?;
     check::note(&drain.reason)
+}
+
+pub fn set_host_drain(request: &SetHostDrainRequest) -> Validation {
+    check::host(&request.host)?;
+    if normalize_host(&request.host).is_empty() {
+        return Err(invalid("`host` is required"));
+    }
+    check_length("the service name", &request.service)?;
+    check::note(&request.reason)
 }
 
 pub fn lookup(request: &LookupRequest) -> Validation {

@@ -87,6 +87,8 @@ const fn columns(rpc: Rpc) -> Columns {
         RegistryBeat             => (HOLD,        Write,       URGENT,  Renewal,  Checked,   Voters,   Held),
         RegistryDeregister       => (WRITE,       Session,     BULK,    Ordinary, Checked,   Voters,   Held),
         RegistrySetInstance      => (WRITE,       Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
+        RegistrySetHostDrain     => (DRAIN_HOST,  Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
+        RegistryListHostDrains   => (LIST,        Read,        LISTING, Ordinary, Budgeted,  Voters,   Held),
         RegistryLookup           => (LIST,        Read,        LISTING, Ordinary, Budgeted,  Voters,   Held),
         RegistryListServices     => (LIST,        Read,        LISTING, Ordinary, Budgeted,  Voters,   Held),
         RegistryWatch            => (LIST,        Read,        BULK,    Ordinary, Checked,   Voters,   Held),
@@ -162,6 +164,7 @@ const WRITE: Access = Permission("write the name");
 const HOLD: Access = Permission("write the name, and own the session");
 const POLICY: Access = Permission("read the name; the role `root` to change the policy");
 const TRANSFER: Access = Permission("write the name; the role `root` for `skip_delay`");
+const DRAIN_HOST: Access = Permission("write the name; the role `root` for all services");
 const READ_JOB: Access = Permission("read the name and the key `once/NAME`");
 const RUN_JOB: Access = Permission("write the name, own the session, and read and write the key `once/NAME`");
 const ALARM: Access = Permission("any user to list alarms; the role `root` to change them");

@@ -88,6 +88,10 @@ pub const OWNER_RIGHTS: u32 = 6;
 /// keep the latest events of the v2 tree.
 pub const RETENTION: u32 = 7;
 
+/// Minimum level at which the drain of a host can be kept. Earlier versions would register its
+/// instances without the drain.
+pub const HOST_DRAINS: u32 = 7;
+
 /// Minimum level at which a lease can end with its last key: see [`crate::Lease::ends_with_keys`].
 pub const LEASES_END_WITH_KEYS: u32 = 7;
 

@@ -73,6 +73,10 @@ calls! {
     /// registers the calling process and sends its heartbeats.
     register(RegistryClient.register: RegisterRequest) -> RegisterResponse;
     set_instance(RegistryClient.set_instance: SetInstanceRequest) -> SetInstanceResponse;
+    /// Stores or deletes the kept drain of a host, which applies to instances that register there.
+    set_host_drain(RegistryClient.set_host_drain: SetHostDrainRequest) -> SetHostDrainResponse;
+    /// Lists the kept drains of hosts.
+    list_host_drains(RegistryClient.list_host_drains: ListHostDrainsRequest) -> ListHostDrainsResponse;
     deregister(RegistryClient.deregister: DeregisterRequest) -> DeregisterResponse;
     list_sessions(SessionsClient.list: ListSessionsRequest) -> ListSessionsResponse;
     session(SessionsClient.get: GetSessionRequest) -> GetSessionResponse;

@@ -119,6 +119,36 @@ impl Registry for RegistryService {
         Ok(Response::new(call_recipe!(self, store.set_instance(request))))
     }
 
+    async fn set_host_drain(
+        &self,
+        request: Request<SetHostDrainRequest>,
+    ) -> Result<Response<SetHostDrainResponse>, Status> {
+        let claims = match request.get_ref().service.as_str() {
+            "" => claims::to_administer(),
+            service => claims::to_write(SERVICE, service),
+        };
+        let (store, request) = self.store.open_for(request, |_| claims).await?;
+
+        self.require_level(&store, level::HOST_DRAINS, "kept drains of hosts").await?;
+        Ok(Response::new(call_recipe!(self, store.set_host_drain(request))))
+    }
+
+    async fn list_host_drains(
+        &self,
+        request: Request<ListHostDrainsRequest>,
+    ) -> Result<Response<ListHostDrainsResponse>, Status> {
+        let claims = match request.get_ref().service.as_str() {
+            "" => claims::to_list(SERVICE, ""),
+            service => claims::to_read(SERVICE, service),
+        };
+        let (store, request) = self.store.open_for(request, |_| claims).await?;
+
+        reply::budgeted(self.store.budget(), || async {
+            Ok(call_recipe!(self, store.list_host_drains(request.clone())))
+        })
+        .await
+    }
+
     async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
         let (store, request) =
             self.store.open_for(request, |request| read_claims(request.services.as_ref())).await?;
