@@ -238,6 +238,7 @@ lists! {
     LeaseTimeToLiveResponse { bytes keys = 5 }
     v1::GetSessionResponse { message belongings = 4 }
     v1::InspectLockResponse { message holders = 3, message waiters = 4 }
+    v1::ListHostDrainsResponse { message drains = 2 }
     v1::ListLocksResponse { message locks = 2 }
     v1::ListServicesResponse { message services = 2 }
     v1::ListSessionsResponse { message sessions = 2 }
