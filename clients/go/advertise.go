@@ -43,3 +43,19 @@ func (c *Client) advertisedHost(ctx context.Context, hostname string) string {
 	}
 	return hostname
 }
+
+// isLocal reports whether host is an address of this machine, or its name with or without a domain.
+// Other names are not resolved, so that an instance's host does not depend on DNS.
+func isLocal(host, hostname string) bool {
+	if ip := net.ParseIP(strings.Trim(host, "[]")); ip != nil {
+		addresses, _ := net.InterfaceAddrs()
+		return ip.IsLoopback() || ip.IsUnspecified() || slices.ContainsFunc(addresses, func(address net.Addr) bool {
+			own, isIP := address.(*net.IPNet)
+			return isIP && own.IP.Equal(ip)
+		})
+	}
+
+	name := strings.ToLower(strings.TrimRight(host, ".")) + "."
+	own := strings.ToLower(hostname) + "."
+	return name == "localhost." || strings.HasPrefix(name, own) || strings.HasPrefix(own, name)
+}

@@ -95,6 +95,9 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	if instance.Port != 0 {
 		registration.Endpoints = []*wire.Endpoint{{Host: host, Port: uint32(instance.Port)}}
 	}
+	if machine := processLabels()["host"]; instance.Host == "" || isLocal(instance.Host, machine) {
+		registration.Machine = machine
+	}
 	if instance.Weight != 0 {
 		registration.Weight = proto.Uint32(instance.Weight)
 	}

@@ -8,6 +8,7 @@ import (
 	"math"
 	"net"
 	"net/http"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -19,6 +20,8 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+
+	tenure "example.org/tenure.git/clients/go"
 )
 
 type jsonObject = map[string]any
@@ -163,4 +166,22 @@ func TestGRPCKeepsDefaultServiceConfig(t *testing.T) {
 		ports[port] = true
 	}
 	equal(t, len(ports), 1)
+}
+
+func TestDrainOfThisMachineReachesOnlyItsOwnInstances(t *testing.T) {
+	db := connect(t, cluster(t))
+	service := fmt.Sprintf("hosts-%x", time.Now().UnixNano())
+	hostname, err := os.Hostname()
+	must(t, err)
+	callRegistry(t, "set-host-drain", jsonObject{"service": service, "host": hostname})
+
+	for _, host := range []string{"", "127.0.0.1", hostname + ".example", "203.0.113.9"} {
+		_, err := db.Register(t.Context(), tenure.Instance{Service: service, Host: host, Port: 80})
+		must(t, err)
+	}
+
+	resolver, err := db.Resolve(t.Context(), service)
+	must(t, err)
+	equal(t, len(resolver.All()), 1)
+	equal(t, resolver.All()[0].Host, "203.0.113.9")
 }

@@ -1,6 +1,7 @@
 // Replays the shared vectors of clients/conformance/.
 
 import assert from "node:assert/strict";
+import { hostname } from "node:os";
 import { test } from "node:test";
 
 import { Patience, worthMoving } from "../src/connection/chooser.js";
@@ -164,5 +165,18 @@ test("traffic.json", async (t) => {
       expected,
     );
     random.mock.restore();
+  }
+});
+
+test("a registration names this machine unless its host is elsewhere", async (t) => {
+  type Found = { instances: [{ registration: { machine?: string } }] };
+  const db = connect(t);
+  const local = ["", "127.0.0.1", `${hostname()}.example`];
+
+  for (const host of [...local, "203.0.113.9", `${hostname()}0`]) {
+    const service = unique();
+    await db.register(service, { host, port: 80 });
+    const { instances } = await post<Found>("/v1/registry/lookup", { services: { service } });
+    assert.equal(instances[0].registration.machine, local.includes(host) ? hostname() : undefined, host);
   }
 });

@@ -1,5 +1,6 @@
 """Holds the resolver to clients/conformance/traffic.json."""
 
+import socket
 from collections import Counter
 from typing import Any
 
@@ -35,3 +36,13 @@ def test_picks_follow_traffic_table(db: Client, name: str, case: str) -> None:
     total = sum(row["share"] for row in SERVICES[case])
     expected = {row["id"]: PICKS * row["share"] / total for row in SERVICES[case] if row["share"]}
     assert dict(counts) == pytest.approx(expected, abs=PICKS / 20)
+
+
+def test_registration_names_this_machine_unless_its_host_is_elsewhere(db: Client, name: str) -> None:
+    hostname = socket.gethostname()
+    local = ["", "127.0.0.1", f"{hostname}.example"]
+
+    for host in [*local, "203.0.113.9", f"{hostname}0"]:
+        with db.register(name, host=host, port=80):
+            [instance] = post("/v1/registry/lookup", services={"service": name})["instances"]
+        assert instance["registration"].get("machine") == (hostname if host in local else None), host

@@ -6,6 +6,7 @@
 //! deadlock                             nested acquisitions that would wait for their caller
 //! once                                 jobs that start at most once per period
 //! registry  check  resolver  balance   service registration, health checks and discovery
+//! machine                              the host that a registration names
 //! ```
 
 pub(crate) mod balance;
@@ -13,6 +14,7 @@ pub(crate) mod check;
 pub(crate) mod deadlock;
 pub(crate) mod election;
 pub(crate) mod lock;
+mod machine;
 pub(crate) mod observer;
 pub(crate) mod once;
 pub(crate) mod registry;

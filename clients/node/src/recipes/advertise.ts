@@ -3,6 +3,7 @@
 import { createSocket } from "node:dgram";
 import dns from "node:dns/promises";
 import { once } from "node:events";
+import { isIP } from "node:net";
 import { hostname } from "node:os";
 
 import { ATTEMPT_MS } from "../connection/cluster.js";
@@ -22,6 +23,31 @@ export async function defaultHost(endpoints: Endpoint[], stops: Stops): Promise<
   }
 
   return (await addressesOf(hostname(), stops)).find((address) => !LOCAL.test(address)) ?? hostname();
+}
+
+/**
+ * Returns whether `host` is an address of this machine, or its name with or without a domain. Other
+ * names are not resolved, so that an instance's host does not depend on DNS.
+ */
+export async function isLocal(host: string): Promise<boolean> {
+  const bare = host.replace(/^\[|[\].]$/g, "").toLowerCase();
+  if (!isIP(bare)) {
+    const own = hostname().toLowerCase();
+    return bare === "localhost" || `${bare}.`.startsWith(`${own}.`) || own.startsWith(`${bare}.`);
+  }
+
+  const socket = createSocket(bare.includes(":") ? "udp6" : "udp4");
+  try {
+    await once(socket.bind({ address: bare, exclusive: true }), "listening");
+    // Connecting sends nothing. It fails for a foreign address that the system allows to bind.
+    socket.connect(socket.address().port, bare);
+    await once(socket, "connect");
+    return true;
+  } catch {
+    return false;
+  } finally {
+    socket.close();
+  }
 }
 
 async function addressesOf(host: string, stops: Stops): Promise<string[]> {

@@ -10,7 +10,7 @@ import { BRIEFLY_MS } from "../holder/session.js";
 import { join, Latch, signalOf, type Stops, stopsOf, throwIfStopped, waitAny } from "../latch.js";
 import { shorten } from "../text.js";
 import * as validate from "../validate.js";
-import { defaultHost } from "./advertise.js";
+import { defaultHost, isLocal } from "./advertise.js";
 import { Check, type CheckOptions } from "./check.js";
 
 export type Health = "starting" | "passing" | "warning" | "critical";
@@ -65,7 +65,7 @@ export class Registration implements AsyncDisposable {
   readonly #cluster: Cluster;
   readonly #identity: { service: string; id: string; incarnation: string };
   readonly #endpoint: { host: string; port: number; protocol: string };
-  readonly #description: object;
+  readonly #description: Record<string, unknown>;
   readonly #check: Check | undefined;
   readonly #ended = new Latch();
   #changed = new Latch();
@@ -111,6 +111,8 @@ export class Registration implements AsyncDisposable {
     const stops = [...stopsOf(options.signal), this.#cluster.closing];
     try {
       const takeover = validate.flag("takeover", options.takeover);
+      const isHere = !this.#endpoint.host || (await isLocal(this.#endpoint.host));
+      if (isHere) this.#description["machine"] = IDENTITY.host;
       this.#endpoint.host ||= await defaultHost(this.#cluster.settings.endpoints, stops);
       throwIfStopped(stops);
 

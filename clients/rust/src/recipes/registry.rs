@@ -20,6 +20,7 @@ use tokio::sync::{Notify, watch};
 use tonic::Code;
 
 use super::check::{Check, CheckResult, CheckTimes};
+use super::machine::with_machine;
 use super::resolver::Resolver;
 use crate::api::stubs::registry;
 use crate::connection::backoff::Backoff;
@@ -411,7 +412,7 @@ impl Desired {
     /// Returns a request that registers this data without replacing another process's instance.
     fn register_request(&self) -> RegisterRequest {
         RegisterRequest {
-            registration: Some(self.registration.clone()),
+            registration: Some(with_machine(self.registration.clone())),
             health: self.health.into(),
             note: self.note.clone(),
             takeover: false,

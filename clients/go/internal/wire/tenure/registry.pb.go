@@ -412,7 +412,7 @@ func (x WatchInstancesResponse_Removal_Reason) Number() protoreflect.EnumNumber 
 
 // Deprecated: Use WatchInstancesResponse_Removal_Reason.Descriptor instead.
 func (WatchInstancesResponse_Removal_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 5, 0}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26, 5, 0}
 }
 
 type SetServicePolicyResponse_Outcome int32
@@ -462,7 +462,7 @@ func (x SetServicePolicyResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SetServicePolicyResponse_Outcome.Descriptor instead.
 func (SetServicePolicyResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{33, 0}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{38, 0}
 }
 
 type Endpoint struct {
@@ -563,7 +563,10 @@ type Registration struct {
 	Session int64 `protobuf:"varint,11,opt,name=session,proto3" json:"session,omitempty"`
 	// The instance cannot send heartbeats. The members check its health instead, as the service's
 	// policy says, and keep it registered. Requires a policy with a check, and no session.
-	Remote        bool `protobuf:"varint,12,opt,name=remote,proto3" json:"remote,omitempty"`
+	Remote bool `protobuf:"varint,12,opt,name=remote,proto3" json:"remote,omitempty"`
+	// Hostname of the machine that runs the instance. The libraries set it unless the first endpoint
+	// is on another machine.
+	Machine       string `protobuf:"bytes,13,opt,name=machine,proto3" json:"machine,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -680,6 +683,13 @@ func (x *Registration) GetRemote() bool {
 		return x.Remote
 	}
 	return false
+}
+
+func (x *Registration) GetMachine() string {
+	if x != nil {
+		return x.Machine
+	}
+	return ""
 }
 
 // An instance as seen by its consumers.
@@ -840,7 +850,10 @@ type Drain struct {
 	// The drain survives restarts of the instance; for operators. Otherwise it ends with the process,
 	// as one that the process starts before it exits must, and does not replace a persistent drain.
 	// Ignored until all members support it.
-	Persistent    bool `protobuf:"varint,6,opt,name=persistent,proto3" json:"persistent,omitempty"`
+	Persistent bool `protobuf:"varint,6,opt,name=persistent,proto3" json:"persistent,omitempty"`
+	// The host whose kept drain this is. Such a drain does not belong to the instance's id: after a
+	// restart, it applies only if the host is still drained.
+	Host          string `protobuf:"bytes,7,opt,name=host,proto3" json:"host,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -915,6 +928,13 @@ func (x *Drain) GetPersistent() bool {
 		return x.Persistent
 	}
 	return false
+}
+
+func (x *Drain) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
 }
 
 type RegisterRequest struct {
@@ -1632,6 +1652,293 @@ func (x *SetInstanceResponse) GetRoutable() uint32 {
 	return 0
 }
 
+// The kept drain of a host. It is also the stored value of its key.
+type HostDrain struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In lower case and without a trailing dot, or an IP address in its shortest form.
+	Host string `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
+	// Empty: all services.
+	Service string `protobuf:"bytes,2,opt,name=service,proto3" json:"service,omitempty"`
+	Reason  string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	// Start, as Unix milliseconds of a member's clock. For display only.
+	SinceUnixMs   int64 `protobuf:"varint,4,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HostDrain) Reset() {
+	*x = HostDrain{}
+	mi := &file_tenure_v1_registry_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HostDrain) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HostDrain) ProtoMessage() {}
+
+func (x *HostDrain) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_registry_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HostDrain.ProtoReflect.Descriptor instead.
+func (*HostDrain) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *HostDrain) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *HostDrain) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *HostDrain) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *HostDrain) GetSinceUnixMs() int64 {
+	if x != nil {
+		return x.SinceUnixMs
+	}
+	return 0
+}
+
+// At most 2,000 drains can be kept for all services, and 2,000 for single services together.
+type SetHostDrainRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Matches an instance's label `host`, its `machine`, its first endpoint's host and, without that
+	// label, an id of the form HOST:PORT.
+	Host string `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
+	// Empty: all services, which needs the role `root`.
+	Service string `protobuf:"bytes,2,opt,name=service,proto3" json:"service,omitempty"`
+	// At most 1,024 bytes.
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	// Delete the drain with this host and service.
+	Undrain       bool `protobuf:"varint,4,opt,name=undrain,proto3" json:"undrain,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetHostDrainRequest) Reset() {
+	*x = SetHostDrainRequest{}
+	mi := &file_tenure_v1_registry_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetHostDrainRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetHostDrainRequest) ProtoMessage() {}
+
+func (x *SetHostDrainRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_registry_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetHostDrainRequest.ProtoReflect.Descriptor instead.
+func (*SetHostDrainRequest) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *SetHostDrainRequest) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *SetHostDrainRequest) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *SetHostDrainRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *SetHostDrainRequest) GetUndrain() bool {
+	if x != nil {
+		return x.Undrain
+	}
+	return false
+}
+
+type SetHostDrainResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetHostDrainResponse) Reset() {
+	*x = SetHostDrainResponse{}
+	mi := &file_tenure_v1_registry_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetHostDrainResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetHostDrainResponse) ProtoMessage() {}
+
+func (x *SetHostDrainResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_registry_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetHostDrainResponse.ProtoReflect.Descriptor instead.
+func (*SetHostDrainResponse) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *SetHostDrainResponse) GetHeader() *etcd.ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+type ListHostDrainsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only the drains that name this service; empty: all drains.
+	Service       string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListHostDrainsRequest) Reset() {
+	*x = ListHostDrainsRequest{}
+	mi := &file_tenure_v1_registry_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListHostDrainsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListHostDrainsRequest) ProtoMessage() {}
+
+func (x *ListHostDrainsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_registry_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListHostDrainsRequest.ProtoReflect.Descriptor instead.
+func (*ListHostDrainsRequest) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ListHostDrainsRequest) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+type ListHostDrainsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Drains        []*HostDrain           `protobuf:"bytes,2,rep,name=drains,proto3" json:"drains,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListHostDrainsResponse) Reset() {
+	*x = ListHostDrainsResponse{}
+	mi := &file_tenure_v1_registry_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListHostDrainsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListHostDrainsResponse) ProtoMessage() {}
+
+func (x *ListHostDrainsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_registry_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListHostDrainsResponse.ProtoReflect.Descriptor instead.
+func (*ListHostDrainsResponse) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ListHostDrainsResponse) GetHeader() *etcd.ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *ListHostDrainsResponse) GetDrains() []*HostDrain {
+	if x != nil {
+		return x.Drains
+	}
+	return nil
+}
+
 // Selects the instances that meet all of these conditions.
 type InstanceSelector struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1648,7 +1955,7 @@ type InstanceSelector struct {
 
 func (x *InstanceSelector) Reset() {
 	*x = InstanceSelector{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[14]
+	mi := &file_tenure_v1_registry_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1660,7 +1967,7 @@ func (x *InstanceSelector) String() string {
 func (*InstanceSelector) ProtoMessage() {}
 
 func (x *InstanceSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[14]
+	mi := &file_tenure_v1_registry_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1673,7 +1980,7 @@ func (x *InstanceSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InstanceSelector.ProtoReflect.Descriptor instead.
 func (*InstanceSelector) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{14}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *InstanceSelector) GetLabels() map[string]string {
@@ -1725,7 +2032,7 @@ type ServiceRange struct {
 
 func (x *ServiceRange) Reset() {
 	*x = ServiceRange{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[15]
+	mi := &file_tenure_v1_registry_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1737,7 +2044,7 @@ func (x *ServiceRange) String() string {
 func (*ServiceRange) ProtoMessage() {}
 
 func (x *ServiceRange) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[15]
+	mi := &file_tenure_v1_registry_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1750,7 +2057,7 @@ func (x *ServiceRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServiceRange.ProtoReflect.Descriptor instead.
 func (*ServiceRange) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{15}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ServiceRange) GetWhich() isServiceRange_Which {
@@ -1811,7 +2118,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[16]
+	mi := &file_tenure_v1_registry_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1823,7 +2130,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[16]
+	mi := &file_tenure_v1_registry_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1836,7 +2143,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{16}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *LookupRequest) GetServices() *ServiceRange {
@@ -1885,7 +2192,7 @@ type InstancePlace struct {
 
 func (x *InstancePlace) Reset() {
 	*x = InstancePlace{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[17]
+	mi := &file_tenure_v1_registry_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1897,7 +2204,7 @@ func (x *InstancePlace) String() string {
 func (*InstancePlace) ProtoMessage() {}
 
 func (x *InstancePlace) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[17]
+	mi := &file_tenure_v1_registry_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1910,7 +2217,7 @@ func (x *InstancePlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InstancePlace.ProtoReflect.Descriptor instead.
 func (*InstancePlace) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{17}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *InstancePlace) GetService() string {
@@ -1950,7 +2257,7 @@ type LookupResponse struct {
 
 func (x *LookupResponse) Reset() {
 	*x = LookupResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[18]
+	mi := &file_tenure_v1_registry_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1962,7 +2269,7 @@ func (x *LookupResponse) String() string {
 func (*LookupResponse) ProtoMessage() {}
 
 func (x *LookupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[18]
+	mi := &file_tenure_v1_registry_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1975,7 +2282,7 @@ func (x *LookupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupResponse.ProtoReflect.Descriptor instead.
 func (*LookupResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{18}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *LookupResponse) GetHeader() *etcd.ResponseHeader {
@@ -2016,7 +2323,7 @@ type ProtectedService struct {
 
 func (x *ProtectedService) Reset() {
 	*x = ProtectedService{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[19]
+	mi := &file_tenure_v1_registry_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2028,7 +2335,7 @@ func (x *ProtectedService) String() string {
 func (*ProtectedService) ProtoMessage() {}
 
 func (x *ProtectedService) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[19]
+	mi := &file_tenure_v1_registry_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2041,7 +2348,7 @@ func (x *ProtectedService) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtectedService.ProtoReflect.Descriptor instead.
 func (*ProtectedService) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{19}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ProtectedService) GetService() string {
@@ -2074,7 +2381,7 @@ type WatchInstancesRequest struct {
 
 func (x *WatchInstancesRequest) Reset() {
 	*x = WatchInstancesRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[20]
+	mi := &file_tenure_v1_registry_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2086,7 +2393,7 @@ func (x *WatchInstancesRequest) String() string {
 func (*WatchInstancesRequest) ProtoMessage() {}
 
 func (x *WatchInstancesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[20]
+	mi := &file_tenure_v1_registry_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2099,7 +2406,7 @@ func (x *WatchInstancesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesRequest.ProtoReflect.Descriptor instead.
 func (*WatchInstancesRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{20}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *WatchInstancesRequest) GetServices() *ServiceRange {
@@ -2150,7 +2457,7 @@ type WatchInstancesResponse struct {
 
 func (x *WatchInstancesResponse) Reset() {
 	*x = WatchInstancesResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[21]
+	mi := &file_tenure_v1_registry_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2162,7 +2469,7 @@ func (x *WatchInstancesResponse) String() string {
 func (*WatchInstancesResponse) ProtoMessage() {}
 
 func (x *WatchInstancesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[21]
+	mi := &file_tenure_v1_registry_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2175,7 +2482,7 @@ func (x *WatchInstancesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesResponse.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *WatchInstancesResponse) GetHeader() *etcd.ResponseHeader {
@@ -2304,7 +2611,7 @@ type ServicePolicy struct {
 
 func (x *ServicePolicy) Reset() {
 	*x = ServicePolicy{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[22]
+	mi := &file_tenure_v1_registry_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2316,7 +2623,7 @@ func (x *ServicePolicy) String() string {
 func (*ServicePolicy) ProtoMessage() {}
 
 func (x *ServicePolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[22]
+	mi := &file_tenure_v1_registry_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2329,7 +2636,7 @@ func (x *ServicePolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServicePolicy.ProtoReflect.Descriptor instead.
 func (*ServicePolicy) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{22}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ServicePolicy) GetTtlS() int64 {
@@ -2444,7 +2751,7 @@ type HealthCheck struct {
 
 func (x *HealthCheck) Reset() {
 	*x = HealthCheck{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[23]
+	mi := &file_tenure_v1_registry_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2456,7 +2763,7 @@ func (x *HealthCheck) String() string {
 func (*HealthCheck) ProtoMessage() {}
 
 func (x *HealthCheck) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[23]
+	mi := &file_tenure_v1_registry_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2469,7 +2776,7 @@ func (x *HealthCheck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCheck.ProtoReflect.Descriptor instead.
 func (*HealthCheck) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{23}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *HealthCheck) GetQuestion() isHealthCheck_Question {
@@ -2591,7 +2898,7 @@ type InspectChecksRequest struct {
 
 func (x *InspectChecksRequest) Reset() {
 	*x = InspectChecksRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[24]
+	mi := &file_tenure_v1_registry_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2603,7 +2910,7 @@ func (x *InspectChecksRequest) String() string {
 func (*InspectChecksRequest) ProtoMessage() {}
 
 func (x *InspectChecksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[24]
+	mi := &file_tenure_v1_registry_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2616,7 +2923,7 @@ func (x *InspectChecksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InspectChecksRequest.ProtoReflect.Descriptor instead.
 func (*InspectChecksRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{24}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *InspectChecksRequest) GetService() string {
@@ -2645,7 +2952,7 @@ type InspectChecksResponse struct {
 
 func (x *InspectChecksResponse) Reset() {
 	*x = InspectChecksResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[25]
+	mi := &file_tenure_v1_registry_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2657,7 +2964,7 @@ func (x *InspectChecksResponse) String() string {
 func (*InspectChecksResponse) ProtoMessage() {}
 
 func (x *InspectChecksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[25]
+	mi := &file_tenure_v1_registry_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2670,7 +2977,7 @@ func (x *InspectChecksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InspectChecksResponse.ProtoReflect.Descriptor instead.
 func (*InspectChecksResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{25}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *InspectChecksResponse) GetHeader() *etcd.ResponseHeader {
@@ -2708,7 +3015,7 @@ type LatestCheck struct {
 
 func (x *LatestCheck) Reset() {
 	*x = LatestCheck{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[26]
+	mi := &file_tenure_v1_registry_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2720,7 +3027,7 @@ func (x *LatestCheck) String() string {
 func (*LatestCheck) ProtoMessage() {}
 
 func (x *LatestCheck) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[26]
+	mi := &file_tenure_v1_registry_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2733,7 +3040,7 @@ func (x *LatestCheck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatestCheck.ProtoReflect.Descriptor instead.
 func (*LatestCheck) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *LatestCheck) GetId() string {
@@ -2800,7 +3107,7 @@ type Projection struct {
 
 func (x *Projection) Reset() {
 	*x = Projection{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[27]
+	mi := &file_tenure_v1_registry_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2812,7 +3119,7 @@ func (x *Projection) String() string {
 func (*Projection) ProtoMessage() {}
 
 func (x *Projection) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[27]
+	mi := &file_tenure_v1_registry_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2825,7 +3132,7 @@ func (x *Projection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Projection.ProtoReflect.Descriptor instead.
 func (*Projection) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{27}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Projection) GetInto() isProjection_Into {
@@ -2901,7 +3208,7 @@ type Protection struct {
 
 func (x *Protection) Reset() {
 	*x = Protection{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[28]
+	mi := &file_tenure_v1_registry_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2913,7 +3220,7 @@ func (x *Protection) String() string {
 func (*Protection) ProtoMessage() {}
 
 func (x *Protection) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[28]
+	mi := &file_tenure_v1_registry_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2926,7 +3233,7 @@ func (x *Protection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Protection.ProtoReflect.Descriptor instead.
 func (*Protection) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{28}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Protection) GetLost() uint32 {
@@ -2990,7 +3297,7 @@ type Service struct {
 
 func (x *Service) Reset() {
 	*x = Service{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[29]
+	mi := &file_tenure_v1_registry_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3002,7 +3309,7 @@ func (x *Service) String() string {
 func (*Service) ProtoMessage() {}
 
 func (x *Service) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[29]
+	mi := &file_tenure_v1_registry_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3015,7 +3322,7 @@ func (x *Service) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Service.ProtoReflect.Descriptor instead.
 func (*Service) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{29}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Service) GetName() string {
@@ -3088,7 +3395,7 @@ type ListServicesRequest struct {
 
 func (x *ListServicesRequest) Reset() {
 	*x = ListServicesRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[30]
+	mi := &file_tenure_v1_registry_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3100,7 +3407,7 @@ func (x *ListServicesRequest) String() string {
 func (*ListServicesRequest) ProtoMessage() {}
 
 func (x *ListServicesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[30]
+	mi := &file_tenure_v1_registry_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3113,7 +3420,7 @@ func (x *ListServicesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServicesRequest.ProtoReflect.Descriptor instead.
 func (*ListServicesRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{30}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListServicesRequest) GetPrefix() string {
@@ -3148,7 +3455,7 @@ type ListServicesResponse struct {
 
 func (x *ListServicesResponse) Reset() {
 	*x = ListServicesResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[31]
+	mi := &file_tenure_v1_registry_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3160,7 +3467,7 @@ func (x *ListServicesResponse) String() string {
 func (*ListServicesResponse) ProtoMessage() {}
 
 func (x *ListServicesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[31]
+	mi := &file_tenure_v1_registry_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3173,7 +3480,7 @@ func (x *ListServicesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServicesResponse.ProtoReflect.Descriptor instead.
 func (*ListServicesResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{31}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListServicesResponse) GetHeader() *etcd.ResponseHeader {
@@ -3209,7 +3516,7 @@ type SetServicePolicyRequest struct {
 
 func (x *SetServicePolicyRequest) Reset() {
 	*x = SetServicePolicyRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[32]
+	mi := &file_tenure_v1_registry_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3221,7 +3528,7 @@ func (x *SetServicePolicyRequest) String() string {
 func (*SetServicePolicyRequest) ProtoMessage() {}
 
 func (x *SetServicePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[32]
+	mi := &file_tenure_v1_registry_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3234,7 +3541,7 @@ func (x *SetServicePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServicePolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetServicePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{32}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SetServicePolicyRequest) GetService() string {
@@ -3270,7 +3577,7 @@ type SetServicePolicyResponse struct {
 
 func (x *SetServicePolicyResponse) Reset() {
 	*x = SetServicePolicyResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[33]
+	mi := &file_tenure_v1_registry_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3282,7 +3589,7 @@ func (x *SetServicePolicyResponse) String() string {
 func (*SetServicePolicyResponse) ProtoMessage() {}
 
 func (x *SetServicePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[33]
+	mi := &file_tenure_v1_registry_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3295,7 +3602,7 @@ func (x *SetServicePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServicePolicyResponse.ProtoReflect.Descriptor instead.
 func (*SetServicePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{33}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SetServicePolicyResponse) GetHeader() *etcd.ResponseHeader {
@@ -3335,7 +3642,7 @@ type EndProtectionRequest struct {
 
 func (x *EndProtectionRequest) Reset() {
 	*x = EndProtectionRequest{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[34]
+	mi := &file_tenure_v1_registry_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3347,7 +3654,7 @@ func (x *EndProtectionRequest) String() string {
 func (*EndProtectionRequest) ProtoMessage() {}
 
 func (x *EndProtectionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[34]
+	mi := &file_tenure_v1_registry_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3360,7 +3667,7 @@ func (x *EndProtectionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndProtectionRequest.ProtoReflect.Descriptor instead.
 func (*EndProtectionRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{34}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *EndProtectionRequest) GetService() string {
@@ -3381,7 +3688,7 @@ type EndProtectionResponse struct {
 
 func (x *EndProtectionResponse) Reset() {
 	*x = EndProtectionResponse{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[35]
+	mi := &file_tenure_v1_registry_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3393,7 +3700,7 @@ func (x *EndProtectionResponse) String() string {
 func (*EndProtectionResponse) ProtoMessage() {}
 
 func (x *EndProtectionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[35]
+	mi := &file_tenure_v1_registry_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3406,7 +3713,7 @@ func (x *EndProtectionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndProtectionResponse.ProtoReflect.Descriptor instead.
 func (*EndProtectionResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{35}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *EndProtectionResponse) GetHeader() *etcd.ResponseHeader {
@@ -3452,7 +3759,7 @@ type InstanceRecord struct {
 
 func (x *InstanceRecord) Reset() {
 	*x = InstanceRecord{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[36]
+	mi := &file_tenure_v1_registry_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3464,7 +3771,7 @@ func (x *InstanceRecord) String() string {
 func (*InstanceRecord) ProtoMessage() {}
 
 func (x *InstanceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[36]
+	mi := &file_tenure_v1_registry_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3477,7 +3784,7 @@ func (x *InstanceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InstanceRecord.ProtoReflect.Descriptor instead.
 func (*InstanceRecord) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{36}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *InstanceRecord) GetRegistration() *Registration {
@@ -3576,7 +3883,7 @@ type InstanceOverrides struct {
 
 func (x *InstanceOverrides) Reset() {
 	*x = InstanceOverrides{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[37]
+	mi := &file_tenure_v1_registry_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3588,7 +3895,7 @@ func (x *InstanceOverrides) String() string {
 func (*InstanceOverrides) ProtoMessage() {}
 
 func (x *InstanceOverrides) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[37]
+	mi := &file_tenure_v1_registry_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3601,7 +3908,7 @@ func (x *InstanceOverrides) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InstanceOverrides.ProtoReflect.Descriptor instead.
 func (*InstanceOverrides) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{37}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *InstanceOverrides) GetDrain() *Drain {
@@ -3635,7 +3942,7 @@ type Tombstone struct {
 
 func (x *Tombstone) Reset() {
 	*x = Tombstone{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[38]
+	mi := &file_tenure_v1_registry_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3647,7 +3954,7 @@ func (x *Tombstone) String() string {
 func (*Tombstone) ProtoMessage() {}
 
 func (x *Tombstone) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[38]
+	mi := &file_tenure_v1_registry_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3660,7 +3967,7 @@ func (x *Tombstone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tombstone.ProtoReflect.Descriptor instead.
 func (*Tombstone) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{38}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Tombstone) GetIncarnation() int64 {
@@ -3679,7 +3986,7 @@ type WatchInstancesResponse_SnapshotPart struct {
 
 func (x *WatchInstancesResponse_SnapshotPart) Reset() {
 	*x = WatchInstancesResponse_SnapshotPart{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[41]
+	mi := &file_tenure_v1_registry_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3691,7 +3998,7 @@ func (x *WatchInstancesResponse_SnapshotPart) String() string {
 func (*WatchInstancesResponse_SnapshotPart) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_SnapshotPart) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[41]
+	mi := &file_tenure_v1_registry_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3704,7 +4011,7 @@ func (x *WatchInstancesResponse_SnapshotPart) ProtoReflect() protoreflect.Messag
 
 // Deprecated: Use WatchInstancesResponse_SnapshotPart.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_SnapshotPart) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 0}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26, 0}
 }
 
 func (x *WatchInstancesResponse_SnapshotPart) GetInstances() []*Instance {
@@ -3724,7 +4031,7 @@ type WatchInstancesResponse_SnapshotEnd struct {
 
 func (x *WatchInstancesResponse_SnapshotEnd) Reset() {
 	*x = WatchInstancesResponse_SnapshotEnd{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[42]
+	mi := &file_tenure_v1_registry_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3736,7 +4043,7 @@ func (x *WatchInstancesResponse_SnapshotEnd) String() string {
 func (*WatchInstancesResponse_SnapshotEnd) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_SnapshotEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[42]
+	mi := &file_tenure_v1_registry_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3749,7 +4056,7 @@ func (x *WatchInstancesResponse_SnapshotEnd) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use WatchInstancesResponse_SnapshotEnd.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_SnapshotEnd) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 1}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26, 1}
 }
 
 func (x *WatchInstancesResponse_SnapshotEnd) GetRevision() int64 {
@@ -3772,7 +4079,7 @@ type WatchInstancesResponse_Delta struct {
 
 func (x *WatchInstancesResponse_Delta) Reset() {
 	*x = WatchInstancesResponse_Delta{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[43]
+	mi := &file_tenure_v1_registry_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3784,7 +4091,7 @@ func (x *WatchInstancesResponse_Delta) String() string {
 func (*WatchInstancesResponse_Delta) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Delta) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[43]
+	mi := &file_tenure_v1_registry_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3797,7 +4104,7 @@ func (x *WatchInstancesResponse_Delta) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesResponse_Delta.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_Delta) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 2}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26, 2}
 }
 
 func (x *WatchInstancesResponse_Delta) GetRevision() int64 {
@@ -3831,7 +4138,7 @@ type WatchInstancesResponse_Bookmark struct {
 
 func (x *WatchInstancesResponse_Bookmark) Reset() {
 	*x = WatchInstancesResponse_Bookmark{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[44]
+	mi := &file_tenure_v1_registry_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3843,7 +4150,7 @@ func (x *WatchInstancesResponse_Bookmark) String() string {
 func (*WatchInstancesResponse_Bookmark) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Bookmark) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[44]
+	mi := &file_tenure_v1_registry_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3856,7 +4163,7 @@ func (x *WatchInstancesResponse_Bookmark) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesResponse_Bookmark.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_Bookmark) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 3}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26, 3}
 }
 
 func (x *WatchInstancesResponse_Bookmark) GetRevision() int64 {
@@ -3876,7 +4183,7 @@ type WatchInstancesResponse_Reset struct {
 
 func (x *WatchInstancesResponse_Reset) Reset() {
 	*x = WatchInstancesResponse_Reset{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[45]
+	mi := &file_tenure_v1_registry_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3888,7 +4195,7 @@ func (x *WatchInstancesResponse_Reset) String() string {
 func (*WatchInstancesResponse_Reset) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Reset) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[45]
+	mi := &file_tenure_v1_registry_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3901,7 +4208,7 @@ func (x *WatchInstancesResponse_Reset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesResponse_Reset.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_Reset) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 4}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26, 4}
 }
 
 func (x *WatchInstancesResponse_Reset) GetCompactRevision() int64 {
@@ -3922,7 +4229,7 @@ type WatchInstancesResponse_Removal struct {
 
 func (x *WatchInstancesResponse_Removal) Reset() {
 	*x = WatchInstancesResponse_Removal{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[46]
+	mi := &file_tenure_v1_registry_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3934,7 +4241,7 @@ func (x *WatchInstancesResponse_Removal) String() string {
 func (*WatchInstancesResponse_Removal) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Removal) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[46]
+	mi := &file_tenure_v1_registry_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3947,7 +4254,7 @@ func (x *WatchInstancesResponse_Removal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInstancesResponse_Removal.ProtoReflect.Descriptor instead.
 func (*WatchInstancesResponse_Removal) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{21, 5}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{26, 5}
 }
 
 func (x *WatchInstancesResponse_Removal) GetService() string {
@@ -3983,7 +4290,7 @@ type HealthCheck_Tls struct {
 
 func (x *HealthCheck_Tls) Reset() {
 	*x = HealthCheck_Tls{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[48]
+	mi := &file_tenure_v1_registry_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3995,7 +4302,7 @@ func (x *HealthCheck_Tls) String() string {
 func (*HealthCheck_Tls) ProtoMessage() {}
 
 func (x *HealthCheck_Tls) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[48]
+	mi := &file_tenure_v1_registry_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4008,7 +4315,7 @@ func (x *HealthCheck_Tls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCheck_Tls.ProtoReflect.Descriptor instead.
 func (*HealthCheck_Tls) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{23, 1}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{28, 1}
 }
 
 func (x *HealthCheck_Tls) GetCaPem() string {
@@ -4037,7 +4344,7 @@ type Projection_Naming struct {
 
 func (x *Projection_Naming) Reset() {
 	*x = Projection_Naming{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[49]
+	mi := &file_tenure_v1_registry_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4049,7 +4356,7 @@ func (x *Projection_Naming) String() string {
 func (*Projection_Naming) ProtoMessage() {}
 
 func (x *Projection_Naming) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[49]
+	mi := &file_tenure_v1_registry_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4062,7 +4369,7 @@ func (x *Projection_Naming) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Projection_Naming.ProtoReflect.Descriptor instead.
 func (*Projection_Naming) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{27, 0}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{32, 0}
 }
 
 func (x *Projection_Naming) GetTarget() string {
@@ -4090,7 +4397,7 @@ type Projection_SkyDns struct {
 
 func (x *Projection_SkyDns) Reset() {
 	*x = Projection_SkyDns{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[50]
+	mi := &file_tenure_v1_registry_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4102,7 +4409,7 @@ func (x *Projection_SkyDns) String() string {
 func (*Projection_SkyDns) ProtoMessage() {}
 
 func (x *Projection_SkyDns) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[50]
+	mi := &file_tenure_v1_registry_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4115,7 +4422,7 @@ func (x *Projection_SkyDns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Projection_SkyDns.ProtoReflect.Descriptor instead.
 func (*Projection_SkyDns) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{27, 1}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{32, 1}
 }
 
 func (x *Projection_SkyDns) GetDomain() string {
@@ -4148,7 +4455,7 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04host\x18\x02 \x01(\tR\x04host\x12\x12\n" +
 	"\x04port\x18\x03 \x01(\rR\x04port\x12\x1a\n" +
-	"\bprotocol\x18\x04 \x01(\tR\bprotocol\"\xda\x03\n" +
+	"\bprotocol\x18\x04 \x01(\tR\bprotocol\"\xf4\x03\n" +
 	"\fRegistration\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12 \n" +
@@ -4162,7 +4469,8 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x05ttl_s\x18\n" +
 	" \x01(\x03R\x04ttlS\x12\x18\n" +
 	"\asession\x18\v \x01(\x03R\asession\x12\x16\n" +
-	"\x06remote\x18\f \x01(\bR\x06remote\x1a9\n" +
+	"\x06remote\x18\f \x01(\bR\x06remote\x12\x18\n" +
+	"\amachine\x18\r \x01(\tR\amachine\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\t\n" +
@@ -4180,7 +4488,7 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\fmod_revision\x18\n" +
 	" \x01(\x03R\vmodRevision\x12\x14\n" +
 	"\x05lease\x18\v \x01(\x03R\x05lease\x12/\n" +
-	"\x14health_since_unix_ms\x18\f \x01(\x03R\x11healthSinceUnixMs\"\xfd\x01\n" +
+	"\x14health_since_unix_ms\x18\f \x01(\x03R\x11healthSinceUnixMs\"\x91\x02\n" +
 	"\x05Drain\x12\x1d\n" +
 	"\n" +
 	"deadline_s\x18\x01 \x01(\x03R\tdeadlineS\x124\n" +
@@ -4190,7 +4498,8 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\rsince_unix_ms\x18\x05 \x01(\x03R\vsinceUnixMs\x12\x1e\n" +
 	"\n" +
 	"persistent\x18\x06 \x01(\bR\n" +
-	"persistent\"/\n" +
+	"persistent\x12\x12\n" +
+	"\x04host\x18\a \x01(\tR\x04host\"/\n" +
 	"\x03End\x12\f\n" +
 	"\bSTAY_OUT\x10\x00\x12\n" +
 	"\n" +
@@ -4271,7 +4580,24 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x03SET\x10\x01\x12\x12\n" +
 	"\x0eNOT_REGISTERED\x10\x02\x12\x11\n" +
 	"\rMIN_AVAILABLE\x10\x03\x12\v\n" +
-	"\aCHANGED\x10\x04\"\xa5\x02\n" +
+	"\aCHANGED\x10\x04\"u\n" +
+	"\tHostDrain\x12\x12\n" +
+	"\x04host\x18\x01 \x01(\tR\x04host\x12\x18\n" +
+	"\aservice\x18\x02 \x01(\tR\aservice\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\"\n" +
+	"\rsince_unix_ms\x18\x04 \x01(\x03R\vsinceUnixMs\"u\n" +
+	"\x13SetHostDrainRequest\x12\x12\n" +
+	"\x04host\x18\x01 \x01(\tR\x04host\x12\x18\n" +
+	"\aservice\x18\x02 \x01(\tR\aservice\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x18\n" +
+	"\aundrain\x18\x04 \x01(\bR\aundrain\"Z\n" +
+	"\x14SetHostDrainResponse\x12B\n" +
+	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\"1\n" +
+	"\x15ListHostDrainsRequest\x12\x18\n" +
+	"\aservice\x18\x01 \x01(\tR\aservice\"\x98\x01\n" +
+	"\x16ListHostDrainsResponse\x12B\n" +
+	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12:\n" +
+	"\x06drains\x18\x02 \x03(\v2\".tenure.client.tenure.v1.HostDrainR\x06drains\"\xa5\x02\n" +
 	"\x10InstanceSelector\x12M\n" +
 	"\x06labels\x18\x01 \x03(\v25.tenure.client.tenure.v1.InstanceSelector.LabelsEntryR\x06labels\x12\x14\n" +
 	"\x05zones\x18\x02 \x03(\tR\x05zones\x12\x1a\n" +
@@ -4492,7 +4818,7 @@ func file_tenure_v1_registry_proto_rawDescGZIP() []byte {
 }
 
 var file_tenure_v1_registry_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_tenure_v1_registry_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
+var file_tenure_v1_registry_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_tenure_v1_registry_proto_goTypes = []any{
 	(Health)(0),                                 // 0: tenure.client.tenure.v1.Health
 	(Drain_End)(0),                              // 1: tenure.client.tenure.v1.Drain.End
@@ -4516,119 +4842,127 @@ var file_tenure_v1_registry_proto_goTypes = []any{
 	(*DeregisterResponse)(nil),                  // 19: tenure.client.tenure.v1.DeregisterResponse
 	(*SetInstanceRequest)(nil),                  // 20: tenure.client.tenure.v1.SetInstanceRequest
 	(*SetInstanceResponse)(nil),                 // 21: tenure.client.tenure.v1.SetInstanceResponse
-	(*InstanceSelector)(nil),                    // 22: tenure.client.tenure.v1.InstanceSelector
-	(*ServiceRange)(nil),                        // 23: tenure.client.tenure.v1.ServiceRange
-	(*LookupRequest)(nil),                       // 24: tenure.client.tenure.v1.LookupRequest
-	(*InstancePlace)(nil),                       // 25: tenure.client.tenure.v1.InstancePlace
-	(*LookupResponse)(nil),                      // 26: tenure.client.tenure.v1.LookupResponse
-	(*ProtectedService)(nil),                    // 27: tenure.client.tenure.v1.ProtectedService
-	(*WatchInstancesRequest)(nil),               // 28: tenure.client.tenure.v1.WatchInstancesRequest
-	(*WatchInstancesResponse)(nil),              // 29: tenure.client.tenure.v1.WatchInstancesResponse
-	(*ServicePolicy)(nil),                       // 30: tenure.client.tenure.v1.ServicePolicy
-	(*HealthCheck)(nil),                         // 31: tenure.client.tenure.v1.HealthCheck
-	(*InspectChecksRequest)(nil),                // 32: tenure.client.tenure.v1.InspectChecksRequest
-	(*InspectChecksResponse)(nil),               // 33: tenure.client.tenure.v1.InspectChecksResponse
-	(*LatestCheck)(nil),                         // 34: tenure.client.tenure.v1.LatestCheck
-	(*Projection)(nil),                          // 35: tenure.client.tenure.v1.Projection
-	(*Protection)(nil),                          // 36: tenure.client.tenure.v1.Protection
-	(*Service)(nil),                             // 37: tenure.client.tenure.v1.Service
-	(*ListServicesRequest)(nil),                 // 38: tenure.client.tenure.v1.ListServicesRequest
-	(*ListServicesResponse)(nil),                // 39: tenure.client.tenure.v1.ListServicesResponse
-	(*SetServicePolicyRequest)(nil),             // 40: tenure.client.tenure.v1.SetServicePolicyRequest
-	(*SetServicePolicyResponse)(nil),            // 41: tenure.client.tenure.v1.SetServicePolicyResponse
-	(*EndProtectionRequest)(nil),                // 42: tenure.client.tenure.v1.EndProtectionRequest
-	(*EndProtectionResponse)(nil),               // 43: tenure.client.tenure.v1.EndProtectionResponse
-	(*InstanceRecord)(nil),                      // 44: tenure.client.tenure.v1.InstanceRecord
-	(*InstanceOverrides)(nil),                   // 45: tenure.client.tenure.v1.InstanceOverrides
-	(*Tombstone)(nil),                           // 46: tenure.client.tenure.v1.Tombstone
-	nil,                                         // 47: tenure.client.tenure.v1.Registration.LabelsEntry
-	nil,                                         // 48: tenure.client.tenure.v1.InstanceSelector.LabelsEntry
-	(*WatchInstancesResponse_SnapshotPart)(nil), // 49: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
-	(*WatchInstancesResponse_SnapshotEnd)(nil),  // 50: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
-	(*WatchInstancesResponse_Delta)(nil),        // 51: tenure.client.tenure.v1.WatchInstancesResponse.Delta
-	(*WatchInstancesResponse_Bookmark)(nil),     // 52: tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
-	(*WatchInstancesResponse_Reset)(nil),        // 53: tenure.client.tenure.v1.WatchInstancesResponse.Reset
-	(*WatchInstancesResponse_Removal)(nil),      // 54: tenure.client.tenure.v1.WatchInstancesResponse.Removal
-	nil,                                         // 55: tenure.client.tenure.v1.HealthCheck.HeadersEntry
-	(*HealthCheck_Tls)(nil),                     // 56: tenure.client.tenure.v1.HealthCheck.Tls
-	(*Projection_Naming)(nil),                   // 57: tenure.client.tenure.v1.Projection.Naming
-	(*Projection_SkyDns)(nil),                   // 58: tenure.client.tenure.v1.Projection.SkyDns
-	(*etcd.ResponseHeader)(nil),                 // 59: tenure.client.etcdserverpb.ResponseHeader
+	(*HostDrain)(nil),                           // 22: tenure.client.tenure.v1.HostDrain
+	(*SetHostDrainRequest)(nil),                 // 23: tenure.client.tenure.v1.SetHostDrainRequest
+	(*SetHostDrainResponse)(nil),                // 24: tenure.client.tenure.v1.SetHostDrainResponse
+	(*ListHostDrainsRequest)(nil),               // 25: tenure.client.tenure.v1.ListHostDrainsRequest
+	(*ListHostDrainsResponse)(nil),              // 26: tenure.client.tenure.v1.ListHostDrainsResponse
+	(*InstanceSelector)(nil),                    // 27: tenure.client.tenure.v1.InstanceSelector
+	(*ServiceRange)(nil),                        // 28: tenure.client.tenure.v1.ServiceRange
+	(*LookupRequest)(nil),                       // 29: tenure.client.tenure.v1.LookupRequest
+	(*InstancePlace)(nil),                       // 30: tenure.client.tenure.v1.InstancePlace
+	(*LookupResponse)(nil),                      // 31: tenure.client.tenure.v1.LookupResponse
+	(*ProtectedService)(nil),                    // 32: tenure.client.tenure.v1.ProtectedService
+	(*WatchInstancesRequest)(nil),               // 33: tenure.client.tenure.v1.WatchInstancesRequest
+	(*WatchInstancesResponse)(nil),              // 34: tenure.client.tenure.v1.WatchInstancesResponse
+	(*ServicePolicy)(nil),                       // 35: tenure.client.tenure.v1.ServicePolicy
+	(*HealthCheck)(nil),                         // 36: tenure.client.tenure.v1.HealthCheck
+	(*InspectChecksRequest)(nil),                // 37: tenure.client.tenure.v1.InspectChecksRequest
+	(*InspectChecksResponse)(nil),               // 38: tenure.client.tenure.v1.InspectChecksResponse
+	(*LatestCheck)(nil),                         // 39: tenure.client.tenure.v1.LatestCheck
+	(*Projection)(nil),                          // 40: tenure.client.tenure.v1.Projection
+	(*Protection)(nil),                          // 41: tenure.client.tenure.v1.Protection
+	(*Service)(nil),                             // 42: tenure.client.tenure.v1.Service
+	(*ListServicesRequest)(nil),                 // 43: tenure.client.tenure.v1.ListServicesRequest
+	(*ListServicesResponse)(nil),                // 44: tenure.client.tenure.v1.ListServicesResponse
+	(*SetServicePolicyRequest)(nil),             // 45: tenure.client.tenure.v1.SetServicePolicyRequest
+	(*SetServicePolicyResponse)(nil),            // 46: tenure.client.tenure.v1.SetServicePolicyResponse
+	(*EndProtectionRequest)(nil),                // 47: tenure.client.tenure.v1.EndProtectionRequest
+	(*EndProtectionResponse)(nil),               // 48: tenure.client.tenure.v1.EndProtectionResponse
+	(*InstanceRecord)(nil),                      // 49: tenure.client.tenure.v1.InstanceRecord
+	(*InstanceOverrides)(nil),                   // 50: tenure.client.tenure.v1.InstanceOverrides
+	(*Tombstone)(nil),                           // 51: tenure.client.tenure.v1.Tombstone
+	nil,                                         // 52: tenure.client.tenure.v1.Registration.LabelsEntry
+	nil,                                         // 53: tenure.client.tenure.v1.InstanceSelector.LabelsEntry
+	(*WatchInstancesResponse_SnapshotPart)(nil), // 54: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
+	(*WatchInstancesResponse_SnapshotEnd)(nil),  // 55: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
+	(*WatchInstancesResponse_Delta)(nil),        // 56: tenure.client.tenure.v1.WatchInstancesResponse.Delta
+	(*WatchInstancesResponse_Bookmark)(nil),     // 57: tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
+	(*WatchInstancesResponse_Reset)(nil),        // 58: tenure.client.tenure.v1.WatchInstancesResponse.Reset
+	(*WatchInstancesResponse_Removal)(nil),      // 59: tenure.client.tenure.v1.WatchInstancesResponse.Removal
+	nil,                                         // 60: tenure.client.tenure.v1.HealthCheck.HeadersEntry
+	(*HealthCheck_Tls)(nil),                     // 61: tenure.client.tenure.v1.HealthCheck.Tls
+	(*Projection_Naming)(nil),                   // 62: tenure.client.tenure.v1.Projection.Naming
+	(*Projection_SkyDns)(nil),                   // 63: tenure.client.tenure.v1.Projection.SkyDns
+	(*etcd.ResponseHeader)(nil),                 // 64: tenure.client.etcdserverpb.ResponseHeader
 }
 var file_tenure_v1_registry_proto_depIdxs = []int32{
 	8,  // 0: tenure.client.tenure.v1.Registration.endpoints:type_name -> tenure.client.tenure.v1.Endpoint
-	47, // 1: tenure.client.tenure.v1.Registration.labels:type_name -> tenure.client.tenure.v1.Registration.LabelsEntry
+	52, // 1: tenure.client.tenure.v1.Registration.labels:type_name -> tenure.client.tenure.v1.Registration.LabelsEntry
 	9,  // 2: tenure.client.tenure.v1.Instance.registration:type_name -> tenure.client.tenure.v1.Registration
 	0,  // 3: tenure.client.tenure.v1.Instance.health:type_name -> tenure.client.tenure.v1.Health
 	11, // 4: tenure.client.tenure.v1.Instance.drain:type_name -> tenure.client.tenure.v1.Drain
 	1,  // 5: tenure.client.tenure.v1.Drain.end:type_name -> tenure.client.tenure.v1.Drain.End
 	9,  // 6: tenure.client.tenure.v1.RegisterRequest.registration:type_name -> tenure.client.tenure.v1.Registration
 	0,  // 7: tenure.client.tenure.v1.RegisterRequest.health:type_name -> tenure.client.tenure.v1.Health
-	59, // 8: tenure.client.tenure.v1.RegisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	64, // 8: tenure.client.tenure.v1.RegisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	2,  // 9: tenure.client.tenure.v1.RegisterResponse.outcome:type_name -> tenure.client.tenure.v1.RegisterResponse.Outcome
 	10, // 10: tenure.client.tenure.v1.RegisterResponse.instance:type_name -> tenure.client.tenure.v1.Instance
 	0,  // 11: tenure.client.tenure.v1.Heartbeat.health:type_name -> tenure.client.tenure.v1.Health
 	14, // 12: tenure.client.tenure.v1.HeartbeatRequest.heartbeats:type_name -> tenure.client.tenure.v1.Heartbeat
-	59, // 13: tenure.client.tenure.v1.HeartbeatResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	64, // 13: tenure.client.tenure.v1.HeartbeatResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	17, // 14: tenure.client.tenure.v1.HeartbeatResponse.results:type_name -> tenure.client.tenure.v1.HeartbeatResult
 	3,  // 15: tenure.client.tenure.v1.HeartbeatResult.outcome:type_name -> tenure.client.tenure.v1.HeartbeatResult.Outcome
 	0,  // 16: tenure.client.tenure.v1.HeartbeatResult.health:type_name -> tenure.client.tenure.v1.Health
-	59, // 17: tenure.client.tenure.v1.DeregisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	64, // 17: tenure.client.tenure.v1.DeregisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	4,  // 18: tenure.client.tenure.v1.DeregisterResponse.outcome:type_name -> tenure.client.tenure.v1.DeregisterResponse.Outcome
 	11, // 19: tenure.client.tenure.v1.SetInstanceRequest.drain:type_name -> tenure.client.tenure.v1.Drain
-	59, // 20: tenure.client.tenure.v1.SetInstanceResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	64, // 20: tenure.client.tenure.v1.SetInstanceResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	5,  // 21: tenure.client.tenure.v1.SetInstanceResponse.outcome:type_name -> tenure.client.tenure.v1.SetInstanceResponse.Outcome
 	10, // 22: tenure.client.tenure.v1.SetInstanceResponse.instance:type_name -> tenure.client.tenure.v1.Instance
-	48, // 23: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
-	0,  // 24: tenure.client.tenure.v1.InstanceSelector.healths:type_name -> tenure.client.tenure.v1.Health
-	23, // 25: tenure.client.tenure.v1.LookupRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
-	22, // 26: tenure.client.tenure.v1.LookupRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
-	25, // 27: tenure.client.tenure.v1.LookupRequest.after:type_name -> tenure.client.tenure.v1.InstancePlace
-	59, // 28: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	10, // 29: tenure.client.tenure.v1.LookupResponse.instances:type_name -> tenure.client.tenure.v1.Instance
-	25, // 30: tenure.client.tenure.v1.LookupResponse.next:type_name -> tenure.client.tenure.v1.InstancePlace
-	27, // 31: tenure.client.tenure.v1.LookupResponse.protections:type_name -> tenure.client.tenure.v1.ProtectedService
-	36, // 32: tenure.client.tenure.v1.ProtectedService.protection:type_name -> tenure.client.tenure.v1.Protection
-	23, // 33: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
-	22, // 34: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
-	59, // 35: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	49, // 36: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
-	50, // 37: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
-	51, // 38: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
-	52, // 39: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
-	53, // 40: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
-	35, // 41: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
-	31, // 42: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
-	55, // 43: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
-	56, // 44: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
-	59, // 45: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	34, // 46: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
-	0,  // 47: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
-	57, // 48: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
-	58, // 49: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
-	30, // 50: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	36, // 51: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
-	59, // 52: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	37, // 53: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
-	30, // 54: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	59, // 55: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	7,  // 56: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
-	30, // 57: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	59, // 58: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	9,  // 59: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
-	0,  // 60: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
-	11, // 61: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
-	35, // 62: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
-	11, // 63: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
-	10, // 64: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
-	10, // 65: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
-	54, // 66: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
-	6,  // 67: tenure.client.tenure.v1.WatchInstancesResponse.Removal.reason:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal.Reason
-	68, // [68:68] is the sub-list for method output_type
-	68, // [68:68] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	64, // 23: tenure.client.tenure.v1.SetHostDrainResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	64, // 24: tenure.client.tenure.v1.ListHostDrainsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	22, // 25: tenure.client.tenure.v1.ListHostDrainsResponse.drains:type_name -> tenure.client.tenure.v1.HostDrain
+	53, // 26: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
+	0,  // 27: tenure.client.tenure.v1.InstanceSelector.healths:type_name -> tenure.client.tenure.v1.Health
+	28, // 28: tenure.client.tenure.v1.LookupRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
+	27, // 29: tenure.client.tenure.v1.LookupRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
+	30, // 30: tenure.client.tenure.v1.LookupRequest.after:type_name -> tenure.client.tenure.v1.InstancePlace
+	64, // 31: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	10, // 32: tenure.client.tenure.v1.LookupResponse.instances:type_name -> tenure.client.tenure.v1.Instance
+	30, // 33: tenure.client.tenure.v1.LookupResponse.next:type_name -> tenure.client.tenure.v1.InstancePlace
+	32, // 34: tenure.client.tenure.v1.LookupResponse.protections:type_name -> tenure.client.tenure.v1.ProtectedService
+	41, // 35: tenure.client.tenure.v1.ProtectedService.protection:type_name -> tenure.client.tenure.v1.Protection
+	28, // 36: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
+	27, // 37: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
+	64, // 38: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	54, // 39: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
+	55, // 40: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
+	56, // 41: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
+	57, // 42: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
+	58, // 43: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
+	40, // 44: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
+	36, // 45: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
+	60, // 46: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
+	61, // 47: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
+	64, // 48: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	39, // 49: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
+	0,  // 50: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
+	62, // 51: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
+	63, // 52: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
+	35, // 53: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	41, // 54: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
+	64, // 55: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	42, // 56: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
+	35, // 57: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	64, // 58: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	7,  // 59: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
+	35, // 60: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	64, // 61: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	9,  // 62: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
+	0,  // 63: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
+	11, // 64: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
+	40, // 65: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
+	11, // 66: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
+	10, // 67: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
+	10, // 68: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
+	59, // 69: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
+	6,  // 70: tenure.client.tenure.v1.WatchInstancesResponse.Removal.reason:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal.Reason
+	71, // [71:71] is the sub-list for method output_type
+	71, // [71:71] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_registry_proto_init() }
@@ -4643,35 +4977,35 @@ func file_tenure_v1_registry_proto_init() {
 		(*SetInstanceRequest_Maintenance)(nil),
 		(*SetInstanceRequest_Weight)(nil),
 	}
-	file_tenure_v1_registry_proto_msgTypes[15].OneofWrappers = []any{
+	file_tenure_v1_registry_proto_msgTypes[20].OneofWrappers = []any{
 		(*ServiceRange_Service)(nil),
 		(*ServiceRange_Prefix)(nil),
 	}
-	file_tenure_v1_registry_proto_msgTypes[21].OneofWrappers = []any{
+	file_tenure_v1_registry_proto_msgTypes[26].OneofWrappers = []any{
 		(*WatchInstancesResponse_SnapshotPart_)(nil),
 		(*WatchInstancesResponse_SnapshotEnd_)(nil),
 		(*WatchInstancesResponse_Delta_)(nil),
 		(*WatchInstancesResponse_Bookmark_)(nil),
 		(*WatchInstancesResponse_Reset_)(nil),
 	}
-	file_tenure_v1_registry_proto_msgTypes[23].OneofWrappers = []any{
+	file_tenure_v1_registry_proto_msgTypes[28].OneofWrappers = []any{
 		(*HealthCheck_Http)(nil),
 		(*HealthCheck_Tcp)(nil),
 		(*HealthCheck_Grpc)(nil),
 	}
-	file_tenure_v1_registry_proto_msgTypes[27].OneofWrappers = []any{
+	file_tenure_v1_registry_proto_msgTypes[32].OneofWrappers = []any{
 		(*Projection_Naming_)(nil),
 		(*Projection_Skydns)(nil),
 	}
-	file_tenure_v1_registry_proto_msgTypes[36].OneofWrappers = []any{}
-	file_tenure_v1_registry_proto_msgTypes[37].OneofWrappers = []any{}
+	file_tenure_v1_registry_proto_msgTypes[41].OneofWrappers = []any{}
+	file_tenure_v1_registry_proto_msgTypes[42].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tenure_v1_registry_proto_rawDesc), len(file_tenure_v1_registry_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   51,
+			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -35,6 +35,27 @@ async def default_host(members: Iterable[Address]) -> str:
     return next(filter(_is_advertisable, await _resolve(hostname)), hostname)
 
 
+def is_local(host: str) -> bool:
+    """Return whether `host` is an address of this machine, or its name with or without a domain.
+
+    Other names are not resolved, so that an instance's host does not depend on DNS.
+    """
+    try:
+        address = ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        name = host.rstrip(".").lower() + "."
+        own = socket.gethostname().lower() + "."
+        return name == "localhost." or name.startswith(own) or own.startswith(name)
+
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.bind((str(address), 0))
+        # Connecting sends nothing. It fails for a foreign address that the system allows to bind.
+        probe.connect(probe.getsockname())
+        return True
+    return False
+
+
 async def _resolve(host: str) -> list[str]:
     """Return the addresses of a host, IPv4 first, or nothing after a failure."""
     try:

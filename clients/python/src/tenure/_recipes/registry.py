@@ -19,7 +19,7 @@ from .._connection.responses import Fault, Message
 from .._holder.scope import Scopes, best_effort
 from .._latch import Latch, wait_any
 from ..errors import Closed, Error, Refused
-from .advertise import default_host
+from .advertise import default_host, is_local
 from .check import Check
 
 _TTL_DEFAULT = 15.0
@@ -48,7 +48,10 @@ class Registered:
     async def register(self) -> Registered:
         """Register the instance."""
         scope = self._scopes.open()
-        for endpoint in self._registration["endpoints"]:
+        endpoints = self._registration["endpoints"]
+        if not endpoints or not endpoints[0]["host"] or is_local(endpoints[0]["host"]):
+            self._registration["machine"] = socket.gethostname()
+        for endpoint in endpoints:
             endpoint["host"] = endpoint["host"] or await default_host(self._scopes.options.addresses)
 
         if self._process != os.getpid():

@@ -4,11 +4,13 @@ import java.io.IOException;
 import java.net.DatagramSocket;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
+import java.net.NetworkInterface;
 import java.net.UnknownHostException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.UUID;
 
@@ -48,6 +50,27 @@ final class Host {
           .orElse(NAME);
     } catch (UnknownHostException e) {
       return NAME;
+    }
+  }
+
+  /**
+   * Returns whether a host is an address of this machine, or its name with or without a domain.
+   * Other names are not resolved, so that an instance's host does not depend on DNS.
+   */
+  static boolean isLocal(String host) {
+    if (!host.contains(":") && !host.matches("[0-9.]+")) {
+      String name = host.toLowerCase(Locale.ROOT) + (host.endsWith(".") ? "" : ".");
+      String own = NAME.toLowerCase(Locale.ROOT) + ".";
+      return name.equals("localhost.") || name.startsWith(own) || own.startsWith(name);
+    }
+
+    try {
+      InetAddress address = InetAddress.getAllByName(host)[0];
+      return address.isLoopbackAddress()
+          || address.isAnyLocalAddress()
+          || NetworkInterface.getByInetAddress(address) != null;
+    } catch (IOException e) {
+      return false;
     }
   }
 

@@ -114,6 +114,9 @@ public final class Service {
     if (!instance.has("id")) {
       instance.with("id", Host.newId());
     }
+    if (!endpoint.has("host") || Host.isLocal(endpoint.text("host"))) {
+      instance.with("machine", Host.NAME);
+    }
     if (endpoint.has("port")) {
       instance.with(
           "endpoints",

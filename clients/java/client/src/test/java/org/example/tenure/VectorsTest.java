@@ -232,6 +232,19 @@ final class VectorsTest extends ClientTestBase {
     }
   }
 
+  @Test
+  void registrationNamesThisMachineUnlessItsHostIsElsewhere() {
+    List<String> local = List.of("127.0.0.1", Host.NAME + ".example");
+    for (String host : List.of(local.get(0), local.get(1), "203.0.113.9", Host.NAME + "0")) {
+      Registration registration = db.service(name).host(host).port(80).register();
+      Json found = post("/v1/registry/lookup", Json.of("services", Json.of("service", name)));
+      registration.close();
+
+      String machine = found.first("instances").object("registration").text("machine");
+      assertEquals(local.contains(host) ? Host.NAME : "", machine, host);
+    }
+  }
+
   private void register(String service, Json instance) {
     List<Health> healths =
         Fixtures.texts(instance, "health").stream()
