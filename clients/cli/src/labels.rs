@@ -1,20 +1,37 @@
 //! The labels by which this process describes itself to other clients, and the display of other
 //! clients' labels.
 
+mod secrets;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+
+use clap::Args;
 
 /// Maximum length of a label in bytes, as the server enforces it.
 const LABEL_BYTES_MAX: usize = 256;
 
-/// Returns the labels of a holder, waiter or candidate: host, process ID and command.
-pub fn labels(command: &[OsString]) -> BTreeMap<String, String> {
-    let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
-    let mut labels = BTreeMap::new();
-    labels.insert("host".to_owned(), hostname());
-    labels.insert("pid".to_owned(), std::process::id().to_string());
-    labels.insert("command".to_owned(), truncate_label(&words.join(" ")));
-    labels
+#[derive(Args)]
+pub struct LabelOptions {
+    /// Show other clients only the program of CMD [default: also its arguments, with apparent
+    /// secrets masked]
+    #[arg(long)]
+    hide_arguments: bool,
+}
+
+impl LabelOptions {
+    /// Returns the labels of a holder, waiter or candidate: host, process ID and command.
+    pub fn labels(&self, command: &[OsString]) -> BTreeMap<String, String> {
+        let shown = command.iter().take(if self.hide_arguments { 1 } else { LABEL_BYTES_MAX });
+        let mut masker = secrets::Masker::default();
+        let words: Vec<_> = shown.map(|word| masker.mask(&word.to_string_lossy())).collect();
+
+        BTreeMap::from([
+            ("host".to_owned(), hostname()),
+            ("pid".to_owned(), std::process::id().to_string()),
+            ("command".to_owned(), truncate_label(&words.join(" "))),
+        ])
+    }
 }
 
 pub fn hostname() -> String {

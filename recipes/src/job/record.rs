@@ -114,7 +114,9 @@ impl Record {
         }
 
         // A job that names its slots may always start in the following period: "yesterday".
-        let is_trailing = (self.started_unix_ms / 1_000).saturating_sub(self.slot) / self.period_s == 1;
+        // A rerun starts late too, but keeps its trigger.
+        let trigger_s = self.trigger_unix_ms.unwrap_or(self.started_unix_ms) / 1_000;
+        let is_trailing = trigger_s.saturating_sub(self.slot) / self.period_s == 1;
         let periods_s = self.period_s.saturating_mul(if is_trailing { 3 } else { 2 });
         // A local day can have 25 hours.
         let margin_s = if self.time_zone.is_some() && self.period_s > HOUR_S { HOUR_S } else { 0 };

@@ -5,6 +5,7 @@ use std::fs;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_harness::write_script;
+use tenure_recipes::job::Record;
 
 use crate::fixture::running::{Running, until};
 use crate::fixture::single::{Single, printed};
@@ -67,6 +68,69 @@ fn periods_and_slots_are_parsed_and_aligned_to_utc() {
         let output = member.run(&format!("lock job --slot {slot} -- echo ran"));
         assert!(output.status.success() && output.stdout.is_empty(), "{}", printed(&output));
         assert!(printed(&output).contains("2024-03-01T00:00:00Z"), "{}", printed(&output));
+    }
+}
+
+/// Replaces the job's record by that of a daily run that was triggered `age_s` ago, and returns it.
+fn stage_run(member: &Single, state: &str, age_s: i64) -> Record {
+    let trigger_s = time::OffsetDateTime::now_utc().unix_timestamp() - age_s;
+    let record = json!({
+        "slot": trigger_s / 86_400 * 86_400, "period_s": 86_400, "trigger_unix_ms": trigger_s * 1_000,
+        "started_unix_ms": trigger_s * 1_000, "state": state, "token": 1,
+    });
+    member.ok(&format!("put once/job '{record}'"));
+    stored_run(member)
+}
+
+fn stored_run(member: &Single) -> Record {
+    Record::decode("job", member.ok("get once/job -o raw").as_bytes()).unwrap()
+}
+
+#[test]
+fn rerun_repeats_the_failed_slot_and_leaves_the_next_one_free() {
+    let member = Single::start(&[]);
+    for (state, flags) in [("failed", ""), ("started", "--once-per 1d -q")] {
+        let failed = stage_run(&member, state, 86_400);
+        let slot = member.ok(&format!("lock job --rerun {flags} -- sh -c 'echo $TENURE_SLOT'"));
+        assert_eq!(slot.trim(), failed.slot.to_string());
+
+        let rerun = stored_run(&member);
+        assert_eq!((rerun.attempt, rerun.trigger_unix_ms), (2, failed.trigger_unix_ms));
+        assert_eq!(rerun.overdue_unix_ms(), failed.overdue_unix_ms());
+        assert_eq!(member.ok("lock job --once-per 1d -- echo ran"), "ran\n");
+    }
+}
+
+#[test]
+fn rerun_keeps_the_settings_and_needs_a_failed_run() {
+    let member = Single::start(&[]);
+    let refuses = |flags: &str, expected: i32, cause: &str| {
+        let (code, error) = member.err(&format!("lock job --rerun {flags} -- true"));
+        assert!(code == expected && error.contains(cause), "{code}: {error}");
+    };
+    refuses("", 77, "never run");
+
+    member.run("lock job --slot 2024-03-01 --time-zone Asia/Tokyo --overdue-after never -- false");
+    refuses("--slot 2024-04-01", 77, "differs from the failed slot");
+    member.ok("lock job --rerun -- true");
+    let run = stored_run(&member);
+    assert_eq!((run.time_zone.as_deref(), run.overdue_after_s), (Some("Asia/Tokyo"), Some(0)));
+    refuses("", 77, "has succeeded");
+
+    let _running = start_long_job(&member, "--slot 2024-04-01");
+    refuses("", 75, "still running");
+}
+
+#[test]
+fn unscheduled_run_after_a_failure_warns_that_it_takes_a_new_slot() {
+    let member = Single::start(&[]);
+    for (state, age_h, warns) in [("failed", 34, true), ("failed", 24, false), ("succeeded", 34, false)] {
+        stage_run(&member, state, age_h * 3_600);
+        let output = printed(&member.run("lock job --once-per 1d -q -- echo ran"));
+        assert!(
+            output.starts_with("ran") && output.contains("--rerun") == warns,
+            "{state} {age_h}: {output}"
+        );
     }
 }
 

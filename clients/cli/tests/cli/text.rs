@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use crate::fixture::single::Single;
 use crate::fixture::{Cluster, TIMEOUT, free_ports, run_err, run_ok, tenure};
 
 /// Runs `tenure` with this standard input, and with arguments that need not be UTF-8.
@@ -192,4 +193,18 @@ fn output_escapes_control_characters_in_names() {
     holder.kill().unwrap();
     holder.wait().unwrap();
     cluster.stop();
+}
+
+#[test]
+fn secrets_among_the_arguments_of_a_command_are_not_published() {
+    let member = Single::start(&[]);
+    let script = r#"sh -c 'test "$2" = "$4" && "$0" get /_tenure/ --prefix'"#;
+    let command = format!("{script} {} --token made-up --pass made-up", env!("CARGO_BIN_EXE_tenure"));
+
+    for subcommand in ["lock a", "sem b --capacity 2", "elect c"] {
+        let hidden = member.ok(&format!("{subcommand} --hide-arguments -- {command}"));
+        assert!(hidden.contains("command") && !hidden.contains("sh -c"), "{hidden}");
+        let masked = member.ok(&format!("{subcommand} -- {command}"));
+        assert!(masked.contains("--token ***") && !masked.contains("made-up"), "{masked}");
+    }
 }

@@ -54,6 +54,8 @@ pub struct Elect {
     #[command(flatten)]
     stop: StopOptions,
     #[command(flatten)]
+    labels: labels::LabelOptions,
+    #[command(flatten)]
     endpoints: Endpoints,
     /// Command to run while leading
     #[arg(last = true, required = true, value_name = "CMD")]
@@ -75,7 +77,7 @@ impl Elect {
         self.stop.check_ttl(self.ttl)?;
 
         let client = self.endpoints.client().map_err(Failure::before_command)?;
-        let labels = labels::labels(&self.command);
+        let labels = self.labels.labels(&self.command);
         let session = open_session(&client, self.ttl, labels.clone(), &self.name, &mut self.wait).await?;
 
         let id = self.id.clone().unwrap_or_else(labels::hostname);

@@ -12,7 +12,7 @@ use clap::Args;
 use rustix::process::Signal;
 use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, ReplaceableSession, Start, State};
 
-use self::once::OnceArgs;
+use self::once::{OnceArgs, Plan};
 use crate::child::options::StopOptions;
 use crate::child::{Job, Running, environment, outer_sessions, runnable, wait_for_loss};
 use crate::connection::{Endpoints, explain_delay};
@@ -32,7 +32,8 @@ A lock only prevents overlap: if cron starts a short job on three hosts, it runs
 seconds) in the key once/NAME, and the others exit with 0. Days start at midnight UTC and weeks on
 Thursday; use --time-zone for local days, and --slot for months. The wait for the lock ends with the
 period, and lasts at least 3s, also with --try. `tenure show NAME` prints the latest run, and
-`tenure del once/NAME` resets the job.
+`tenure del once/NAME` resets the job. --rerun repeats a failed run without using up the current
+period; it exits with 77 if there is none.
 
 Locks are not reentrant. A nested `tenure lock` or `tenure elect` that would wait for its own caller
 fails with 77, or with 75 if --wait is set. Callers are identified by TENURE_OUTER_SESSIONS; unset
@@ -47,7 +48,8 @@ the request; 124 --timeout expired; 126 the command is not executable; 127 it wa
 75, 77, 126 and 127 the command was not run.
 
 Examples:
-  tenure lock jobs/nightly --once-per 1d --quiet -- ./nightly.sh
+  tenure lock jobs/nightly --once-per 1d --wait 1h --quiet -- ./nightly.sh
+  tenure lock jobs/nightly --rerun -- ./nightly.sh
   tenure lock jobs/invoices --slot $(date -u +%Y-%m-01) --retry -- ./invoices.sh
   tenure lock cache/refresh --try -- ./refresh.sh || [ $? = 75 ]
   tenure lock db/schema --wait 10m --ttl 30s -- ./migrate.sh
@@ -74,6 +76,8 @@ pub struct AcquireArgs {
     delay: Option<Duration>,
     #[command(flatten)]
     stop: StopOptions,
+    #[command(flatten)]
+    labels: labels::LabelOptions,
     #[command(flatten)]
     endpoints: Endpoints,
     /// Command to run while the lock is held
@@ -112,14 +116,12 @@ impl AcquireArgs {
     ) -> Result<u8, Failure> {
         self.stop.check_ttl(self.ttl)?;
 
-        // Take the slot first, because connecting may last into the next period.
-        let slot = once.current_slot();
-        if slot.is_some() {
+        if once.is_job() {
             runnable::check(&self.command[0])?;
         }
 
         let client = self.endpoints.client().map_err(Failure::before_command)?;
-        let labels = labels::labels(&self.command);
+        let labels = self.labels.labels(&self.command);
         let session = open_session(&client, self.ttl, labels.clone(), name, &mut self.wait).await?;
 
         let mut lock = configure(client.lock(name)).replaceable_session(&session).nested_in(outer_sessions());
@@ -130,9 +132,10 @@ impl AcquireArgs {
             lock = lock.delay(delay);
         }
 
-        let result = match slot {
-            Some(slot) => self.run_once(name, &lock, &session, once, slot).await,
-            None => self.run_locked(name, &lock, &session).await,
+        let result = if once.is_job() {
+            self.run_once(name, &lock, &session, once).await
+        } else {
+            self.run_locked(name, &lock, &session).await
         };
         close_session(&session).await;
         result
@@ -159,7 +162,7 @@ impl AcquireArgs {
         result
     }
 
-    /// Runs the command under the lock and records its result, unless `slot` was already started.
+    /// Runs the command under the lock and records its result, unless the slot was already started.
     /// Returns the command's exit code, or 0 if the slot is skipped.
     async fn run_once(
         &self,
@@ -167,13 +170,17 @@ impl AcquireArgs {
         lock: &Lock,
         session: &ReplaceableSession,
         once: &OnceArgs,
-        slot: i64,
     ) -> Result<u8, Failure> {
-        let job = once.prepare(lock.clone(), slot, self.wait_limit());
+        let planned =
+            signals::unless_signalled(once.plan(lock, name)).await.map_err(Failure::before_command)?;
+        let planned = planned.map_err(|signal| interrupted(signal, name))?;
+        let Plan { job, slot, previous } = planned.map_err(Failure::before_command)?;
+
+        let job = if let Some(wait) = self.wait_limit() { job.wait(wait) } else { job };
         let started = match self.wait_for(job.start(), name, session).await? {
             Start::Started(started) => started,
             Start::Skipped(run) => {
-                once.report_skip(lock, name, slot, &run).await;
+                once.report_skip(lock, name, slot, &run).await?;
                 return Ok(0);
             }
             Start::Busy => {
@@ -182,6 +189,9 @@ impl AcquireArgs {
             }
         };
 
+        if let Some(previous) = &previous {
+            once.report_new_slot(name, started.record(), previous);
+        }
         let result = self.run_command(&started, Some(slot)).await;
         once::record_result(&started, &result).await;
         release_or_warn(started.release(), UNRELEASED).await;

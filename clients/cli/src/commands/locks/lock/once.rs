@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use tenure_client::{Lock, Once, Run, Started};
+use tenure_client::{Lock, Once, Run, RunState, Started};
 use tenure_proto::tenure::v1::JobTrigger;
 use tenure_recipes::Refusal;
 use tenure_recipes::job::{Slot, Zone};
@@ -16,6 +16,11 @@ use crate::{duration, signals};
 
 const DAY_S: u64 = 86_400;
 const PERIOD_MAX: Duration = Duration::from_secs(366 * DAY_S);
+/// Time limit for reading the previous run, which serves only for a warning.
+const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(1);
+/// A regular trigger varies by less than the period divided by this. For a day, that covers
+/// daylight saving time.
+const JITTER_DIVISOR: i64 = 20;
 
 #[derive(Args, Default)]
 #[command(group = ArgGroup::new("schedule").multiple(true).conflicts_with("shared"))]
@@ -37,6 +42,9 @@ pub struct OnceArgs {
     /// Start CMD again if its run in this period failed or was interrupted
     #[arg(long, requires = "schedule")]
     retry: bool,
+    /// Repeat the latest run, which must have failed or been interrupted, with its slot and schedule
+    #[arg(long, group = "schedule")]
+    rerun: bool,
     /// Print nothing if CMD is skipped because it was already started
     #[arg(short, long, requires = "schedule")]
     quiet: bool,
@@ -52,16 +60,45 @@ enum NamedSlot {
     Date(i64),
 }
 
+/// A job that is ready to start.
+pub struct Plan {
+    pub job: Once,
+    pub slot: i64,
+    /// The run before a regular one, if it is known.
+    pub previous: Option<Run>,
+}
+
 impl OnceArgs {
-    /// Returns the slot to run now, or `None` for a plain lock.
-    pub fn current_slot(&self) -> Option<i64> {
-        let is_job = self.slot.is_some() || self.once_per.is_some();
-        // An invalid slot is refused when the job is started.
-        is_job.then(|| self.select_slot().map_or(-1, |slot| slot.start))
+    pub fn is_job(&self) -> bool {
+        self.slot.is_some() || self.once_per.is_some() || self.rerun
     }
 
-    /// Prepares the job for `slot`. Without `wait`, it waits for the lock until the slot ends.
-    pub fn prepare(&self, lock: Lock, slot: i64, wait: Option<Duration>) -> Once {
+    /// Selects the slot, and prepares the job for it.
+    pub async fn plan(&self, lock: &Lock, name: &str) -> Result<Plan, Failure> {
+        // An invalid slot is refused when the job is started.
+        let slot = self.select_slot().map_or(-1, |slot| slot.start);
+        if !self.rerun {
+            let previous = tokio::time::timeout(PREVIOUS_RUN_TIMEOUT, lock.last_run()).await;
+            let previous = previous.ok().and_then(Result::ok).flatten();
+            return Ok(Plan { job: self.prepare(lock.clone(), slot), slot, previous });
+        }
+
+        let refusal = |cause: &str| format!("cannot rerun {name}: {cause}; see `tenure show {name}`");
+        let run = lock.last_run().await?.ok_or_else(|| Failure::failed(refusal("it has never run")))?;
+        if run.state == RunState::Succeeded {
+            return Err(Failure::failed(refusal("its latest run has succeeded")));
+        }
+        if run.state == RunState::Started && !lock.is_interrupted(&run).await? {
+            return Err(Failure::not_acquired(refusal("it is still running")));
+        }
+        if self.slot.is_some() && slot != run.slot {
+            let cause = format!("--slot differs from the failed slot {}", jobs::format_slot(run.slot));
+            return Err(Failure::failed(refusal(&cause)));
+        }
+        Ok(Plan { job: prepare_rerun(lock.clone(), &run), slot: run.slot, previous: None })
+    }
+
+    fn prepare(&self, lock: Lock, slot: i64) -> Once {
         if self
             .overdue_after
             .zip(self.once_per)
@@ -77,19 +114,43 @@ impl OnceArgs {
         };
         let once = once.triggered_at(self.trigger_unix_ms).time_zone(self.zone_name());
         let once = if let Some(after) = self.overdue_after { once.overdue_after(after) } else { once };
-        let once = if self.retry { once.retry() } else { once };
-        if let Some(wait) = wait { once.wait(wait) } else { once }
+        if self.retry { once.retry() } else { once }
     }
 
-    /// Prints why `slot` is skipped. `--quiet` hides that, unless the schedule has changed.
-    pub async fn report_skip(&self, lock: &Lock, name: &str, slot: i64, run: &Run) {
-        let record = run.clone().into();
-        if let Ok(Some(warning)) = self.select_slot().and_then(|slot| slot.check_skip(name, &record)) {
-            warn(&warning);
+    /// Warns if `run` looks like the manual repetition of a failed run, but has taken a new slot.
+    pub fn report_new_slot(&self, name: &str, run: &Run, previous: &Run) {
+        if !run.follows_failure || run.attempt > 1 || self.slot.is_some() {
             return;
         }
+
+        let period_ms = run.period_s.max(1) * 1_000;
+        let shift_ms = self.trigger_unix_ms.saturating_sub(trigger_of(previous)).rem_euclid(period_ms);
+        let is_regular = shift_ms.min(period_ms - shift_ms) < period_ms / JITTER_DIVISOR;
+        if !is_regular || (self.retry && !self.quiet) {
+            warn(&format!(
+                "this run of {name} takes the new slot {}, so a scheduled run in that period will be skipped \
+                 unless you delete the key {} first; --rerun would have repeated the failed slot {}",
+                jobs::format_slot(run.slot),
+                Run::key(name),
+                jobs::format_slot(previous.slot)
+            ));
+        }
+    }
+
+    /// Prints why `slot` is skipped. `--quiet` hides that, unless the schedule has changed. Fails for
+    /// a rerun, which another run has overtaken.
+    pub async fn report_skip(&self, lock: &Lock, name: &str, slot: i64, run: &Run) -> Result<(), Failure> {
+        let record = run.clone().into();
+        if self.rerun {
+            let text = format!("cannot rerun {name}: it was started on {} meanwhile", jobs::process(&record));
+            return Err(Failure::not_acquired(text));
+        }
+        if let Ok(Some(warning)) = self.select_slot().and_then(|slot| slot.check_skip(name, &record)) {
+            warn(&warning);
+            return Ok(());
+        }
         if self.quiet {
-            return;
+            return Ok(());
         }
 
         // The skip stands even if the state of the other run cannot be determined.
@@ -106,6 +167,7 @@ impl OnceArgs {
             duration::format_utc(run.started_unix_ms),
             jobs::format_result(&record, is_interrupted)
         ));
+        Ok(())
     }
 
     fn select_slot(&self) -> Result<Slot, Refusal> {
@@ -125,6 +187,24 @@ impl OnceArgs {
     fn zone_name(&self) -> &str {
         self.time_zone.as_ref().and_then(Zone::name).unwrap_or_default()
     }
+}
+
+/// Prepares a retry of `run` with its own trigger, so that the next run is expected as before. The
+/// record is read again under the lock, so a slot that has succeeded meanwhile is not repeated.
+fn prepare_rerun(lock: Lock, run: &Run) -> Once {
+    let seconds = |count: i64| Duration::from_secs(count.unsigned_abs());
+    let once = match run.period_s {
+        0 => lock.once_for(run.slot),
+        period_s => lock.once_per(seconds(period_s)).slot(run.slot),
+    };
+
+    let once =
+        once.retry().triggered_at(trigger_of(run)).time_zone(run.time_zone.clone().unwrap_or_default());
+    if let Some(after_s) = run.overdue_after_s { once.overdue_after(seconds(after_s)) } else { once }
+}
+
+fn trigger_of(run: &Run) -> i64 {
+    run.trigger_unix_ms.unwrap_or(run.started_unix_ms)
 }
 
 /// Records the command's result. A failure to do so is only a warning.
