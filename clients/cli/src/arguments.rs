@@ -3,6 +3,7 @@
 
 mod advice;
 pub mod help;
+mod ineffective;
 #[cfg(test)]
 mod reference;
 
@@ -14,6 +15,7 @@ use clap::{ArgMatches, Args, Command};
 
 use self::advice::with_tip;
 use crate::connection::Endpoints;
+use crate::output::warn;
 
 /// Exit code for invalid arguments, as in clap.
 const USAGE_EXIT_CODE: i32 = 2;
@@ -38,7 +40,9 @@ pub fn parse(mut command: Command, args: Vec<OsString>) -> ArgMatches {
     }
 
     let args = move_subcommand_first(&command, args);
-    command.try_get_matches_from(args).unwrap_or_else(|error| with_tip(error).exit())
+    let matches = command.try_get_matches_from(args).unwrap_or_else(|error| with_tip(error).exit());
+    ineffective::warnings(&matches).iter().for_each(|warning| warn(warning));
+    matches
 }
 
 /// Moves flags that precede the subcommand to the position after it: `--endpoints X get KEY`

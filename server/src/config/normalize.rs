@@ -27,6 +27,15 @@ pub(super) fn normalize_value(
     setting: &mut RawSetting,
     warnings: &mut Vec<String>,
 ) -> Result<(), Error> {
+    // Unlike a shell, systemd and Docker keep a comment that follows a value.
+    if setting.value.contains(" #") {
+        warnings.push(setting.with_location(format!(
+            "{} seems to end with a comment, which is used as part of the value; put the comment on a line \
+             of its own",
+            setting.origin
+        )));
+    }
+
     let (bare, padding) = strip_padding(&setting.value);
     let rejection = match (control_character_error(&setting.value, kind), padding) {
         (Some(reason), _) => Some(setting.invalid_value_error(reason)),
@@ -131,6 +140,15 @@ mod tests {
         for name in ["\"n1\"", "n1 "] {
             let (kept, warnings) = normalized("name", Kind::Value, name).expect("a quoted name must be kept");
             assert!(kept == name && warnings.len() == 1, "{kept:?} {warnings:?}");
+        }
+    }
+
+    #[test]
+    fn inline_comment_is_kept_with_a_warning() {
+        for (value, count) in [("n1 # first", 1), ("\"n1\"  #first", 1), ("n#1", 0)] {
+            let (kept, warnings) = normalized("name", Kind::Value, value).expect("the name must be kept");
+            assert_eq!(kept, value);
+            assert_eq!(warnings.iter().filter(|warning| warning.contains("comment")).count(), count);
         }
     }
 

@@ -27,7 +27,7 @@ impl Security {
         let audit_log = auth.audit_log.as_deref().map(AuditLog::open).transpose()?;
 
         let root_password = read_root_password(auth)?;
-        if let Some(warning) = missing_password_warning(auth) {
+        if let Some(warning) = password_warning(auth, root_password.as_deref()) {
             tracing::warn!("{warning}");
         }
         Ok(Security { tokens, audit_log, root_password })
@@ -39,15 +39,17 @@ pub fn check_security_files(report: &mut Report) {
     let Some(config) = report.config.clone() else { return };
     let auth = &config.auth;
 
+    let password = read_root_password(auth);
+    let warning = password.as_ref().ok().and_then(|password| password_warning(auth, password.as_deref()));
     let errors = [
         Tokens::new(&auth.tokens, Arc::new(SystemClock::start())).map_err(Error::Tokens).err(),
         auth.audit_log.as_deref().and_then(|path| check_audit_log(path, &config.data_dir).err()),
-        read_root_password(auth).err(),
+        password.err(),
     ];
     for error in errors.iter().flatten() {
         report.add_error(error);
     }
-    report.diagnostics.extend(missing_password_warning(auth).map(|warning| format!("warning: {warning}")));
+    report.diagnostics.extend(warning.map(|warning| format!("warning: {warning}")));
 }
 
 /// Checks that the audit log could be opened, without creating it.
@@ -71,10 +73,15 @@ fn check_parent_is_writable(path: &Path) -> io::Result<()> {
     Ok(access(&parent, Access::WRITE_OK | Access::EXEC_OK)?)
 }
 
-/// Returns a warning if the file of `--recover-root` is missing, as it is after a recovery.
-fn missing_password_warning(auth: &Auth) -> Option<String> {
-    let path = auth.recover_root.as_deref().filter(|path| matches!(path.try_exists(), Ok(false)))?;
-    Some(format!("--recover-root has no effect: the password file {} does not exist", path.display()))
+/// Returns a warning if the file of `--recover-root` is missing, as it is after a recovery, or if its
+/// password has whitespace that is easy to overlook.
+fn password_warning(auth: &Auth, password: Option<&str>) -> Option<String> {
+    let path = auth.recover_root.as_deref()?.display();
+    let Some(password) = password else {
+        return Some(format!("--recover-root has no effect: the password file {path} does not exist"));
+    };
+    (password.trim() != password)
+        .then(|| format!("the password in {path} starts or ends with whitespace, which is part of it"))
 }
 
 /// Reads and validates the new password of `root`. Returns `None` if there is no such file.

@@ -72,6 +72,9 @@ fn unusable_settings_fail_the_check_and_the_start() {
 fn settings_without_effect_cause_warnings() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("secret"), "a shared secret").unwrap();
+    let password = dir.path().join("password");
+    fs::write(&password, "a password \n").unwrap();
+    fs::set_permissions(&password, fs::Permissions::from_mode(0o600)).unwrap();
 
     for (line, expected) in [
         ("--audit-log-calls=all", "--audit-log-calls has no effect"),
@@ -82,6 +85,7 @@ fn settings_without_effect_cause_warnings() {
             "pub-key in --auth-token has no",
         ),
         ("--recover-root=missing", "--recover-root has no effect"),
+        ("--recover-root=password", "ends with whitespace"),
     ] {
         let (is_valid, _, warnings) = check(dir.path(), &line.split(' ').collect::<Vec<_>>());
         assert!(is_valid && warnings.contains(expected), "{line}: {warnings}");

@@ -137,6 +137,9 @@ impl NewPassword {
         if password.chars().count() < RECOMMENDED_PASSWORD_LENGTH {
             warn("the password is short and may be easy to guess");
         }
+        if password.trim() != password {
+            warn("the password starts or ends with whitespace, which is part of it");
+        }
         Ok((password, false))
     }
 }
