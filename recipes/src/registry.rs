@@ -57,7 +57,7 @@ pub use mirror::{Delta, InstanceChange, Mirror};
 pub use policy::Policy as EffectivePolicy;
 pub use projection::prefix as projection_prefix;
 pub use remote::{CheckedServices, interval_ms, timeout_ms, validate as validate_check};
-pub use selector::selects;
+pub use selector::{has_tag, selects};
 pub use traffic::shares as traffic_shares;
 pub use validate::register as validate_registration;
 

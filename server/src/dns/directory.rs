@@ -8,13 +8,13 @@ use prost::Message;
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Candidate, ElectionTerm, Instance};
-use tenure_recipes::registry::Registry;
+use tenure_recipes::registry::{Registry, has_tag};
 use tenure_recipes::{Failure, Primitives, Root};
 
 use super::cache::Cache;
 use super::catalog::{Catalog, to_path};
 use super::patroni::{self, Role};
-use super::target::{Target, Targets, has_tag};
+use super::target::{Target, Targets};
 use super::{LEADER_TTL_S, SERVICE_TTL_S};
 use crate::config::{self, Names};
 use crate::node::{LocalStore, Node, View, registry};

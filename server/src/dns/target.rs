@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use tenure_proto::tenure::v1::{Instance, Registration};
+use tenure_recipes::registry::has_tag;
 
 use super::LEADER_TTL_S;
 
@@ -130,18 +131,6 @@ fn txt_strings(registration: &Registration) -> Vec<String> {
     let labels = registration.labels.iter().map(|(name, value)| (name.as_str(), value));
     let public_labels = labels.filter(|(name, value)| !may_be_secret(name, value));
     set_attributes.chain(public_labels).map(|(name, value)| format!("{name}={value}")).collect()
-}
-
-/// Returns whether `tag` is an instance's version, its zone, or the name of a label that is not
-/// switched off. Ignores case.
-pub fn has_tag(instance: &Instance, tag: &str) -> bool {
-    let Some(registration) = &instance.registration else { return false };
-    let is_off = |value: &str| ["false", "no", "off", "0"].iter().any(|off| value.eq_ignore_ascii_case(off));
-
-    let labels = registration.labels.iter().filter(|(_, value)| !is_off(value)).map(|(name, _)| name);
-    labels
-        .chain([&registration.version, &registration.zone])
-        .any(|candidate| candidate.eq_ignore_ascii_case(tag))
 }
 
 /// Returns whether a label looks like a credential, or like a connection string that contains one.

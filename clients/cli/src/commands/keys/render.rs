@@ -13,6 +13,7 @@ mod triggers;
 mod undefined;
 mod values;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,7 +38,8 @@ Templates use Jinja syntax and can call these functions:
   keys(\"config/\")        the keys below a prefix, as a map without the prefix
   service(\"web\")         the instances that receive traffic, each with health, stale,
                          id, address, host, port,
-                         endpoints, zone, version, weight and labels
+                         endpoints, zone, version, weight, labels and tags
+  service(\"canary.web\")  those with a tag, as in DNS; also service(\"web\", tag=\"canary\")
   services()             the names of all services; services(\"team/\") selects a prefix
   leader(\"db/main\")      the value that the leader of an election publishes
   env(\"HOME\")            an environment variable
@@ -106,7 +108,7 @@ impl Render {
 
         // An earlier run may have ended between writing a file and reloading.
         let is_reload_due = files.iter().any(|(_, target)| target.has_reload_marker());
-        let mut renderer = Renderer { client, files, hooks, is_reload_due };
+        let mut renderer = Renderer { client, files, hooks, is_reload_due, warnings: BTreeSet::new() };
 
         if self.dry_run {
             renderer.print().await
@@ -125,12 +127,14 @@ struct Renderer {
     hooks: Hooks,
     /// A file has changed since the last successful reload.
     is_reload_due: bool,
+    /// The warnings of the previous pass, which are not printed again.
+    warnings: BTreeSet<String>,
 }
 
 impl Renderer {
     /// Prints the rendered text of all templates, with a heading for each if there are several.
     /// Also runs the check, if there is one, on a temporary copy of each text.
-    async fn print(&self) -> Result<(), Failure> {
+    async fn print(&mut self) -> Result<(), Failure> {
         let values = Values::new(self.client.clone());
         for (template, target) in &self.files {
             let content = template::render_file(template, &values).await?;
@@ -144,7 +148,13 @@ impl Renderer {
                 self.hooks.check(target, staged.path()).await?;
             }
         }
+        self.report_warnings(&values);
         Ok(())
+    }
+
+    fn report_warnings(&mut self, values: &Values) {
+        let previous = std::mem::replace(&mut self.warnings, values.warnings());
+        self.warnings.difference(&previous).for_each(|warning| warn(warning));
     }
 
     /// Runs one pass. Returns its last failure, after printing the others.
@@ -213,6 +223,7 @@ impl Renderer {
             }
         }
 
+        self.report_warnings(values);
         if !written.is_empty() {
             self.is_reload_due = true;
             let printed = print_line(&escape(&format!("wrote {}", written.join(", "))));

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use minijinja::syntax::SyntaxConfig;
-use minijinja::value::Rest;
+use minijinja::value::{Kwargs, Rest};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, Value};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -33,7 +33,15 @@ pub async fn render_file(path: &Path, values: &Arc<Values>) -> Result<Vec<u8>, F
             result.map_err(|failure| *read_failure.lock() = Some(failure)).ok()
         }
     });
+    let text = String::from_utf8_lossy(&source).into_owned();
     let rendered = tokio::task::spawn_blocking(move || render(&source, lookup)).await;
+
+    for tag in values.tags().iter().filter(|tag| uses_label_value(&text, tag)) {
+        values.warn(format!(
+            "{}: the label {tag} is a tag, whose empty value counts as false; test `{tag:?} in i.tags`",
+            path.display()
+        ));
+    }
 
     // A failed read keeps its own message and exit code.
     if let Some(failure) = read_failure.lock().take() {
@@ -71,9 +79,12 @@ fn environment(lookup: Lookup) -> Environment<'static> {
     };
     add_function("key", |key| Dependency::Key(raw_text::to_bytes(&key)));
     add_function("keys", |prefix| Dependency::Keys(raw_text::to_bytes(&prefix)));
-    add_function("service", Dependency::Service);
     add_function("leader", Dependency::Leader);
 
+    let read_service = read.clone();
+    environment.add_function("service", move |name: String, arguments: Rest<Value>| {
+        read_service(Dependency::Service { name, tag: parse_tag(&arguments)? })
+    });
     // An `Option` would take an undefined prefix for an omitted one.
     environment.add_function("services", move |arguments: Rest<Value>| match &arguments[..] {
         [] => read(Dependency::Services(String::new())),
@@ -87,8 +98,44 @@ fn environment(lookup: Lookup) -> Environment<'static> {
         None => Value::UNDEFINED,
     });
     environment.add_filter("fromjson", parse_json);
+    // As in Ansible, for `selectattr("tags", "contains", "canary")`.
+    environment.add_test("contains", |items: Vec<Value>, item: String| items.contains(&item.into()));
     undefined::forbid(&mut environment);
     environment
+}
+
+/// Returns the tag in the arguments of `service` after the name: `"canary"` or `tag="canary"`.
+fn parse_tag(arguments: &[Value]) -> Result<Option<String>, Error> {
+    let tag = match arguments {
+        [] => return Ok(None),
+        [keywords] if keywords.is_kwargs() => {
+            let keywords = Kwargs::try_from(keywords.clone())?;
+            let tag: Option<Value> = keywords.get("tag")?;
+            keywords.assert_all_used()?;
+            tag.unwrap_or_default()
+        }
+        // In consul-template, this argument selects by health.
+        [health] if matches!(health.as_str(), Some("any" | "passing" | "warning" | "critical")) => {
+            return Err(invalid(
+                "the second argument is a tag; to select by health, test the field `health`",
+            ));
+        }
+        [tag] => tag.clone(),
+        _ => return Err(ErrorKind::TooManyArguments.into()),
+    };
+
+    let text = tag.as_str().filter(|text| !text.is_empty());
+    text.map(|text| Some(text.to_owned())).ok_or_else(|| invalid("the tag is undefined, empty or not text"))
+}
+
+/// Returns whether a template uses the value of the label `name`, and not only its presence.
+fn uses_label_value(source: &str, name: &str) -> bool {
+    let forms = [format!("labels.{name}"), format!("labels[\"{name}\"]"), format!("labels['{name}']")];
+    let mut lines = source.lines().filter(|line| !line.contains("defined"));
+    lines.any(|line| {
+        let mut following = forms.iter().flat_map(|form| line.split(form.as_str()).skip(1));
+        following.any(|rest| !rest.starts_with(|next: char| next.is_alphanumeric() || next == '_'))
+    })
 }
 
 /// Parses JSON text. An undefined value stays undefined, so that `default` can follow.

@@ -105,7 +105,7 @@ fn key_ranges(dependency: &Dependency) -> Vec<KeyRange> {
         // Appending a zero byte gives the next possible key, so the range has only `key`.
         Dependency::Key(key) => vec![(key.clone(), [key, &[0][..]].concat())],
         Dependency::Keys(prefix) => vec![prefix_range(prefix.clone())],
-        Dependency::Service(name) => vec![below(&["registry", name])],
+        Dependency::Service { name, .. } => vec![below(&["registry", name])],
         Dependency::Services(_) => vec![below(&["registry"]), below(&["services"])],
         Dependency::Leader(name) => vec![below(&["election", name, "term"])],
     }

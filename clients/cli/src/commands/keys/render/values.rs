@@ -1,6 +1,6 @@
 //! Reads the values that templates use from the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
@@ -10,9 +10,9 @@ use tenure_client::Client;
 use tenure_client::proto::etcdserverpb::ResponseHeader;
 use tenure_client::proto::tenure::v1::service_range::Which;
 use tenure_client::proto::tenure::v1::{
-    ElectionLeaderRequest, Instance, InstanceSelector, ListServicesRequest, LookupRequest, ServiceRange,
+    ElectionLeaderRequest, Instance, ListServicesRequest, LookupRequest, ServiceRange,
 };
-use tenure_recipes::registry::traffic_shares;
+use tenure_recipes::registry::{has_tag, traffic_shares};
 
 use super::raw_text;
 use crate::commands::inspection::ls;
@@ -25,7 +25,11 @@ pub enum Dependency {
     Key(Vec<u8>),
     /// All keys with a prefix.
     Keys(Vec<u8>),
-    Service(String),
+    /// The instances of a service. As in DNS, `name` may start with a further tag.
+    Service {
+        name: String,
+        tag: Option<String>,
+    },
     /// The names of all services with a prefix.
     Services(String),
     Leader(String),
@@ -41,6 +45,10 @@ pub struct Values {
 #[derive(Default)]
 struct State {
     known: BTreeMap<Dependency, Value>,
+    /// The services that were read for the known selections, and the tags of their instances.
+    services: BTreeSet<String>,
+    tags: BTreeSet<String>,
+    warnings: BTreeSet<String>,
     /// The revision of the first read, or 0 before it. No value is older.
     revision: i64,
     /// The message of a read without a response. Later reads fail at once instead of timing out too.
@@ -55,7 +63,23 @@ impl Values {
     /// Returns the dependencies that were read, and the revision after which they may have changed.
     pub fn dependencies(&self) -> (Vec<Dependency>, i64) {
         let state = self.state.lock();
-        (state.known.keys().cloned().collect(), state.revision)
+        let others = state.known.keys().filter(|known| !matches!(known, Dependency::Service { .. }));
+        let services =
+            state.services.iter().map(|name| Dependency::Service { name: name.clone(), tag: None });
+        (others.cloned().chain(services).collect(), state.revision)
+    }
+
+    pub fn tags(&self) -> BTreeSet<String> {
+        self.state.lock().tags.clone()
+    }
+
+    /// Records a likely mistake in a template.
+    pub fn warn(&self, warning: String) {
+        self.state.lock().warnings.insert(warning);
+    }
+
+    pub fn warnings(&self) -> BTreeSet<String> {
+        self.state.lock().warnings.clone()
     }
 
     /// Returns the value of a dependency, and caches it. A missing key or leader gives an undefined
@@ -102,7 +126,7 @@ impl Values {
                 });
                 Ok((pairs.collect::<BTreeMap<_, _>>().into(), response.revision))
             }
-            Dependency::Service(name) => self.read_instances(name).await,
+            Dependency::Service { name, tag } => self.select_instances(name, tag.as_deref()).await,
             Dependency::Services(prefix) => self.read_service_names(prefix).await,
             Dependency::Leader(name) => {
                 let request = ElectionLeaderRequest { name: name.clone(), detail: false };
@@ -114,12 +138,55 @@ impl Values {
         }
     }
 
-    /// Reads the instances that receive traffic, ordered by id. The revision is the first page's.
-    async fn read_instances(&self, service: &str) -> Result<(Value, i64), Failure> {
+    /// Returns the instances with `tag` that receive traffic, ordered by id.
+    async fn select_instances(&self, name: &str, tag: Option<&str>) -> Result<(Value, i64), Failure> {
+        let (mut instances, revision) = self.resolve_service(name).await?;
+        instances.retain(|instance| tag.is_none_or(|tag| has_tag(instance, tag)));
+        if instances.is_empty() {
+            let condition = tag.map(|tag| format!(" with the tag {tag:?}")).unwrap_or_default();
+            self.warn(format!("service({name:?}) finds no registered instance{condition}"));
+        }
+
+        instances.retain(|instance| instance.routable);
+        self.state.lock().tags.extend(instances.iter().flat_map(tags_of));
+        let shares = traffic_shares(&instances, |instance| instance.weight);
+        let values = shares.into_iter().map(|(weight, instance)| instance_value(instance, weight));
+        Ok((values.collect(), revision))
+    }
+
+    /// Reads `SERVICE` or `TAG.SERVICE`, where the service is the longest one that has instances. The
+    /// revision is that of the first read.
+    async fn resolve_service(&self, name: &str) -> Result<(Vec<Instance>, i64), Failure> {
+        let mut result = self.read_instances(name).await;
+
+        let splits = name.match_indices('.').map(|(dot, _)| (&name[..dot], &name[dot + 1..]));
+        for (tag, service) in splits.filter(|(tag, service)| !tag.is_empty() && !service.is_empty()) {
+            // A limited user may read only one of the possible services.
+            let first_revision = match &result {
+                Ok((instances, revision)) if instances.is_empty() => Some(*revision),
+                Err(failure) if failure.is_denied() => None,
+                _ => break,
+            };
+            let (mut instances, revision) = match self.read_instances(service).await {
+                Err(failure) if failure.is_denied() => continue,
+                read => read?,
+            };
+
+            let exists = !instances.is_empty();
+            instances.retain(|instance| has_tag(instance, tag));
+            result = Ok((instances, first_revision.unwrap_or(revision)));
+            if exists {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Reads all instances of a service. The revision is the first page's.
+    async fn read_instances(&self, service: &str) -> Result<(Vec<Instance>, i64), Failure> {
         let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
-        let selector = Some(InstanceSelector { routable: true, ..InstanceSelector::default() });
-        let mut request = LookupRequest { services, selector, ..LookupRequest::default() };
-        let mut instances: Vec<Instance> = Vec::new();
+        let mut request = LookupRequest { services, ..LookupRequest::default() };
+        let mut instances = Vec::new();
         let mut first_revision = None;
 
         loop {
@@ -128,9 +195,8 @@ impl Values {
             instances.extend(page.instances);
             request.after = page.next;
             if request.after.is_none() {
-                let shares = traffic_shares(&instances, |instance| instance.weight);
-                let values = shares.into_iter().map(|(weight, instance)| instance_value(instance, weight));
-                return Ok((values.collect(), revision));
+                self.state.lock().services.insert(service.to_owned());
+                return Ok((instances, revision));
             }
         }
     }
@@ -155,6 +221,12 @@ impl Values {
 
 fn revision_of(header: Option<ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
+}
+
+/// Returns the names of the labels without a value.
+fn tags_of(instance: &Instance) -> impl Iterator<Item = String> {
+    let labels = instance.registration.iter().flat_map(|registration| &registration.labels);
+    labels.filter(|(_, value)| value.is_empty()).map(|(name, _)| name.clone())
 }
 
 /// Converts an instance to a template value. `address`, `host` and `port` are those of its first
@@ -184,6 +256,7 @@ fn instance_value(instance: &Instance, weight: u32) -> Value {
         ("weight", weight.into()),
         ("health", health_name(instance.health()).into()),
         ("stale", instance.stale.into()),
+        ("tags", tags_of(instance).collect::<Vec<_>>().into()),
         ("labels", registration.labels.into()),
     ]))
 }
