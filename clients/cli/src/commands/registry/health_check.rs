@@ -7,16 +7,18 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tenure_client::{CheckResult, CheckTimes, Instance, whole_seconds};
-use tenure_health::Verdict;
-use tenure_proto::tenure::v1::{Health, HealthCheck};
+use tenure_health::{Verdict, format_authority, strip_brackets};
+use tenure_proto::tenure::v1::{Endpoint, Health, HealthCheck};
 use tenure_recipes::registry::validate_check;
 use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
 use tokio::net::unix::pipe;
 
 use super::text_file;
@@ -211,17 +213,20 @@ pub struct LocalCheck {
 
 impl LocalCheck {
     /// Attaches the check to an instance. Changes of its result are logged under `name`.
-    pub fn attach(self, instance: Instance, name: String) -> Instance {
+    pub fn attach(self, instance: Instance, name: String, endpoints: Vec<Endpoint>) -> Instance {
         // `run` applies the timeout itself, so that a timeout is logged like any other failure.
         let times =
             CheckTimes { timeout: self.times.timeout.saturating_add(Duration::from_secs(1)), ..self.times };
         let logged = Mutex::new(LoggedVerdict { verdict: Verdict::PASSING, at: Instant::now(), count: 0 });
-        let check = Arc::new(LoggedCheck { check: self, name, logged });
+        let check = Arc::new(LoggedCheck {
+            check: self,
+            name,
+            endpoints,
+            logged,
+            is_passing: AtomicBool::new(false),
+        });
 
-        instance.check(times, move || {
-            let check = check.clone();
-            async move { check.run().await }
-        })
+        instance.check(times, move || check.clone().run())
     }
 
     pub async fn run(&self) -> Verdict {
@@ -244,7 +249,9 @@ struct LoggedCheck {
     check: LocalCheck,
     /// The instance's name in log lines.
     name: String,
+    endpoints: Vec<Endpoint>,
     logged: Mutex<LoggedVerdict>,
+    is_passing: AtomicBool,
 }
 
 /// The verdict that was logged last.
@@ -269,8 +276,14 @@ impl LoggedVerdict {
 
 impl LoggedCheck {
     /// Runs the check once, and logs the verdict if it differs from the previous one.
-    async fn run(&self) -> CheckResult {
+    async fn run(self: Arc<Self>) -> CheckResult {
         let verdict = self.check.run().await;
+
+        let passes = verdict.health == Health::Passing;
+        let passed_before = self.is_passing.swap(passes, Ordering::Relaxed);
+        if passes && !passed_before {
+            tokio::spawn(self.clone().warn_of_closed_endpoints());
+        }
 
         if self.logged.lock().admit(&verdict, Instant::now()) {
             let name = &self.name;
@@ -284,6 +297,31 @@ impl LoggedCheck {
             warn(&message);
         }
         CheckResult { health: verdict.health, note: verdict.reason }
+    }
+
+    /// Warns of ports that are open on the check's host but not on the published one. The health
+    /// stays as it is, because a machine cannot always reach the address that its clients use.
+    async fn warn_of_closed_endpoints(self: Arc<Self>) {
+        let checked = strip_brackets(&self.check.host);
+        let connect = |host: &str, port: u32| {
+            let connecting = TcpStream::connect(format_authority(host, port));
+            let limited = tokio::time::timeout(self.check.times.timeout, connecting);
+            async { limited.await?.map(drop) }
+        };
+
+        for Endpoint { host, port, .. } in &self.endpoints {
+            if host != checked
+                && connect(checked, *port).await.is_ok()
+                && let Err(error) = connect(host, *port).await
+            {
+                warn(&format!(
+                    "{} passes its check on {checked}, but its published address {} accepts no connection: \
+                     {error}; make the service listen there, or set --host",
+                    self.name,
+                    format_authority(host, *port)
+                ));
+            }
+        }
     }
 }
 

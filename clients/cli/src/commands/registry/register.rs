@@ -25,7 +25,7 @@ use crate::commands::locks::lock::release_or_warn;
 use crate::connection::Endpoints;
 use crate::duration;
 use crate::failure::Failure;
-use crate::output::warn;
+use crate::output::{escape, print_line, warn};
 use crate::signals::{self, Signals};
 
 /// Time to wait for the deregistration before the command is stopped regardless.
@@ -53,7 +53,8 @@ deregister`, and exits. The members run the health check, which is the same for 
 of a service. Repeating the command changes nothing.
 
 With --file, registers every instance in a YAML or JSON list. The keys are `service` and the names of
-the flags from --id to --remote. SIGHUP reloads the file; an invalid file changes nothing.
+the flags from --id to --remote. SIGHUP reloads the file; an invalid file changes nothing. In a
+directory, all files that end in .yaml, .yml or .json form one list.
 
 Exit codes: that of the command; 75 the ID is in use by a live process; 76 the ID was taken over or
 deregistered; 77 the cluster is unreachable, has no leader or rejected the request; 124 --timeout
@@ -66,19 +67,23 @@ Examples:
   tenure register web --port http=8080 --port metrics=9100 --tag canary --version 2.1 -- ./server
   tenure register cache --port 6379 --check tcp
   tenure register db --host 10.0.0.9 --port 5432 --remote --check tcp
-  tenure register --file services.yaml";
+  tenure register --file services.yaml
+  tenure register --file /etc/tenure/services.d --dry-run";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Register {
     #[command(flatten)]
     description: Description,
-    /// YAML or JSON file with a list of instances to register; SIGHUP reloads it
+    /// YAML or JSON file with a list of instances, or a directory of such files; SIGHUP reloads it
     #[arg(long, value_name = "FILE", conflicts_with_all = description::argument_ids())]
     file: Option<PathBuf>,
     /// Do not reload the file: without a command, SIGHUP then ends the registration
     #[arg(long, requires = "file")]
     no_reload: bool,
+    /// Validate and list the instances, without contacting the cluster or running anything
+    #[arg(long)]
+    dry_run: bool,
     /// Replace a live instance with the same ID
     #[arg(long)]
     takeover: bool,
@@ -103,6 +108,13 @@ impl Register {
     /// command. Fails if all local instances are lost. Remote instances stay registered.
     pub async fn run(self) -> Result<u8, Failure> {
         let planned = self.plan().map_err(Failure::usage)?;
+        if self.dry_run {
+            for plan in &planned {
+                print_line(&escape(&format!("would register {}", plan.name())))?;
+            }
+            return Ok(0);
+        }
+
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let first = planned.iter().find(|plan| !plan.registration.remote).map(Planned::name);
         let instances = Instances::new(client.clone());
@@ -128,7 +140,7 @@ impl Register {
         let Some(path) = &self.file else {
             let plan = self.description.plan()?;
             // No retry could register an instance that exceeds the server's limits.
-            if self.no_wait {
+            if self.no_wait || self.dry_run {
                 plan.check_limits()?;
             }
             return Ok(vec![plan]);

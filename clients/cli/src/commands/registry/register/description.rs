@@ -155,6 +155,12 @@ impl Description {
             ..Registration::default()
         };
 
+        for (field, text) in [("service name", &registration.service), ("ID", &registration.id)] {
+            if text.trim() != text {
+                warn(&format!("the {field} {text:?} starts or ends with whitespace, which is part of it"));
+            }
+        }
+
         // Without --host, check loopback, as the service might listen only there.
         let check_host = host_of(first).unwrap_or_else(|| "127.0.0.1".to_owned());
         let check_host = strip_brackets(&check_host);
@@ -248,7 +254,9 @@ impl Planned {
         }
 
         match self.local_check.clone() {
-            Some(check) => check.attach(instance, self.name().to_string()),
+            Some(check) => {
+                check.attach(instance, self.name().to_string(), self.registration.endpoints.clone())
+            }
             None => instance,
         }
     }

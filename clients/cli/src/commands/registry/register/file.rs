@@ -2,12 +2,13 @@
 //! a command line accept the same values.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, Command, FromArgMatches};
+use tenure_proto::tenure::v1::HealthCheck;
 use tenure_units::yaml::{Content, Node, Pair, SyntaxError, is_null, parse_document};
 
-use super::description::{self, Description, Planned};
+use super::description::{self, Description, Name, Planned};
 use crate::commands::registry::text_file;
 use crate::output::warn;
 
@@ -16,12 +17,50 @@ const DEPTH_MAX: usize = 5;
 /// Keys whose values may be numbers. In all others, `1.0` is text.
 const NUMERIC_KEYS: [&str; 6] = ["port", "weight", "ttl", "every", "check-timeout", "check-failures"];
 
-/// Reads and validates all instances. The error names the file and the line.
+/// Extensions of the files that are read in a directory, and their maximum number.
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+const FILES_MAX: usize = 10_000;
+
+/// Reads and validates the instances in a file or directory. The error names the file and the line.
 pub fn read(path: &Path) -> Result<Vec<Planned>, String> {
-    let source = text_file::read(path)?;
-    parse(&source).map_err(|SyntaxError { line, text }| {
-        format!("{}:{line}: {text}{}", path.display(), find_foreign_syntax(&source).unwrap_or_default())
-    })
+    let files = if path.is_dir() { list_files(path)? } else { vec![path.to_owned()] };
+
+    let mut list = List::default();
+    for file in &files {
+        let source = text_file::read(file)?;
+        list.add(file, &source).map_err(|SyntaxError { line, text }| {
+            format!("{}:{line}: {text}{}", file.display(), find_foreign_syntax(&source).unwrap_or_default())
+        })?;
+    }
+    Ok(list.planned)
+}
+
+/// Returns the files of a directory, ordered by name. Hidden ones belong to editors or Kubernetes.
+fn list_files(directory: &Path) -> Result<Vec<PathBuf>, String> {
+    let unreadable = |error: std::io::Error| format!("cannot read {}: {error}", directory.display());
+    let mut files = Vec::new();
+
+    for entry in directory.read_dir().map_err(unreadable)? {
+        let entry = entry.map_err(unreadable)?;
+        if entry.file_name().as_encoded_bytes().starts_with(b".") {
+            continue;
+        }
+
+        let path = entry.path();
+        let extension = path.extension().unwrap_or_default();
+        if !EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known)) {
+            warn(&format!("ignoring {}, which does not end in .yaml, .yml or .json", path.display()));
+        } else if !path.is_file() {
+            return Err(format!("{} is not a regular file", path.display()));
+        } else if files.len() == FILES_MAX {
+            return Err(format!("{} has more than {FILES_MAX} files", directory.display()));
+        } else {
+            files.push(path);
+        }
+    }
+
+    files.sort();
+    Ok(files)
 }
 
 /// Returns a hint about text that the parser reports only by its consequences.
@@ -41,37 +80,47 @@ fn error_at(line: usize, text: impl Into<String>) -> SyntaxError {
     SyntaxError { line, text: text.into() }
 }
 
-/// Parses a list of instances, or a single one. Rejects an instance that is listed twice, and
-/// different checks for the remote instances of one service.
-fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {
-    let entries = parse_entries(text)?;
-    let command = description::command();
-    let mut line_by_instance = BTreeMap::new();
-    let mut remote_checks = BTreeMap::new();
-    let mut planned = Vec::new();
-    for entry in entries {
-        let line = entry.line;
-        let plan = parse_entry(&command, entry)?;
+/// The instances of the files that have been parsed.
+#[derive(Default)]
+struct List<'a> {
+    planned: Vec<Planned>,
+    /// The file and line of each instance.
+    origins: BTreeMap<Name, (&'a Path, usize)>,
+    remote_checks: BTreeMap<String, HealthCheck>,
+}
 
-        let (service, id) = (&plan.registration.service, &plan.registration.id);
-        if let Some(first) = line_by_instance.insert((service.clone(), id.clone()), line) {
-            return Err(error_at(
-                line,
-                format!("instance {id} of {service} is already listed on line {first}"),
-            ));
+impl<'a> List<'a> {
+    /// Parses a list of instances, or a single one. Rejects an instance that is listed twice, and
+    /// different checks for the remote instances of one service.
+    fn add(&mut self, file: &'a Path, text: &str) -> Result<(), SyntaxError> {
+        let command = description::command();
+        for entry in parse_entries(text)? {
+            let line = entry.line;
+            let plan = parse_entry(&command, entry)?;
+
+            let name = plan.name();
+            if let Some((other, first)) = self.origins.insert(name.clone(), (file, line)) {
+                let text =
+                    format!("instance {name} is already listed on line {first} of {}", other.display());
+                return Err(error_at(line, text));
+            }
+            if let Some(check) = &plan.remote_check
+                && self
+                    .remote_checks
+                    .insert(name.service.clone(), check.clone())
+                    .is_some_and(|other| other != *check)
+            {
+                let text = format!(
+                    "the remote instances of {} have different health checks; use the same health check \
+                     for all of them",
+                    name.service
+                );
+                return Err(error_at(line, text));
+            }
+            self.planned.push(plan);
         }
-        if let Some(check) = &plan.remote_check
-            && remote_checks.insert(service.clone(), check.clone()).is_some_and(|other| other != *check)
-        {
-            let text = format!(
-                "the remote instances of {service} have different health checks; use the same health check \
-                 for all of them"
-            );
-            return Err(error_at(line, text));
-        }
-        planned.push(plan);
+        Ok(())
     }
-    Ok(planned)
 }
 
 /// Returns the YAML node of each instance in the document. Fails if the document is empty.
@@ -222,6 +271,11 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+
+    fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {
+        let mut list = List::default();
+        list.add(Path::new("list"), text).map(|()| list.planned)
+    }
 
     #[test]
     fn notations_of_different_tools_give_the_same_instance() {

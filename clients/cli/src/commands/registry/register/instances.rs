@@ -47,6 +47,10 @@ impl Instances {
         self.entries.borrow().is_empty()
     }
 
+    pub fn contains(&self, name: &Name) -> bool {
+        self.entries.borrow().contains_key(name)
+    }
+
     /// Registers an instance, or changes it in place. Does nothing if it is already as planned. With
     /// `checks_first`, a new check runs beforehand, so that a healthy instance is routable at once.
     pub async fn apply(&self, plan: Planned, takeover: bool, checks_first: bool) -> Result<(), Failure> {

@@ -1,13 +1,14 @@
-//! Makes the registry match the list of instances: at the start, after each reload, and with retries
-//! until the cluster has accepted all of it.
+//! Makes the registry match the list of instances: at the start, after each reload or change of this
+//! machine's address, and with retries until the cluster has accepted all of it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use tenure_client::{Client, Error};
 use tokio::signal::unix::Signal;
 
+use super::address::Address;
 use super::description::{Name, Planned};
 use super::instances::Instances;
 use super::{address, file, remote};
@@ -22,17 +23,18 @@ pub struct Keeper<'a> {
     instances: &'a Instances,
     takeover: bool,
     /// The local instances in the list.
-    listed: BTreeSet<Name>,
+    listed: BTreeMap<Name, Planned>,
     /// The entries of the list that the cluster has not accepted yet.
     due_local: Vec<Planned>,
     due_remote: Vec<Planned>,
     /// The remote instances in the list that this process has registered.
     own_remote: BTreeSet<Name>,
     /// This machine's address, once an instance has needed it.
-    default_host: Option<String>,
+    default_host: Option<Address>,
     /// The cluster has accepted the whole list.
     is_settled: bool,
-    has_reloaded: bool,
+    /// A reload has not been applied completely yet.
+    is_reloading: bool,
     /// The failures of the previous attempt, which are not logged again. `None` stands for an
     /// outage, whose message varies.
     reported: Vec<Option<String>>,
@@ -49,13 +51,13 @@ impl<'a> Keeper<'a> {
             client,
             instances,
             takeover,
-            listed: BTreeSet::new(),
+            listed: BTreeMap::new(),
             due_local: Vec::new(),
             due_remote: Vec::new(),
             own_remote: BTreeSet::new(),
             default_host: None,
             is_settled: false,
-            has_reloaded: false,
+            is_reloading: false,
             reported: Vec::new(),
         };
         keeper.set_list(planned);
@@ -70,9 +72,23 @@ impl<'a> Keeper<'a> {
         self.own_remote.retain(|name| names.contains(name));
 
         (self.due_remote, self.due_local) = planned.into_iter().partition(|plan| plan.registration.remote);
-        self.listed = self.due_local.iter().map(Planned::name).collect();
+        self.listed = self.due_local.iter().map(|plan| (plan.name(), plan.clone())).collect();
         self.is_settled = false;
         self.reported.clear();
+    }
+
+    /// Makes the instances without a host due again, except those that others have removed.
+    fn move_to(&mut self, address: Address) {
+        warn(&format!("this machine's address is now {}", address.host));
+        self.default_host = Some(address);
+
+        for (name, plan) in &self.listed {
+            let is_due = self.due_local.iter().any(|due| due.name() == *name);
+            if plan.needs_host() && self.instances.contains(name) && !is_due {
+                self.due_local.push(plan.clone());
+                self.is_settled = false;
+            }
+        }
     }
 
     /// Registers the instances in order, up to the first failure.
@@ -110,9 +126,11 @@ impl<'a> Keeper<'a> {
                     }
                 }
                 planned = next_list(reloads.as_mut()) => {
-                    self.has_reloaded = true;
+                    self.is_reloading = true;
+                    self.default_host.take_if(|address| address.is_fallback());
                     self.set_list(planned);
                 }
+                address = address::next(self.default_host.as_ref()) => self.move_to(address),
                 () = pause(), if !is_settled => {}
             }
         }
@@ -135,7 +153,7 @@ impl<'a> Keeper<'a> {
         }
 
         self.is_settled = self.reported.is_empty();
-        if self.is_settled && self.has_reloaded {
+        if self.is_settled && std::mem::take(&mut self.is_reloading) {
             warn("reloaded the file");
         }
         self.is_settled
@@ -160,7 +178,7 @@ impl<'a> Keeper<'a> {
 
         // Instances leave only after all that may replace them are registered.
         if failures.is_empty()
-            && let Err(error) = self.instances.withdraw(|name| !self.listed.contains(name)).await
+            && let Err(error) = self.instances.withdraw(|name| !self.listed.contains_key(name)).await
         {
             failures.push(("deregister the removed instances".to_owned(), error.into()));
         }
@@ -190,9 +208,9 @@ impl<'a> Keeper<'a> {
         }
 
         let name = plan.name();
-        let plan = plan.with_default_host(self.default_host.as_deref().unwrap_or_default());
+        let plan = plan.with_default_host(self.default_host.as_ref().map_or("", |address| &address.host));
         let takeover = self.takeover || self.own_remote.contains(&name);
-        self.instances.apply(plan, takeover, self.has_reloaded).await?;
+        self.instances.apply(plan, takeover, self.is_reloading).await?;
         self.own_remote.remove(&name);
         Ok(())
     }
@@ -211,7 +229,7 @@ async fn next_list(reloads: Option<&mut Reloads>) -> Vec<Planned> {
         hangups.recv().await;
 
         // Reading a pipe or a terminal could block the heartbeats.
-        let is_special = path.metadata().is_ok_and(|metadata| !metadata.is_file());
+        let is_special = path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
         let read = if is_special {
             Err(format!("{} is not a regular file", path.display()))
         } else {
