@@ -5,8 +5,9 @@ import { countsOf, isSilent } from "./registry.js";
 /**
  * @typedef {object} Host
  * @property {string} name
- * @property {boolean} isAlias only the address of instances whose label names their host
+ * @property {boolean} isAlias only a further name or address of another host
  * @property {any[]} instances
+ * @property {any[]} drains the kept drains under any of its names
  * @property {{name: string, holder: any}[]} locks
  * @property {any[]} terms elections that it leads
  * @property {any[]} lostTerms elections that have had no leader since its session expired
@@ -30,35 +31,60 @@ export function normalizeHost(host) {
 }
 
 /**
- * Returns the names of the host of a registration, holder or candidate: its label `host`, then its first endpoint's.
- * An instance without that label has its machine's name in the default ID, HOST:PORT.
+ * Returns the names of the host of a registration, holder or candidate, the most reliable first, as
+ * recipes/src/registry/hosts.rs does.
  *
  * @param {any} [subject]
  * @returns {string[]}
  */
-export function hostNames({ id, labels, endpoints } = {}) {
+export function hostNames({ id, labels, machine, endpoints } = {}) {
   const portSuffix = `:${endpoints?.[0]?.port}`;
-  const nameInId = id?.endsWith(portSuffix) ? id.slice(0, -portSuffix.length) : "";
-  return [...new Set([labels?.host ?? nameInId, endpoints?.[0]?.host ?? ""].map(normalizeHost))].filter(Boolean);
+  const nameInId = labels?.host === undefined && id?.endsWith(portSuffix) ? id.slice(0, -portSuffix.length) : "";
+  return [...new Set([labels?.host, machine, nameInId, endpoints?.[0]?.host].map((name) => normalizeHost(name ?? "")))].filter(Boolean);
 }
 
 /**
- * @param {{services?: import("./registry.js").Service[], locks?: any[], elections?: any[]}} inventory
+ * Returns the host of each further name and address, or "" if it may belong to several.
+ *
+ * @param {any[]} instances
+ * @returns {Map<string, string>}
+ */
+function ownersOfAliases(instances) {
+  const owners = new Map();
+  for (const [name, ...aliases] of instances.map(({ registration }) => hostNames(registration))) {
+    for (const alias of aliases) {
+      const isShared = /^(?:localhost|127\.[\d.]+|::1)$/u.test(alias) || (owners.get(alias) ?? name) !== name;
+      owners.set(alias, isShared ? "" : name);
+    }
+  }
+  return owners;
+}
+
+/**
+ * @param {{services?: import("./registry.js").Service[], locks?: any[], elections?: any[], drains?: any[]}} inventory
  * @returns {Host[]}
  */
-export function hostsOf({ services = [], locks = [], elections = [] }) {
+export function hostsOf({ services = [], locks = [], elections = [], drains = [] }) {
+  const instances = services.flatMap((service) => service.instances);
+  const owners = ownersOfAliases(instances);
   /** @type {Map<string, Host>} */
   const hosts = new Map();
-  const locate = (/** @type {any} */ subject) =>
-    hostNames(subject).map((name, index) => {
-      const host = hosts.get(name) ?? { name, isAlias: true, instances: [], locks: [], terms: [], lostTerms: [] };
+  const locate = (/** @type {any} */ subject) => {
+    const names = hostNames(subject);
+    const owner = names.length === 1 && owners.get(names[0] ?? "");
+    return (owner ? [owner, ...names] : names).map((name, index) => {
+      const host = hosts.get(name) ?? { name, isAlias: true, instances: [], drains: [], locks: [], terms: [], lostTerms: [] };
       host.isAlias &&= index > 0;
       hosts.set(name, host);
       return host;
     });
+  };
 
-  for (const instance of services.flatMap(({ instances }) => instances)) {
+  for (const instance of instances) {
     for (const host of locate(instance.registration)) host.instances.push(instance);
+  }
+  for (const drain of drains) {
+    for (const host of locate({ machine: drain.host })) host.drains.push(drain);
   }
   for (const { name, holders = [] } of locks) {
     for (const holder of holders) locate(holder)[0]?.locks.push({ name, holder });
@@ -75,7 +101,8 @@ export function hostsOf({ services = [], locks = [], elections = [] }) {
  * @param {Host} host
  * @returns {{kind: import("./parts.js").Kind, text: string}}
  */
-export function hostCondition({ instances, lostTerms }) {
+export function hostCondition({ instances, lostTerms, drains }) {
+  if (instances.length === 0 && drains.length > 0) return { kind: "idle", text: "drained" };
   if (instances.length === 0) return lostTerms.length > 0 ? { kind: "doubtful", text: "lost a term" } : { kind: "good", text: "active" };
 
   const { doubtful, bad, idle } = countsOf(instances);

@@ -1,6 +1,7 @@
 /** The list of hosts, and one host with its instances, locks and terms. */
 
 import { REASON } from "../lib/actions.js";
+import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { hostCondition, hostsOf, normalizeHost, serviceNames } from "../lib/hosts.js";
@@ -90,6 +91,7 @@ export function host(context, name) {
     const serving = instances.filter(({ share }) => share > 0).length;
     return [
       h("p", { class: "summary" }, hostState(known), instances.length > 0 && ` ${serving} of ${count(instances.length, "instance")} receive traffic.`),
+      known.drains.map(({ service, reason }) => h("p", {}, `New instances of ${service ?? "all services"} start drained${reason ? `: ${reason}` : "."}`)),
       h("div", { key: "buttons" }, hostActions(context, known, inventory).map((action) => actions.button("host", action))),
       actions.form("host"),
       instances.length > 0 && section("Instances", instanceList.view(instances)),
@@ -120,7 +122,7 @@ function hostsPage(context, title, isShown, view) {
     follow: (signal) =>
       reload(cluster, signal, permissions.scopes("registry").map((scope) => below("registry", scope)), async () => {
         inventory = await loadInventory(context, signal);
-        known = hostsOf(inventory).filter(isShown);
+        known = hostsOf({ ...inventory, drains: await loadDrains(context, inventory, signal) }).filter(isShown);
         changed();
       }),
     view: () => [
@@ -131,6 +133,28 @@ function hostsPage(context, title, isShown, view) {
       asCommand(cluster.address, ["ls"], "/v1/registry/lookup"),
     ],
   };
+}
+
+/**
+ * Returns the kept drains that the user may read. Earlier versions refuse the call, and have none.
+ *
+ * @param {Context} context
+ * @param {Inventory} inventory
+ * @param {AbortSignal} signal
+ * @returns {Promise<any[]>}
+ */
+async function loadDrains({ cluster, permissions }, { services }, signal) {
+  if (cluster.isLeaderless || !services) return [];
+
+  const affected = services.filter(({ instances }) => instances.some(({ drain }) => drain?.host));
+  const names = permissions.allow("READ", below("registry")) ? [""] : affected.map(({ name }) => name);
+  try {
+    const responses = await Promise.all(names.map((service) => cluster.call("/v1/registry/host-drains", { service }, signal)));
+    return responses.flatMap(({ drains = [] }) => drains);
+  } catch (error) {
+    if (error instanceof Failure && error.kind === "refused") return [];
+    throw error;
+  }
 }
 
 /** @param {Host} host */
@@ -145,13 +169,14 @@ export function hostState(host) {
  * @param {Inventory} inventory
  * @returns {Action[]}
  */
-function hostActions({ cluster, permissions }, { name, instances }, { services = [], isCut }) {
+function hostActions({ cluster, permissions }, { name, instances, drains }, { services = [], isCut }) {
   if (cluster.isLeaderless || isCut) return [];
 
   // A drain that is not persistent ends with the process, so it is replaced.
   const writable = instances.filter(({ registration }) => permissions.allow("WRITE", below("registry", { name: registration.service })));
   const undrained = new Set(writable.filter(({ drain }) => !drain?.persistent));
   const drained = writable.filter(({ drain }) => drain);
+  const kept = drains.filter(({ service }) => (service ? permissions.allow("WRITE", below("registry", { name: service })) : permissions.isRoot));
   const emptied = services.filter((service) => service.routable > 0 && service.instances.every((one) => !one.routable || undrained.has(one)));
   const limited = !permissions.isRoot && ` Only services that ${cluster.user} may write are affected.`;
 
@@ -169,9 +194,12 @@ function hostActions({ cluster, permissions }, { name, instances }, { services =
     },
     {
       label: "End host drain",
-      isPermitted: drained.length > 0,
-      says: [`${count(drained.length, "instance")} on ${name} will receive traffic again once healthy.`, limited],
-      run: () => changeAll(cluster, drained, { undrain: true }, "Ended the drain of"),
+      isPermitted: drained.length + kept.length > 0,
+      says: [`${count(drained.length, "instance")} on ${name} will receive traffic again once healthy.`, kept.length > 0 && " So will new ones.", limited],
+      run: async () => {
+        for (const one of kept) await cluster.call("/v1/registry/set-host-drain", { host: one.host, service: one.service, undrain: true });
+        return changeAll(cluster, drained, { undrain: true }, "Ended the drain of");
+      },
     },
   ];
 }

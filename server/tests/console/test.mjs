@@ -314,6 +314,24 @@ test("a dead host is one issue, after the service that it took down", async () =
   await examine("hosts");
 });
 
+test("a machine is one host, whose kept drain is shown and ended", async () => {
+  const endpoints = [{ host: "10.9.0.1", port: 80 }];
+  await call("/v1/registry/set-host-drain", { host: "10.9.0.1", reason: "new disk" });
+  await register("racked", "named", { endpoints, machine: "rack-1" });
+  await register("racked", "nameless", { endpoints });
+
+  await open("hosts?filter=rack");
+  await appears("rack-1");
+  assert.deepEqual(await rowNames(), ["rack-1"]);
+
+  await open("hosts/rack-1");
+  await appears("New instances of all services start drained: new disk");
+  await press("End host drain");
+  await page.keyboard.press("Enter");
+  await appears("2 of 2 instances receive traffic.");
+  assert.equal((await call("/v1/registry/host-drains", {})).drains, undefined);
+});
+
 test("a host is drained as far as the policies allow", async () => {
   await call("/v1/registry/set-policy", { service: "ledger", policy: { min_available: 7 } });
   await open("hosts/NODE-5.");
