@@ -4,6 +4,7 @@ mod costs;
 mod evidence;
 mod failures;
 mod fixture;
+mod hosts;
 mod invariants;
 mod model;
 mod overrides;

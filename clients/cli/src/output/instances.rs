@@ -322,6 +322,7 @@ pub fn to_json(instance: &Instance) -> Value {
     json!({
         "id": registration.id,
         "endpoints": registration.endpoints.iter().map(endpoint_json).collect::<Vec<_>>(),
+        "machine": registration.machine,
         "labels": registration.labels,
         "version": registration.version,
         "zone": registration.zone,

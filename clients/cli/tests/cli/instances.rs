@@ -2,7 +2,9 @@
 //! interventions, and leaving.
 
 mod daemon;
+mod hosts;
 mod leaks;
+mod templates;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;

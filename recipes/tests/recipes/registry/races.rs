@@ -15,10 +15,10 @@ use super::stepwise::{Rng, Stepwise};
 use crate::support::{Fault, run};
 
 /// Upper bound on the number of steps of each call in these tests.
-const CALLS: usize = 40;
+pub const CALLS: usize = 40;
 const TTL: u64 = 15;
 
-fn stepwise_registry(fixture: &Fixture) -> Registry<Stepwise> {
+pub fn stepwise_registry(fixture: &Fixture) -> Registry<Stepwise> {
     Registry::new(Stepwise(fixture.store.clone()), Root::server(), disjoint_dependencies(fixture))
 }
 

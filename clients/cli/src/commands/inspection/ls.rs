@@ -19,6 +19,7 @@ Examples:
   tenure ls
   tenure ls locks --prefix jobs/
   tenure ls jobs
+  tenure ls hosts
   tenure ls sessions -o json";
 
 /// Advice for a user who may not read all names.
@@ -33,13 +34,14 @@ enum Kind {
     Jobs,
     Elections,
     Services,
+    Hosts,
     Sessions,
 }
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Ls {
-    /// Kind of object [default: all but sessions]
+    /// Kind of object [default: all but hosts and sessions]
     #[arg(value_enum)]
     kind: Option<Kind>,
     /// List only names with this prefix
@@ -63,6 +65,10 @@ struct Listing {
 impl Ls {
     /// Prints one table for each kind of object, or a single JSON object with all kinds.
     pub async fn run(self) -> Result<(), Failure> {
+        if self.kind == Some(Kind::Sessions) && !self.prefix.is_empty() {
+            warn("--prefix has no effect on sessions, which have no names");
+        }
+
         let client = self.endpoints.client()?;
         let mut listings = self.list_permitted(&client).await?;
 
@@ -95,6 +101,7 @@ impl Ls {
                 Kind::Jobs => denials.permit("jobs", list_jobs(client, &self.prefix).await)?,
                 Kind::Elections => denials.permit("elections", list_elections(client, &self.prefix).await)?,
                 Kind::Services => denials.permit("services", list_services(client, &self.prefix).await)?,
+                Kind::Hosts => Some(list_hosts(client, &self.prefix).await?),
                 Kind::Sessions => Some(list_sessions(client).await?),
             };
             listings.extend(listing);
@@ -323,6 +330,11 @@ async fn list_services(client: &Client, prefix: &str) -> Result<Listing, Failure
             _ => return Ok(listing),
         }
     }
+}
+
+async fn list_hosts(client: &Client, prefix: &str) -> Result<Listing, Failure> {
+    let (rows, json) = output::hosts::list(client, prefix).await?;
+    Ok(Listing { name: "hosts", header: output::hosts::HEADER, rows, json })
 }
 
 async fn list_sessions(client: &Client) -> Result<Listing, Failure> {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::Args;
-use tenure_client::proto::tenure::v1::set_instance_request::Change;
 use tenure_client::whole_seconds;
 
 use super::selection::Selection;
@@ -15,19 +14,23 @@ const EXAMPLES: &str = "\
 The instance stays drained after the deadline and after a restart, until `tenure undrain`.
 
 With --host, drains the instances that are registered there now. If a service's policy refuses one,
-the others are still drained, and the exit code is 1.
+the others are still drained, and the exit code is 1. With --keep, the host itself stays drained,
+even while it has no instances. That needs the role root, unless a service is named.
 
 Examples:
   tenure drain web web-7 --deadline 2m --reason 'new kernel'
   tenure undrain web web-7
-  tenure drain --host 10.0.0.7
-  tenure undrain --host 10.0.0.7";
+  tenure drain --host node-7 --keep --reason 'new disk'
+  tenure undrain --host node-7";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Drain {
     #[command(flatten)]
     selection: Selection,
+    /// Also drain the instances that register on the host later, until `tenure undrain --host`
+    #[arg(long, requires = "host", conflicts_with = "id")]
+    keep: bool,
     /// Grace period for in-flight requests
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration::parse)]
     deadline: Duration,
@@ -49,6 +52,6 @@ impl Drain {
             persistent: true,
             ..Default::default()
         };
-        self.selection.update(&self.endpoints, Change::Drain(drain), self.force).await
+        self.selection.drain(&self.endpoints, drain, self.keep, self.force).await
     }
 }

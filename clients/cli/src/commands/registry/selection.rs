@@ -1,18 +1,19 @@
 //! The instances that `drain` and `undrain` apply to: one by its ID, or all on a host.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use tenure_client::Client;
-use tenure_health::strip_brackets;
-use tenure_proto::tenure::v1::service_range::Which;
+use tenure_client::{Client, Error};
 use tenure_proto::tenure::v1::set_instance_request::Change;
-use tenure_proto::tenure::v1::{LookupRequest, Registration, ServiceRange};
+use tenure_proto::tenure::v1::{Drain, Registration, SetHostDrainRequest};
+use tenure_recipes::registry::normalize_host;
+use tonic::Code;
 
 use super::instance::{apply_change, update_instance};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
+use crate::output::hosts::{Placed, kept_drains, place_instances};
 use crate::output::{escape, print_line, warn};
 
 #[derive(Args)]
@@ -23,98 +24,182 @@ pub struct Selection {
     /// ID of the instance
     #[arg(required_unless_present = "host", conflicts_with = "host")]
     id: Option<String>,
-    /// Select all instances that have this host in their label `host`, their first endpoint, or an
-    /// ID of the form HOST:PORT
+    /// Select all instances on the host with this name or address; see `tenure ls hosts`
     #[arg(long, value_name = "HOST", value_parser = NonEmptyStringValueParser::new())]
     host: Option<String>,
 }
 
 impl Selection {
-    /// Starts or ends the drain of the instances. If one is refused, continues and fails at the end.
-    pub async fn update(self, endpoints: &Endpoints, change: Change, force: bool) -> Result<(), Failure> {
-        let Some(host) = self.host else {
-            let service = self.service.unwrap_or_default();
-            return update_instance(endpoints, service, self.id.unwrap_or_default(), change, force).await;
+    /// Drains the instances. With `keep`, also those that register on the host later.
+    pub async fn drain(
+        self,
+        endpoints: &Endpoints,
+        drain: Drain,
+        keep: bool,
+        force: bool,
+    ) -> Result<(), Failure> {
+        let Some(host) = self.host.as_deref().map(normalize_host) else {
+            return self.update_one(endpoints, Change::Drain(drain), force).await;
         };
-
         let client = endpoints.client()?;
-        let found = find_on_host(&client, self.service, &host).await?;
-        let total = found.len();
-        if total == 0 {
-            return Err(Failure::failed(format!(
-                "no registered instance has {host} in its label `host`, its first endpoint or its ID; see \
-                 `tenure show SERVICE`"
-            )));
+
+        // The drain is stored first, so that no instance can register unseen in between.
+        if keep {
+            let service = self.service.clone().unwrap_or_default();
+            let reason = drain.reason.clone();
+            let request = SetHostDrainRequest { host: host.clone(), service, reason, undrain: false };
+            client.admin().set_host_drain(request).await.map_err(|error| self.explain(error))?;
+            print_line(&format!("{} stays drained until `tenure undrain`", escape(&host)))?;
         }
 
-        let done = if matches!(change, Change::Drain(_)) { "drained" } else { "undrained" };
-        let mut refused = 0;
-        for Registration { service, id, .. } in found {
-            let name = format!("{id} of {service}");
-            match apply_change(&client, service, id, change.clone(), force).await {
-                Ok(()) => print_line(&format!("{done} {}", escape(&name)))?,
-                Err(failure) if failure.had_no_response() => return Err(failure),
-                Err(failure) => {
-                    warn(&format!("{name}: {}", failure.message()));
-                    refused += 1;
-                }
+        let (found, others) = self.find(&client, &host).await?;
+        if found.is_empty() && !keep {
+            return Err(Failure::failed(format!("{}, or pass --keep if it is absent", not_found(&host))));
+        } else if found.is_empty() {
+            warn(&not_found(&host));
+        }
+        warn_of_neighbours(&found, &others);
+
+        let change = |instance: &Placed| {
+            let is_covered = keep && instance.names.contains(&host);
+            if keep && !is_covered {
+                warn(&format!(
+                    "{} does not name its machine, so only its ID stays drained; also drain its address",
+                    name_of(instance)
+                ));
             }
-        }
-
-        if refused > 0 {
-            return Err(Failure::failed(format!(
-                "{refused} of {total} instances on {host} could not be {done}"
-            )));
-        }
-        Ok(())
-    }
-}
-
-/// Returns the instances on `host`, of one service or of all.
-async fn find_on_host(
-    client: &Client,
-    service: Option<String>,
-    host: &str,
-) -> Result<Vec<Registration>, Failure> {
-    let reads_all = service.is_none();
-    let services = Some(ServiceRange { which: service.map(Which::Service) });
-    let mut request = LookupRequest { services, ..LookupRequest::default() };
-    let mut found = Vec::new();
-
-    loop {
-        let page = match client.admin().lookup(request.clone()).await.map_err(Failure::from) {
-            Err(failure) if failure.is_denied() && reads_all => {
-                return Err(Failure::failed(format!(
-                    "cannot read all services: {failure}; name a service before --host"
-                )));
-            }
-            page => page?,
+            let host = if is_covered { &host } else { drained_host(instance).unwrap_or_default() };
+            Change::Drain(Drain { host: host.to_owned(), ..drain.clone() })
         };
+        update_all(&client, &host, &found, change, "drained", force).await
+    }
 
-        let registrations = page.instances.into_iter().filter_map(|instance| instance.registration);
-        found.extend(registrations.filter(|registration| is_on_host(registration, host)));
-        request.after = page.next;
-        if request.after.is_none() {
-            return Ok(found);
+    /// Ends the drains of the instances, and the kept drains of the host.
+    pub async fn undrain(self, endpoints: &Endpoints) -> Result<(), Failure> {
+        let force = false;
+        let Some(host) = self.host.as_deref().map(normalize_host) else {
+            return self.update_one(endpoints, Change::Undrain(true), force).await;
+        };
+        let client = endpoints.client()?;
+
+        let mut kept =
+            kept_drains(&client, self.service.clone()).await.map_err(|error| self.explain(error))?;
+        kept.retain(|drain| drain.host == host);
+        let was_kept = !kept.is_empty();
+        for service in kept.into_iter().map(|drain| drain.service) {
+            let request =
+                SetHostDrainRequest { host: host.clone(), service, undrain: true, ..Default::default() };
+            client.admin().set_host_drain(request).await.map_err(|error| self.explain(error))?;
+        }
+        if was_kept {
+            print_line(&format!("ended the kept drain of {}", escape(&host)))?;
+        }
+
+        let (found, _) = self.find(&client, &host).await?;
+        if found.is_empty() && !was_kept {
+            return Err(Failure::failed(not_found(&host)));
+        }
+
+        // A drain can be kept under another name of the host, or for more services than were named.
+        let is_ended = |name: &str| name == host && (was_kept || self.service.is_none());
+        let remaining: BTreeSet<&str> =
+            found.iter().filter_map(drained_host).filter(|name| !is_ended(name)).collect();
+        for name in remaining {
+            warn(&format!("instances that restart are drained again, until `tenure undrain --host {name}`"));
+        }
+        update_all(&client, &host, &found, |_| Change::Undrain(true), "undrained", force).await
+    }
+
+    async fn update_one(self, endpoints: &Endpoints, change: Change, force: bool) -> Result<(), Failure> {
+        let service = self.service.unwrap_or_default();
+        update_instance(endpoints, service, self.id.unwrap_or_default(), change, force).await
+    }
+
+    /// Returns the instances on `host`, and all others.
+    async fn find(&self, client: &Client, host: &str) -> Result<(Vec<Placed>, Vec<Placed>), Failure> {
+        let all = place_instances(client, self.service.clone()).await.map_err(|error| self.explain(error))?;
+
+        // Remote instances and those of earlier clients may have only an address. A label does not
+        // show that an address is the host's own: it may be that of a load balancer.
+        let shows_address = |Placed { registration, names, .. }: &&Placed| {
+            let is_only_labelled =
+                registration.machine.is_empty() && registration.labels.contains_key("host");
+            !is_only_labelled && names.first().is_some_and(|name| name == host)
+        };
+        let addresses: BTreeSet<String> =
+            all.iter().filter(shows_address).filter_map(|instance| instance.names.last().cloned()).collect();
+
+        Ok(all.into_iter().partition(|instance| {
+            let selects = |name: &String| name == host || instance.host == host && addresses.contains(name);
+            instance.names.iter().any(selects) || drained_host(instance) == Some(host)
+        }))
+    }
+
+    fn explain(&self, error: Error) -> Failure {
+        match error {
+            Error::Refused { code: Code::PermissionDenied, .. } if self.service.is_none() => {
+                Failure::failed(format!("cannot select all services: {error}; name a service before --host"))
+            }
+            Error::Refused { code: Code::Unimplemented, .. } => {
+                Failure::failed("a member runs an earlier version without --keep; upgrade all members first")
+            }
+            error => error.into(),
         }
     }
 }
 
-/// Matches the names by which server/console/lib/hosts.js groups instances.
-fn is_on_host(registration: &Registration, host: &str) -> bool {
-    let endpoint = registration.endpoints.first();
-    let label = registration.labels.get("host").map(String::as_str);
-    // By default, an instance publishes an IP address and has its machine's name only in its ID.
-    let name = label.or_else(|| registration.id.strip_suffix(&format!(":{}", endpoint?.port)));
+/// Changes each instance. If one is refused, continues and fails at the end.
+async fn update_all(
+    client: &Client,
+    host: &str,
+    instances: &[Placed],
+    change: impl Fn(&Placed) -> Change,
+    done: &str,
+    force: bool,
+) -> Result<(), Failure> {
+    let mut refused = 0;
+    for instance in instances {
+        let Registration { service, id, .. } = instance.registration.clone();
+        match apply_change(client, service, id, change(instance), force).await {
+            Ok(()) => print_line(&format!("{done} {}", escape(&name_of(instance))))?,
+            Err(failure) if failure.had_no_response() => return Err(failure),
+            Err(failure) => {
+                warn(&format!("{}: {}", name_of(instance), failure.message()));
+                refused += 1;
+            }
+        }
+    }
 
-    let mut names = name.into_iter().chain(endpoint.map(|endpoint| endpoint.host.as_str()));
-    names.any(|own| normalize(own) == normalize(host))
+    if refused > 0 {
+        let total = instances.len();
+        return Err(Failure::failed(format!("{refused} of {total} instances on {host} could not be {done}")));
+    }
+    Ok(())
 }
 
-/// Returns the form in which the spellings of one name or address are equal.
-fn normalize(host: &str) -> String {
-    match strip_brackets(host).parse::<IpAddr>() {
-        Ok(address) => address.to_canonical().to_string(),
-        Err(_) => host.trim_end_matches('.').to_ascii_lowercase(),
+/// Warns of instances that keep their traffic although they share a host with a selected one, as
+/// those at the machine's second address do.
+fn warn_of_neighbours(selected: &[Placed], others: &[Placed]) {
+    let hosts: BTreeSet<&String> = selected.iter().map(|instance| &instance.host).collect();
+    for other in others.iter().filter(|other| other.is_routable && hosts.contains(&other.host)) {
+        warn(&format!(
+            "{} is also on {} and still receives traffic; to drain it, use --host {}",
+            name_of(other),
+            other.host,
+            other.names.first().unwrap_or(&other.host)
+        ));
     }
+}
+
+/// Returns the host whose kept drain the instance has.
+fn drained_host(instance: &Placed) -> Option<&str> {
+    instance.drain.as_ref().map(|drain| drain.host.as_str()).filter(|host| !host.is_empty())
+}
+
+fn name_of(Placed { registration, .. }: &Placed) -> String {
+    format!("{} of {}", registration.id, registration.service)
+}
+
+fn not_found(host: &str) -> String {
+    format!("no registered instance is on {host}; check the name with `tenure ls hosts`")
 }

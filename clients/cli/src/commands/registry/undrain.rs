@@ -1,7 +1,6 @@
 //! The subcommand `undrain`, which resumes routing traffic to a drained instance or a host.
 
 use clap::Args;
-use tenure_client::proto::tenure::v1::set_instance_request::Change;
 
 use super::selection::Selection;
 use crate::connection::Endpoints;
@@ -17,7 +16,6 @@ pub struct Undrain {
 
 impl Undrain {
     pub async fn run(self) -> Result<(), Failure> {
-        let force = false;
-        self.selection.update(&self.endpoints, Change::Undrain(true), force).await
+        self.selection.undrain(&self.endpoints).await
     }
 }

@@ -9,6 +9,8 @@ use tempfile::TempDir;
 
 use super::Registry;
 use crate::fixture::running::{Running, until};
+use crate::fixture::single::printed;
+use crate::fixture::tenure;
 
 /// A `tenure register --file` in a directory of its own.
 pub struct Daemon {
@@ -33,14 +35,18 @@ impl Daemon {
         fs::read_to_string(self.home.path().join(name)).unwrap_or_default()
     }
 
-    fn wait_for_log(&self, text: &str) {
+    pub fn wait_for_log(&self, text: &str) {
         until(&format!("the log has {text:?}"), || self.read("log").contains(text));
     }
 
     /// Replaces the file, sends SIGHUP, and waits for a new log line with `text`.
     pub fn reload(&self, list: &str, text: &str) {
-        let start = self.read("log").len();
         fs::write(self.home.path().join("list"), list).unwrap();
+        self.hang_up(text);
+    }
+
+    fn hang_up(&self, text: &str) {
+        let start = self.read("log").len();
         self.process.signal(Signal::HUP);
         until(&format!("the reload logs {text:?}"), || self.read("log")[start..].contains(text));
     }
@@ -108,6 +114,40 @@ fn reload_changes_instances_in_place_and_an_invalid_file_changes_nothing() {
     assert!(registry.instance("same").is_null());
     daemon.process.signal(Signal::TERM);
     assert_eq!(daemon.process.wait_exit_code(), 0);
+}
+
+#[test]
+fn files_of_a_directory_form_one_list() {
+    let registry = Registry::start();
+    let daemon = Daemon::start(&registry, &entry("old", "port: 80"), "");
+    daemon.wait_for_log("registered as");
+
+    let directory = daemon.home.path().join("list");
+    fs::remove_file(&directory).unwrap();
+    fs::create_dir(&directory).unwrap();
+    for (file, service) in [("a.yaml", "web"), ("b.yml", "db"), ("a.yaml~", "web"), (".a.yaml", "web")] {
+        fs::write(directory.join(file), entry(service, "port: 80")).unwrap();
+    }
+    let dry_run = format!("register --dry-run --file {}", directory.display());
+    assert_eq!(registry.ok(&dry_run), "would register a of web\nwould register a of db\n");
+    assert!(registry.instance("web").is_null());
+    daemon.hang_up("reloaded the file");
+
+    fs::write(directory.join("c.json"), r#"{"service": "db", "id": "a", "port": 81}"#).unwrap();
+    registry.fails(&dry_run, 2, "c.json:1: instance a of db is already listed on line 1 of");
+    daemon.hang_up("nothing has changed");
+    assert_eq!(
+        ["old", "web", "db"].map(|service| registry.instance(service).is_null()),
+        [true, false, false]
+    );
+}
+
+#[test]
+fn dry_run_needs_no_cluster_and_warns_of_whitespace_in_a_name() {
+    let output =
+        tenure(&["register", "web ", "--port=80", "--dry-run", "--endpoints=127.0.0.1:0", "--", "false"]);
+    assert!(output.status.success(), "{}", printed(&output));
+    assert!(printed(&output).contains(r#""web " starts or ends with whitespace"#));
 }
 
 #[test]
