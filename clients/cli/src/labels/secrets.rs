@@ -3,6 +3,7 @@
 //! An argument can be a script, a connection string or JSON, each with its own quoting. The mask
 //! therefore covers all of the argument from the start of a secret value.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 const MASK: &str = "***";
@@ -77,7 +78,7 @@ pub struct Masker {
     /// The previous argument was an option that takes this value.
     expected: Option<Value>,
     /// The [`SHORT_OPTIONS`] of the programs that were named so far.
-    short_options: Vec<&'static str>,
+    short_options: BTreeSet<&'static str>,
 }
 
 impl Masker {

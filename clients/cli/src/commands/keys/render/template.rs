@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use minijinja::syntax::SyntaxConfig;
-use minijinja::value::{Kwargs, Rest};
+use minijinja::value::{Kwargs, Rest, ValueOrKwargs};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, Value};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -82,7 +82,7 @@ fn environment(lookup: Lookup) -> Environment<'static> {
     add_function("leader", Dependency::Leader);
 
     let read_service = read.clone();
-    environment.add_function("service", move |name: String, arguments: Rest<Value>| {
+    environment.add_function("service", move |name: String, arguments: Rest<ValueOrKwargs>| {
         read_service(Dependency::Service { name, tag: parse_tag(&arguments)? })
     });
     // An `Option` would take an undefined prefix for an omitted one.
@@ -105,11 +105,11 @@ fn environment(lookup: Lookup) -> Environment<'static> {
 }
 
 /// Returns the tag in the arguments of `service` after the name: `"canary"` or `tag="canary"`.
-fn parse_tag(arguments: &[Value]) -> Result<Option<String>, Error> {
+fn parse_tag(arguments: &[ValueOrKwargs]) -> Result<Option<String>, Error> {
     let tag = match arguments {
         [] => return Ok(None),
         [keywords] if keywords.is_kwargs() => {
-            let keywords = Kwargs::try_from(keywords.clone())?;
+            let keywords = Kwargs::try_from(Value::clone(keywords))?;
             let tag: Option<Value> = keywords.get("tag")?;
             keywords.assert_all_used()?;
             tag.unwrap_or_default()
@@ -120,7 +120,7 @@ fn parse_tag(arguments: &[Value]) -> Result<Option<String>, Error> {
                 "the second argument is a tag; to select by health, test the field `health`",
             ));
         }
-        [tag] => tag.clone(),
+        [tag] => Value::clone(tag),
         _ => return Err(ErrorKind::TooManyArguments.into()),
     };
 
