@@ -32,6 +32,7 @@ use tenure_grpc::etcdserverpb::maintenance_server::MaintenanceServer;
 use tenure_grpc::etcdserverpb::watch_server::WatchServer;
 use tenure_grpc::health::health_server::HealthServer;
 use tenure_grpc::tenure_v1::elections_server::ElectionsServer;
+use tenure_grpc::tenure_v1::history_server::HistoryServer;
 use tenure_grpc::tenure_v1::jobs_server::JobsServer;
 use tenure_grpc::tenure_v1::keys_server::KeysServer;
 use tenure_grpc::tenure_v1::locks_server::LocksServer;
@@ -64,7 +65,7 @@ use pipeline::preconditions::Preconditions;
 pub use reason::not_serving as not_serving_status;
 pub use reply::reserved_body;
 use store::ClientStore;
-use tenure::{elections, jobs, keys, locks, members, multiplexer, registry, revisions, sessions};
+use tenure::{elections, history, jobs, keys, locks, members, multiplexer, registry, revisions, sessions};
 
 /// Maximum number of concurrent snapshots and hashes. Each occupies a thread until its client has
 /// finished.
@@ -178,6 +179,7 @@ fn services(
         entry!(MaintenanceServer, maintenance_service(headers(), node)),
         entry!(AuthServer, auth),
         entry!(KeysServer, keys::KeysService { headers: headers(), store: store() }),
+        entry!(HistoryServer, history::HistoryService { headers: headers(), store: store() }),
         entry!(RevisionsServer, revisions),
         // For generic gRPC tools.
         ServiceEntry::new(HealthServer::new(health::HealthService::new(node, stopping()))),

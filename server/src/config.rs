@@ -299,6 +299,8 @@ pub struct Compaction {
     pub auto: AutoCompaction,
     /// Compacts the oldest history instead of raising NOSPACE.
     pub when_full: bool,
+    /// Records the event history, which outlasts compactions.
+    pub keeps_events: bool,
     /// Number of keys examined in one step; at least 1.
     pub batch_limit: u32,
     /// Pause between two steps.

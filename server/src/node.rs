@@ -21,6 +21,7 @@
 //! | `corruption_check` | verified revisions | timer, members' checksums | the CORRUPT alarm | one at a time | next interval |
 //! | `level` | | leadership, members' levels | a higher feature level | once | retries |
 //! | `reconciler` | work queue | changes of recipes' keys | recipes' transitions | 32 items at a time | queued |
+//! | `recorder` | unrecorded changes | apply, timer | entries of the event history | 16 MiB, a rate per class | records a gap |
 //! | `members`, promotion | | leadership, timer | new voters | one at a time | waits |
 //! | `members`, removal check | | timer | notice of this member's removal | one call per member | |
 //! | `members/incarnations` | | new incarnations | calls to all members | one call per member | retries |
@@ -45,6 +46,7 @@ mod read_index;
 mod reader;
 mod reclaimer;
 pub mod reconciler;
+mod recorder;
 pub mod registry;
 mod renewal;
 mod startup;
@@ -80,6 +82,7 @@ pub use quota::{DatabaseSize, Quota};
 pub use read_index::ReadIndex;
 pub use reader::{Read, Reader};
 pub use reclaimer::Reclaimer;
+pub use recorder::{Class as EventClass, Recorder};
 pub use sweeper::{Pace, Sweeper};
 pub use watches::{Next, WatchStream, Watches};
 pub use writer::{Limits, Writer, Written};
@@ -130,6 +133,7 @@ pub struct Settings {
     pub quota_bytes_max: Option<u64>,
     pub retention: Retention,
     pub compact_when_full: bool,
+    pub event_history: bool,
     pub watch_progress_interval: Duration,
     /// Interval between two comparisons of the members' data. Zero disables them.
     pub corruption_check_interval: Duration,
@@ -149,6 +153,8 @@ const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 const FORWARDED_BYTES_MAX: usize = 1 << 20;
 /// Delay between two attempts to publish this member's addresses.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Time that a stopping leader waits for the last entries of the event history.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Recipes that the reconciler reconciles when keys below `/_tenure/` are deleted.
 const RECIPES: Recipes = &[
@@ -201,6 +207,7 @@ pub struct Node {
     pub watches: Watches,
     pub sweeper: Sweeper,
     pub reclaimer: Reclaimer,
+    pub recorder: Recorder,
     pub quota: Quota,
     pub clock: Arc<dyn Clock>,
     pub peers: Peers,
@@ -213,6 +220,7 @@ pub struct Node {
 
 /// Receivers of the effects of applied commands.
 struct ApplyListeners {
+    recorder: Recorder,
     watches: Watches,
     shared_lessor: Arc<SharedLessor>,
     sweeper: Sweeper,
@@ -222,6 +230,7 @@ struct ApplyListeners {
 
 impl ApplyListener for ApplyListeners {
     fn on_applied(&self, _at: Position, effects: Vec<Effect>) {
+        self.recorder.on_applied(&effects);
         for effect in effects {
             self.shared_lessor.on_effect(&effect);
             self.sweeper.on_effect(&effect);
@@ -243,6 +252,7 @@ impl ApplyListener for ApplyListeners {
         self.shared_lessor.on_restored();
         self.membership.refresh();
         self.sweeper.on_restored();
+        self.recorder.on_restored();
         self.watches.on_restored();
         self.pending.on_restored();
     }
@@ -279,6 +289,7 @@ impl Node {
         let view = Arc::new(View::new(machine, store));
         let (sweeper, sweeper_task) = Sweeper::new(view.clone(), settings.sweep);
         let listeners = Arc::new(ApplyListeners {
+            recorder: Recorder::new(view.clone(), clock.clone(), &settings),
             watches: Watches::new(view.clone(), settings.recent_change_bytes_max),
             shared_lessor: Arc::new(SharedLessor::new(view.clone(), clock.clone(), settings.meters.clone())),
             sweeper: sweeper.clone(),
@@ -332,6 +343,7 @@ impl Node {
             read_index,
             leases,
             watches: listeners.watches.clone(),
+            recorder: listeners.recorder.clone(),
             sweeper,
             readiness: settings.readiness.clone(),
             tasks: JoinSet::new(),
@@ -359,6 +371,7 @@ impl Node {
         };
         self.tasks.spawn(reconciler.run());
         self.tasks.spawn(self.reclaimer.clone().run());
+        self.tasks.spawn(self.recorder.clone().run(self.writer.clone(), self.consensus.leadership()));
 
         let Node { consensus, view, writer, leases, watches, quota, members, peers, tasks, .. } = self;
         tasks.spawn(leases.clone().broadcast());
@@ -439,6 +452,11 @@ impl Node {
 
     /// Stops the background tasks and then Raft, and waits for the store's queued writes.
     pub async fn stop(mut self) {
+        // Only a leader without a successor gets here. After a failure, its next start replays.
+        if self.consensus.leadership().borrow().is_leader {
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.recorder.flush(&self.writer)).await;
+        }
+
         self.watches.stop();
         self.tasks.shutdown().await;
         self.consensus.stop().await;

@@ -8,6 +8,7 @@ mod cluster_id;
 mod discovery;
 mod dns;
 mod elections;
+mod event_history;
 mod extremes;
 mod health_checks;
 mod internal_history;

@@ -14,6 +14,6 @@ mod new_cluster;
 mod priority;
 mod replication;
 mod rpcs;
-mod support;
+pub mod support;
 mod upgrade;
 mod wildcards;

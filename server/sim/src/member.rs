@@ -452,6 +452,7 @@ fn settings(index: usize, config: &ClusterConfig, first_proposal_number: u64) ->
         quota_bytes_max: None,
         retention: Retention::Everything,
         compact_when_full: false,
+        event_history: true,
         watch_progress_interval: Duration::from_secs(2),
         first_proposal_number,
         readiness: tenured::process::readiness::Readiness::default(),

@@ -10,6 +10,7 @@ use std::future::Future;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use tenure_proto::internal::{Author, Claims, KeyClaim};
+use tenure_proto::tenure::v1::history_entry::Kind;
 use tenure_recipes::etcd::line;
 use tenure_recipes::job::Record;
 use tenure_recipes::{Root, check};
@@ -59,6 +60,17 @@ pub fn to_read_job(name: &str) -> Claims {
     let mut claims = to_read(LOCK, name);
     claims.keys.push(read_claim((Record::key(bounded(name)), String::new())));
     claims
+}
+
+/// Returns the permissions to read the past of a name, which are those to read its present.
+pub fn to_read_history(kind: Kind, name: &str) -> Claims {
+    match kind {
+        Kind::Lock => to_read(LOCK, name),
+        Kind::Election => to_read(ELECTION, name),
+        Kind::Job => to_read_job(name),
+        Kind::Service => to_read(SERVICE, name),
+        Kind::Unspecified => to_administer(),
+    }
 }
 
 /// Returns the permissions to use a job's lock, and to read and write its record.

@@ -6,15 +6,17 @@ use std::sync::Arc;
 use tenure_proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Claims, Command};
-use tenure_proto::tenure::v1::LastChangesResponse;
+use tenure_proto::tenure::v1::{LastChangesResponse, ListHistoryRequest, ListHistoryResponse};
 use tenure_recipes::registry::Registry;
-use tenure_state::{LeaseId, Response, Revision};
+use tenure_state::{LeaseId, Machine, Response, Revision};
 use tonic::{Code, Status};
 
 use super::pipeline::authentication;
-use super::status;
+use super::{claims, status};
 use crate::budget::{Budget, Refused, Reservation};
-use crate::node::{Error, Leases, LocalStore, Node, Quota, Read, Reader, TimeToLive, Writer, registry};
+use crate::node::{
+    Error, Leases, LocalStore, Node, Quota, Read, Reader, Recorder, TimeToLive, Writer, registry,
+};
 use crate::retry::{self, ErrorKind};
 
 /// Size of a lease for the quota, in bytes; etcd's value.
@@ -27,6 +29,7 @@ struct Handles {
     store: LocalStore,
     registry: Registry<LocalStore>,
     reader: Reader,
+    recorder: Recorder,
     writer: Writer,
     leases: Leases,
     quota: Quota,
@@ -39,6 +42,7 @@ impl ClientStore {
             store: node.local_store(),
             registry: registry::open(node.local_store()),
             reader: node.reader.clone(),
+            recorder: node.recorder.clone(),
             writer: node.writer.clone(),
             leases: node.leases.clone(),
             quota: node.quota.clone(),
@@ -96,6 +100,38 @@ impl ClientStore {
         range: &RangeRequest,
     ) -> Result<(LastChangesResponse, Revision), Status> {
         self.0.reader.last_changes(author, range).await.map_err(status::from_error)
+    }
+
+    /// Lists the events that `author` may read. Refuses a name if that is none of the listed kinds.
+    pub async fn history(
+        &self,
+        author: &Author,
+        request: &ListHistoryRequest,
+    ) -> Result<ListHistoryResponse, Status> {
+        let check = |machine: &Machine, kind, name: &str| {
+            let access = machine.access(Some(author))?;
+            if name.is_empty() {
+                access.require_user()
+            } else {
+                access.check_claims(&claims::to_read_history(kind, name), machine.leases())
+            }
+        };
+        let check_any = |machine: &Machine| {
+            request
+                .kinds()
+                .map(|kind| check(machine, kind, &request.name))
+                .reduce(Result::or)
+                .unwrap_or(Ok(()))
+        };
+
+        self.catch_up().await?;
+        self.0
+            .store
+            .authorizer()
+            .check(author, |_, machine| check_any(machine))
+            .await
+            .map_err(status::from_error)?;
+        Ok(self.0.recorder.list(request, &|machine, kind, name| check(machine, kind, name).is_ok()).await)
     }
 
     /// Proposes a write and waits until it is applied, which checks its permissions and guards. Then

@@ -385,6 +385,7 @@ fn parse_compaction_flags(flags: &HistoryFlags) -> Result<Compaction, Error> {
     Ok(Compaction {
         auto,
         when_full: flags.compact_when_full,
+        keeps_events: flags.event_history,
         batch_limit: flags.compaction_batch_limit,
         sleep_interval: flags.compaction_sleep_interval,
     })

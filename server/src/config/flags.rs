@@ -303,6 +303,9 @@ pub(super) struct HistoryFlags {
     /// Compact the oldest history, even within the retention, before it fills the quota (not in etcd).
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub compact_when_full: bool,
+    /// Record grants, terms, job runs and changes of instances for `tenure history` (not in etcd).
+    #[arg(long, default_value = "true", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
+    pub event_history: bool,
     /// Maximum number of revisions deleted in one compaction batch.
     #[arg(long, default_value = "1000", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub compaction_batch_limit: u32,

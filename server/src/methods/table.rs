@@ -23,6 +23,7 @@ const fn columns(rpc: Rpc) -> Columns {
         Watch                    => (READ_KEYS,   Read,        None,    Ordinary, Unlimited, Voters,   Held),
         KeysLastChanges          => (READ_KEYS,   Read,        None,    Ordinary, Checked,   Voters,   Held),
         RevisionsRaise           => (Root,        Admin,       None,    Ordinary, Checked,   Voters,   Held),
+        HistoryList              => (HISTORY,     Read,        LISTING, Ordinary, Checked,   Voters,   Held),
 
         LeaseGrant               => (User,        Write,       None,    Ordinary, Checked,   Voters,   Held),
         LeaseRevoke              => (USE_LEASE,   Session,     None,    Ordinary, Checked,   Voters,   Held),
@@ -166,6 +167,7 @@ const POLICY: Access = Permission("read the name; the role `root` to change the 
 const TRANSFER: Access = Permission("write the name; the role `root` for `skip_delay`");
 const DRAIN_HOST: Access = Permission("write the name; the role `root` for all services");
 const READ_JOB: Access = Permission("read the name and the key `once/NAME`");
+const HISTORY: Access = Permission("read the name, and `once/NAME` for runs; other entries are omitted");
 const RUN_JOB: Access = Permission("write the name, own the session, and read and write the key `once/NAME`");
 const ALARM: Access = Permission("any user to list alarms; the role `root` to change them");
 const OWN_RECORD: Access = Permission("the role `root`, except for one's own user and roles");

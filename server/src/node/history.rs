@@ -35,10 +35,19 @@ pub async fn read(
     large: &LargeChanges,
     request: &HistoryRequest,
 ) -> Result<(Vec<IndexedChange>, Revision), Fatal> {
-    let HistoryRequest { interval, from, upto, .. } = request.clone();
+    read_between(view, large, &request.interval, request.from, request.upto).await
+}
 
+/// Does [`read`] without a watcher.
+pub async fn read_between(
+    view: &Arc<View>,
+    large: &LargeChanges,
+    interval: &Interval,
+    from: Revision,
+    upto: Revision,
+) -> Result<(Vec<IndexedChange>, Revision), Fatal> {
     // A v2 event may be years old, so skip the records of other keys between two events.
-    if is_v2_nodes(&interval) {
+    if is_v2_nodes(interval) {
         let next = view.machine().index().history_sizes().v2.next(from);
         if next != Some(from) {
             return Ok((Vec::new(), next.map_or(upto, |next| upto.min(Revision(next.0 - 1)))));
@@ -49,6 +58,7 @@ pub async fn read(
         ReadResult::Large(from)
     } else {
         let view = view.clone();
+        let interval = interval.clone();
         step(move || read_small(&view, &interval, from, upto)).await?
     };
 

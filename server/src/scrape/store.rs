@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::metrics::{Gauge, Registry};
-use crate::node::{DatabaseSize, Node, View, Watches};
+use crate::node::{DatabaseSize, EventClass, Node, View, Watches};
 
 pub struct StoreMetrics {
     view: Arc<View>,
@@ -22,6 +22,8 @@ pub struct StoreMetrics {
     slow: Gauge,
     pending: Gauge,
     lag: Gauge,
+    /// The number and the size of the entries of each class.
+    events: [(EventClass, Gauge, Gauge); EventClass::ALL.len()],
 }
 
 impl StoreMetrics {
@@ -29,8 +31,16 @@ impl StoreMetrics {
         let gauge = |name, help| registry.gauge((name, help), &[]);
         gauge("etcd_server_quota_backend_bytes", "Data size at which writes are rejected; 0 means no limit.")
             .set(node.quota.bytes_max().unwrap_or(0) as f64);
+        gauge("tenure_history_limit_bytes", "Size limit of each class of the event history.")
+            .set(node.recorder.class_bytes_max() as f64);
+        let events = EventClass::ALL.map(|class| {
+            let gauge = |name, help| registry.gauge((name, help), &[("class", class.name())]);
+            let entries = gauge("tenure_history_entries", "Number of entries in the event history.");
+            (class, entries, gauge("tenure_history_bytes", "Size of the event history."))
+        });
 
         StoreMetrics {
+            events,
             view: node.view.clone(),
             watches: node.watches.clone(),
             keys: gauge("etcd_debugging_mvcc_keys_total", "Number of keys."),
@@ -88,6 +98,11 @@ impl StoreMetrics {
             self.revision.set(machine.revision().0 as f64);
             self.compacted.set(machine.compacted().0 as f64);
             self.leases.set(machine.leases().len() as f64);
+            for (class, entries, bytes) in &self.events {
+                let (count, size) = machine.events().size(*class as u32);
+                entries.set(count as f64);
+                bytes.set(size as f64);
+            }
         }
 
         let watches = self.watches.stats();

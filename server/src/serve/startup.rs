@@ -356,6 +356,7 @@ fn node_settings(
             AutoCompaction::Revision(kept) => Retention::Revisions(kept),
         },
         compact_when_full: config.compaction.when_full,
+        event_history: config.compaction.keeps_events,
         watch_progress_interval: config.watch_progress_notify_interval,
         corruption_check_interval: config.corrupt_check_time,
         first_proposal_number: Rng::from_system().next_u64(),

@@ -63,6 +63,7 @@ impl Alarms {
             | Operation::MemberPublish(_)
             | Operation::RevisionRaise(_)
             | Operation::RevisionAges(_)
+            | Operation::RecordEvents(_)
             | Operation::LevelRaise(_)
             | Operation::AuthChange(_) => false,
         };

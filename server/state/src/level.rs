@@ -24,7 +24,7 @@ use tenure_proto::internal::auth_change::Change;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{
     AuthChange, AutoCompact, Command, CompactInternal, LeaseCheckpoint, LeaseExpire, LeaseGrant, LeaseRevoke,
-    LevelRaise, MemberPublish, RevisionAges, RevisionRaise,
+    LevelRaise, MemberPublish, RecordEvents, RevisionAges, RevisionRaise,
 };
 
 use crate::change::Write;
@@ -92,6 +92,9 @@ pub const RETENTION: u32 = 7;
 /// instances without the drain.
 pub const HOST_DRAINS: u32 = 7;
 
+/// Minimum level at which the event history is recorded: see [`crate::events`].
+pub const EVENT_HISTORY: u32 = 7;
+
 /// Minimum level at which a lease can end with its last key: see [`crate::Lease::ends_with_keys`].
 pub const LEASES_END_WITH_KEYS: u32 = 7;
 
@@ -132,6 +135,14 @@ fn required_by_operation(operation: &Operation) -> u32 {
         Operation::CompactInternal(CompactInternal { revision: _ }) => INTERNAL_HISTORY,
         Operation::AutoCompact(AutoCompact { revision: _, internal_only: _, v2_revision: _ })
         | Operation::RevisionAges(RevisionAges { unix_ms: _, samples: _ }) => RETENTION,
+        Operation::RecordEvents(RecordEvents {
+            events: _,
+            gaps: _,
+            cursor: _,
+            unix_ms: _,
+            class_bytes_max: _,
+            paused: _,
+        }) => EVENT_HISTORY,
         Operation::RevisionRaise(RevisionRaise { revision: _, compact: _, completes_restore: _ }) => {
             REVISION_RAISE
         }

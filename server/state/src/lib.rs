@@ -11,6 +11,7 @@ pub mod changed_by;
 pub mod check;
 mod compare;
 mod effort;
+pub mod events;
 mod execution;
 pub mod history_sizes;
 mod index;

@@ -106,6 +106,10 @@ impl Load {
             stored::REVISION_AGES => {
                 self.machine.retention.ages = Message::decode(value).map_err(decode_error)?
             }
+            [stored::EVENT, ..] => self.machine.events.insert(&Message::decode(value).map_err(decode_error)?),
+            stored::EVENT_PROGRESS => {
+                self.machine.events.progress = Message::decode(value).map_err(decode_error)?
+            }
             [stored::ALARM, ..] => {
                 self.machine.alarms.restore(AlarmMember::decode(value).map_err(decode_error)?)
             }

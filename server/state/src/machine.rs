@@ -11,6 +11,7 @@ use tenure_proto::mvccpb::KeyValue;
 use crate::alarm::Alarms;
 use crate::auth::{Access, Auth, AuthRefusal};
 use crate::change::{Effect, LeaseId, Previous, Write};
+use crate::events::Events;
 use crate::index::Index;
 use crate::internal::Floors;
 use crate::lease::{LeaseOwner, Leases};
@@ -39,6 +40,7 @@ pub struct Machine {
     /// `compacted`.
     internal_floor: Revision,
     pub(crate) retention: Retention,
+    pub(crate) events: Events,
     index: Index,
     pub(crate) leases: Leases,
     pub(crate) alarms: Alarms,
@@ -58,6 +60,7 @@ impl Machine {
             compacted: Revision(0),
             internal_floor: Revision(0),
             retention: Retention::default(),
+            events: Events::default(),
             index: Index::new(record_bytes_max),
             leases: Leases::default(),
             alarms: Alarms::default(),
@@ -86,6 +89,7 @@ impl Machine {
             Operation::CompactInternal(request) => Ok(self.compact_internal(Revision(request.revision))),
             Operation::AutoCompact(request) => Ok(self.auto_compact(request)),
             Operation::RevisionAges(ages) => Ok(self.record_ages(ages)),
+            Operation::RecordEvents(command) => Ok(self.record_events(command)),
             Operation::RevisionRaise(raise) => Ok(self.raise_revision(raise)),
             Operation::LeaseGrant(grant) => Ok(self.grant_lease(grant, position.index, author)),
             Operation::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint_leases(position, checkpoint)),
@@ -331,6 +335,9 @@ impl Machine {
         let all_support = self.members.iter().all(|member| raise.members.contains(&member.id));
         let mut writes = Vec::new();
         if all_support && raise.level > self.level {
+            if self.level < level::EVENT_HISTORY && raise.level >= level::EVENT_HISTORY {
+                writes.extend(self.begin_events());
+            }
             self.level = level::check(raise.level)?;
             writes.push(level::write(self.level));
         }

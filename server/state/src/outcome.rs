@@ -64,6 +64,7 @@ pub enum Response {
     AuthChanged,
     RevisionRaised,
     AgesRecorded,
+    EventsRecorded,
     /// The cluster's feature level after the command, whether or not it was raised.
     Level(u32),
 }

@@ -14,6 +14,10 @@ pub const REMOVED: u8 = b'r';
 pub const PROPOSALS: u8 = b'p';
 pub const USER: u8 = b'u';
 pub const ROLE: u8 = b'R';
+/// An entry of the event history. The keys of a class sort from the oldest.
+pub const EVENT: u8 = b'e';
+/// The cursor and the gaps of the event history.
+pub const EVENT_PROGRESS: &[u8] = b"history-progress";
 /// Settings of authentication.
 pub const AUTH: &[u8] = b"auth";
 /// The key with which members sign tokens. Backups omit it, so that they cannot be used to forge
@@ -59,6 +63,10 @@ pub(crate) fn user_key(name: &str) -> Bytes {
 
 pub(crate) fn role_key(name: &str) -> Bytes {
     key(ROLE, name.as_bytes())
+}
+
+pub(crate) fn event_key(class: u32, (revision, sub): (i64, u32)) -> Bytes {
+    key(EVENT, &[&class.to_be_bytes()[..], &revision.to_be_bytes(), &sub.to_be_bytes()].concat())
 }
 
 fn key(kind: u8, identity: &[u8]) -> Bytes {

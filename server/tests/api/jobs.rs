@@ -42,7 +42,7 @@ fn assert_refused(caller: &Caller, path: &str, request: &Value, text: &str) {
 }
 
 /// Creates users with read and write permission for ranges of keys, and enables authentication.
-fn enable_authentication(caller: &Caller, users: &[(&str, &[(&str, &str)])]) {
+pub fn enable_authentication(caller: &Caller, users: &[(&str, &[(&str, &str)])]) {
     for (name, ranges) in [&[("root", &[][..])], users].concat() {
         caller.call("/v3/auth/user/add", &json!({"name": name, "password": name}));
         caller.call("/v3/auth/role/add", &json!({"name": name}));
@@ -56,7 +56,7 @@ fn enable_authentication(caller: &Caller, users: &[(&str, &[(&str, &str)])]) {
 }
 
 /// Waits until the metrics page has all these lines, and returns it.
-fn metrics_with(server: &Server, lines: &[&str]) -> String {
+pub fn metrics_with(server: &Server, lines: &[&str]) -> String {
     eventually(&format!("the metrics {lines:?}"), TIMEOUT, || {
         let (_, page) = get(server.launch.client_port, "/metrics");
         lines.iter().all(|expected| page.lines().any(|line| line == *expected)).then_some(page)

@@ -42,6 +42,7 @@ fn settings(member: MemberId) -> Settings {
         quota_bytes_max: None,
         retention: Retention::Everything,
         compact_when_full: false,
+        event_history: true,
         watch_progress_interval: Duration::from_secs(2),
         corruption_check_interval: Duration::ZERO,
         first_proposal_number: 1,

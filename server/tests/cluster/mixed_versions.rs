@@ -106,6 +106,7 @@ fn required_feature_level_depends_on_operation_claims_and_keys() {
     assert_eq!(required(Operation::RevisionRaise(Default::default()), None), 5);
     assert_eq!(required(Operation::AutoCompact(Default::default()), None), 7);
     assert_eq!(required(Operation::RevisionAges(Default::default()), None), 7);
+    assert_eq!(required(Operation::RecordEvents(Default::default()), None), 7);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -46,6 +46,7 @@ fn settings() -> Settings {
         quota_bytes_max: None,
         retention: Retention::Everything,
         compact_when_full: false,
+        event_history: true,
         watch_progress_interval: Duration::from_secs(600),
         corruption_check_interval: Duration::ZERO,
         first_proposal_number: 1,

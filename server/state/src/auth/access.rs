@@ -200,6 +200,7 @@ impl Access<'_> {
             | Operation::CompactInternal(_)
             | Operation::AutoCompact(_)
             | Operation::RevisionAges(_)
+            | Operation::RecordEvents(_)
             | Operation::LeaseExpire(_)
             | Operation::LeaseCheckpoint(_)
             | Operation::Alarm(_)

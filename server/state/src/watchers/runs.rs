@@ -31,6 +31,10 @@ impl IndexedChange {
         indexed
     }
 
+    pub fn change(&self) -> &Change {
+        &self.change
+    }
+
     pub(super) fn begin(change: Arc<Change>) -> IndexedChange {
         IndexedChange { change, starts: Vec::new(), indexed: 0, bytes: size_of::<Change>() }
     }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod ageing;
+mod events;
 mod golden;
 mod internal_history;
 mod lessor;

@@ -13,11 +13,11 @@ const NOW_MS: u64 = 1_800_000_000_000;
 const NOW: i64 = 1_800_000_000_000_000;
 const BILLION: i64 = 1_000_000_000;
 
-fn apply(solo: &mut Solo, operation: Operation) -> Applied {
+pub fn apply(solo: &mut Solo, operation: Operation) -> Applied {
     solo.apply(&Command { operation: Some(operation), ..Command::default() })
 }
 
-fn at_level(level: u32) -> Solo {
+pub fn at_level(level: u32) -> Solo {
     let mut solo = Solo::default();
     apply(&mut solo, Operation::LevelRaise(LevelRaise { level, members: Vec::new() }));
     solo

@@ -168,6 +168,7 @@ impl Comparison {
             | Operation::CompactInternal(_)
             | Operation::AutoCompact(_)
             | Operation::RevisionAges(_)
+            | Operation::RecordEvents(_)
             | Operation::AuthChange(_)
             | Operation::RevisionRaise(_)
             | Operation::LevelRaise(_) => {
@@ -264,6 +265,7 @@ fn adapt_operation(operation: Operation, offset: i64) -> Option<Operation> {
         | Operation::CompactInternal(_)
         | Operation::AutoCompact(_)
         | Operation::RevisionAges(_)
+        | Operation::RecordEvents(_)
         | Operation::AuthChange(_)
         | Operation::RevisionRaise(_)
         | Operation::LevelRaise(_) => None,

@@ -139,6 +139,7 @@ impl Harness {
             Operation::CompactInternal(_)
             | Operation::AutoCompact(_)
             | Operation::RevisionAges(_)
+            | Operation::RecordEvents(_)
             | Operation::RevisionRaise(_)
             | Operation::AuthChange(_) => {
                 unreachable!("not among the random commands")

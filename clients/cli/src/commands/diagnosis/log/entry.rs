@@ -113,6 +113,7 @@ fn describe_operation(operation: &Operation) -> Option<(&'static str, Value)> {
             (kind, json!({ "revision": compact.revision, "v2Revision": compact.v2_revision }))
         }
         Operation::RevisionAges(ages) => ("revision-ages", json!({ "samples": ages.samples.len() })),
+        Operation::RecordEvents(record) => ("record-events", json!({ "events": record.events.len() })),
         Operation::RevisionRaise(raise) => {
             ("revision-raise", json!({ "revision": raise.revision, "compact": raise.compact }))
         }
