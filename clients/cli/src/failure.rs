@@ -107,6 +107,16 @@ impl Failure {
         Failure { text, no_response: false, ..self }
     }
 
+    /// Returns the note for a term that this failure of its command has ended. The message is not
+    /// suitable, because it may quote the command.
+    pub fn ending_note(&self) -> Option<&'static str> {
+        match self.kind {
+            Kind::TimedOut => Some("the command exceeded --timeout"),
+            Kind::NotRunnable | Kind::NotFound => Some("the command could not be started"),
+            _ => None,
+        }
+    }
+
     pub fn failed(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::Failed, text)
     }

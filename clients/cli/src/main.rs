@@ -20,6 +20,7 @@ mod connection;
 mod duration;
 mod failure;
 mod labels;
+mod moment;
 mod output;
 mod signals;
 
@@ -35,8 +36,8 @@ use crate::child::{exec, supervisor};
 use crate::commands::backup::{migrate, snapshot};
 use crate::commands::cluster::{alarm, compact, defrag, endpoint, init, local_cluster, member, move_leader};
 use crate::commands::diagnosis::{doctor, log};
-use crate::commands::elections::{elect, history, transfer};
-use crate::commands::inspection::{ls, policy, show, ui, watch, why};
+use crate::commands::elections::{elect, transfer};
+use crate::commands::inspection::{history, ls, policy, show, ui, watch, why};
 use crate::commands::keys::{del, get, lease, put, render, txn, undo};
 use crate::commands::locks::{break_lock, kill, lock, queue, sem};
 use crate::commands::registry::{deregister, drain, end_protection, maintenance, project, register, undrain};
@@ -98,7 +99,7 @@ enum PublicCommand {
     Why(why::Why),
     /// List the waiters of a lock
     Queue(queue::Queue),
-    /// List the recent terms of an election
+    /// List past grants, terms, job runs and changes of instances
     History(history::History),
     /// Revoke a lock from its holder
     Break(break_lock::Break),

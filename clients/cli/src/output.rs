@@ -2,6 +2,7 @@
 //! before it reaches the terminal.
 
 pub mod hosts;
+pub mod events;
 pub mod instances;
 pub mod jobs;
 pub mod progress;

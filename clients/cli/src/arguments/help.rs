@@ -5,12 +5,12 @@ use clap::Command;
 /// Each heading with its subcommands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Locks and sessions", &["lock", "sem", "queue", "break", "kill"]),
-    ("Elections", &["elect", "history", "transfer"]),
+    ("Elections", &["elect", "transfer"]),
     (
         "Service registry",
         &["register", "drain", "undrain", "maintenance", "deregister", "end-protection", "project"],
     ),
-    ("Inspection and policies", &["ls", "show", "why", "watch", "policy", "ui"]),
+    ("Inspection and policies", &["ls", "show", "why", "history", "watch", "policy", "ui"]),
     ("Keys and leases", &["get", "put", "del", "undo", "txn", "lease", "render"]),
     ("Cluster", &["cluster", "init", "member", "endpoint", "move-leader", "alarm", "compact", "defrag"]),
     ("Diagnosis", &["doctor", "log"]),

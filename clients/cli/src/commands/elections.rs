@@ -1,5 +1,4 @@
 //! Subcommands for elections.
 
 pub mod elect;
-pub mod history;
 pub mod transfer;

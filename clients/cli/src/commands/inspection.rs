@@ -1,6 +1,7 @@
 //! Subcommands for inspection and policies, which cover locks, elections and services alike.
 
 mod denials;
+pub mod history;
 pub mod ls;
 pub mod policy;
 pub mod show;

@@ -12,6 +12,7 @@ mod doctor;
 mod etcd_client;
 mod exit_codes;
 mod fixture;
+mod history;
 mod holding;
 mod instances;
 mod limited_user;

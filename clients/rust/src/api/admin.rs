@@ -2,6 +2,7 @@
 //! states, policies and forced changes. They use the protocol's own messages.
 
 use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
+use tenure_grpc::tenure_v1::history_client::HistoryClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::registry_client::RegistryClient;
 use tenure_grpc::tenure_v1::revisions_client::RevisionsClient;
@@ -51,6 +52,10 @@ calls! {
     list_elections(ElectionsClient.list: ListElectionsRequest) -> ListElectionsResponse;
     election(ElectionsClient.leader: ElectionLeaderRequest) -> ElectionLeaderResponse;
     election_history(ElectionsClient.history: ElectionHistoryRequest) -> ElectionHistoryResponse;
+    /// Lists past and current grants, terms, runs and states of instances.
+    history(HistoryClient.list: ListHistoryRequest) -> ListHistoryResponse;
+    /// Ends the term with this token on behalf of its leader, which must have stopped its work.
+    resign(ElectionsClient.resign: ElectionResignRequest) -> ElectionResignResponse;
     /// Ends the term with this token, regardless of its leader.
     depose(ElectionsClient.depose: DeposeRequest) -> DeposeResponse;
     /// Deletes an election with its policy and history, unless it is in use.

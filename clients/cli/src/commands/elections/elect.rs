@@ -5,7 +5,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use tenure_client::{Held, Term};
+use tenure_client::proto::tenure::v1::ElectionResignRequest;
+use tenure_client::{Client, Held, Term};
 
 use crate::child::options::StopOptions;
 use crate::child::{Job, Running, environment, outer_sessions, wait_for_loss};
@@ -30,6 +31,9 @@ Examples:
   tenure elect db/main --value 10.0.0.1:5432 --kill-mode mixed -- ./serve.sh
   tenure elect worker --kill-mode mixed --stop-timeout 20s --ttl 60s -- celery -A tasks worker
   while sleep 1; do tenure elect db/main --id $(hostname) --priority 5 -- ./serve.sh; done";
+
+/// Longest delay that noting a failed command adds during an outage.
+const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -99,7 +103,17 @@ impl Elect {
         let campaign_result = {
             let campaign = candidate.run_within(self.wait.unwrap_or(Duration::MAX), |term| async {
                 progress.is_elected.set(true);
-                progress.exit_code.set(Some(self.lead(term).await));
+                let token = term.token();
+                let result = self.lead(term).await;
+                let note = match &result {
+                    Ok(0) => None,
+                    Ok(code) => Some(format!("the command exited with code {code}")),
+                    Err(failure) => failure.ending_note().map(str::to_owned),
+                };
+                progress.exit_code.set(Some(result));
+                if let Some(note) = note {
+                    self.resign(&client, token, note).await;
+                }
             });
             let mut campaign = std::pin::pin!(campaign);
             loop {
@@ -134,6 +148,12 @@ impl Elect {
                 Err(Failure::not_acquired(format!("not elected in {} within --wait", self.name)))
             }
         }
+    }
+
+    /// Resigns with a note for the history. If that fails, the library resigns without one.
+    async fn resign(&self, client: &Client, token: i64, note: String) {
+        let request = ElectionResignRequest { name: self.name.clone(), token, note, ..Default::default() };
+        let _ = tokio::time::timeout(NOTE_TIMEOUT, client.admin().resign(request)).await;
     }
 
     /// Runs the command during `term` and returns its exit code.

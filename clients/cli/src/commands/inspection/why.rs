@@ -13,12 +13,13 @@ use super::show::{inspect_election, inspect_lock, leader_process};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::jobs::LastRun;
-use crate::output::{escape, instances, print_line};
-use crate::{duration, labels};
+use crate::output::{escape, events, instances, print_line};
+use crate::{duration, labels, moment};
 
 const EXAMPLES: &str = "\
 Examples:
-  tenure why jobs/nightly";
+  tenure why jobs/nightly
+  tenure why db/schema --at 03:00";
 
 /// Maximum number of holders that the paragraph names; there may be more.
 const LISTED_HOLDERS_MAX: usize = 3;
@@ -28,6 +29,9 @@ const LISTED_HOLDERS_MAX: usize = 3;
 pub struct Why {
     /// Name of a lock, an election or a service
     name: String,
+    /// Explain a past moment: an age (90m), a local time (03:00, "2026-03-01 03:00"), or RFC 3339
+    #[arg(long, value_name = "TIME", value_parser = moment::parse)]
+    at: Option<i64>,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -37,6 +41,10 @@ impl Why {
     /// Omits those that this user may not read.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
+        if let Some(at) = self.at {
+            return print_paragraphs(&events::explain_moment(&client, &self.name, at).await?);
+        }
+
         let mut denials = Denials::default();
         let lock = denials.permit("lock", inspect_lock(&client, &self.name).await)?;
         let election = denials.permit("election", inspect_election(&client, &self.name).await)?;
@@ -62,10 +70,14 @@ impl Why {
             paragraphs.push(explain_lock(&self.name, &lock));
         }
         paragraphs.extend(job.as_ref().map(LastRun::explain));
-
-        let paragraphs: Vec<String> = paragraphs.iter().map(|text| escape(text)).collect();
-        print_line(&paragraphs.join("\n"))
+        paragraphs.extend(events::explain_past(&client, &self.name).await?);
+        print_paragraphs(&paragraphs)
     }
+}
+
+fn print_paragraphs(paragraphs: &[String]) -> Result<(), Failure> {
+    let paragraphs: Vec<String> = paragraphs.iter().map(|text| escape(text)).collect();
+    print_line(&paragraphs.join("\n"))
 }
 
 fn is_in_use(state: &InspectLockResponse) -> bool {

@@ -1,0 +1,239 @@
+//! Reads the event history, and formats it as rows, JSON and sentences.
+
+use serde_json::{Value, json};
+use tenure_client::proto::tenure::v1::history_entry::{Kind, State};
+use tenure_client::proto::tenure::v1::history_gap::Cause;
+use tenure_client::proto::tenure::v1::{HistoryEntry, HistoryGap, ListHistoryRequest, ListHistoryResponse};
+use tenure_client::{Client, Error};
+use tonic::Code;
+
+use crate::duration::{self, format_utc};
+use crate::failure::Failure;
+
+pub const HEADER: &[&str] = &["STARTED", "DURATION", "KIND", "NAME", "WHO", "TOKEN", "STATE", "REASON"];
+/// Maximum number of entries that `why` examines.
+const EXAMINED_MAX: u32 = 1_000;
+/// Maximum number of entries that `why --at` describes.
+const DESCRIBED_MAX: usize = 20;
+
+/// Returns `None` if the member's version has no event history.
+pub async fn read(
+    client: &Client,
+    request: ListHistoryRequest,
+) -> Result<Option<ListHistoryResponse>, Failure> {
+    match client.admin().history(request).await {
+        Err(Error::Refused { code: Code::Unimplemented, .. }) => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+pub fn unsupported() -> Failure {
+    Failure::failed("this member's version has no event history; upgrade all members")
+}
+
+/// Returns the first and last millisecond of the second that a user means by `unix_ms`.
+pub fn second_at(unix_ms: i64) -> Result<(i64, i64), Failure> {
+    if unix_ms > duration::now_unix_ms() {
+        return Err(Failure::usage(format!("--at must be in the past, got {}", format_utc(unix_ms))));
+    }
+    Ok((unix_ms, if unix_ms % 1_000 == 0 { unix_ms + 999 } else { unix_ms }))
+}
+
+/// Returns the entries except the grants under which a listed run took place.
+pub fn without_grants_of_runs(entries: &[HistoryEntry]) -> impl Iterator<Item = &HistoryEntry> {
+    let is_run_of = |run: &HistoryEntry, grant: &HistoryEntry| {
+        run.token == grant.token && run.kind() == Kind::Job && run.name == grant.name
+    };
+    entries
+        .iter()
+        .filter(move |entry| entry.kind() != Kind::Lock || !entries.iter().any(|run| is_run_of(run, entry)))
+}
+
+pub fn row(entry: &HistoryEntry) -> Vec<String> {
+    let is_instance = entry.kind() == Kind::Service;
+    let bound = if entry.approximate { "<" } else { "" };
+    let length = match (entry.start_unix_ms, entry.end_unix_ms) {
+        (start, end) if is_instance && (end == 0 || end == start) => "-".to_owned(),
+        (0, _) => "?".to_owned(),
+        (start, 0) => format!("{}+", duration::format_age(start)),
+        (start, end) => duration::format_seconds(end.saturating_sub(start).max(0) / 1_000),
+    };
+
+    vec![
+        format!("{}{}", if is_instance { bound } else { "" }, format_utc(entry.start_unix_ms)),
+        format!("{}{length}", if is_instance { "" } else { bound }),
+        entry.kind().as_str_name().to_lowercase(),
+        entry.name.clone(),
+        who(entry),
+        if entry.token == 0 { "-".to_owned() } else { entry.token.to_string() },
+        state(entry),
+        entry.reason.clone(),
+    ]
+}
+
+pub fn json(entry: &HistoryEntry) -> Value {
+    let mut json = json!({
+        "kind": entry.kind().as_str_name().to_lowercase(),
+        "name": entry.name,
+        "state": state(entry),
+        "reason": entry.reason,
+        "id": entry.id,
+        "host": entry.host,
+        "pid": entry.pid,
+        "token": entry.token,
+        "startUnixMs": entry.start_unix_ms,
+        "endUnixMs": entry.end_unix_ms,
+        "approximate": entry.approximate,
+        "revision": entry.revision,
+    });
+
+    if entry.kind() == Kind::Election {
+        json["epoch"] = entry.epoch.into();
+    } else if entry.kind() == Kind::Job {
+        json["slot"] = entry.slot.into();
+        json["attempt"] = entry.attempt.into();
+        json["exitCode"] = entry.exit_code.into();
+    }
+    json
+}
+
+/// Describes the gaps. For a name that has entries, omits those of its other kinds.
+pub fn gap_notes(history: &ListHistoryResponse, has_name: bool) -> Vec<String> {
+    let has_kind = |gap: &HistoryGap| history.entries.iter().any(|entry| entry.kind == gap.kind);
+    let shows_all = !has_name || history.entries.is_empty();
+    let gaps =
+        history.gaps.iter().filter(|gap| shows_all || gap.kind() == Kind::Unspecified || has_kind(gap));
+    gaps.map(describe_gap).collect()
+}
+
+fn describe_gap(gap: &HistoryGap) -> String {
+    let period = match (gap.start_unix_ms, gap.end_unix_ms) {
+        (0, 0) => "until now".to_owned(),
+        (start, end) => period(start, end),
+    };
+    let what = match gap.kind() {
+        Kind::Lock if gap.only_brief_grants => "brief grants",
+        Kind::Lock => "grants",
+        Kind::Election => "terms",
+        Kind::Job => "runs",
+        Kind::Service => "changes of instances",
+        Kind::Unspecified => "entries",
+    };
+
+    match gap.cause() {
+        Cause::NotRecorded => {
+            format!("Gap {period}: nothing was recorded (an upgrade, a restore or --event-history=false).")
+        }
+        Cause::Overload => format!("Gap {period}: some {what} were omitted, because there were too many."),
+        Cause::Removed | Cause::Unspecified => format!("Gap {period}: older {what} may have been removed."),
+    }
+}
+
+/// Explains what a name was used for at a moment.
+pub async fn explain_moment(client: &Client, name: &str, unix_ms: i64) -> Result<Vec<String>, Failure> {
+    let (since_unix_ms, until_unix_ms) = second_at(unix_ms)?;
+    let request = ListHistoryRequest { since_unix_ms, until_unix_ms, ..examine(name) };
+    let history = read(client, request.clone()).await?.ok_or_else(unsupported)?;
+
+    // What went wrong comes first, because a large service has more instances than are shown.
+    let mut entries: Vec<_> = without_grants_of_runs(&history.entries).collect();
+    entries.sort_by_key(|entry| entry.state() == State::Passing);
+    let at = format_utc(unix_ms);
+    let mut lines: Vec<_> =
+        entries.iter().take(DESCRIBED_MAX).map(|entry| format!("At {at}: {}", sentence(entry))).collect();
+
+    if entries.len() > DESCRIBED_MAX {
+        lines.push("`tenure history --at` lists the others.".to_owned());
+    } else if entries.is_empty() {
+        lines.push(format!("At {at}: {name} had no recorded holder, leader, run or instance."));
+        let before = read(client, ListHistoryRequest { since_unix_ms: 0, limit: 2, ..request })
+            .await?
+            .unwrap_or_default();
+        lines.extend(without_grants_of_runs(&before.entries).next().map(earlier));
+    }
+    lines.extend(gap_notes(&history, true));
+    Ok(lines)
+}
+
+/// Describes, for each kind, the last use of an idle name and the latest failure that is over.
+pub async fn explain_past(client: &Client, name: &str) -> Result<Vec<String>, Failure> {
+    let history = read(client, examine(name)).await?.unwrap_or_default();
+    let entries: Vec<_> = without_grants_of_runs(&history.entries).collect();
+
+    let notable = |kind: Kind| {
+        let own = entries.iter().copied().filter(move |entry| entry.kind() == kind);
+        // `why` has described a job's latest run already.
+        let is_job = kind == Kind::Job;
+        let is_idle = !is_job && own.clone().all(|entry| entry.end_unix_ms != 0);
+        let last_use = own.clone().next().filter(|entry| is_idle && !is_failure(entry));
+        let failure = own.skip(usize::from(is_job)).find(|entry| entry.end_unix_ms != 0 && is_failure(entry));
+        last_use.into_iter().chain(failure)
+    };
+    Ok([Kind::Election, Kind::Service, Kind::Lock, Kind::Job]
+        .into_iter()
+        .flat_map(notable)
+        .map(earlier)
+        .collect())
+}
+
+fn examine(name: &str) -> ListHistoryRequest {
+    ListHistoryRequest { name: name.to_owned(), limit: EXAMINED_MAX, ..ListHistoryRequest::default() }
+}
+
+fn is_failure(entry: &HistoryEntry) -> bool {
+    match entry.state() {
+        State::Lost | State::Revoked | State::Failed | State::Interrupted => true,
+        // A check usually fails while its instance starts.
+        State::Critical => !matches!(entry.previous_state(), State::Unspecified | State::Starting),
+        State::Resigned => !entry.reason.is_empty(),
+        _ => false,
+    }
+}
+
+fn earlier(entry: &HistoryEntry) -> String {
+    format!("Earlier: {}", sentence(entry))
+}
+
+fn sentence(entry: &HistoryEntry) -> String {
+    let who = who(entry);
+    let state = state(entry);
+    let period = period(entry.start_unix_ms, entry.end_unix_ms);
+    let bound = if entry.approximate { " or earlier" } else { "" };
+    let reason = if entry.reason.is_empty() { String::new() } else { format!(" ({})", entry.reason) };
+
+    let action = match entry.kind() {
+        Kind::Lock => format!("held the lock with token {}", entry.token),
+        Kind::Election => format!("led in epoch {}", entry.epoch),
+        Kind::Job => "ran the job".to_owned(),
+        Kind::Service | Kind::Unspecified => {
+            let preposition = if entry.state() == State::Maintenance { "in " } else { "" };
+            return format!("instance {who} was {preposition}{state} {period}{bound}{reason}.");
+        }
+    };
+    let still = if entry.end_unix_ms == 0 { "still " } else { "" };
+    format!("{who} {action} {period}{bound}; {still}{state}{reason}.")
+}
+
+fn period(start_unix_ms: i64, end_unix_ms: i64) -> String {
+    let [start, end] = [start_unix_ms, end_unix_ms].map(format_utc);
+    match (start_unix_ms, end_unix_ms) {
+        (_, 0) => format!("since {start}"),
+        (0, _) => format!("until {end}"),
+        _ if start == end => format!("at {start}"),
+        _ => format!("from {start} to {end}"),
+    }
+}
+
+fn who(entry: &HistoryEntry) -> String {
+    let HistoryEntry { id, host, pid, .. } = entry;
+    match entry.kind() {
+        Kind::Lock | Kind::Job if !host.is_empty() && !pid.is_empty() => format!("{host}:{pid}"),
+        Kind::Lock if !host.is_empty() => format!("{host}/{id}"),
+        Kind::Job => if host.is_empty() { "?" } else { host }.to_owned(),
+        _ => id.clone(),
+    }
+}
+
+fn state(entry: &HistoryEntry) -> String {
+    entry.state().as_str_name().to_lowercase()
+}
