@@ -92,11 +92,11 @@ export function timeline(periods, from, to) {
   const percent = (/** @type {number} */ unixMs) => Math.min(100, Math.max(0, ((unixMs - from) / (to - from || 1)) * 100));
   const lanes = [...Map.groupBy(periods, ({ lane }) => lane)].map(([lane, own]) => {
     const spans = own.map((period) => {
-      const style = `left: ${percent(period.from).toFixed(2)}%; right: ${(100 - percent(period.to)).toFixed(2)}%`;
+      const style = `left: min(${percent(period.from).toFixed(2)}%, 100% - 4px); right: ${(100 - percent(period.to)).toFixed(2)}%`;
       return h("span", { class: period.kind, style, title: period.title });
     });
     return [h("span", { class: "lane-name" }, lane), h("span", { class: "lane" }, spans)];
   });
   const axis = h("span", { class: "axis" }, [clock(from), clock((from + to) / 2), "now"].map((text) => h("span", {}, text)));
-  return h("div", { key: "timeline", class: "card timeline", role: "img", "aria-label": "Timeline of the terms in the table below" }, lanes, axis);
+  return h("div", { key: "timeline", class: "card timeline", role: "img", "aria-label": "Timeline of the table below" }, lanes, axis);
 }

@@ -28,6 +28,7 @@ import { byName, matches } from "./text.js";
  * The address keeps it and the order; a page's second filter needs a `prefix` for these parameters
  * @property {string} [sortBy] title of the column that is sorted at first; none keeps the items' order
  * @property {boolean} [hidesEmptyColumns]
+ * @property {number} [rows] shown at first
  */
 
 /** Rows that a table shows at first. */
@@ -37,7 +38,7 @@ const ROWS = 200;
 export class Table {
   #layout;
   #redraw;
-  #limit = ROWS;
+  #limit;
   #query = "";
   #sortBy;
   #isReversed = false;
@@ -51,6 +52,7 @@ export class Table {
   constructor(redraw, layout) {
     this.#redraw = redraw;
     this.#layout = layout;
+    this.#limit = layout.rows ?? ROWS;
     this.#sortBy = layout.sortBy;
     if (!layout.filter) return;
 
@@ -120,7 +122,7 @@ export class Table {
 
   #selectAgain() {
     this.#selection = undefined;
-    this.#limit = ROWS;
+    this.#limit = this.#layout.rows ?? ROWS;
     this.#redraw();
 
     const { filter, sortBy } = this.#layout;

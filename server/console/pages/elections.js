@@ -225,6 +225,17 @@ function candidateTable(context, name, told) {
 }
 
 /**
+ * Judges a term. A leader that resigns with a note, such as an exit code, has usually failed.
+ *
+ * @param {any} term
+ * @returns {Kind}
+ */
+function termKind({ end, note }) {
+  if (!end) return "good";
+  return end === "RESIGNED" && note ? "doubtful" : "idle";
+}
+
+/**
  * Returns a term and the vacancy after it in Unix milliseconds. A time that was not recorded is NaN.
  *
  * @param {any} term
@@ -253,7 +264,7 @@ function termTable(redraw) {
       { title: "Started", class: "tight", cell: ({ start_unix_ms, token }) => time(start_unix_ms, `revision ${token}`) },
       { title: "Ended", class: "tight", cell: ({ end, end_unix_ms, end_revision }) => end && time(end_unix_ms, `revision ${end_revision}`) },
       { title: "Duration", class: "tight", cell: (term) => length(timesOf(term).end - timesOf(term).start) },
-      { title: "Status", class: "bare", cell: (term) => state(!term.end ? "good" : isLost(term) ? "bad" : "idle", endOf(term)) },
+      { title: "Status", class: "bare", cell: (term) => state(isLost(term) ? "bad" : termKind(term), endOf(term)) },
       { title: "Then vacant for", class: "tight", cell: vacancy },
       { title: "Token", class: "number", cell: ({ token }) => token },
     ],
@@ -280,7 +291,7 @@ function failovers(terms) {
   const led = timed.map((term) => {
     const { start, end } = timesOf(term);
     const title = `Epoch ${term.epoch}${start ? ` from ${clock(start)}` : ""}: ${endOf(term)}`;
-    return { lane: term.leader?.id ?? "?", kind: term.end ? "idle" : "good", from: start || from, to: end, title };
+    return { lane: term.leader?.id ?? "?", kind: termKind(term), from: start || from, to: end, title };
   });
   /** @type {Parameters<typeof timeline>[0]} */
   const vacant = timed.flatMap((term) => {

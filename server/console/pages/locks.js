@@ -3,6 +3,7 @@
 import { REASON } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
+import { History } from "../lib/history.js";
 import { isOverdue, jobKind, jobResult, loadJobs } from "../lib/jobs.js";
 import { below } from "../lib/keys.js";
 import { loadLocks } from "../lib/lists.js";
@@ -139,6 +140,7 @@ export function lock(context, name) {
   const passed = () => (Date.now() - since) / 1_000;
   const holderList = holderTable(context, name, () => told, passed);
   const queue = queueTable(context, name, () => told.waiters);
+  const history = new History(context, name, ["LOCK", "JOB"]);
   return {
     title: name,
     follow: (signal) =>
@@ -146,6 +148,7 @@ export function lock(context, name) {
         told = await cluster.call("/v1/locks/inspect", body, signal);
         since = Date.now();
         [job] = (await loadJobs(context, signal, [{ name, holders: told.holders }], name)).items;
+        await history.load(signal);
         changed();
       }),
     view() {
@@ -160,6 +163,7 @@ export function lock(context, name) {
           ["Permits", policy.capacity],
           ["Maximum queue length", policy.queue_max],
         ]),
+        history.view(),
         asCommand(cluster.address, ["show", name], "/v1/locks/inspect", body),
       ];
     },

@@ -6,7 +6,7 @@ import { WATCH_PAUSE, reload, repeat } from "../lib/follow.js";
 import { memberIssues, memberKind, memberState, nameOf, quotaBar } from "../lib/health.js";
 import { loadInventory } from "../lib/inventory.js";
 import { URGENCY, asCommand, empty, link, section, state, time } from "../lib/parts.js";
-import { fillTimes, recent } from "../lib/recent.js";
+import { recent } from "../lib/recent.js";
 import { countsOf, shares } from "../lib/registry.js";
 import { ago, count, now, size, who } from "../lib/text.js";
 import { electionKind } from "./elections.js";
@@ -48,7 +48,7 @@ export function overview(context) {
 
   /** @param {AbortSignal} signal */
   const load = async (signal) => {
-    const [inventory, latest] = await Promise.all([loadInventory(context, signal), cluster.document("activity", signal), fillTimes(cluster, happenings, signal)]);
+    const [inventory, latest] = await Promise.all([loadInventory(context, signal), cluster.document("activity", signal)]);
     others = [...otherIssues(inventory), ...(await longWaits(cluster, inventory.locks ?? [], signal))];
     known = inventory;
     activity = latest;
@@ -91,7 +91,7 @@ export function overview(context) {
         h(
           "div",
           { key: "columns", class: "columns" },
-          section("Recent events", events.length > 0 ? shortened("events", events, EVENTS) : empty("No recent changes to elections or services.")),
+          section("Recent events", events.length > 0 ? shortened("events", events, EVENTS) : empty("No recent changes to elections, jobs or services.")),
           health && section("Members", h("ul", { class: "card rows pairs" }, health.members.map((member) => h("li", { key: member.id }, h("span", {}, member.name), " ", memberState(member))))),
         ),
         asCommand(cluster.address, ["endpoint", "health", "--cluster"], "/v3/maintenance/status"),

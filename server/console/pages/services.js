@@ -2,6 +2,7 @@
 
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
+import { History } from "../lib/history.js";
 import { below } from "../lib/keys.js";
 import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, listed, state, time, unbroken } from "../lib/parts.js";
 import { countsOf, healthBar, hostAndPort, instanceKind, instanceText, loadServices, protectionEnd, serviceCondition, serviceOf, shares, trafficShare } from "../lib/registry.js";
@@ -105,6 +106,7 @@ export function service(context, name) {
   /** @type {Map<string, any>} */
   let checks = new Map();
   const table = instanceTable(context, "Host", (instance) => checks.get(instance));
+  const history = new History(context, name, ["SERVICE"]);
   return {
     title: name,
     worksWithoutLeader: true,
@@ -115,6 +117,7 @@ export function service(context, name) {
         isCut = list.isCut;
         checks = await loadChecks(cluster, name, table.visible(known.instances), signal);
         changed();
+        await history.load(signal);
       }),
     view() {
       const { instances, total, serving, protection, policy = {} } = known;
@@ -129,6 +132,7 @@ export function service(context, name) {
           ["Minimum available instances", policy.min_available],
           ["Deregister lost instances after", policy.deregister_after_s && span(Number(policy.deregister_after_s))],
         ]),
+        history.view(),
         asCommand(cluster.address, ["show", name], "/v1/registry/lookup", { services: { service: name } }),
       ];
     },

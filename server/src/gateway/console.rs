@@ -63,6 +63,7 @@ const FILES: &[(&str, &[u8])] = files![
     "lib/follow.js",
     "lib/frame.js",
     "lib/health.js",
+    "lib/history.js",
     "lib/hosts.js",
     "lib/inventory.js",
     "lib/jobs.js",

@@ -13,7 +13,7 @@ import { createServer } from "node:net";
 import { after, before, test } from "node:test";
 
 import { launch, newPage } from "./browser.mjs";
-import { base64, call, callAt, fault, members, put, register, stand } from "./cluster.mjs";
+import { base64, call, callAt, fault, members, openSession, put, register, stand } from "./cluster.mjs";
 import { addFleet, addProtectedService } from "./incident.mjs";
 
 const { TENURE_ENDPOINTS = "", TENURE = "tenure", CONSOLE_TOOLS } = process.env;
@@ -62,7 +62,7 @@ after(async () => {
 const open = (path) => page.goto(`${members[0]}/ui/#/${path}`);
 const appears = (text) => page.getByText(text).first().waitFor();
 const press = (name) => page.getByRole("button", { name, exact: true }).click();
-const rowNames = () => page.locator("tbody th").allTextContents();
+const rowNames = () => page.locator('.table:not([aria-label="History"]) tbody th').allTextContents();
 const focused = () => page.evaluate("document.activeElement.textContent");
 /** Waits for the response to an action. A watch can show its effect earlier. */
 const actionEnds = () => page.locator(".outcome span").waitFor();
@@ -246,6 +246,31 @@ test("tables are sorted and filtered, and the search finds parts of names", asyn
     await appears("1 match.");
     assert.deepEqual(await rowNames(), [name]);
   }
+});
+
+test("a lock, its job and a service have timelines with reasons", async () => {
+  for (const host of ["night-1", "night-2"]) {
+    const session = await openSession();
+    const { grants: [{ token }] } = await call("/v1/locks/acquire", { locks: [{ name: "export" }], session_id: session, owner_id: "o", labels: { host } });
+    if (host === "night-2") {
+      await call("/v1/jobs/start", { name: "export", token, host, trigger: { slot: 60 } });
+      await call("/v1/jobs/finish", { name: "export", token, error: "<b>disk full</b>" });
+    }
+    await call("/v3/lease/revoke", { ID: session });
+  }
+  await call("/v3/kv/deleterange", { key: base64("once/export") });
+  await open("locks/export");
+  await appears("<b>disk full</b>");
+  assert.deepEqual(await page.locator(".lane-name").allTextContents(), ["night-1", "night-2"]);
+  assert.equal(await page.locator(".lane .bad").count(), 2);
+  await press("7d");
+  assert.match(page.url(), /range=7d/u);
+  await examine("history of a lock");
+
+  await register("mailer", "mail-1", { health: "CRITICAL", note: "pool exhausted" });
+  await call("/v1/registry/deregister", { service: "mailer", id: "mail-1" });
+  await open("services/mailer");
+  await page.locator('.lane .bad[title*="pool exhausted"]').waitFor();
 });
 
 test("a failover has times and a timeline", async () => {

@@ -1,0 +1,180 @@
+/** The event history of one name: a timeline with its gaps, and a table. */
+
+import { timeline } from "./charts.js";
+import { h } from "./dom.js";
+import { URGENCY, empty, section, state, time } from "./parts.js";
+import { parameter, setParameters } from "./query.js";
+import { Table } from "./table.js";
+import { byName, clock, count, messageOf, now, span, who, word } from "./text.js";
+
+/** @typedef {import("./dom.js").Child} Child */
+/** @typedef {import("./parts.js").Kind} Kind */
+/** @typedef {Parameters<typeof timeline>[0]} Periods */
+
+/** The periods to choose from, in hours. */
+const RANGES = new Map([["1h", 1], ["24h", 24], ["7d", 168], ["30d", 720]]);
+const DEFAULT_RANGE = "24h";
+const ENTRIES_MAX = 2_000;
+const LANES_MAX = 12;
+
+/** @type {Record<string, string>} */
+const NOUNS = { LOCK: "grants", ELECTION: "terms", JOB: "runs", SERVICE: "changes" };
+
+/**
+ * @param {any} entry
+ * @returns {Kind}
+ */
+export function entryKind({ state: name, reason }) {
+  if (["LOST", "REVOKED", "FAILED", "INTERRUPTED", "CRITICAL"].includes(name)) return "bad";
+  if (["HELD", "LEADING", "RUNNING", "SUCCEEDED", "PASSING"].includes(name)) return "good";
+  return name === "WARNING" || (name === "RESIGNED" && reason) ? "doubtful" : "idle";
+}
+
+/** @param {any} entry */
+export function actorOf({ kind, id, host, pid }) {
+  if (kind === "JOB" && !pid) return host ?? "?";
+  return kind === "LOCK" || kind === "JOB" ? who({ host, pid }, id) : id;
+}
+
+/** @param {any} period an entry or a gap */
+const timesOf = ({ start_unix_ms, end_unix_ms }) => ({ from: Number(start_unix_ms ?? 0), to: Number(end_unix_ms ?? now()) });
+
+export class History {
+  #context;
+  #request;
+  #table;
+  #range = RANGES.has(parameter("range")) ? parameter("range") : DEFAULT_RANGE;
+  /** @type {{entries: any[], gaps: any[], more?: boolean, error?: string} | undefined} */
+  #known;
+  /** @type {AbortSignal | undefined} */
+  #signal;
+
+  /**
+   * @param {import("../main.js").Context} context
+   * @param {string} name
+   * @param {string[]} kinds
+   */
+  constructor(context, name, kinds) {
+    this.#context = context;
+    this.#request = { name, kinds, limit: ENTRIES_MAX };
+    this.#table = entryTable(context.redraw, kinds.includes("SERVICE") ? "Instance" : "Process");
+  }
+
+  /**
+   * Never fails, so that the rest of a page also works without a leader and with an earlier version.
+   *
+   * @param {AbortSignal | undefined} signal
+   */
+  async load(signal) {
+    const { cluster, redraw } = this.#context;
+    const range = this.#range;
+    this.#signal = signal;
+    try {
+      if (cluster.isLeaderless) throw new Error("the member has no leader");
+      const { entries = [], gaps = [], more } = await cluster.call("/v1/history/list", { ...this.#request, since_unix_ms: this.#since() }, signal);
+      const all = /** @type {any[]} */ (entries);
+      const runs = new Set(all.filter(({ kind }) => kind === "JOB").map(({ token }) => token));
+      if (range === this.#range) this.#known = { entries: all.filter(({ kind, token }) => kind !== "LOCK" || !runs.has(token)), gaps, more };
+    } catch (error) {
+      this.#known = { entries: [], gaps: [], error: messageOf(error) };
+    }
+    redraw();
+  }
+
+  /** @returns {Child} */
+  view() {
+    if (!this.#known) return undefined;
+    const { entries, gaps, more, error } = this.#known;
+    if (error) return section("History", empty(`The history is not available: ${error}.`));
+
+    return section(
+      "History",
+      h("div", { class: "tools ranges", role: "group", "aria-label": "Period" }, [...RANGES.keys()].map((range) => this.#button(range))),
+      entries.length > 0 ? this.#timeline(entries, gaps) : empty(`Nothing was recorded in the last ${this.#range}.`),
+      gaps.map((gap) => h("p", { class: "quiet" }, gapText(gap))),
+      more && h("p", { class: "quiet" }, 'Only the latest entries are shown. Run "tenure history --until" for earlier ones.'),
+      entries.length > 0 && this.#table.view(entries),
+    );
+  }
+
+  #since() {
+    return Math.round(now() - (RANGES.get(this.#range) ?? 0) * 3_600_000);
+  }
+
+  /** @param {string} range */
+  #button(range) {
+    const onclick = () => {
+      this.#range = range;
+      setParameters({ range: range === DEFAULT_RANGE ? "" : range });
+      void this.load(this.#signal);
+    };
+    return h("button", { type: "button", "aria-pressed": String(range === this.#range), onclick }, range);
+  }
+
+  /**
+   * Returns a lane for each instance or host. If there are too many, those with failures are kept.
+   *
+   * @param {any[]} entries
+   * @param {any[]} gaps
+   */
+  #timeline(entries, gaps) {
+    /** @type {Periods} */
+    const periods = entries.map((entry) => {
+      const title = `${periodText(entry)}: ${actorOf(entry)} ${word(entry.state)}${entry.reason ? ` (${entry.reason})` : ""}`;
+      return { lane: (entry.kind !== "SERVICE" && entry.host) || actorOf(entry), kind: entryKind(entry), title, ...timesOf(entry) };
+    });
+    periods.sort((one, other) => URGENCY[one.kind] - URGENCY[other.kind]);
+    const lanes = [...new Set(periods.map(({ lane }) => lane))];
+    const kept = new Set(lanes.slice(0, LANES_MAX));
+
+    // Failures are drawn last, so that their neighbours do not cover them.
+    const shown = periods.filter(({ lane }) => kept.has(lane)).reverse().sort((one, other) => byName(one.lane, other.lane));
+    const from = Math.max(this.#since(), Math.min(...periods.map((period) => period.from)));
+    /** @type {Periods} */
+    const missing = gaps.map((gap) => ({ lane: "gaps", kind: "doubtful", title: gapText(gap), ...timesOf(gap) }));
+    return [
+      timeline([...shown, ...missing.filter(({ to }) => to > from)], from, now()),
+      lanes.length > kept.size && h("p", { class: "quiet" }, `The timeline omits ${count(lanes.length - kept.size, "row")}.`),
+    ];
+  }
+}
+
+/** @param {any} period an entry or a gap */
+function periodText({ start_unix_ms: start, end_unix_ms: end }) {
+  return `${start ? `from ${clock(Number(start))} ` : ""}until ${end ? clock(Number(end)) : "now"}`;
+}
+
+/** @param {any} gap */
+function gapText(gap) {
+  const noun = gap.only_brief_grants ? "brief grants" : NOUNS[gap.kind];
+  const cause = gap.cause === "OVERLOAD" ? `some ${noun} were omitted, because there were too many` : `older ${noun} may have been removed`;
+  return `Gap ${periodText(gap)}: ${gap.cause === "NOT_RECORDED" ? "nothing was recorded" : cause}.`;
+}
+
+/**
+ * @param {() => void} redraw
+ * @param {string} actor the title of the column
+ * @returns {Table<any>}
+ */
+function entryTable(redraw, actor) {
+  const length = (/** @type {any} */ entry) => {
+    const { from, to } = timesOf(entry);
+    if (!from || entry.state === "DEREGISTERED") return "–";
+    return `${span(Math.max(0, to - from) / 1_000)}${entry.end_unix_ms ? "" : " so far"}${entry.approximate ? " (uncertain)" : ""}`;
+  };
+  return new Table(redraw, {
+    name: "History",
+    key: ({ kind, revision, id, token }) => `${kind} ${revision} ${token} ${id}`,
+    hidesEmptyColumns: true,
+    rows: 20,
+    filter: { prefix: "history-", label: `Search by ${actor.toLowerCase()}, state or reason`, text: (entry) => `${actorOf(entry)} ${entry.state} ${entry.reason ?? ""}` },
+    columns: [
+      { title: actor, class: "name", cell: actorOf },
+      { title: "Started", class: "tight", cell: ({ start_unix_ms }) => time(start_unix_ms, "earlier") },
+      { title: "Duration", class: "tight", cell: length },
+      { title: "Status", class: "bare tight", cell: (entry) => state(entryKind(entry), `${word(entry.state)}${entry.attempt > 1 ? `, attempt ${entry.attempt}` : ""}`) },
+      { title: "Reason", class: "wide", cell: ({ reason }) => reason },
+      { title: "Token", class: "number", cell: ({ token }) => token },
+    ],
+  });
+}
