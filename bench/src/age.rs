@@ -6,12 +6,14 @@
 //! recipes    activities of Tenure's services           sampler       what the members use
 //! etcd       activities of etcd's services             trend         the rule for "still rises"
 //! entrances  activities over HTTP and DNS              ledger        successes, errors and renewals
+//! events     the event history and its bounds
 //! ```
 
 mod client;
 mod disturbance;
 mod entrances;
 mod etcd;
+mod events;
 mod holder;
 mod ledger;
 mod load;
@@ -165,6 +167,7 @@ impl Age {
     /// Prints the results, and returns the checks that failed.
     fn report(&self, sampler: &Sampler<'_>, ledger: &Ledger) -> Vec<String> {
         let (activities, mut problems) = ledger.report();
+        problems.extend(sampler.events.problem());
         let (trends, rising) = sampler.trends.report(ledger.elapsed().min(self.duration));
         if !self.ignore_trends {
             problems.extend(rising);
@@ -177,7 +180,7 @@ impl Age {
             problems.push(format!("only {volume}"));
         }
 
-        print(&format!("{trends}\n{activities}{}{volume}\n", sampler.summary()));
+        print(&format!("{trends}\n{activities}{}{}{volume}\n", sampler.summary(), sampler.events.summary()));
         problems
     }
 }

@@ -7,6 +7,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use super::client::{Client, TTL_S, ensure};
 use super::{etcd, recipes};
 use crate::failure::Failure;
+use crate::grpc::Endpoint;
 
 /// Acquires and releases a lock through the JSON gateway.
 pub(super) async fn json(client: &Client) -> Result<(), Failure> {
@@ -24,7 +25,7 @@ pub(super) async fn json(client: &Client) -> Result<(), Failure> {
 /// Writes a key, waits for its change, and deletes it or lets it expire. Also abandons a wait.
 pub(super) async fn v2(client: &Client) -> Result<(), Failure> {
     let path = format!("/v2/keys/age/{}", client.name());
-    let _abandoned = send(client, &format!("GET {path}-absent?wait=true"), "").await?;
+    let _abandoned = send(&client.target.endpoint, &format!("GET {path}-absent?wait=true"), "").await?;
     let form = format!("value=x&ttl={TTL_S}");
     let written = request(client, &format!("PUT {path}"), &form).await?;
 
@@ -41,8 +42,12 @@ pub(super) async fn v2(client: &Client) -> Result<(), Failure> {
 }
 
 pub(super) async fn metrics(client: &Client) -> Result<(), Failure> {
-    let text = read_body(send(client, "GET /metrics", "").await?).await?;
+    let text = metrics_page(&client.target.endpoint).await?;
     ensure(text.contains("tenure_leases"), &text)
+}
+
+pub(super) async fn metrics_page(endpoint: &Endpoint) -> Result<String, Failure> {
+    read_body(send(endpoint, "GET /metrics", "").await?).await
 }
 
 /// Creates a watcher over a WebSocket, and disconnects without closing it.
@@ -96,13 +101,13 @@ pub(super) async fn dns(client: &Client) -> Result<(), Failure> {
 }
 
 async fn request(client: &Client, method_and_path: &str, body: &str) -> Result<Value, Failure> {
-    let text = read_body(send(client, method_and_path, body).await?).await?;
+    let text = read_body(send(&client.target.endpoint, method_and_path, body).await?).await?;
     serde_json::from_str(&text).map_err(|error| Failure::malformed(format!("{method_and_path}: {error}")))
 }
 
 /// Sends a request. With HTTP/1.0, the response has no chunks and ends with the connection.
-async fn send(client: &Client, method_and_path: &str, body: &str) -> Result<TcpStream, Failure> {
-    let host = client.target.endpoint.to_string();
+async fn send(endpoint: &Endpoint, method_and_path: &str, body: &str) -> Result<TcpStream, Failure> {
+    let host = endpoint.to_string();
     let format = if body.starts_with('{') { "json" } else { "x-www-form-urlencoded" };
     let request = format!(
         "{method_and_path} HTTP/1.0\r\nHost: {host}\r\nContent-Type: application/{format}\r\n\

@@ -10,7 +10,7 @@ use tokio::time::{sleep, sleep_until};
 
 use super::client::{Client, Target, ensure, receive};
 use super::ledger::Ledger;
-use super::{Age, entrances, etcd, recipes};
+use super::{Age, entrances, etcd, events, recipes};
 use crate::failure::Failure;
 use crate::grpc::Connection;
 use crate::history::{BATCH_BYTES, History};
@@ -24,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 type Activity = fn(&mut Client) -> LocalBoxFuture<'_, Result<(), Failure>>;
 
-const ACTIVITIES: [(&str, Activity); 18] = [
+const ACTIVITIES: [(&str, Activity); 19] = [
     ("sessions", |client| recipes::sessions(client).boxed_local()),
     ("locks", |client| recipes::locks(client).boxed_local()),
     ("shared-locks", |client| recipes::shared_locks(client).boxed_local()),
@@ -32,6 +32,7 @@ const ACTIVITIES: [(&str, Activity); 18] = [
     ("elections", |client| recipes::elections(client).boxed_local()),
     ("jobs", |client| recipes::jobs(client).boxed_local()),
     ("registry", |client| recipes::registry(client).boxed_local()),
+    ("event-history", |client| events::fill(client).boxed_local()),
     ("multiplexer", |client| recipes::multiplexer(client).boxed_local()),
     ("etcd-locks", |client| etcd::locks(client).boxed_local()),
     ("etcd-elections", |client| etcd::elections(client).boxed_local()),

@@ -9,6 +9,8 @@ use bytes::Bytes;
 use tenure_proto::etcdserverpb::{LeaseLeasesRequest, LeaseLeasesResponse, RangeRequest, RangeResponse};
 
 use super::MEMBERS;
+use super::entrances::metrics_page;
+use super::events::Peaks;
 use super::ledger::Ledger;
 use super::trend::{CPU, DESCRIPTORS, DISK, KEYS, LEASES, MEMORY, RESTART, Trends};
 use crate::cluster::Cluster;
@@ -32,6 +34,7 @@ const HEADER: &str = "    s written dbSize      disk MiB x 3    memory MiB x 3  
 
 pub(super) struct Sampler<'a> {
     pub(super) trends: Trends,
+    pub(super) events: Peaks,
     ledger: &'a Ledger,
     /// The counters at the previous sample, unless a disturbance has followed it.
     previous: Option<Counters>,
@@ -54,6 +57,7 @@ impl<'a> Sampler<'a> {
         print_stderr(HEADER);
         Self {
             trends: Trends::new(),
+            events: Peaks::default(),
             ledger,
             previous: None,
             unplanned_terms: 0,
@@ -94,6 +98,9 @@ impl<'a> Sampler<'a> {
         let (keys, leases) = cluster.retry(RETRY_INTERVAL, async || count_objects(endpoint).await).await?;
         self.db_mib = status.db_size as f64 / MIB;
         self.peak_db_mib = self.peak_db_mib.max(self.db_mib);
+        for member in cluster.endpoints() {
+            self.events.add(&cluster.retry(RETRY_INTERVAL, async || metrics_page(&member).await).await?);
+        }
 
         let pids = cluster.process_ids();
         let mut members = Vec::new();
