@@ -4,7 +4,7 @@ use serde_json::Value;
 use tenure_harness::{Server, get};
 
 use crate::fixture::running::until;
-use crate::fixture::{path_str, run_err, run_ok};
+use crate::fixture::{run_err, run_ok};
 
 #[test]
 fn failures_of_the_night_are_found_in_the_morning_and_in_a_backup() {
@@ -37,10 +37,16 @@ fn failures_of_the_night_are_found_in_the_morning_and_in_a_backup() {
     });
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
-    run(&["snapshot", "save", path_str(&backup)]);
+    run(&["snapshot", "save", backup.to_str().unwrap()]);
     server.stop();
     std::fs::remove_dir_all(&server.launch.data_dir).unwrap();
-    run_ok(&["snapshot", "restore", path_str(&backup), "--data-dir", path_str(&server.launch.data_dir)]);
+    run_ok(&[
+        "snapshot",
+        "restore",
+        backup.to_str().unwrap(),
+        "--data-dir",
+        server.launch.data_dir.to_str().unwrap(),
+    ]);
     server.restart();
 
     assert_eq!(json(&["history", "--since", "1h"]), entries);
