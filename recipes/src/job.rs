@@ -7,9 +7,11 @@
 mod calls;
 mod period;
 mod record;
+mod retire;
 mod slot;
 
 pub use calls::{Latest, Start, check, finish, inspect, start};
 pub use period::Zone;
 pub use record::{Record, RunState};
+pub use retire::retire;
 pub use slot::{Claim, Runner, Slot};

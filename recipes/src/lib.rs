@@ -18,6 +18,7 @@ pub mod key;
 pub mod lock;
 pub mod outage;
 pub mod primitives;
+pub mod problems;
 mod reads;
 pub mod refusal;
 pub mod registry;

@@ -15,6 +15,7 @@
 mod checks;
 mod control;
 mod damping;
+mod departures;
 mod drain;
 mod follow;
 mod heartbeat;
@@ -32,6 +33,7 @@ mod projection;
 mod reconcile;
 mod register;
 mod remote;
+mod retire;
 mod selector;
 mod standby;
 mod survey;

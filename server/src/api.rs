@@ -38,6 +38,7 @@ use tenure_grpc::tenure_v1::keys_server::KeysServer;
 use tenure_grpc::tenure_v1::locks_server::LocksServer;
 use tenure_grpc::tenure_v1::members_server::MembersServer;
 use tenure_grpc::tenure_v1::multiplexer_server::MultiplexerServer;
+use tenure_grpc::tenure_v1::problems_server::ProblemsServer;
 use tenure_grpc::tenure_v1::registry_server::RegistryServer;
 use tenure_grpc::tenure_v1::revisions_server::RevisionsServer;
 use tenure_grpc::tenure_v1::sessions_server::SessionsServer;
@@ -50,6 +51,7 @@ use crate::checks::CheckResults;
 use crate::config::Config;
 use crate::metrics::Grpc;
 use crate::node::Node;
+use crate::scrape::Problems;
 use crate::transport::{ServiceEntry, Services};
 pub use claims::confirm as confirm_claims;
 pub use etcd::lease::LeaseForKeys;
@@ -65,7 +67,7 @@ use pipeline::preconditions::Preconditions;
 pub use reason::not_serving as not_serving_status;
 pub use reply::reserved_body;
 use store::ClientStore;
-use tenure::{elections, history, jobs, keys, locks, members, multiplexer, registry, revisions, sessions};
+use tenure::{elections, history, jobs, keys, locks, members, multiplexer, problems, registry, revisions, sessions};
 
 /// Maximum number of concurrent snapshots and hashes. Each occupies a thread until its client has
 /// finished.
@@ -78,6 +80,7 @@ pub struct Parts {
     pub audit: Option<Arc<Audit>>,
     pub credentials: Credentials,
     pub checks: CheckResults,
+    pub problems: Arc<Problems>,
     /// Long-lived streams end when this becomes true.
     pub stopping: Receiver<bool>,
 }
@@ -120,7 +123,7 @@ fn services(
     store: &ClientStore,
     parts: Parts,
 ) -> Services {
-    let Parts { credentials, checks, stopping, .. } = parts;
+    let Parts { credentials, checks, problems, stopping, .. } = parts;
     let headers = || pipeline.preconditions.headers.clone();
     let store = || store.clone();
     let stopping = || stopping.clone();
@@ -180,6 +183,7 @@ fn services(
         entry!(AuthServer, auth),
         entry!(KeysServer, keys::KeysService { headers: headers(), store: store() }),
         entry!(HistoryServer, history::HistoryService { headers: headers(), store: store() }),
+        entry!(ProblemsServer, problems::ProblemsService::new(headers(), store(), node, problems)),
         entry!(RevisionsServer, revisions),
         // For generic gRPC tools.
         ServiceEntry::new(HealthServer::new(health::HealthService::new(node, stopping()))),

@@ -12,6 +12,7 @@
 //! | `certificates` | expiry of the certificates in use                             |
 //! | `recipes`  | sessions, locks, elections and instances, counted by their keys   |
 //! | `jobs`     | scheduled jobs, from their records                                |
+//! | `problems` | what needs attention; the API lists it too                        |
 
 mod certificates;
 mod disks;
@@ -19,11 +20,13 @@ mod identity;
 mod jobs;
 mod member;
 mod network;
+mod problems;
 mod recipes;
 mod scan;
 mod store;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tenure_data::ids::{ClusterId, MemberId};
 use tokio::sync::Mutex;
@@ -39,11 +42,16 @@ use identity::IdentityMetrics;
 use jobs::JobMetrics;
 use member::MemberMetrics;
 use network::NetworkMetrics;
+pub use problems::{Problems, Report};
 use recipes::RecipeMetrics;
 use store::StoreMetrics;
 
+/// Time for which a page waits for other members, so that one that hangs cannot fail the scrape.
+const PROBE_PATIENCE: Duration = Duration::from_millis(200);
+
 /// Builds pages on request, one at a time.
 pub struct Scrape {
+    pub problems: Arc<Problems>,
     collectors: Arc<Mutex<Collectors>>,
     registry: Arc<Registry>,
     served: Counter,
@@ -72,6 +80,7 @@ impl Scrape {
         certificates: CertificateMetrics,
     ) -> Scrape {
         let started_unix_ms = node.clock.unix_ms().saturating_sub(node.clock.now_ms());
+        let problems = Problems::new(node, config, certificates.clone());
         let collectors = Collectors {
             member: MemberMetrics::new(node, cluster, member, &registry),
             identity: IdentityMetrics::new(node, config, &registry),
@@ -88,7 +97,7 @@ impl Scrape {
             ("promhttp_metric_handler_requests_total", "Requests for the metrics page."),
             &[("code", "200")],
         );
-        Scrape { collectors: Arc::new(Mutex::new(collectors)), registry, served }
+        Scrape { problems, collectors: Arc::new(Mutex::new(collectors)), registry, served }
     }
 
     /// Renders the few metrics of a member whose node does not run yet.
@@ -100,6 +109,8 @@ impl Scrape {
 
     /// Collects the metrics and renders the `/metrics` page. Returns `None` during shutdown.
     pub async fn page(&self) -> Option<String> {
+        let report = self.problems.report(PROBE_PATIENCE).await?;
+
         // An owned guard, because the blocking task keeps running if the request is cancelled.
         let mut collectors = self.collectors.clone().lock_owned().await;
         self.served.increment(1);
@@ -114,7 +125,7 @@ impl Scrape {
             collectors.recipes.update();
             collectors.certificates.update();
             collectors.process.update();
-            registry.render() + &collectors.jobs.render()
+            registry.render() + &collectors.jobs.render() + &report.render(&collectors.jobs)
         };
         simulation::blocking(collect).await.ok()
     }

@@ -209,6 +209,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let scrape =
         Scrape::new(&node, &config, ids, registry.clone(), ports.traffic.clone(), tls.metrics(&registry));
     let frontend = Frontend {
+        problems: scrape.problems.clone(),
         pages: Arc::new(Pages::new(&node, scrape, &registry)),
         grpc: Arc::new(Grpc::new(&registry, config.warning_unary_request_duration)),
         tokens: security.tokens.clone(),

@@ -18,6 +18,7 @@ mod limits;
 mod locks;
 mod metrics;
 mod primitives;
+mod problems;
 mod queue_limits;
 mod quota;
 mod registry;

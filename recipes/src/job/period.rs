@@ -43,6 +43,17 @@ impl Zone {
         civil.and_then(|civil| self.rules.to_timestamp(civil)).map_or(local_s, |time| time.as_second())
     }
 
+    /// Returns the time one period after `unix_s`. Periods of over an hour follow the local clock.
+    pub(super) fn one_period_after(&self, unix_s: i64, period_s: i64) -> i64 {
+        let next_s = unix_s.saturating_add(period_s);
+        match Timestamp::from_second(unix_s) {
+            Ok(time) if period_s > HOUR_S => {
+                self.to_unix_s(next_s.saturating_add(self.rules.to_offset(time).seconds().into()))
+            }
+            _ => next_s,
+        }
+    }
+
     /// Returns the start and end of the period that contains `unix_s`. `period_s` must be positive.
     ///
     /// Periods of up to an hour keep their length, so they continue through a repeated hour. Longer

@@ -2,11 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::period::HOUR_S;
+use super::period::{HOUR_S, Zone};
 use crate::refusal::{Reason, Refusal};
 
 /// Maximum length of [`Record::error`].
 const ERROR_BYTES_MAX: usize = 256;
+/// Time by which a trigger may follow its usual time.
+const GRACE_S: i64 = 1_800;
 
 /// The latest run of a job. docs/scheduled-jobs.md describes the fields. Version 0.2.0 neither
 /// writes nor preserves those after `error`.
@@ -121,6 +123,18 @@ impl Record {
         // A local day can have 25 hours.
         let margin_s = if self.time_zone.is_some() && self.period_s > HOUR_S { HOUR_S } else { 0 };
         Some(self.slot.saturating_add(periods_s).saturating_add(margin_s).saturating_mul(1_000))
+    }
+
+    /// Returns the time from which the next start is late, if the triggers are regular. Returns
+    /// `None` for a job without a period, or with a limit of its own.
+    pub fn late_unix_ms(&self) -> Option<i64> {
+        if self.period_s <= 0 || self.overdue_after_s.is_some() {
+            return None;
+        }
+
+        let zone = Zone::named(self.time_zone.as_deref().unwrap_or("")).ok()?;
+        let trigger_s = self.trigger_unix_ms.unwrap_or(self.started_unix_ms) / 1_000;
+        Some(zone.one_period_after(trigger_s, self.period_s).saturating_add(GRACE_S).saturating_mul(1_000))
     }
 
     fn with_own_success(mut self) -> Record {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! services/<service>                       policy; exists while the service has a policy or instances
+//! losses/<service>                         ServiceLosses, on a lease: instances that left by failure
 //! registry/<service>/instance/<id>         InstanceRecord; once lost, on the lease that removes it
 //! registry/<service>/alive/<id>            empty, on the lease that heartbeats renew
 //! registry/<service>/tombstone/<id>        Tombstone, on a lease of one TTL
@@ -18,6 +19,7 @@
 
 use crate::key::Root;
 
+const LOSSES: &str = "losses";
 const REGISTRY: &str = "registry";
 const SERVICES: &str = "services";
 
@@ -121,7 +123,15 @@ impl Keys {
         self.0.key(&[SERVICES, service])
     }
 
-    /// Returns the range of all of a service's keys except its policy.
+    pub fn losses(&self, service: &str) -> Vec<u8> {
+        self.0.key(&[LOSSES, service])
+    }
+
+    pub fn all_losses(&self) -> Range {
+        self.0.below(&[LOSSES])
+    }
+
+    /// Returns the range of all of a service's keys except its policy and its losses.
     pub fn service(&self, service: &str) -> Range {
         self.0.below(&[REGISTRY, service])
     }

@@ -6,6 +6,7 @@ use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{InstanceRecord, Protection};
 
+use super::departures::Departure;
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
@@ -273,20 +274,28 @@ impl<P: Primitives> Registry<P> {
             Rewrite::Lost => Transition::default().if_absent(&protection),
             Rewrite::LostAfterProtection | Rewrite::Restore => Transition::default().if_present(&protection),
         };
-        let mut overrides_leases = Vec::new();
-        for stored in kvs.into_iter().flatten().filter_map(StoredInstance::decode) {
-            transition = self.add_rewrite(transition, &stored, action, leases);
+        let instances: Vec<_> = kvs.into_iter().flatten().filter_map(StoredInstance::decode).collect();
+        let mut new_leases = Vec::new();
+        if action != Rewrite::Restore {
+            let records: Vec<_> = instances.iter().map(|stored| &stored.record).collect();
+            let (extended, lease) =
+                self.record_departures(transition, service, &records, Departure::Failed).await?;
+            transition = extended;
+            new_leases.push(lease);
+        }
+        for stored in &instances {
+            transition = self.add_rewrite(transition, stored, action, leases);
             // The record of a lost instance expires, but the operator's settings must outlast it.
             if action != Rewrite::Restore {
                 let (extended, lease) = self.save_overrides(transition, &stored.record).await?;
                 transition = extended;
-                overrides_leases.push(lease);
+                new_leases.push(lease);
             }
         }
 
         let committed = transition.commit(&self.primitives).await?;
         if committed.is_none() {
-            for lease in overrides_leases {
+            for lease in new_leases {
                 self.discard_lease(lease).await;
             }
         }

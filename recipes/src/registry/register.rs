@@ -9,6 +9,7 @@ use tenure_proto::tenure::v1::{
     RegisterRequest, RegisterResponse, Registration, ServicePolicy, Tombstone, deregister_response,
 };
 
+use super::departures::Departure;
 use super::instance::{self, StoredInstance};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
@@ -341,6 +342,11 @@ impl<P: Primitives> Registry<P> {
         let lease = self.lease_for_tombstone(stored, state.alive.is_some()).await?;
         let transition = self.remove_transition(stored, &Tombstone { incarnation }, lease);
 
+        let has_failed = !is_operator && stored.record.health() == Health::Critical;
+        let departure = if has_failed { Departure::Failed } else { Departure::Stopped };
+        let (transition, losses_lease) =
+            self.record_departures(transition, &request.service, &[&stored.record], departure).await?;
+
         // An operator removes the id with its settings. A process that leaves may return.
         let (transition, overrides_lease) = if is_operator {
             (self.forget(transition, &request.service, &request.id), None)
@@ -349,6 +355,7 @@ impl<P: Primitives> Registry<P> {
         };
         let Some(revision) = transition.commit(&self.primitives).await? else {
             self.discard_lease(overrides_lease).await;
+            self.discard_lease(losses_lease).await;
             return Ok(Attempt::Retry);
         };
         Ok(Attempt::Done(respond(revision, Outcome::Deregistered)))

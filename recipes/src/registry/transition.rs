@@ -74,8 +74,13 @@ impl Transition {
         self.put(key, &(), lease)
     }
 
-    pub fn delete(mut self, key: &[u8]) -> Transition {
-        let delete = DeleteRangeRequest { key: Bytes::copy_from_slice(key), ..DeleteRangeRequest::default() };
+    pub fn delete(self, key: &[u8]) -> Transition {
+        self.delete_range((key.to_vec(), Vec::new()))
+    }
+
+    pub fn delete_range(mut self, (from, to): Range) -> Transition {
+        let delete =
+            DeleteRangeRequest { key: from.into(), range_end: to.into(), ..DeleteRangeRequest::default() };
         self.txn.success.push(RequestOp { request: Some(Request::RequestDeleteRange(delete)) });
         self
     }

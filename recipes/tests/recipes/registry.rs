@@ -8,6 +8,7 @@ mod hosts;
 mod invariants;
 mod model;
 mod overrides;
+mod problems;
 mod projections;
 mod races;
 mod reference;

@@ -73,6 +73,13 @@ pub fn to_read_history(kind: Kind, name: &str) -> Claims {
     }
 }
 
+/// Returns the permissions to read all locks and the records of all jobs.
+pub fn to_list_jobs() -> Claims {
+    let mut claims = to_list(LOCK, "");
+    claims.keys.push(read_claim(Root::at(Record::key("")).below(&[])));
+    claims
+}
+
 /// Returns the permissions to use a job's lock, and to read and write its record.
 pub fn to_run_job(name: &str) -> Claims {
     let record = (Record::key(bounded(name)), String::new());

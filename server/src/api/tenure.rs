@@ -7,6 +7,7 @@ pub mod keys;
 pub mod locks;
 pub mod members;
 pub mod multiplexer;
+pub mod problems;
 pub mod registry;
 pub mod revisions;
 pub mod sessions;

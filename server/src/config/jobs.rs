@@ -8,7 +8,8 @@ pub struct JobMetrics {
     /// take precedence. With 0, jobs are only counted.
     #[arg(long, default_value = "200", value_name = "COUNT")]
     pub metrics_max_jobs: usize,
-    /// Name scheduled jobs in the metrics, which need no login, even if clients must authenticate.
+    /// Name scheduled jobs and the subjects of problems in the metrics, which need no login, even if
+    /// clients must authenticate.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub metrics_protected_names: bool,
 }

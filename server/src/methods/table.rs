@@ -78,6 +78,9 @@ const fn columns(rpc: Rpc) -> Columns {
         ElectionsDelete          => (Root,        Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
         ElectionsPolicy          => (POLICY,      Admin,       BULK,    Ordinary, Checked,   Voters,   Held),
 
+        ProblemsList             => (User,        Read,        None,    Ordinary, Checked,   Members,  Held),
+        ProblemsRetire           => (RETIRE,      Admin,       LISTING, Ordinary, Checked,   Voters,   Held),
+
         JobsCheck                => (READ_JOB,    Read,        BULK,    Ordinary, Checked,   Voters,   Held),
         JobsInspect              => (READ_JOB,    Read,        BULK,    Ordinary, Checked,   Voters,   Held),
         JobsStart                => (RUN_JOB,     Write,       BULK,    Ordinary, Checked,   Voters,   Held),
@@ -168,6 +171,8 @@ const TRANSFER: Access = Permission("write the name; the role `root` for `skip_d
 const DRAIN_HOST: Access = Permission("write the name; the role `root` for all services");
 const READ_JOB: Access = Permission("read the name and the key `once/NAME`");
 const HISTORY: Access = Permission("read the name, and `once/NAME` for runs; other entries are omitted");
+const RETIRE: Access =
+    Permission("the role `root`; for a job, write the name, and read and write `once/NAME`");
 const RUN_JOB: Access = Permission("write the name, own the session, and read and write the key `once/NAME`");
 const ALARM: Access = Permission("any user to list alarms; the role `root` to change them");
 const OWN_RECORD: Access = Permission("the role `root`, except for one's own user and roles");

@@ -56,6 +56,11 @@ impl Clock for SystemClock {
     }
 }
 
+/// Returns the CPU time that the calling thread has used.
+pub fn thread_cpu_time() -> std::time::Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
 /// A manual clock for tests and simulations. Its wall-clock time starts at `unix_ms`.
 #[derive(Debug)]
 pub struct ManualClock {

@@ -6,6 +6,7 @@ use crate::metrics::Registry;
 use crate::transport::net::PeerTls;
 use crate::transport::tls::{Acceptor, Expiry};
 
+#[derive(Clone)]
 pub struct CertificateMetrics {
     pub registry: Arc<Registry>,
     pub clients: Option<Arc<Acceptor>>,
@@ -13,28 +14,31 @@ pub struct CertificateMetrics {
 }
 
 impl CertificateMetrics {
-    /// Sets a series for each kind of certificate that is configured. Reads renewed files first.
-    pub fn update(&self) {
+    /// Returns the usage and the expiry, in Unix seconds, of each kind of certificate that is
+    /// configured. Reads renewed files first.
+    pub fn expiries(&self) -> impl Iterator<Item = (&'static str, i64)> {
+        let mut expiries = Vec::new();
         if let Some(clients) = &self.clients {
             let Expiry { certificate, ca } = clients.expiry();
-            self.set("client", certificate);
-            self.set("client_ca", ca);
+            expiries.extend([("client", certificate), ("client_ca", ca)]);
         }
 
         if let Some(peers) = &self.peers {
             // A member may call others with a second certificate.
             let Expiry { certificate, ca } = peers.acceptor.expiry();
-            self.set("peer", certificate.min(peers.connector.expiry().certificate));
-            self.set("peer_ca", ca);
+            expiries
+                .extend([("peer", certificate.min(peers.connector.expiry().certificate)), ("peer_ca", ca)]);
         }
+        expiries.into_iter().filter_map(|(usage, expiry)| Some((usage, expiry?)))
     }
 
-    fn set(&self, usage: &'static str, expiry: Option<i64>) {
-        let Some(expiry) = expiry else { return };
+    pub fn update(&self) {
         let descriptor = (
             "tenure_certificate_expiry_timestamp_seconds",
             "Earliest expiry time of the certificates with this usage, in seconds since the Unix epoch.",
         );
-        self.registry.gauge(descriptor, &[("usage", usage)]).set(expiry as f64);
+        for (usage, expiry) in self.expiries() {
+            self.registry.gauge(descriptor, &[("usage", usage)]).set(expiry as f64);
+        }
     }
 }

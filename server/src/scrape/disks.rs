@@ -17,17 +17,26 @@ pub struct DiskMetrics {
     log_dir: PathBuf,
 }
 
-impl DiskMetrics {
-    /// Selects the data directory, and the log directory if it is on another file system. Both
-    /// must exist.
-    pub fn new(config: &Config, registry: Arc<Registry>) -> DiskMetrics {
-        let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-        let separate_log = config.wal_dir.clone().filter(|path| device(path) != device(&config.data_dir));
+/// Selects the data directory, and the log directory if it is on another file system. Both must exist.
+pub fn directories(config: &Config) -> Vec<(&'static str, PathBuf)> {
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    let separate_log = config.wal_dir.clone().filter(|path| device(path) != device(&config.data_dir));
 
-        let mut directories = vec![("store", config.data_dir.clone())];
-        directories.extend(separate_log.map(|path| ("wal", path)));
+    let mut directories = vec![("store", config.data_dir.clone())];
+    directories.extend(separate_log.map(|path| ("wal", path)));
+    directories
+}
+
+/// Returns the available and the total bytes of a directory's file system.
+pub fn space(directory: &Path) -> Option<(u64, u64)> {
+    let stats = rustix::fs::statvfs(directory).ok()?;
+    Some((stats.f_bavail.saturating_mul(stats.f_frsize), stats.f_blocks.saturating_mul(stats.f_frsize)))
+}
+
+impl DiskMetrics {
+    pub fn new(config: &Config, registry: Arc<Registry>) -> DiskMetrics {
         let log_dir = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join(LOG_DIR));
-        DiskMetrics { registry, directories, log_dir }
+        DiskMetrics { registry, directories: directories(config), log_dir }
     }
 
     /// Sets the size of the log, and the series of each file system that reports its size.
@@ -43,9 +52,9 @@ impl DiskMetrics {
         let capacity = ("tenure_disk_capacity_bytes", "Total size of the same file systems.");
 
         for (disk, directory) in &self.directories {
-            let Ok(stats) = rustix::fs::statvfs(directory) else { continue };
-            for (descriptor, blocks) in [(available, stats.f_bavail), (capacity, stats.f_blocks)] {
-                self.registry.gauge(descriptor, &[("disk", disk)]).set(blocks as f64 * stats.f_frsize as f64);
+            let Some((free, total)) = space(directory) else { continue };
+            for (descriptor, bytes) in [(available, free), (capacity, total)] {
+                self.registry.gauge(descriptor, &[("disk", disk)]).set(bytes as f64);
             }
         }
     }

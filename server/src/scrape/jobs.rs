@@ -29,7 +29,7 @@ const PER_JOB: [(&str, &str); 5] = [
 pub struct JobMetrics {
     view: Arc<View>,
     clock: Arc<dyn Clock>,
-    names_max: usize,
+    pub names_max: usize,
     shows_protected_names: bool,
     /// Clients need a certificate, which the listeners for metrics may not require.
     requires_certificates: bool,
@@ -68,6 +68,11 @@ impl JobMetrics {
         }
     }
 
+    /// Returns whether the metrics may contain names that clients have chosen.
+    pub fn shows_names(&self) -> bool {
+        self.shows_protected_names || !(self.requires_certificates || self.view.auth_enabled())
+    }
+
     /// Renders these metrics with a registry of their own, so that a job's series end with it.
     pub fn render(&mut self) -> String {
         let now_unix_ms = i64::try_from(self.clock.unix_ms()).unwrap_or(i64::MAX);
@@ -83,35 +88,49 @@ impl JobMetrics {
             self.survey.failed,
         );
 
-        let are_names_protected = self.requires_certificates || self.view.auth_enabled();
-        if self.shows_protected_names || !are_names_protected {
+        if self.shows_names() {
             self.survey.named.iter().for_each(|job| job.register(&registry));
         }
         registry.render()
     }
 }
 
+/// Calls `visitor` with each job's name, its latest run, and whether that was interrupted. Returns
+/// false if the bounds of a scan have left keys out.
+pub fn visit(view: &View, mut visitor: impl FnMut(&str, &Record, bool)) -> bool {
+    let prefix = Record::key("").into_bytes();
+    let mut value_bytes = 0;
+
+    for (index, entry) in scan::keys(view, Interval::new(&prefix, &prefix_end(&prefix))).enumerate() {
+        let Some(kv) = entry.load(view) else { continue };
+        value_bytes += kv.value.len();
+        if index >= KEYS_MAX || value_bytes > VALUE_BYTES_MAX {
+            return false;
+        }
+        let Ok(name) = std::str::from_utf8(&entry.key[prefix.len()..]) else { continue };
+        let Ok(run) = check::name("job", name).and_then(|()| Record::decode(name, &kv.value)) else {
+            continue;
+        };
+
+        // The record is checked last, because the job may have finished since it was read.
+        let is_interrupted =
+            run.state == RunState::Started && !is_held(view, name, run.token) && entry.is_current(view);
+        visitor(name, &run, is_interrupted);
+    }
+    true
+}
+
+/// Escapes a name for the exporter, which takes a backslash for an escape and would merge names.
+pub fn label_value(name: &str) -> String {
+    name.replace('\\', r"\\")
+}
+
 impl Survey {
     fn take(view: &View, now_unix_ms: i64, names_max: usize) -> Survey {
-        let prefix = Record::key("").into_bytes();
         let mut survey = Survey::default();
         let mut healthy = Vec::new();
-        let mut value_bytes = 0;
 
-        for entry in scan::keys(view, Interval::new(&prefix, &prefix_end(&prefix))).take(KEYS_MAX) {
-            let Some(kv) = entry.load(view) else { continue };
-            value_bytes += kv.value.len();
-            if value_bytes > VALUE_BYTES_MAX {
-                break;
-            }
-            let Ok(name) = std::str::from_utf8(&entry.key[prefix.len()..]) else { continue };
-            let Ok(run) = check::name("job", name).and_then(|()| Record::decode(name, &kv.value)) else {
-                continue;
-            };
-
-            // The record is checked last, because the job may have finished since it was read.
-            let is_interrupted =
-                run.state == RunState::Started && !is_held(view, name, run.token) && entry.is_current(view);
+        visit(view, |name, run, is_interrupted| {
             let is_failing = run.is_failing(is_interrupted);
             let is_overdue = run.is_overdue(now_unix_ms);
             survey.total += 1;
@@ -120,9 +139,9 @@ impl Survey {
 
             let list = if is_failing || is_overdue { &mut survey.named } else { &mut healthy };
             if list.len() < names_max {
-                list.push(Job::new(name, &run, is_overdue, is_failing));
+                list.push(Job::new(name, run, is_overdue, is_failing));
             }
-        }
+        });
 
         survey.named.extend(healthy);
         survey.named.truncate(names_max);
@@ -144,8 +163,7 @@ impl Job {
     }
 
     fn register(&self, registry: &Registry) {
-        // The exporter takes a backslash for an escape where it can, which would merge names.
-        let name = self.name.replace('\\', r"\\");
+        let name = label_value(&self.name);
         for (descriptor, value) in PER_JOB.into_iter().zip(self.values) {
             if let Some(value) = value {
                 registry.gauge(descriptor, &[("name", &name)]).set(value);

@@ -10,26 +10,41 @@ use tenure_state::{Interval, Key, RecordId, Records};
 
 use crate::metrics::Stopwatch;
 use crate::node::View;
+use crate::runtime::clock::thread_cpu_time;
 
 /// Number of keys to read while holding the lock.
 const KEYS_PER_STEP: usize = 512;
-/// The result of a scan stays valid for this multiple of the time it took.
-const CACHE_FACTOR: u32 = 30;
 
-/// The start and duration of the latest scan.
-#[derive(Default)]
-pub struct Pace(Option<(Stopwatch, Duration)>);
+/// Limits a repeated scan to a share of a core. It counts CPU time, so that a pause of the process
+/// during a scan does not keep an old result for many times as long.
+pub struct Pace {
+    factor: u32,
+    /// The start and the cost of the latest scan.
+    latest: Option<(Stopwatch, Duration)>,
+}
+
+impl Default for Pace {
+    fn default() -> Pace {
+        Pace::new(30)
+    }
+}
 
 impl Pace {
-    /// Runs `scan`, unless the latest result is still valid (see [`CACHE_FACTOR`]).
+    /// Returns a pace at which a result stays valid for `factor` times its cost.
+    pub fn new(factor: u32) -> Pace {
+        Pace { factor, latest: None }
+    }
+
+    /// Runs `scan`, unless the latest result is still valid.
     pub fn run(&mut self, scan: impl FnOnce()) {
-        if self.0.is_some_and(|(age, duration)| age.elapsed() < duration * CACHE_FACTOR) {
+        if self.latest.is_some_and(|(age, cost)| age.elapsed() < cost * self.factor) {
             return;
         }
 
         let stopwatch = Stopwatch::start();
+        let before = thread_cpu_time();
         scan();
-        self.0 = Some((stopwatch, stopwatch.elapsed()));
+        self.latest = Some((stopwatch, thread_cpu_time().saturating_sub(before)));
     }
 }
 

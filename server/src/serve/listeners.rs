@@ -20,6 +20,7 @@ use crate::metrics::{Grpc, Requests};
 use crate::node::Node;
 use crate::process::readiness::Readiness;
 use crate::runtime::ids::Rng;
+use crate::scrape::Problems;
 use crate::transport::authority::AuthorityFix;
 use crate::transport::net::listener;
 use crate::transport::tls::{Acceptor, Schemes, TlsSocket};
@@ -46,6 +47,7 @@ pub struct Frontend {
     pub tokens: Arc<Tokens>,
     pub audit: Option<Arc<api::Audit>>,
     pub checks: CheckResults,
+    pub problems: Arc<Problems>,
 }
 
 /// The services behind the client listeners and the metrics listeners. Until [`open_services`],
@@ -91,7 +93,7 @@ pub fn serve_ports(
 }
 
 /// Puts the gRPC API, its JSON gateway and the pages behind the ports. Also starts the tasks that
-/// supervise the response budget and record data for the console.
+/// supervise the response budget and record data for the console and the forecasts.
 pub fn open_services(
     config: &Config,
     node: &Node,
@@ -110,9 +112,17 @@ pub fn open_services(
     let passwords = Passwords::new(config.auth.bcrypt_cost, &mut Rng::from_system());
     let credentials = api::Credentials::new(node, passwords, frontend.tokens);
 
-    let Frontend { pages, grpc, audit, checks, .. } = frontend;
-    let parts =
-        api::Parts { budget, metrics: grpc.clone(), audit, credentials, checks, stopping: stopping.clone() };
+    let Frontend { pages, grpc, audit, checks, problems, .. } = frontend;
+    servers.spawn(problems.clone().sample_until(stopped(stopping.clone())));
+    let parts = api::Parts {
+        budget,
+        metrics: grpc.clone(),
+        audit,
+        credentials,
+        checks,
+        problems,
+        stopping: stopping.clone(),
+    };
     let api = api::Api::new(config, node, identity, parts);
 
     let monitor = Arc::new(Monitor::new(node, grpc));

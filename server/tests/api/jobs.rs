@@ -13,7 +13,7 @@ const INSPECT: &str = "/v1/jobs/inspect";
 const SLOT: i64 = 1_719_788_400;
 
 /// Acquires the job's lock, and returns its name and token as a request.
-fn hold(caller: &Caller) -> Value {
+pub fn hold(caller: &Caller) -> Value {
     let request = acquire(&json!([{"name": "job"}]), &caller.open_session(), 1);
     json!({"name": "job", "token": caller.call("/v1/locks/acquire", &request)["grants"][0]["token"]})
 }
@@ -28,7 +28,7 @@ fn on_day(day: i64, request: &Value) -> Value {
     request
 }
 
-fn put_record(caller: &Caller, name: &str, record: &Value) {
+pub fn put_record(caller: &Caller, name: &str, record: &Value) {
     caller.call(
         "/v3/kv/put",
         &json!({"key": base64(&format!("once/{name}")), "value": base64(&record.to_string())}),

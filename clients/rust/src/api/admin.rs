@@ -4,6 +4,7 @@
 use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
 use tenure_grpc::tenure_v1::history_client::HistoryClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
+use tenure_grpc::tenure_v1::problems_client::ProblemsClient;
 use tenure_grpc::tenure_v1::registry_client::RegistryClient;
 use tenure_grpc::tenure_v1::revisions_client::RevisionsClient;
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
@@ -83,6 +84,10 @@ calls! {
     /// Lists the kept drains of hosts.
     list_host_drains(RegistryClient.list_host_drains: ListHostDrainsRequest) -> ListHostDrainsResponse;
     deregister(RegistryClient.deregister: DeregisterRequest) -> DeregisterResponse;
+    /// Lists what needs attention, as one member sees it.
+    list_problems(ProblemsClient.list: ListProblemsRequest) -> ListProblemsResponse;
+    /// Deletes what remains of a service, host or job, unless it is in use.
+    retire(ProblemsClient.retire: RetireRequest) -> RetireResponse;
     list_sessions(SessionsClient.list: ListSessionsRequest) -> ListSessionsResponse;
     session(SessionsClient.get: GetSessionRequest) -> GetSessionResponse;
     kill_session(SessionsClient.kill: KillSessionRequest) -> KillSessionResponse;

@@ -40,9 +40,12 @@ struct Family {
 pub fn page() -> String {
     let dns_flag = format!("--listen-dns=127.0.0.1:{}", free_port());
     let sections = [
-        ("Every member", scrape(Server::start().launch.client_port)),
-        ("With other members", scrape_cluster()),
-        ("For each [scheduled job](monitoring.md#scheduled-jobs)", scrape_with_job()),
+        ("Every member", without_problems(scrape(Server::start().launch.client_port))),
+        ("With other members", without_problems(scrape_cluster())),
+        (
+            "For each [scheduled job](monitoring.md#scheduled-jobs) or [problem](monitoring.md#problems)",
+            scrape_with_job(),
+        ),
         ("With TLS", scrape_with_tls()),
         ("With `--listen-dns`", scrape_with(|launch| launch.extra_flags.push(dns_flag))),
     ];
@@ -70,6 +73,12 @@ pub fn page() -> String {
     page
 }
 
+/// Removes the metric that depends on this machine, whose disk may be nearly full.
+fn without_problems(mut families: Families) -> Families {
+    families.remove("tenure_problem");
+    families
+}
+
 fn names_in_source() -> BTreeSet<String> {
     let is_in_name = |character: char| character.is_ascii_alphanumeric() || character == '_';
     let is_metric = |name: &&str| PREFIXES.iter().any(|prefix| name.starts_with(prefix));
@@ -89,12 +98,14 @@ fn scrape_cluster() -> Families {
 fn scrape_with_job() -> Families {
     let server = Server::start();
     let port = server.launch.client_port;
-    let record = r#"{"slot":60,"state":"succeeded","finished_unix_ms":1}"#;
+    let record = r#"{"slot":60,"state":"failed","finished_unix_ms":1}"#;
     let put = json!({"key": STANDARD.encode("once/job"), "value": STANDARD.encode(record)});
     post(port, "/v3/kv/put", &put.to_string());
 
     eventually("the job has metrics", Duration::from_secs(30), || {
-        Some(scrape(port)).filter(|families| families.contains_key("tenure_job_failed"))
+        Some(scrape(port)).filter(|families| {
+            families.contains_key("tenure_job_failed") && families.contains_key("tenure_problem")
+        })
     })
 }
 

@@ -1,0 +1,102 @@
+//! Tests which departures of instances remain problems, and what ends those.
+
+use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::retire_response::Outcome;
+use tenure_proto::tenure::v1::set_instance_request::Change;
+use tenure_proto::tenure::v1::{DeregisterRequest, Registration, ServicePolicy};
+use tenure_recipes::problems::{Code, Survey};
+use tenure_recipes::{Primitives, Root};
+
+use super::fixture::{Fixture, SERVICE, instance};
+use crate::support::run;
+
+/// Seconds after which a silent instance has no record.
+const EXPIRY: u64 = 200;
+
+fn all_keys(fixture: &Fixture) -> Vec<KeyValue> {
+    let store = fixture.store.clone();
+    let range = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    run(async move { store.range(range).await.unwrap().kvs })
+}
+
+fn codes(fixture: &Fixture) -> Vec<Code> {
+    let mut survey = Survey::new(Root::server(), 0);
+    for kv in all_keys(fixture) {
+        survey.add_key(&kv.key, || Some(kv.value));
+    }
+    survey.finish().iter().map(|problem| problem.code).collect()
+}
+
+fn start(fixture: &mut Fixture, id: &str, host: &str) {
+    fixture.register(Registration { machine: host.into(), ..instance(id, 1) });
+}
+
+fn stop(fixture: &Fixture, id: &str) {
+    let registry = fixture.registry.clone();
+    let request = DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation: 1 };
+    run(async move { registry.deregister(request).await.unwrap() });
+}
+
+#[test]
+fn dead_service_is_down_for_a_week_and_then_leaves_no_key() {
+    let mut fixture = Fixture::with_reconciler();
+    fixture.populate(1);
+    fixture.advance(EXPIRY);
+    fixture.step(6 * 86_400_000);
+    assert_eq!((fixture.lookup().len(), codes(&fixture)), (0, vec![Code::ServiceDown]));
+
+    fixture.step(86_400_000);
+    assert_eq!(all_keys(&fixture), []);
+}
+
+#[test]
+fn service_that_was_stopped_or_withdrawn_after_a_loss_is_not_down() {
+    for is_stopped in [true, false] {
+        let mut fixture = Fixture::with_reconciler();
+        start(&mut fixture, "0", "a");
+        fixture.advance(EXPIRY);
+        start(&mut fixture, "1", "b");
+        if is_stopped {
+            stop(&fixture, "1");
+        } else {
+            fixture.set("1", Change::Maintenance(true), false);
+        }
+        assert_eq!(codes(&fixture), []);
+
+        fixture.advance(EXPIRY);
+        assert_eq!(codes(&fixture), []);
+    }
+}
+
+#[test]
+fn dead_host_outlasts_its_records_and_restarts_elsewhere_until_it_returns() {
+    let mut fixture = Fixture::with_reconciler();
+    for (id, host) in [("0", "a"), ("1", "a"), ("2", "b"), ("3", "b")] {
+        start(&mut fixture, id, host);
+    }
+    fixture.advance_with_heartbeats(0..2, EXPIRY);
+    stop(&fixture, "1");
+    assert_eq!(codes(&fixture), [Code::HostDown]);
+
+    start(&mut fixture, "4", "b");
+    assert_eq!(codes(&fixture), []);
+    stop(&fixture, "4");
+    assert_eq!(codes(&fixture), []);
+}
+
+#[test]
+fn retiring_refuses_a_live_service_and_deletes_every_key_of_a_dead_one() {
+    let mut fixture = Fixture::with_policy(ServicePolicy { min_available: 1, ..ServicePolicy::default() });
+    let retire = |fixture: &Fixture| {
+        let registry = fixture.registry.clone();
+        run(async move { registry.retire_service(SERVICE).await.unwrap() })
+    };
+    fixture.populate(1);
+    fixture.set("0", Change::Weight(7), false);
+    assert_eq!(retire(&fixture), Outcome::InUse);
+
+    fixture.advance(20);
+    assert_eq!([retire(&fixture), retire(&fixture)], [Outcome::Retired, Outcome::NotFound]);
+    assert_eq!(all_keys(&fixture), []);
+}

@@ -1,0 +1,111 @@
+//! The `tenure.v1.Problems` service.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenure_grpc::tenure_v1::problems_server;
+use tenure_proto::internal::{Author, Claims};
+use tenure_proto::tenure::v1::retire_request::Subject;
+use tenure_proto::tenure::v1::{ListProblemsRequest, ListProblemsResponse, RetireRequest, RetireResponse};
+use tenure_recipes::problems::{Kind, Problem};
+use tenure_recipes::{Reason, Refusal, Root, job};
+use tonic::{Request, Response, Status};
+
+use crate::api::claims::{self, ELECTION, LOCK, SERVICE};
+use crate::api::header::Headers;
+use crate::api::pipeline::authentication;
+use crate::api::status;
+use crate::api::store::ClientStore;
+use crate::node::{Node, View};
+use crate::runtime::bulk;
+use crate::scrape::{Problems, Report};
+
+/// Number of problems in a response.
+const LISTED_MAX: usize = 1_000;
+/// Time for which a call waits for the leader, and then for the other members.
+const PATIENCE: Duration = Duration::from_millis(1_500);
+
+pub struct ProblemsService {
+    headers: Headers,
+    store: ClientStore,
+    view: Arc<View>,
+    problems: Arc<Problems>,
+}
+
+impl ProblemsService {
+    pub fn new(headers: Headers, store: ClientStore, node: &Node, problems: Arc<Problems>) -> Self {
+        Self { headers, store, view: node.view.clone(), problems }
+    }
+}
+
+#[tonic::async_trait]
+impl problems_server::Problems for ProblemsService {
+    async fn list(
+        &self,
+        request: Request<ListProblemsRequest>,
+    ) -> Result<Response<ListProblemsResponse>, Status> {
+        let author = authentication::author(&request)?;
+
+        // The report itself mentions a leader that is known to be lost.
+        let is_unconfirmed = !self.headers.leadership().lost
+            && !matches!(tokio::time::timeout(PATIENCE, self.store.catch_up()).await, Ok(Ok(())));
+        let mut report = self.problems.report(PATIENCE).await.ok_or_else(status::stopped)?;
+        if is_unconfirmed {
+            report.incomplete.push("no quorum has confirmed that this member's data is current");
+        }
+
+        let view = self.view.clone();
+        let mut response =
+            bulk::run(move || select(&report, &view, &author)).await.map_err(|_| status::stopped())?;
+        response.header = Some(self.headers.at(self.store.revision()));
+        Ok(Response::new(response))
+    }
+
+    async fn retire(&self, request: Request<RetireRequest>) -> Result<Response<RetireResponse>, Status> {
+        let needed = |request: &RetireRequest| match &request.subject {
+            Some(Subject::Job(name)) => claims::to_run_job(name),
+            _ => claims::to_administer(),
+        };
+        let (store, request) = self.store.open_for(request, needed).await?;
+
+        let registry = self.store.registry(&store);
+        let result = match &request.subject {
+            Some(Subject::Service(name)) => registry.retire_service(name).await,
+            Some(Subject::Host(name)) => registry.retire_host(name).await,
+            Some(Subject::Job(name)) => job::retire(&store, &Root::server(), name).await,
+            None => Err(Refusal::new(Reason::Invalid, "name a service, host or job to retire").into()),
+        };
+        let outcome = claims::confirmed(&store, result).await?.into();
+        Ok(Response::new(RetireResponse { header: Some(self.headers.at(self.store.revision())), outcome }))
+    }
+}
+
+/// Builds a response from the problems whose subjects `author` may read.
+fn select(report: &Report, view: &View, author: &Author) -> ListProblemsResponse {
+    let has = |claims: Claims| {
+        let machine = view.machine();
+        machine.access(Some(author)).and_then(|access| access.check_claims(&claims, machine.leases())).is_ok()
+    };
+    // The state of a host follows from all services.
+    let sees_hosts = has(claims::to_list(SERVICE, ""));
+    let is_shown = |Problem { code, name, is_explained, .. }: &&Problem| match code.kind() {
+        Kind::Cluster | Kind::Member => true,
+        Kind::Host => sees_hosts,
+        Kind::Service if sees_hosts => !is_explained,
+        Kind::Service => has(claims::to_read(SERVICE, name)),
+        Kind::Election => has(claims::to_read(ELECTION, name)),
+        Kind::Lock => has(claims::to_read(LOCK, name)),
+        Kind::Job => has(claims::to_read_job(name)),
+    };
+
+    let mut shown = report.problems().into_iter().filter(is_shown);
+    let problems = shown.by_ref().take(LISTED_MAX).map(Problem::to_message).collect();
+    let cut = shown.next().map(|_| format!("only the {LISTED_MAX} most urgent problems are listed"));
+    ListProblemsResponse {
+        header: None,
+        problems,
+        incomplete: report.incomplete.iter().map(|gap| (*gap).to_owned()).chain(cut).collect(),
+        checked_unix_ms: report.checked_unix_ms().cast_signed(),
+        restricted: !(sees_hosts && has(claims::to_list(ELECTION, "")) && has(claims::to_list_jobs())),
+    }
+}
