@@ -37,7 +37,7 @@ use crate::commands::backup::{migrate, snapshot};
 use crate::commands::cluster::{alarm, compact, defrag, endpoint, init, local_cluster, member, move_leader};
 use crate::commands::diagnosis::{doctor, log};
 use crate::commands::elections::{elect, transfer};
-use crate::commands::inspection::{history, ls, policy, show, ui, watch, why};
+use crate::commands::inspection::{history, ls, policy, retire, show, ui, watch, why};
 use crate::commands::keys::{del, get, lease, put, render, txn, undo};
 use crate::commands::locks::{break_lock, kill, lock, queue, sem};
 use crate::commands::registry::{deregister, drain, end_protection, maintenance, project, register, undrain};
@@ -97,6 +97,8 @@ enum PublicCommand {
     Show(show::Show),
     /// Explain the current state of a lock, election or service
     Why(why::Why),
+    /// Delete a service, host, election or job that is gone for good
+    Retire(retire::Retire),
     /// List the waiters of a lock
     Queue(queue::Queue),
     /// List past grants, terms, job runs and changes of instances
@@ -271,6 +273,7 @@ async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
         PublicCommand::Ls(ls) => ls.run().await,
         PublicCommand::Show(show) => show.run().await,
         PublicCommand::Why(why) => why.run().await,
+        PublicCommand::Retire(retire) => retire.run().await,
         PublicCommand::Queue(queue) => queue.run().await,
         PublicCommand::History(history) => history.run().await,
         PublicCommand::Break(break_lock) => break_lock.run().await,

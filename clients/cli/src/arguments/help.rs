@@ -10,7 +10,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Service registry",
         &["register", "drain", "undrain", "maintenance", "deregister", "end-protection", "project"],
     ),
-    ("Inspection and policies", &["ls", "show", "why", "history", "watch", "policy", "ui"]),
+    ("Inspection and policies", &["ls", "show", "why", "history", "watch", "policy", "retire", "ui"]),
     ("Keys and leases", &["get", "put", "del", "undo", "txn", "lease", "render"]),
     ("Cluster", &["cluster", "init", "member", "endpoint", "move-leader", "alarm", "compact", "defrag"]),
     ("Diagnosis", &["doctor", "log"]),

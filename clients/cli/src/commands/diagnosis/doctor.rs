@@ -6,6 +6,7 @@ mod files;
 mod identity;
 mod jobs;
 mod metrics;
+mod problems;
 mod report;
 mod splits;
 mod summary;
@@ -18,10 +19,12 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use self::checks::{Finding, Thresholds};
+use self::problems::Listed;
 use self::report::Report;
 use self::summary::Summary;
 use self::survey::{Member, Overview};
 use crate::connection::Endpoints;
+use crate::duration::format_age;
 use crate::failure::Failure;
 use crate::output::{self, Format, escape};
 
@@ -32,6 +35,8 @@ Overdue and failed jobs are findings too, with their names if the user may read 
 Shows the origin and the number of keys of each cluster that it finds, and judges each by itself.
 
 Exits with 0 if there are no findings, with 1 if there are, and with 3 if no member is reachable.
+Also prints the problems that the members list, such as a service that is down, with their names.
+Those change the exit code only with --strict.
 
 Examples:
   tenure doctor
@@ -56,7 +61,10 @@ const ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Doctor {
     #[command(flatten)]
     thresholds: Thresholds,
-    /// Do not report overdue or failed jobs
+    /// Also exit with 1 if the members list a problem, or if their list is incomplete
+    #[arg(long)]
+    strict: bool,
+    /// Do not report late, overdue or failed jobs
     #[arg(long)]
     ignore_jobs: bool,
     /// Output format
@@ -70,12 +78,17 @@ impl Doctor {
     /// Examines the cluster and prints the findings. Fails if there is any, even a warning.
     pub async fn run(self) -> Result<(), Failure> {
         let overview = Overview::collect(&self.endpoints).await?;
-        let findings = self.examine(&overview).await;
+        let (findings, mut listed) =
+            tokio::join!(self.examine(&overview), Listed::collect(&self.endpoints, &overview));
+        listed.problems.retain(|problem| !(self.ignore_jobs && problem.kind == "job"));
         let clusters = overview.clusters.iter().filter(|survey| !survey.members.is_empty());
 
         match self.output {
             Format::Table => {
-                output::print_line(&format_report(&overview, &findings))?;
+                output::print_line(&format_report(&overview, &findings, &listed))?;
+                if listed.is_restricted {
+                    output::print_line("only what this user may read was examined")?;
+                }
                 for survey in clusters {
                     output::print_line(&escape(&Summary::new(survey).to_string()))?;
                 }
@@ -88,11 +101,17 @@ impl Doctor {
                     "clusters": clusters.map(|survey| Summary::new(survey).to_json()).collect::<Value>(),
                     "members": members.collect::<Value>(),
                     "findings": findings.iter().map(finding_json).collect::<Value>(),
+                    "problems": listed.problems.iter().map(problems::to_json).collect::<Value>(),
+                    "incomplete": listed.incomplete,
+                    "restricted": listed.is_restricted,
                 }))?;
             }
         }
 
-        match findings.len() {
+        match findings.len() + if self.strict { listed.beyond(&findings).len() } else { 0 } {
+            0 if self.strict && !listed.incomplete.is_empty() => {
+                Err(Failure::failed("the check is incomplete"))
+            }
             0 => Ok(()),
             1 => Err(Failure::failed("found 1 problem")),
             count => Err(Failure::failed(format!("found {count} problems"))),
@@ -149,8 +168,23 @@ pub async fn find_splits(endpoints: &Endpoints, addresses: &[String]) -> Vec<Str
     splits.into_iter().map(|split| split.problem).collect()
 }
 
-fn format_report(overview: &Overview, findings: &[Finding]) -> String {
-    if let ([survey], []) = (&overview.clusters[..], findings) {
+fn format_report(overview: &Overview, findings: &[Finding], listed: &Listed) -> String {
+    let describe = |severity: &str, code: &str, problem: &str, remedy: &str| {
+        format!("{}\n  remedy: {}", escape(&format!("{severity} [{code}]: {problem}")), escape(remedy))
+    };
+    let own = findings.iter().map(|one| describe(one.severity.name(), one.code, &one.problem, &one.remedy));
+    let others = listed.beyond(findings).into_iter().map(|one| {
+        let age = if one.since_unix_ms > 0 {
+            format!(" ({} ago)", format_age(one.since_unix_ms))
+        } else {
+            String::new()
+        };
+        describe(&one.severity, &one.code, &format!("{}{age}", one.message), &one.remedy)
+    });
+    let gaps = listed.incomplete.iter().map(|reason| format!("incomplete: {}", escape(reason)));
+    let paragraphs: Vec<String> = own.chain(others).chain(gaps).collect();
+
+    if let ([survey], []) = (&overview.clusters[..], &paragraphs[..]) {
         let tolerated = survey.tolerated_failures();
         let disk_use = files::describe_largest(survey).map(|line| format!("\n{line}")).unwrap_or_default();
         return format!(
@@ -159,11 +193,7 @@ fn format_report(overview: &Overview, findings: &[Finding]) -> String {
         );
     }
 
-    let paragraphs = findings.iter().map(|finding| {
-        let Finding { severity, code, problem, remedy } = finding;
-        format!("{} [{code}]: {}\n  remedy: {}", severity.name(), escape(problem), escape(remedy))
-    });
-    paragraphs.collect::<Vec<_>>().join("\n\n") + "\n"
+    paragraphs.join("\n\n") + "\n"
 }
 
 fn finding_json(finding: &Finding) -> Value {

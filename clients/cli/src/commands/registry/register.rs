@@ -130,8 +130,13 @@ impl Register {
         };
 
         let result = self.keep_registered(keeper, &instances, first).await;
-        release_or_warn(instances.withdraw(|_| true), "the instance will be marked as lost after its TTL")
-            .await;
+        let leave = async {
+            if let Ok(code @ 1..) = result {
+                let _ = tokio::time::timeout(WITHDRAW_TIMEOUT, instances.report_failure(code)).await;
+            }
+            instances.withdraw(|_| true).await
+        };
+        release_or_warn(leave, "the instance will be marked as lost after its TTL").await;
         result
     }
 

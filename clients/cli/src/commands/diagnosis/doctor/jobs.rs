@@ -29,7 +29,7 @@ pub async fn examine(endpoints: Option<&Endpoints>, survey: &Survey) -> Vec<Find
 
     let overdue = describe(LastRun::is_overdue, "tenure_jobs_overdue").map(|jobs| {
         let remedy = "see `tenure ls jobs`, and check the schedulers; use --overdue-after for a schedule with \
-                      gaps, and `tenure del once/NAME` for a retired job";
+                      gaps, and `tenure retire job NAME` for one that is gone for good";
         warning("job-overdue", format!("overdue jobs: {jobs}"), remedy)
     });
     let failed = describe(LastRun::is_failing, "tenure_jobs_failed").map(|jobs| {

@@ -35,11 +35,12 @@ impl Metrics {
         }
     }
 
-    /// Parses the Prometheus text format. Skips histogram buckets, the series that name jobs, and
-    /// lines that it cannot parse.
+    /// Parses the Prometheus text format. Skips histogram buckets, the series that name jobs or
+    /// problems, and lines that it cannot parse.
     pub fn parse(page: &str) -> Metrics {
         let samples = page.lines().filter(|line| !line.starts_with('#') && !line.contains("_bucket{"));
-        let series = samples.filter(|line| !line.starts_with("tenure_job_")).filter_map(|line| {
+        let is_named = |line: &str| line.starts_with("tenure_job_") || line.starts_with("tenure_problem{");
+        let series = samples.filter(|line| !is_named(line)).filter_map(|line| {
             let (series, value) = line.rsplit_once(' ')?;
             Some((series.to_owned(), value.parse().ok()?))
         });

@@ -106,6 +106,20 @@ impl Instances {
         result.inspect(|()| warn(&format!("updated {name}")))
     }
 
+    /// Makes the instances critical, so that the registry takes their departure for a failure. Those
+    /// that a signal has already withdrawn were stopped on purpose.
+    pub async fn report_failure(&self, exit_code: u8) {
+        let entries = self.entries.borrow().clone();
+        let reports = entries.values().filter(|entry| entry.state != State::Leaving).map(|entry| {
+            entry
+                .registered
+                .set_health(Health::Critical, format!("the command exited with code {exit_code}"));
+            // Unlike a heartbeat, an update is not damped.
+            entry.registered.update(|_| {})
+        });
+        join_all(reports).await;
+    }
+
     /// Deregisters the selected instances. Can be repeated after a failure or a cancellation.
     pub async fn withdraw(&self, is_selected: impl Fn(&Name) -> bool) -> Result<(), Error> {
         self.unanswered.borrow_mut().retain(|name, _| !is_selected(name));
