@@ -1,7 +1,7 @@
 /** What surrounds every page: navigation, search, the state of the cluster, and the user. */
 
 import { h } from "./dom.js";
-import { memberIssues, quorumOf } from "./health.js";
+import { memberKind, quorumOf } from "./health.js";
 import { state } from "./parts.js";
 import { hex } from "./text.js";
 
@@ -63,5 +63,6 @@ function clusterState(health) {
   if (!health.isLed) return state("bad", reachable < needed ? "No quorum" : "No leader");
   if (health.alarms.length > 0) return state("bad", "Alarm");
   if (reachable < voters) return state("doubtful", `${reachable} of ${voters} members up`);
-  return memberIssues(health).length > 0 ? state("doubtful", "Check the members") : state("good", "Members healthy");
+  const isUp = !health.status.problem && health.members.every((member) => memberKind(member) === "good");
+  return isUp ? state("good", "All members up") : state("doubtful", "Check the members");
 }

@@ -2,10 +2,9 @@
 
 import { h } from "./dom.js";
 import { state, time } from "./parts.js";
-import { byName, count, hex, size, word } from "./text.js";
+import { byName, count, hex } from "./text.js";
 
 /** @typedef {import("./dom.js").Child} Child */
-/** @typedef {{kind: import("./parts.js").Kind, text: Child}} Issue */
 
 /** Entries that a member may lack without being called behind. */
 const BEHIND = 10_000;
@@ -132,35 +131,4 @@ export function outage(health) {
     h("p", {}, cause, " ", advice),
     h("p", {}, "Writes, locks, elections, session renewals and logins fail here. Services and keys are shown as this member last knew them."),
   );
-}
-
-/**
- * Returns what is wrong with the members, other than a missing leader.
- *
- * @param {Health} health
- * @returns {Issue[]}
- */
-export function memberIssues(health) {
-  const { members, alarms, isLed, asked, status } = health;
-  const { reachable, needed } = quorumOf(health);
-  const margin = isLed && reachable === needed ? " One more failure would cost the quorum." : "";
-  const page = (/** @type {string} */ name) => h("a", { href: "#/members" }, name);
-
-  /** @type {Issue[]} */
-  const issues = [];
-  for (const { member, alarm } of alarms) {
-    const effect = alarm === "NOSPACE" ? " Writes that add data are refused." : "";
-    issues.push({ kind: "bad", text: [page(member), ` has raised the alarm ${word(alarm)}.${effect}`] });
-  }
-  if (status.problem) issues.push({ kind: "bad", text: [page(asked?.name ?? "This member"), ` reports that ${status.problem}.`] });
-  for (const { name, isReachable, isLearner, behind } of members) {
-    if (!isReachable) issues.push({ kind: "bad", text: [page(name), ` is unreachable.${isLearner ? "" : margin}`] });
-    if (behind > BEHIND) issues.push({ kind: "doubtful", text: [page(name), ` is ${count(behind, "entry", "entries")} behind.`] });
-  }
-  // History that the member compacts when it is full cannot exhaust the quota.
-  if (status.quota_bytes && status.data_bytes - (status.compactable_bytes ?? 0) > status.quota_bytes * QUOTA_SHARE) {
-    const text = `The data takes ${size(status.data_bytes)} of its quota of ${size(status.quota_bytes)}. Compact the history or delete keys.`;
-    issues.push({ kind: "doubtful", text });
-  }
-  return issues;
 }

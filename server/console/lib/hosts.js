@@ -120,22 +120,3 @@ export function hostCondition({ instances, lostTerms, drains }) {
 export function serviceNames({ instances }) {
   return [...new Set(instances.map(({ registration }) => registration.service))];
 }
-
-/**
- * Returns the hosts that are the likely cause of several failures. Failing checks of one service point to the service.
- *
- * @param {Host[]} hosts
- * @returns {Host[]}
- */
-export function failedHosts(hosts) {
-  const explainsSeveral = (/** @type {Host} */ host) => serviceNames(host).length + host.lostTerms.length > 1 || host.instances.filter(isSilent).length > 1;
-  const failed = hosts.filter((host) => !host.isAlias && hostCondition(host).kind === "bad" && explainsSeveral(host));
-
-  // A machine can be listed by its name and by its address. Keep the entry that covers more.
-  const covered = new Set();
-  return failed.sort((one, other) => other.instances.length - one.instances.length).filter(({ instances }) => {
-    const before = covered.size;
-    for (const instance of instances) covered.add(instance);
-    return covered.size > before;
-  });
-}

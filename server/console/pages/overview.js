@@ -3,30 +3,25 @@
 import { bar, lineChart } from "../lib/charts.js";
 import { h } from "../lib/dom.js";
 import { WATCH_PAUSE, reload, repeat } from "../lib/follow.js";
-import { memberIssues, memberKind, memberState, nameOf, quotaBar } from "../lib/health.js";
+import { memberKind, memberState, nameOf, quotaBar } from "../lib/health.js";
 import { loadInventory } from "../lib/inventory.js";
-import { URGENCY, asCommand, empty, link, section, state, time } from "../lib/parts.js";
+import { asCommand, empty, link, section, state, time } from "../lib/parts.js";
 import { recent } from "../lib/recent.js";
 import { countsOf, shares } from "../lib/registry.js";
-import { ago, count, now, size, who } from "../lib/text.js";
+import { count, now, size } from "../lib/text.js";
 import { electionKind } from "./elections.js";
-import { otherIssues, outageIssues } from "./issues.js";
+import { loadProblems, problemRow, verdict } from "./issues.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/health.js").Health} Health */
-/** @typedef {import("../lib/health.js").Issue} Issue */
 /** @typedef {import("../lib/parts.js").Kind} Kind */
 /** @typedef {import("../lib/recent.js").Happening} Happening */
 /** @typedef {import("../lib/registry.js").Service} Service */
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
 
-/** A lock that is waited for longer needs attention; in milliseconds. */
-const WAIT_MAX = 600_000;
-/** Locks with the longest queues that are looked at. */
-const QUEUES = 10;
-/** Issues and events that are shown until all are requested. */
-const ISSUES = 6;
+/** Problems and events that are shown until all are requested. */
+const PROBLEMS = 6;
 const EVENTS = 12;
 
 /**
@@ -34,11 +29,11 @@ const EVENTS = 12;
  * @returns {Page}
  */
 export function overview(context) {
-  const { cluster, permissions, redraw, changed } = context;
+  const { cluster, redraw, changed } = context;
   /** @type {import("../lib/inventory.js").Inventory} */
   let known = {};
-  /** @type {Issue[]} */
-  let others = [];
+  /** @type {import("./issues.js").Report} */
+  let report = { incomplete: ["the member has not responded yet"] };
   /** @type {{samples: any[], leaders: any[]} | undefined} */
   let activity;
   /** @type {Happening[]} */
@@ -48,10 +43,7 @@ export function overview(context) {
 
   /** @param {AbortSignal} signal */
   const load = async (signal) => {
-    const [inventory, latest] = await Promise.all([loadInventory(context, signal), cluster.document("activity", signal)]);
-    others = [...otherIssues(inventory), ...(await longWaits(cluster, inventory.locks ?? [], signal))];
-    known = inventory;
-    activity = latest;
+    [known, activity, report] = await Promise.all([loadInventory(context, signal), cluster.document("activity", signal), loadProblems(cluster, signal)]);
     changed();
   };
 
@@ -78,14 +70,11 @@ export function overview(context) {
     },
     view() {
       const health = context.health();
-      const issues = [...outageIssues(known.services ?? [], happenings), ...(health ? memberIssues(health) : []), ...others];
-      issues.sort((one, other) => URGENCY[one.kind] - URGENCY[other.kind]);
-      const issueRows = issues.map(({ kind, text }) => h("li", {}, state(kind, kind === "bad" ? "Critical" : "Warning"), " ", h("span", {}, text)));
       const events = eventRows(happenings, health, activity?.leaders ?? []);
 
       return [
-        h("p", { class: "summary" }, summary(health, issues.length), !permissions.isRoot && ` Only what ${cluster.user} may read is included.`),
-        issues.length > 0 && shortened("issues", issueRows, ISSUES),
+        h("p", { class: "summary" }, verdict(report, health?.asked?.name ?? "this member")),
+        report.problems && shortened("problems", report.problems.map(problemRow), PROBLEMS),
         h("div", { key: "cards", class: "cards" }, cards(known, health)),
         health && activity && section(`Load of ${health.asked?.name ?? "this member"}`, h("div", { class: "charts" }, charts(activity.samples, health))),
         h(
@@ -98,18 +87,6 @@ export function overview(context) {
       ];
     },
   };
-}
-
-/**
- * @param {Health | undefined} health
- * @param {number} issues
- * @returns {string}
- */
-function summary(health, issues) {
-  const found = issues > 0 ? `${count(issues, "issue needs", "issues need")} attention.` : "No issues found.";
-  if (!health) return `This member's version does not report the state of the cluster. ${found}`;
-  if (!health.isLed) return issues > 0 ? found : "Waiting for a leader.";
-  return `${count(health.members.length, "member")}${memberIssues(health).length === 0 ? ", all healthy" : ""}. ${found}`;
 }
 
 /**
@@ -197,24 +174,4 @@ function eventRows(happenings, health, leaders) {
     events.splice(later + 1, 0, { id: `${at} ${leader}`, at, kind: leader ? "good" : "bad", text: [text] });
   }
   return events.map(({ id, at, kind, text }) => h("li", { key: id }, time(at, "earlier"), " ", state(kind, ""), h("span", {}, text)));
-}
-
-/**
- * Finds locks that somebody has waited for too long.
- *
- * @param {import("../lib/cluster.js").Cluster} cluster
- * @param {any[]} locks
- * @param {AbortSignal} signal
- * @returns {Promise<Issue[]>}
- */
-async function longWaits(cluster, locks, signal) {
-  const awaited = locks.filter((lock) => lock.waiter_count);
-  const longest = awaited.sort((one, other) => Number(other.waiter_count) - Number(one.waiter_count)).slice(0, QUEUES);
-  const queues = await Promise.all(longest.map(({ name }) => cluster.call("/v1/locks/inspect", { name, limit: 1 }, signal)));
-  return queues.flatMap(({ lock, holders = [], waiters = [] }) => {
-    const since = Number(waiters[0]?.since_unix_ms ?? 0);
-    if (!since || now() - since < WAIT_MAX) return [];
-    const holder = holders[0] ? `, held by ${who(holders[0].labels, holders[0].owner_id)}` : "";
-    return [{ kind: "doubtful", text: [`${who(waiters[0].labels, waiters[0].owner_id)} has waited ${ago(since)} for `, link("locks", lock.name), `${holder}.`] }];
-  });
 }

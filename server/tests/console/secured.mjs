@@ -87,7 +87,7 @@ async function login(password) {
 test("a restricted user sees and is offered only what is permitted, over TLS", async () => {
   await page.goto(`${address}/ui/`);
   await login("secret-of-app");
-  await appears("Only what app may read is included.");
+  await appears("Only what you may read is included.");
   await appears("web registered instance web-1");
 
   await open("services");

@@ -66,7 +66,7 @@ const rowNames = () => page.locator('.table:not([aria-label="History"]) tbody th
 const focused = () => page.evaluate("document.activeElement.textContent");
 /** Waits for the response to an action. A watch can show its effect earlier. */
 const actionEnds = () => page.locator(".outcome span").waitFor();
-const issues = (hasText) => page.locator(".issues li", { hasText });
+const issues = (hasText) => page.locator(".problems li", { hasText });
 const stored = async (key) => (await call("/v3/kv/range", { key: base64(key) })).kvs?.[0];
 
 /** Checks what is drawn: for people with disabilities, for small screens, and that nothing failed. */
@@ -90,7 +90,8 @@ test("breaking a lock by keyboard grants it to the next waiter", async () => {
     else while (!(await call("/v1/locks/inspect", { name: "jobs/nightly" })).holders);
   }
   await open("");
-  await appears("3 members, all healthy. No issues found.");
+  // This machine's disk may really be low on space.
+  await appears(/No problems found|MiB left on its data disk/u);
   await open("locks");
   await page.getByRole("link", { name: "jobs/nightly" }).click();
   await appears("Queue: 3 waiters");
@@ -210,10 +211,10 @@ test("the overview lists degraded services and leaderless elections", async () =
   await call("/v3/lease/revoke", { ID: await stand("indexer", "only") });
 
   await open("");
-  await appears("orders is degraded: 1 of 10 instances receives traffic.");
-  await appears("payments has a warning on 1 of 1 instance.");
-  await appears(/indexer has had no leader since .*, and has no candidates. The term of only ended: session expired/u);
-  assert.doesNotMatch(await page.locator(".issues").innerText(), /accounts/u, "maintenance is no fault");
+  await appears("orders is degraded: 1 of 10 instances can receive traffic.");
+  await appears("payments has a warning on 1 of 1 instances.");
+  await appears("indexer has no leader and no candidates: only lost its session.");
+  assert.doesNotMatch(await page.locator(".problems").innerText(), /accounts/u, "maintenance is no fault");
 
   // These happened before the page was opened.
   await page.getByRole("button", { name: /more events/u }).click();
@@ -328,10 +329,10 @@ test("a dead host is one issue, after the service that it took down", async () =
   await kill();
   await open("");
   await appears("thumbnails has no instance that can receive traffic.");
-  await appears(/Host node-3 is down, with 8 instances of cart, .* Left without a leader: compactor./u);
-  for (const more of await page.getByRole("button", { name: /more issues/u }).all()) await more.click();
+  await appears("Host node-3 has no working instance left of cart, catalog, gateway, ledger, profile and 2 more.");
+  for (const more of await page.getByRole("button", { name: /more problems/u }).all()) await more.click();
   assert.match(await issues(/thumbnails|indexer|orders/u).first().innerText(), /thumbnails has no instance/u);
-  assert.equal(await issues(/cart|stock|compactor/u).count(), 1);
+  assert.equal(await issues(/cart|stock/u).count(), 1);
 
   await open("hosts?filter=node-");
   await appears("shard/5");
@@ -381,30 +382,23 @@ test("a service without instances is an issue, unless it was drained first", asy
   await call("/v1/registry/deregister", { service: "retired", id: "last" });
   const [code] = await once(tenure("register", "crashed", "--host", "127.0.0.1", "--port", "1", "--endpoints", TENURE_ENDPOINTS, "--", "false"), "exit");
   assert.equal(code, 1, "the command was registered and has run");
-  // Later events do not displace the loss.
-  await Promise.all(Array.from({ length: 110 }, (_, number) => register("busy", `busy-${number}`)));
 
   await open("");
-  await appears("crashed has had no instances since");
-  assert.match(await issues().first().innerText(), /absent has no instances, below its minimum of 2/u);
+  await appears("crashed has lost its last instance");
+  assert.equal(await issues("crashed").locator("code").last().innerText(), "tenure retire service crashed");
+  assert.match(await issues().first().innerText(), /absent has no instance/u);
   assert.equal(await issues("retired").count(), 0);
   await register("crashed", "replacement");
   await issues("crashed").waitFor({ state: "detached" });
 });
 
-test("a loss is an issue before the member knows its time, which is added later", async (context) => {
-  await register("sudden", "last");
-  await call("/v1/registry/deregister", { service: "sudden", id: "last" });
-  let applied = 0;
-  await page.route("**/ui/times", (route) => route.fulfill({ json: route.request().postDataJSON().map(() => applied) }));
-  context.after(() => page.unroute("**/ui/times"));
+test("an incomplete check does not say that there are no problems", async (context) => {
+  await page.route("**/v1/problems/list", (route) => route.fulfill({ json: { incomplete: ["some keys could not be read"] } }));
+  context.after(() => page.unroute("**/v1/problems/list"));
 
   await open("");
-  await page.reload();
-  await appears("sudden has had no instances since less than an hour ago.");
-  applied = Date.now();
-  assert.equal(Date.parse(await issues("sudden").locator("time").getAttribute("datetime")), applied);
-  await register("sudden", "replacement");
+  await appears("The check is incomplete: some keys could not be read.");
+  assert.equal(await page.getByText("No problems").count(), 0);
 });
 
 test("a protection is shown with its instances and its end, and can be ended", async () => {
@@ -685,8 +679,9 @@ test("without a quorum, the console says why and shows what the member knows", a
     await page.reload();
     await appears("No quorum: m0 has had no leader since");
     await appears("Only 1 of 3 voting members can be reached from m0; a quorum needs 2. Unreachable: m1, m2.");
-    await appears("absent has no instances");
-    await page.getByRole("button", { name: /more issues/u }).click();
+    await appears("The check is incomplete: this member is cut off");
+    await appears("absent has no instance");
+    await page.getByRole("button", { name: /more problems/u }).click();
     await appears("orders is degraded");
     await examine("no quorum");
     await open("hosts/10.7.0.4");
