@@ -276,13 +276,31 @@ groups:
         annotations:
           summary: '{{ with $labels.name }}The job {{ . }}{{ else }}A scheduled job{{ end }} has failed or was interrupted: see `tenure ls jobs`.'
           runbook_url: 'docs/scheduled-jobs.md#overdue-and-failed-jobs'
+      # Covers the codes without an alert of their own. Without names, the count raises the alert.
+      - alert: TenureProblem
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code!~"member-unreachable|service-protected|election-vacant|low-disk-space|certificate-expiry|job-failed|job-overdue"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code!~"member-unreachable|service-protected|election-vacant|low-disk-space|certificate-expiry|job-failed|job-overdue"} and on (job, instance) etcd_server_has_leader == 1) > 0'
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#check-a-cluster'
+      - alert: TenureProblemsIncomplete
+        expr: 'min by (job) (tenure_problems_incomplete{job=~".*(tenure|etcd).*"}) > 0'
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'No member of {{ $labels.job }} can check for all problems: see `tenure doctor` for the reason.'
+          runbook_url: 'docs/troubleshooting.md#check-a-cluster'
+      # Version 0.3.0 lists no problems, so its finished elections count too.
       - alert: TenureElectionsWithoutLeader
-        expr: 'max by (job) (tenure_elections{job=~".*(tenure|etcd).*"} - tenure_elections_led{job=~".*(tenure|etcd).*"}) > 0'
+        expr: '(max by (job) (tenure_problems{job=~".*(tenure|etcd).*", code="election-vacant"}) or max by (job) (tenure_elections{job=~".*(tenure|etcd).*"} - tenure_elections_led{job=~".*(tenure|etcd).*"})) > 0'
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} elections have lost their leader: see `tenure ls elections`.'
+          summary: '{{ $value }} elections have lost their leader: see `tenure doctor`.'
           runbook_url: 'docs/troubleshooting.md#an-election-has-no-leader'
       - alert: TenureManyInstancesLost
         expr: 'max by (job) (increase(tenure_registry_lost_total{job=~".*(tenure|etcd).*"}[5m])) > 20'

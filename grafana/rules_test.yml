@@ -2,6 +2,22 @@
 rule_files:
   - rules.yml
 tests:
+  # A named problem replaces its count. The member `b` is cut off, so its data is outdated.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="tenure", instance="a"}', values: '1x5'}
+      - {series: 'etcd_server_has_leader{job="tenure", instance="b"}', values: '0x5'}
+      - {series: 'tenure_problem{job="tenure", instance="a", code="service-down", severity="error", name="web"}', values: '1x5'}
+      - {series: 'tenure_problems{job="tenure", instance="a", code="service-down", severity="error"}', values: '1x5'}
+      - {series: 'tenure_problems{job="tenure", instance="a", code="job-late", severity="warning"}', values: '2x5'}
+      - {series: 'tenure_problems{job="tenure", instance="b", code="host-down", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - expr: 'count by (code, name, severity) (ALERTS{alertname="TenureProblem", alertstate="firing"})'
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{code="service-down", name="web", severity="critical"}', value: 1}
+          - {labels: '{code="job-late", severity="warning"}', value: 1}
+
   # Only `small` and `full` are low on space: `roomy` has 50 GB left, and `empty` is a small disk.
   - interval: 1m
     input_series:
