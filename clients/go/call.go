@@ -230,6 +230,8 @@ func (c *Client) attempt(ctx context.Context, call call, kind traffic, bound tim
 func (c *Client) recordSuccess(call call, route *route, used *connection, took time.Duration) {
 	if call.wait == nil {
 		c.pool.pace.record(took)
+	} else if took < c.pool.pace.patience() {
+		route.trustedUntil.Store(0)
 	}
 	if slices.Contains(renewalMethods, call.method) {
 		c.pool.renewedOver(route, used)

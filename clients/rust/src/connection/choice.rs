@@ -44,6 +44,13 @@ impl Choice {
         self.usual_duration = duration.max((7 * self.usual_duration + duration) / 8);
     }
 
+    /// Records a successful call that may have waited. A quick one shows that the queue has gone.
+    pub fn record_wait(&mut self, duration: Duration) {
+        if duration < self.patience() {
+            self.waiters_paused_until = None;
+        }
+    }
+
     pub fn record_response(&mut self, now: Moment) {
         self.answered_at = Some(now);
     }
@@ -143,6 +150,11 @@ mod tests {
         choice.end_check(at(400));
         assert_eq!(choice.check_due(at(500), true), at(2_900));
         assert_eq!(choice.check_due(at(500), false), at(750));
+
+        choice.record_wait(PATIENCE_MIN);
+        assert_eq!(choice.check_due(at(500), true), at(2_900));
+        choice.record_wait(GAIN_MIN);
+        assert_eq!(choice.check_due(at(500), true), at(750));
     }
 
     #[test]

@@ -51,7 +51,9 @@ impl Pool {
         let term = self.pin.term();
         let begins_survey = self.update_choice(route, |choice| {
             choice.record_response(now);
-            if !may_wait {
+            if may_wait {
+                choice.record_wait(now.since(sent));
+            } else {
                 choice.record_duration(now.since(sent));
             }
             choice.begin_survey(now.since(sent), term, now)

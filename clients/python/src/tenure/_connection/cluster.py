@@ -382,8 +382,7 @@ class Cluster:
         response = self._decode(call.timeline, status, connection.headers, await connection.read_all())
 
         duration = awake() - started
-        if not call.waits:
-            self.silence.pace.record(duration)
+        self.silence.on_success(member, duration, call.waits)
         if not self.options.ordered_endpoints:
             self._surveyor.on_success(member, response, duration)
         return _Answer(response, sent)

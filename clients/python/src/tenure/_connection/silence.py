@@ -63,6 +63,13 @@ class SilenceDetector:
             self._passed[member] = awake()
             check.set("the member has responded")
 
+    def on_success(self, member: Pool, duration: float, waits: bool) -> None:
+        """Record a call. A quick one that might have waited shows that the queue has gone."""
+        if not waits:
+            self.pace.record(duration)
+        elif duration < self.pace.patience:
+            self._passed.pop(member, None)
+
     @contextlib.contextmanager
     def watch(self, member: Pool, waits: bool = False) -> Iterator[None]:
         """Enclose an attempt, which needs a task only once it is overdue. `waits`: for a grant."""
