@@ -67,7 +67,9 @@ use pipeline::preconditions::Preconditions;
 pub use reason::not_serving as not_serving_status;
 pub use reply::reserved_body;
 use store::ClientStore;
-use tenure::{elections, history, jobs, keys, locks, members, multiplexer, problems, registry, revisions, sessions};
+use tenure::{
+    elections, history, jobs, keys, locks, members, multiplexer, problems, registry, revisions, sessions,
+};
 
 /// Maximum number of concurrent snapshots and hashes. Each occupies a thread until its client has
 /// finished.

@@ -1,8 +1,8 @@
 //! Prints results as text for people or as JSON for programs. Text from other clients is escaped
 //! before it reaches the terminal.
 
-pub mod hosts;
 pub mod events;
+pub mod hosts;
 pub mod instances;
 pub mod jobs;
 pub mod progress;

@@ -5,7 +5,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, LazyLock};
 
-use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse};
+use tenure_proto::etcdserverpb::{
+    RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse, request_op,
+};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Claims, Command};
 use tenure_proto::mvccpb::{self, event::EventType};
@@ -90,8 +92,7 @@ impl Primitives for LocalStore {
         self.transact(request, deferrable).await
     }
 
-    async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse, Failure> {
-        request.serializable |= self.has_caught_up;
+    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
         check::range(&request).map_err(|refusal| self.refusal_failure(&refusal))?;
         let author = None;
         let result = self.node.reader.range(author, &request).await;
@@ -358,7 +359,7 @@ impl LocalStore {
         check::txn(&request, OPERATIONS_MAX).map_err(|refusal| self.refusal_failure(&refusal))?;
 
         let (mut response, revision) = if txn::is_read_only(&request) {
-            self.read_txn(&request).await?
+            self.read_txn(request).await?
         } else {
             self.write_txn(request, deferrable).await?
         };
@@ -370,10 +371,16 @@ impl LocalStore {
     }
 
     /// Runs a read-only transaction as the cluster itself, without a memory budget.
-    async fn read_txn(&self, request: &TxnRequest) -> Result<(TxnResponse, Revision), Failure> {
+    async fn read_txn(&self, mut request: TxnRequest) -> Result<(TxnResponse, Revision), Failure> {
+        for operation in request.success.iter_mut().chain(&mut request.failure) {
+            if let Some(request_op::Request::RequestRange(range)) = &mut operation.request {
+                range.serializable |= self.has_caught_up;
+            }
+        }
+
         let budget = None;
         let author = None;
-        let result = self.node.reader.txn(budget, author, request).await;
+        let result = self.node.reader.txn(budget, author, &request).await;
         let read = result.map_err(|error| self.read_failure(error))?;
         Ok((read.response, read.revision))
     }

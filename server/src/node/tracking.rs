@@ -83,8 +83,8 @@ impl LocalStore {
         Ok(self.caught_up())
     }
 
-    /// Returns a store for a call that has caught up with the leader. It reads ranges and the keys of
-    /// leases from this member's state, which saves a round trip for each.
+    /// Returns a store for a call that has caught up with the leader. It serves read-only transactions
+    /// and the keys of leases from this member's state, which saves a round trip for each.
     pub fn caught_up(&self) -> LocalStore {
         let mut store = self.clone();
         store.has_caught_up = true;

@@ -234,7 +234,11 @@ impl AcquireArgs {
             let request = grant.release_requested().await;
             format!("{} requested the release of the lock: {}", request.by, request.reason)
         };
-        running.wait(wait_for_loss(grant), request).await
+        let result = running.wait(wait_for_loss(grant), request).await;
+
+        // The few calls that remain are not worth the search for a faster member.
+        grant.session().client().clone().ordered_endpoints();
+        result
     }
 }
 
