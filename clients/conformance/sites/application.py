@@ -18,7 +18,7 @@ from .network import SiteLink
 #: Seconds. No renewal falls into a case, so none is counted, and none finds a hung member first.
 LONG_TTL = 300
 #: Seconds. The only repeated calls of one `tenure lock` are its renewals.
-RENEWING_TTL = 6
+RENEWING_TTL = 9
 #: Seconds. Without it, the drivers would saturate the machine and make near members slow.
 STEP_PAUSE = 0.25
 SERIALS = itertools.count()

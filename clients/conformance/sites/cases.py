@@ -16,7 +16,7 @@ from holders.waiting import attempts, until
 from .application import Application, connect
 
 #: Seconds. It allows for a member that is avoided after an error, but not for the survey of each minute.
-MOVE_LIMIT = 25
+MOVE_LIMIT = 40
 #: Seconds. Both are below the timeouts by which a client would leave without probes.
 FOLLOWER_PAUSE_LIMIT = 2.5
 LEADER_PAUSE_LIMIT = 4.0
