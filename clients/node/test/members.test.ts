@@ -175,8 +175,9 @@ test("a waiter and a candidate take their grants from the report, without a seco
     let isFollowing = false;
     const endpoint = await proxy(t, (path, response) => {
       if (/acquire$|stand$/.test(path)) requests.push(response);
-      if (path.endsWith("/follow"))
+      if (path.endsWith("/follow")) {
         response.on("pipe", (reply) => reply.once("data", () => (isFollowing = true)));
+      }
     });
     const blocker = await obtain(connect(t));
     const waiting = obtain(connect(t, endpoint, { ttlMs: 600_000 }));

@@ -158,8 +158,9 @@ export class Chooser {
     for (let probes = 0; probes < PROBES_PER_COST; probes++) {
       const started = now();
       const probe = await this.#probe(member, []);
-      if (probe?.ready === false)
+      if (probe?.ready === false) {
         this.#surveyWithin(member === this.members.current ? NOT_READY_MS : AVOID_MS);
+      }
       if (!probe?.ready) return Infinity;
       least = Math.min(least, now() - started + (probe.leader_round_trip_us ?? 0) / 1000);
     }

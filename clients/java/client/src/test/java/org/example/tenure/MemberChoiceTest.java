@@ -153,6 +153,15 @@ final class MemberChoiceTest extends ClientTestBase {
     String endpoint = Fixtures.variable("TENURE_ENDPOINTS").split(",", 2)[0];
     Tenure client = fixtures.client(Tenure.builder(endpoint).ttl(Duration.ofHours(1)));
     Member member = client.cluster.members.current(Limit.after(10));
+
+    // No renewal is due, so the news of a loss shows that the stream of reports is open.
+    Held broken = client.lock(name).acquire();
+    post(
+        "/v1/locks/break",
+        Json.of("name", name).with("token", broken.token()).with("reason", "test"));
+    eventually(() -> !broken.isValid());
+    broken.release();
+
     Held leader = client.election(name).lead("");
     long before = member.successes.get();
     Future<Held> successor = background(() -> client.election(name).lead(""));
