@@ -98,8 +98,6 @@ fn environment(lookup: Lookup) -> Environment<'static> {
         None => Value::UNDEFINED,
     });
     environment.add_filter("fromjson", parse_json);
-    // As in Ansible, for `selectattr("tags", "contains", "canary")`.
-    environment.add_test("contains", |items: Vec<Value>, item: String| items.contains(&item.into()));
     undefined::forbid(&mut environment);
     environment
 }

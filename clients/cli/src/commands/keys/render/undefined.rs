@@ -53,6 +53,8 @@ const DEPTH_MAX: usize = 200;
 static BUILTINS: LazyLock<Environment<'static>> = LazyLock::new(|| {
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
+    // As in Ansible, for `selectattr("tags", "contains", "canary")`.
+    environment.add_test("contains", |items: Vec<Value>, item: String| items.contains(&item.into()));
     environment
 });
 
