@@ -261,10 +261,10 @@ function termTable(redraw) {
     columns: [
       { title: "Leader", class: "name", cell: ({ leader }) => leader?.id },
       { title: "Epoch", class: "number", cell: ({ epoch }) => epoch },
-      { title: "Started", class: "tight", cell: ({ start_unix_ms, token }) => time(start_unix_ms, `revision ${token}`) },
-      { title: "Ended", class: "tight", cell: ({ end, end_unix_ms, end_revision }) => end && time(end_unix_ms, `revision ${end_revision}`) },
+      { title: "Started", cell: ({ start_unix_ms, token }) => time(start_unix_ms, `revision ${token}`) },
+      { title: "Ended", cell: ({ end, end_unix_ms, end_revision }) => end && time(end_unix_ms, `revision ${end_revision}`) },
       { title: "Duration", class: "tight", cell: (term) => length(timesOf(term).end - timesOf(term).start) },
-      { title: "Status", class: "bare", cell: (term) => state(isLost(term) ? "bad" : termKind(term), endOf(term)) },
+      { title: "Status", class: "bare condition", cell: (term) => state(isLost(term) ? "bad" : termKind(term), endOf(term)) },
       { title: "Then vacant for", class: "tight", cell: vacancy },
       { title: "Token", class: "number", cell: ({ token }) => token },
     ],

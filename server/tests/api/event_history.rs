@@ -159,7 +159,7 @@ fn history_survives_a_crash_a_compaction_and_a_stop_without_a_gap() {
 
 #[tokio::test]
 async fn new_leader_records_what_the_former_had_not_and_sends_it_in_a_snapshot() {
-    let mut cluster = Cluster::start_with(3, &["--snapshot-count=20", "--snapshot-catchup-entries=5"]);
+    let mut cluster = Cluster::start_with(3, &["--snapshot-count=20", "--snapshot-catchup-bytes=1"]);
     let former = cluster.leader().await;
     use_lock(&Caller::anonymous(&cluster.members[former]), "a");
     cluster.members[former].kill();

@@ -309,7 +309,7 @@ test("the latest checks of remote instances are shown", async () => {
     await call("/v1/registry/register", { registration });
   }
   await open("services/router");
-  const cell = (id, text) => page.getByRole("row", { name: id }).getByText(text).waitFor();
+  const cell = (id, text) => page.getByRole("region", { name: "Instances" }).getByRole("row", { name: id }).getByText(text).waitFor();
   await cell("up", /\d\.\d ms, \d+s ago/u);
   await cell("down", /refused.*ago/u);
   await cell("down", "critical for");
@@ -438,7 +438,7 @@ test("the shares of traffic follow the table of all consumers", async () => {
 test("filters survive a reload, and the keyboard keeps its place", async () => {
   await open("services/cart");
   await press("Host");
-  await page.getByRole("searchbox").pressSequentially("node-7");
+  await page.getByRole("searchbox").first().pressSequentially("node-7");
   await page.reload();
   await page.locator("[aria-sort]", { hasText: "Host" }).waitFor();
   assert.deepEqual(await rowNames(), ["node-7.example:18080"]);
@@ -448,7 +448,7 @@ test("filters survive a reload, and the keyboard keeps its place", async () => {
   assert.deepEqual([await page.locator("form.action").count(), await focused()], [0, "Drain"]);
 
   // The drained row moves up.
-  await page.getByRole("searchbox").fill("");
+  await page.getByRole("searchbox").first().fill("");
   await press("State");
   await page.getByRole("row", { name: "node-7" }).getByRole("button", { name: "Drain" }).click();
   await page.keyboard.press("Enter");
@@ -649,11 +649,11 @@ test("ten thousand locks and instances are rendered", async () => {
     await appears(text);
     console.log(`${path} with 10,000 entries was drawn after ${Math.round(performance.now() - began)} ms`);
   }
-  await page.getByRole("searchbox").fill("critical");
-  await page.getByText("i-00000").waitFor({ state: "detached" });
-  await page.getByRole("searchbox").fill("i-04711");
-  await page.getByText("i-04710").waitFor({ state: "detached" });
-  assert.equal(await page.locator("tbody th").count(), 1);
+  await page.getByRole("searchbox").first().fill("critical");
+  await page.getByRole("link", { name: "i-00000" }).waitFor({ state: "detached" });
+  await page.getByRole("searchbox").first().fill("i-04711");
+  await page.getByRole("link", { name: "i-04710" }).waitFor({ state: "detached" });
+  assert.deepEqual(await rowNames(), ["i-04711"]);
 });
 
 test("the page fails over when its member is killed", async () => {
