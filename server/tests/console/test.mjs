@@ -607,9 +607,9 @@ test("the console works below the path prefix of a proxy that holds streams back
     await other.getByRole("link", { name: "Members", exact: true }).click();
     await other.getByText("3 of 3 voting members up").waitFor();
     await other.goto(`${base}ui/#/services/payments`);
-    await other.getByText("payments-1").waitFor();
+    await other.getByRole("link", { name: "payments-1" }).waitFor();
     await register("payments", "payments-2");
-    await other.getByText("payments-2").waitFor();
+    await other.getByRole("link", { name: "payments-2" }).waitFor();
     assert.deepEqual(outside, []);
   } finally {
     await other.close();
