@@ -56,7 +56,7 @@ def wait_for(expected: object, observe: Callable[[], object]) -> None:
         with contextlib.suppress(OSError):
             if (found := observe()) == expected:
                 return
-        time.sleep(0.3)
+        time.sleep(0.5)
     raise AssertionError(f"expected {expected}, but found {found}")
 
 
@@ -232,7 +232,7 @@ def passing_time(stage: Stage) -> None:
     stage.put("once/nightly", json.dumps(run))
 
     for step in (1, 2, 3):
-        stage.put(f"data/{step}", "x" * (MIB + MIB // 8))
+        stage.put(f"data/{step}", "x" * (MIB + MIB // 4))
         stage.leave_free(2048 - 400 * step)
         stage.advance_to(35 * step)
     jobs = ("job-failed failing", "job-overdue forgotten", "job-late nightly")
@@ -248,7 +248,7 @@ def passing_time(stage: Stage) -> None:
     stage.expect("no-space")
 
     stage.tenure("del data/ --prefix")
-    stage.tenure("compact")
+    stage.tenure("compact " + stage.call("/v3/maintenance/status")["header"]["revision"])
     stage.expect()
 
 

@@ -76,7 +76,7 @@ codes! {
         "stop it, move its data directory away, run `tenure member replace {}` and start it; then run \
          `tenure alarm disarm`";
     NoSpace "no-space" Error Cluster
-        "delete keys and run `tenure compact`, or raise --quota-backend-bytes";
+        "delete keys and run `tenure compact REVISION`, or raise --quota-backend-bytes";
     ServiceDown "service-down" Error Service
         "start an instance, or see `tenure why {}`; if it is gone for good, run `tenure retire service {}`";
     MemberUnhealthy "member-unhealthy" Error Member
@@ -94,11 +94,12 @@ codes! {
     HostDrainIncomplete "host-drain-incomplete" Warning Host
         "start replacements elsewhere and repeat `tenure drain --host`, or run `tenure undrain --host {}`";
     LowSpace "low-space" Warning Cluster
-        "delete keys and run `tenure compact`, or raise --quota-backend-bytes";
+        "delete keys and run `tenure compact REVISION`, or raise --quota-backend-bytes";
     LowDiskSpace "low-disk-space" Warning Member
         "delete old backups or enlarge the disk; a member stops when its disk is full";
     QuotaFilling "quota-filling" Warning Cluster
-        "delete keys and run `tenure compact`, set --auto-compaction-retention, or raise --quota-backend-bytes";
+        "delete keys and run `tenure compact REVISION`, set --auto-compaction-retention, or raise \
+         --quota-backend-bytes";
     DiskFilling "disk-filling" Warning Member
         "find the files that grow, such as backups or logs, or enlarge the disk";
     CertificateExpiry "certificate-expiry" Warning Member

@@ -385,11 +385,11 @@ test("a service without instances is an issue, unless it was drained first", asy
 
   await open("");
   await appears("crashed has lost its last instance");
-  assert.equal(await issues("crashed").locator("code").last().innerText(), "tenure retire service crashed");
+  assert.equal(await issues("Service crashed").locator("code").last().innerText(), "tenure retire service crashed");
   assert.match(await issues().first().innerText(), /absent has no instance/u);
   assert.equal(await issues("retired").count(), 0);
   await register("crashed", "replacement");
-  await issues("crashed").waitFor({ state: "detached" });
+  await issues("Service crashed").waitFor({ state: "detached" });
 });
 
 test("an incomplete check does not say that there are no problems", async (context) => {
