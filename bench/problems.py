@@ -33,7 +33,9 @@ def register(port: int, numbers: range) -> None:
             "ttl_s": 86_400,
         }
         health = "HEALTH_PASSING" if number % 1001 else "HEALTH_CRITICAL"
-        connection.request("POST", "/v1/registry/register", dumps({"registration": registration, "health": health}))
+        connection.request(
+            "POST", "/v1/registry/register", dumps({"registration": registration, "health": health})
+        )
         response = connection.getresponse().read()
         if b'"REGISTERED"' not in response:
             raise RuntimeError(response)
@@ -65,7 +67,9 @@ def measure(members: Members, seconds: int) -> float:
 
     percent = 100 * ((cpu_seconds(members) - before) / elapsed - idle)
     print(f"{len(report['problems'])} problems, incomplete: {report.get('incomplete', 'no')}")
-    print(f"a scan every {elapsed / scans:.1f} s; {percent:.2f} % of a core above {100 * idle:.2f} % when idle")
+    print(
+        f"a scan every {elapsed / scans:.1f} s; {percent:.2f} % of a core above {100 * idle:.2f} % when idle"
+    )
     return percent
 
 

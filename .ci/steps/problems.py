@@ -21,10 +21,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "clients/conformance"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "clients/conformance"))
 from launcher import Members, free_ports, post, url
 
+ROOT = Path(__file__).resolve().parents[2]
 MIB = 1 << 20
 TIMEOUT_S = 60
 #: The codes with an alert other than TenureProblem.
@@ -70,7 +70,7 @@ class Stage:
         self.disk = home / "disk"
         self.disk.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2G", "tmpfs", self.disk], check=True)
-        cleanup.callback(subprocess.run, ["umount", self.disk], check=True)
+        cleanup.callback(subprocess.check_call, ["umount", str(self.disk)])
 
         self.set_clock(0)
         self.issue_certificate(days=365)
@@ -108,8 +108,15 @@ class Stage:
             "scrape_configs": [{"job_name": "tenure", "static_configs": targets}],
         }
         (self.home / "prometheus.yml").write_text(json.dumps(config))
-        command = ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", "--log.level=error"]
-        return subprocess.Popen([*command, f"--web.listen-address=127.0.0.1:{self.prometheus}"], cwd=self.home)
+        command = [
+            "prometheus",
+            "--config.file=prometheus.yml",
+            "--storage.tsdb.path=tsdb",
+            "--log.level=error",
+        ]
+        return subprocess.Popen(
+            [*command, f"--web.listen-address=127.0.0.1:{self.prometheus}"], cwd=self.home
+        )
 
     def issue_certificate(self, days: int) -> None:
         key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout member.key"
@@ -147,7 +154,9 @@ class Stage:
 
     def register(self, service: str, host: str, session: str = "0", health: str = "PASSING") -> None:
         instance = {"service": service, "id": host, "machine": host, "incarnation": 1, "ttl_s": 600}
-        self.call("/v1/registry/register", registration=instance | {"session": session}, health=f"HEALTH_{health}")
+        self.call(
+            "/v1/registry/register", registration=instance | {"session": session}, health=f"HEALTH_{health}"
+        )
 
     def put(self, key: str, value: str) -> None:
         self.call("/v3/kv/put", key=encode(key), value=encode(value))
@@ -223,7 +232,14 @@ def services_and_elections(stage: Stage) -> None:
 def passing_time(stage: Stage) -> None:
     sessions = [stage.open_session(), stage.open_session()]
     for session in sessions:
-        stage.call("/v1/locks/acquire", locks=[{"name": "schema"}], session_id=session, owner_id="a", wait_ms=1, keep_place=True)
+        stage.call(
+            "/v1/locks/acquire",
+            locks=[{"name": "schema"}],
+            session_id=session,
+            owner_id="a",
+            wait_ms=1,
+            keep_place=True,
+        )
     stage.tenure("lock failing --slot 1700000000 -- false", 1)
     stage.tenure("lock forgotten --once-per 1s -- true")
     # This daily job was due 45 minutes before the clock's last step.
