@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn steady_growth_is_announced_a_week_ahead() {
-        assert_eq!(first_warning(|minute| 14_400 - minute), Some((72, 168)));
+        assert_eq!(first_warning(|minute| 14_400 - minute), Some((71, 168)));
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub fn type_of(key: &[u8]) -> Option<&'static str> {
         ["election", _, "handover"] => "tenure.v1.Handover",
         ["election", _, "transfer", _] => "tenure.v1.EndedTransfer",
         ["services", _] => "tenure.v1.ServicePolicy",
+        ["hosts", ..] => "tenure.v1.HostDrain",
+        ["losses", _] => "tenure.v1.ServiceLosses",
         ["registry", _, "instance", _] => "tenure.v1.InstanceRecord",
         ["registry", _, "tombstone", _] => "tenure.v1.Tombstone",
         ["registry", _, "overrides", _] => "tenure.v1.InstanceOverrides",

@@ -28,7 +28,7 @@ fn record(solo: &mut Solo, class: u32, names: &[&str], class_bytes_max: u64) {
         assert_eq!((applied.revision, applied.effects), (Revision::EMPTY, Vec::new()));
     }
 
-    let restarted = Solo::restore(solo.settings().clone(), solo.memory().clone(), solo.now());
+    let restarted = Solo::restore(*solo.settings(), solo.memory().clone(), solo.now());
     assert_eq!(restarted.machine().events(), solo.machine().events());
 }
 
