@@ -27,7 +27,8 @@ const SECRET_ENDINGS: [&str; 11] =
 /// Endings of names whose value only says where a secret is.
 const LOCATION_ENDINGS: [&str; 4] = ["file", "path", "dir", "stdin"];
 /// Prefixes of programs and subcommands, with their short option for a password.
-const SHORT_OPTIONS: [(&str, &str); 9] = [
+const SHORT_OPTIONS: [(&str, &str); 10] = [
+    ("curl", "-b"),
     ("mysql", "-p"),
     ("mariadb", "-p"),
     ("mongo", "-p"),
@@ -58,7 +59,7 @@ impl Value {
             Some(Value::Secret)
         } else {
             // Short options can be combined, as in `curl -su`.
-            let is_short_user = name.starts_with('-') && name.ends_with('u');
+            let is_short_user = name.starts_with('-') && (name.ends_with('u') || name == "-U");
             (is_short_user || compact.ends_with("user")).then_some(Value::User)
         }
     }
@@ -122,6 +123,11 @@ impl Masker {
                 return (end < argument.len()).then_some(end);
             }
 
+            // A user can follow its short option directly, as in `curl -uNAME:PASSWORD`.
+            if (name.starts_with("-u") || name.starts_with("-U")) && rest.starts_with(':') {
+                return Some(start + name.len() + 1);
+            }
+
             // The user or host of a URL is no name of a value.
             let is_in_authority = argument[..start].ends_with("//") && rest.starts_with(':');
             let Some(value) = Value::of(name).filter(|_| !is_in_authority) else { continue };
@@ -183,6 +189,7 @@ mod tests {
             (r#"psql -c "ALTER ROLE a PASSWORD 'x'""#, "psql -c ALTER ROLE a PASSWORD ***"),
             ("curl -su a:x -H 'Authorization: Bearer x'", "curl -su a:*** -H Authorization: ***"),
             (r#"curl --user=a:x -d '{"token": "x"}'"#, r#"curl --user=a:*** -d {"token": ***"#),
+            ("curl -U a:x -ua:x -b id=x -v", "curl -U a:*** -ua:*** -b *** -v"),
             ("/bin/mysqldump -u app -p!x shop", "/bin/mysqldump -u app -p*** shop"),
             ("redis-cli -p 1 -a x save", "redis-cli -p 1 -a *** save"),
         ] {

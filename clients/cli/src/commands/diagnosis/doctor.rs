@@ -108,7 +108,8 @@ impl Doctor {
             }
         }
 
-        match findings.len() + if self.strict { listed.beyond(&findings).len() } else { 0 } {
+        let counts_all = self.strict || !findings.is_empty();
+        match findings.len() + if counts_all { listed.beyond(&findings).len() } else { 0 } {
             0 if self.strict && !listed.incomplete.is_empty() => {
                 Err(Failure::failed("the check is incomplete"))
             }

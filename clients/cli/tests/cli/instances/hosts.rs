@@ -62,6 +62,19 @@ fn kept_drain_lasts_through_absence_and_ends_without_instances() {
 }
 
 #[test]
+fn own_drain_of_an_instance_outlasts_the_kept_drain_of_its_host() {
+    let registry = Registry::start();
+    let _running = registry.spawn("register web --id a --host 203.0.113.9 --port 80");
+    registry.wait_for("web", "id", "a");
+
+    registry.ok("drain web a --reason corrupt");
+    registry.ok("drain --host 203.0.113.9 --keep --reason disk");
+    registry.ok("undrain --host 203.0.113.9");
+    let instance = registry.instance("web");
+    assert_eq!((&instance["routable"], &instance["drainReason"]), (&json!(false), &json!("corrupt")));
+}
+
+#[test]
 fn limited_user_keeps_a_drain_only_for_their_service() {
     let member = Single::start(&[]);
     for line in ["user add root:r --role root", "user add app:a", "grant app service web", "auth enable"] {

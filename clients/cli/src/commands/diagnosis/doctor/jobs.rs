@@ -33,7 +33,8 @@ pub async fn examine(endpoints: Option<&Endpoints>, survey: &Survey) -> Vec<Find
         warning("job-overdue", format!("overdue jobs: {jobs}"), remedy)
     });
     let failed = describe(LastRun::is_failing, "tenure_jobs_failed").map(|jobs| {
-        let remedy = "see `tenure ls jobs` for the host and the cause; the next success ends this finding";
+        let remedy = "see `tenure ls jobs` for the host and the cause; the next success ends this finding, \
+                      and `tenure lock NAME --rerun -- COMMAND` repeats the run";
         warning("job-failed", format!("jobs whose last run failed or was interrupted: {jobs}"), remedy)
     });
     overdue.into_iter().chain(failed).collect()

@@ -137,7 +137,10 @@ fn parse_entries(text: &str) -> Result<Vec<Node>, SyntaxError> {
         Some(Node { content: Content::List(entries), .. }) => Ok(entries),
         // PowerShell's ConvertTo-Json writes a list of one entry as that entry.
         Some(entry @ Node { content: Content::Mapping(_), .. }) => Ok(vec![entry]),
-        _ => Err(error_at(1, "expected a list of instances, such as `- {service: web, port: 8080}`")),
+        _ => Err(error_at(
+            1,
+            "expected a list of instances, such as `- {service: web, port: 8080}`, or `[]` for none",
+        )),
     }
 }
 
