@@ -91,8 +91,12 @@ async def distance(stage: Stage, kind: str) -> str:
 
 async def one_site(stage: Stage, kind: str) -> str:
     """A client that is near all members stays with a follower."""
-    application = await stage.connect(kind, stage.followers[0])
-    await application.reach(stage.followers[:1], within=0)
+    # Rust starts at a random member.
+    async for _ in attempts("flap", "the client never starts at a follower"):
+        application = await stage.connect(kind, stage.followers[0])
+        if stage.leader not in await application.step():
+            break
+
     calls = await application.stay(4 * stage.scale)
     return f"no move in {calls} calls, with {application.link.probes} probes"
 
