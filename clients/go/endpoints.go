@@ -51,6 +51,7 @@ func (s *settings) members(endpoints string) ([]*member, error) {
 		return nil, err
 	}
 
+	hasHTTPS := strings.Contains(strings.ToLower(endpoints), "https://")
 	var members []*member
 	for _, address := range splitEndpoints(endpoints) {
 		// Do not repeat a password in the error.
@@ -67,7 +68,7 @@ func (s *settings) members(endpoints string) ([]*member, error) {
 		}
 
 		transport := insecure.NewCredentials()
-		if scheme == "https" || configured && scheme != "unix" {
+		if scheme == "https" || configured && scheme != "unix" || hasHTTPS && scheme == "" {
 			transport = secure
 		}
 		options := []grpc.DialOption{

@@ -18,8 +18,9 @@ export function parseEndpoints(list: string, forceTls: boolean): Endpoint[] {
   const texts = list.split(/[\s,]+/).filter(Boolean);
   if (texts.length === 0) throw new TypeError("no endpoint is given; expected HOST:PORT");
 
+  const defaultScheme = list.toLowerCase().includes("https://") ? "https" : "http";
   return texts.map((text) => {
-    const [, scheme, name, namePort, bracketed, bracketedPort, bare] =
+    const [, scheme = defaultScheme, name, namePort, bracketed, bracketedPort, bare] =
       NOTATION.exec(text.toLowerCase()) ?? [];
     const host = name ?? bracketed ?? bare ?? "";
     const port = Number(namePort ?? bracketedPort ?? 2379);

@@ -71,8 +71,9 @@ async fn endpoints_are_parsed_as_in_all_libraries() {
         // A client splits the list, but refuses https:// without TLS settings.
         let list = text(&vector["text"]);
         let client = Client::connect(list);
-        let addresses = client.as_ref().map_or(vec![list], Client::endpoints);
-        let url = |address| endpoint_url(address, vector["has_ca"] == json!(true)).unwrap().to_lowercase();
+        let addresses = client.as_ref().map_or(list.split(',').collect(), Client::endpoints);
+        let is_tls = vector["has_ca"] == json!(true) || client.is_err();
+        let url = |address| endpoint_url(address, is_tls).unwrap().to_lowercase();
         assert_eq!(addresses.into_iter().map(url).collect::<Vec<_>>(), expected.collect::<Vec<_>>());
     }
 

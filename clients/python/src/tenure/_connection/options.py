@@ -105,7 +105,11 @@ class Options:
 
         listed = endpoints or os.environ.get("TENURE_ENDPOINTS") or "127.0.0.1"
         texts = _split(listed) if isinstance(listed, str) else [text.strip() for text in listed]
-        self.addresses = [Address.parse(text, bool(self._ca or self._cert)) for text in texts if text]
+        has_files = bool(self._ca or self._cert)
+        has_https = any(text.lower().startswith("https://") for text in texts)
+        self.addresses = [
+            Address.parse(text, has_files or (has_https and "://" not in text)) for text in texts if text
+        ]
         if not self.addresses:
             raise ValueError(f"{listed!r} contains no address; expected HOST:PORT")
 

@@ -5,6 +5,7 @@ import java.net.UnknownHostException;
 import java.util.List;
 import java.util.Locale;
 import java.util.Objects;
+import java.util.regex.MatchResult;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
@@ -19,11 +20,13 @@ record Endpoint(String host, int port, boolean isTls) {
 
   /** Parses endpoints that are separated by commas or whitespace. */
   static List<Endpoint> parseAll(String text, boolean forceTls) {
+    boolean hasHttps = text.toLowerCase(Locale.ROOT).contains("https://");
     List<Endpoint> endpoints =
         Pattern.compile("[^,\\s]+")
             .matcher(text)
             .results()
-            .map(part -> parse(part.group(), forceTls))
+            .map(MatchResult::group)
+            .map(part -> parse(part, forceTls || (hasHttps && !part.contains("://"))))
             .distinct()
             .toList();
     Arguments.require(
