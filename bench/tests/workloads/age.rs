@@ -20,7 +20,7 @@ async fn every_activity_works_through_restarts_and_a_young_cluster_is_not_level(
     // Only successes are checked, because a busy machine causes timeouts.
     let rows = report.lines().skip_while(|line| !line.starts_with("activity")).skip(1);
     let rounds = rows.map_while(|row| row.split_whitespace().nth(1));
-    assert_eq!(rounds.filter(|count| *count != "0").count(), 20, "{report}{stderr}");
+    assert_eq!(rounds.filter(|count| *count != "0").count(), 21, "{report}{stderr}");
     assert!(
         report.contains("jobs/nightly is still held") && stderr.contains("restarted in"),
         "{report}{stderr}"
