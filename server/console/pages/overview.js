@@ -47,15 +47,15 @@ export function overview(context) {
     changed();
   };
 
-  /** @type {(name: string, items: Child[], most: number) => Child} */
-  const shortened = (name, items, most) => {
+  /** @type {(name: string, items: Child[], most: number, style?: string) => Child} */
+  const shortened = (name, items, most, style = name) => {
     const onclick = () => {
       expanded.add(name);
       redraw();
     };
     const isWhole = expanded.has(name) || items.length <= most + 1;
     const more = !isWhole && h("li", { key: "more" }, h("button", { type: "button", class: "plain", onclick }, `Show ${items.length - most} more ${name}`));
-    return h("ul", { key: name, class: `card rows ${name}` }, isWhole ? items : items.slice(0, most), more);
+    return h("ul", { key: name, class: `card rows ${style}` }, isWhole ? items : items.slice(0, most), more);
   };
 
   return {
@@ -74,7 +74,7 @@ export function overview(context) {
 
       return [
         h("p", { class: "summary" }, verdict(report, health?.asked?.name ?? "this member")),
-        report.problems && shortened("problems", report.problems.map(problemRow), PROBLEMS),
+        report.problems && shortened("problems", report.problems.map(problemRow), PROBLEMS, "issues"),
         h("div", { key: "cards", class: "cards" }, cards(known, health)),
         health && activity && section(`Load of ${health.asked?.name ?? "this member"}`, h("div", { class: "charts" }, charts(activity.samples, health))),
         h(

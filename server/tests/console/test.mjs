@@ -66,7 +66,7 @@ const rowNames = () => page.locator('.table:not([aria-label="History"]) tbody th
 const focused = () => page.evaluate("document.activeElement.textContent");
 /** Waits for the response to an action. A watch can show its effect earlier. */
 const actionEnds = () => page.locator(".outcome span").waitFor();
-const issues = (hasText) => page.locator(".problems li", { hasText });
+const issues = (hasText) => page.locator(".issues li", { hasText });
 const stored = async (key) => (await call("/v3/kv/range", { key: base64(key) })).kvs?.[0];
 
 /** Checks what is drawn: for people with disabilities, for small screens, and that nothing failed. */
@@ -214,7 +214,7 @@ test("the overview lists degraded services and leaderless elections", async () =
   await appears("orders is degraded: 1 of 10 instances can receive traffic.");
   await appears("payments has a warning on 1 of 1 instances.");
   await appears("indexer has no leader and no candidates: only lost its session.");
-  assert.doesNotMatch(await page.locator(".problems").innerText(), /accounts/u, "maintenance is no fault");
+  assert.doesNotMatch(await page.locator(".issues").innerText(), /accounts/u, "maintenance is no fault");
 
   // These happened before the page was opened.
   await page.getByRole("button", { name: /more events/u }).click();
