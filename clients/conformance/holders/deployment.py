@@ -193,7 +193,7 @@ class Deployment(Cluster):
         for name in ("root", USER):
             await self.create("/v3/auth/user/add", name=name, password=self.password)
         await self.call("/v3/auth/user/grant", user="root", role="root")
-        for kind in ("lock", "election", "keys"):
+        for kind in ("lock", "election", "job", "keys"):
             await self.operate("grant", USER, kind, self.prefix)
 
         await self.call("/v3/auth/enable")
