@@ -99,9 +99,16 @@ impl Fixture {
     }
 
     pub fn valid_fields(&self, message: &MessageDescriptor) -> Map<String, Value> {
-        let fields =
-            message.fields().filter_map(|field| Some((field.name().to_owned(), self.value(&field)?)));
-        fields.collect()
+        let mut fields = Map::new();
+        for field in message.fields() {
+            let oneof = field.containing_oneof();
+            let is_taken =
+                oneof.is_some_and(|oneof| oneof.fields().any(|other| fields.contains_key(other.name())));
+            if !is_taken && let Some(value) = self.value(&field) {
+                fields.insert(field.name().to_owned(), value);
+            }
+        }
+        fields
     }
 
     /// Returns a valid text for a field, even if the valid request omits it.
