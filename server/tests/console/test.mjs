@@ -603,7 +603,7 @@ test("the console works below the path prefix of a proxy that holds streams back
   other.on("request", (sent) => sent.url().startsWith(base) || outside.push(sent.url()));
   try {
     await other.goto(`${base}ui`);
-    await other.getByText("3 members, all healthy.").waitFor();
+    await other.getByText("disks and certificates only of m0").waitFor();
     await other.getByRole("link", { name: "Members", exact: true }).click();
     await other.getByText("3 of 3 voting members up").waitFor();
     await other.goto(`${base}ui/#/services/payments`);
