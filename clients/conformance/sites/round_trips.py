@@ -86,11 +86,15 @@ async def started(process: asyncio.subprocess.Process) -> float:
     return time.monotonic()
 
 
-async def measure(programs: Path, home: Path) -> None:
+def create_certificate(home: Path) -> tuple[Path, Path]:
     certificate, key = home / "cert.pem", home / "key.pem"
     request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=member -addext subjectAltName=IP:127.0.0.1"
     subprocess.run([*request.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
+    return certificate, key
 
+
+async def measure(programs: Path, home: Path) -> None:
+    certificate, key = create_certificate(home)
     with contextlib.closing(Cluster(programs / "tenured", home)) as cluster:
         cluster.peers = SiteLink(far=cluster.peer_ports, records=False)
         await cluster.peers.listen(cluster.peer_ports)
