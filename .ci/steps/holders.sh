@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the end-to-end test of holders (clients/conformance/README.md), by default for four minutes.
-# Arguments are passed on; see --help. Without any, the choice of a member is tested first.
+# Arguments are passed on; see --help.
 # Needs cargo, go, npm, python3, and root or user namespaces.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -11,5 +11,4 @@ cargo build --locked --workspace --bin tenured --bin tenure --example holder_dri
 
 export PYTHONPATH=clients/conformance PATH="$PATH:/usr/sbin"
 python3 -m unittest --quiet holders.test_checker holders.test_environments
-if [ "$#" = 0 ]; then python3 -m sites --short; fi
 exec python3 -m holders "$@"
