@@ -23,8 +23,8 @@ LEADER_PAUSE_LIMIT = 4.0
 #: Seconds, as in slow_disk.c.
 SYNC_DELAY = 0.3
 EXTRA_CALLS_SHARE = 0.2
-#: A new process knows nothing of the cluster: it checks for silence once, and may make one survey.
-PROBES_PER_PROCESS = 2
+#: A new process knows nothing of the cluster: it may make two checks, and one survey of up to 12 probes.
+PROBES_PER_PROCESS = 14
 
 
 class Stage:
