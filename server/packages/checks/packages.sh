@@ -73,7 +73,8 @@ git show "$latest_release:server/packages/tenured.yml" > "$home/former/etc/tenur
 sed -i "s/^Version: .*/Version: $version~previous/" "$home/former/DEBIAN/control"
 dpkg-deb --root-owner-group -Znone --build "$home/former" "$home/former.deb" > /dev/null
 "${as_root[@]}" cp "$home/former.deb" "$root/former.deb"
-inside dpkg --install /former.deb | grep -q "systemctl enable --now tenured"
+inside dpkg --install /former.deb > "$home/installed"
+grep -q "systemctl enable --now tenured" "$home/installed"
 printf 'listen-client-urls: http://127.0.0.1:%s\nadvertise-client-urls: http://127.0.0.1:%s\n' "$port" "$port" |
   "${as_root[@]}" tee -a "$root/etc/tenure/tenured.yml" > /dev/null
 printf 'listen-peer-urls: http://127.0.0.1:%s\ninitial-advertise-peer-urls: http://127.0.0.1:%s\ninitial-cluster: default=http://127.0.0.1:%s\n' \
