@@ -7,7 +7,6 @@ mod ineffective;
 #[cfg(test)]
 mod reference;
 
-use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::io::Write;
 
@@ -47,46 +46,32 @@ pub fn parse(mut command: Command, args: Vec<OsString>) -> ArgMatches {
 
 /// Moves flags that precede the subcommand to the position after it: `--endpoints X get KEY`
 /// becomes `get --endpoints X KEY`.
-fn move_subcommand_first(command: &Command, args: Vec<OsString>) -> Vec<OsString> {
-    let mut rest: VecDeque<OsString> = args.iter().cloned().collect();
-    // The program name stays first.
-    let mut reordered: Vec<OsString> = rest.pop_front().into_iter().collect();
+fn move_subcommand_first(command: &Command, mut args: Vec<OsString>) -> Vec<OsString> {
+    let Some(start) = find_end_of_global_flags(&args) else { return args };
 
-    let mut flags = Vec::new();
-    // Set aside the leading global flags with their values.
-    while let Some(arity) = rest.front().and_then(|arg| global_flag_arity(command, &arg.to_string_lossy())) {
-        flags.extend(rest.drain(..rest.len().min(1 + arity)));
-    }
-
-    // Take the subcommand's names, which may be nested, as in `member add`.
+    // The subcommand's names may be nested, as in `member add`.
+    let mut end = start;
     let mut subcommand = command;
-    while let Some(nested) = rest.front().and_then(|arg| subcommand.find_subcommand(arg)) {
-        reordered.extend(rest.pop_front());
+    while let Some(nested) = args.get(end).and_then(|arg| subcommand.find_subcommand(arg)) {
+        end += 1;
         subcommand = nested;
     }
 
-    // Without a subcommand, clap must see the original arguments to report the right error.
-    if reordered.len() <= 1 {
-        return args;
-    }
-    reordered.extend(flags.into_iter().chain(rest));
-    reordered
+    args[1..end].rotate_right(end - start);
+    args
 }
 
-/// Returns the number of following arguments that the global flag `arg` consumes, or `None` if
-/// `arg` is not a global flag.
-fn global_flag_arity(command: &Command, arg: &str) -> Option<usize> {
-    let name = arg.split_once('=').map_or(arg, |(name, _)| name);
+/// Returns the index of the first argument after the leading global flags. clap decides where they
+/// end, because a flag that stayed before the subcommand would be accepted and then ignored.
+fn find_end_of_global_flags(args: &[OsString]) -> Option<usize> {
+    let flags = GlobalArgs::augment_args(Command::new("tenure"));
+    // A flag may be repeated, or require another one that follows the subcommand.
+    let parser = flags.allow_external_subcommands(true).args_override_self(true).ignore_errors(true);
+    let matches = parser.try_get_matches_from(args).ok()?;
 
-    command.get_arguments().find_map(|flag| {
-        // `--flag=VALUE` and `-fVALUE` contain their value.
-        if flag.get_long().is_some_and(|long| name.strip_prefix("--") == Some(long)) {
-            return Some(if arg.contains('=') { 0 } else { 1 });
-        }
-
-        let inline_value = arg.strip_prefix('-')?.strip_prefix(flag.get_short()?)?;
-        Some(if inline_value.is_empty() { 1 } else { 0 })
-    })
+    let (_, rest) = matches.subcommand()?;
+    let following = rest.get_raw("").map_or(0, Iterator::count);
+    Some(args.len() - following - 1)
 }
 
 /// Joins the lines of each paragraph in the `after_help` texts, so that clap alone wraps them.
@@ -164,6 +149,8 @@ mod tests {
             ("tenure --endpoints=a:1 -o json lease show 1f", "tenure lease show --endpoints=a:1 -o json 1f"),
             ("tenure -ojson --dial-timeout 5 member list", "tenure member list -ojson --dial-timeout 5"),
             ("tenure --endpoints a:1 lock x -- get -o y", "tenure lock --endpoints a:1 x -- get -o y"),
+            ("tenure --endpoints get --cert c ls --key k", "tenure ls --endpoints get --cert c --key k"),
+            ("tenure --endpoints a:1 doctor", "tenure doctor --endpoints a:1"),
             ("tenure get k --endpoints a:1", "tenure get k --endpoints a:1"),
             ("tenure --endpoints a:1", "tenure --endpoints a:1"),
             ("tenure --endpoints a:1 nonsense", "tenure --endpoints a:1 nonsense"),
@@ -171,6 +158,17 @@ mod tests {
             ("tenure --help", "tenure --help"),
         ] {
             assert_eq!(reorder(args), expected);
+        }
+    }
+
+    #[test]
+    fn every_global_flag_reaches_the_subcommand() {
+        for flag in crate::Tenure::command().get_arguments() {
+            let value = if flag.get_action().takes_values() { " 1" } else { "" };
+            for name in flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default()) {
+                let flags = format!("--endpoints a:1 --{name}{value}");
+                assert_eq!(reorder(&format!("tenure {flags} get k")), format!("tenure get {flags} k"));
+            }
         }
     }
 
