@@ -26,8 +26,8 @@ const SECRET_ENDINGS: [&str; 11] =
     ["pass", "pw", "key", "auth", "authorization", "bearer", "cookie", "creds", "jwt", "sig", "signature"];
 /// Endings of names whose value only says where a secret is.
 const LOCATION_ENDINGS: [&str; 4] = ["file", "path", "dir", "stdin"];
-/// Prefixes of programs and subcommands, with their short option for a password.
-const SHORT_OPTIONS: [(&str, &str); 10] = [
+/// Prefixes of programs and subcommands, with the option or word that precedes their password.
+const SHORT_OPTIONS: [(&str, &str); 12] = [
     ("curl", "-b"),
     ("mysql", "-p"),
     ("mariadb", "-p"),
@@ -35,7 +35,9 @@ const SHORT_OPTIONS: [(&str, &str); 10] = [
     ("sshpass", "-p"),
     ("login", "-p"),
     ("redis-cli", "-a"),
+    ("redis-cli", "AUTH"),
     ("valkey-cli", "-a"),
+    ("valkey-cli", "AUTH"),
     ("sqlcmd", "-P"),
     ("ldap", "-w"),
 ];
@@ -44,7 +46,7 @@ const SHORT_OPTIONS: [(&str, &str); 10] = [
 #[derive(Clone, Copy)]
 enum Value {
     Secret,
-    /// `NAME` or `NAME:PASSWORD`.
+    /// `NAME`, `NAME:PASSWORD`, or `KEY:`, which is how many APIs take their key.
     User,
 }
 
@@ -68,7 +70,10 @@ impl Value {
     fn secret_in(self, text: &str) -> Option<usize> {
         match self {
             Value::Secret => Some(0),
-            Value::User => Some(text.split(char::is_whitespace).next()?.find(':')? + 1),
+            Value::User => {
+                let (name, password) = text.split(char::is_whitespace).next()?.split_once(':')?;
+                Some(if password.trim_matches(['"', '\'']).is_empty() { 0 } else { name.len() + 1 })
+            }
         }
     }
 }
@@ -125,7 +130,8 @@ impl Masker {
 
             // A user can follow its short option directly, as in `curl -uNAME:PASSWORD`.
             if (name.starts_with("-u") || name.starts_with("-U")) && rest.starts_with(':') {
-                return Some(start + name.len() + 1);
+                let user = start + "-u".len();
+                return Some(user + Value::User.secret_in(&argument[user..])?);
             }
 
             // The user or host of a URL is no name of a value.
@@ -157,7 +163,7 @@ fn find_url_password(word: &str) -> Option<Range<usize>> {
     let start = word[..end].find("://").map_or(0, |index| index + "://".len());
     let (scheme, user_info) = word[..end].split_at(start);
 
-    match user_info.find(':') {
+    match user_info.find(':').filter(|colon| colon + 1 < user_info.len()) {
         Some(colon) => Some(start + colon + 1..end),
         None => (scheme.contains("http") && !user_info.contains('/')).then_some(start..end),
     }
@@ -190,6 +196,8 @@ mod tests {
             ("curl -su a:x -H 'Authorization: Bearer x'", "curl -su a:*** -H Authorization: ***"),
             (r#"curl --user=a:x -d '{"token": "x"}'"#, r#"curl --user=a:*** -d {"token": ***"#),
             ("curl -U a:x -ua:x -b id=x -v", "curl -U a:*** -ua:*** -b *** -v"),
+            ("curl -u x: -ux: https://x:@api.example", "curl -u *** -u*** https://***@api.example"),
+            ("redis-cli AUTH x", "redis-cli AUTH ***"),
             ("/bin/mysqldump -u app -p!x shop", "/bin/mysqldump -u app -p*** shop"),
             ("redis-cli -p 1 -a x save", "redis-cli -p 1 -a *** save"),
         ] {
