@@ -32,7 +32,7 @@ A lock only prevents overlap: if cron starts a short job on three hosts, it runs
 seconds) in the key once/NAME, and the others exit with 0. Days start at midnight UTC and weeks on
 Thursday; use --time-zone for local days, and --slot for months. The wait for the lock ends with the
 period, and lasts at least 3s, also with --try. `tenure show NAME` prints the latest run, and
-`tenure del once/NAME` resets the job. --rerun repeats a failed run without using up the current
+`tenure retire job NAME` resets the job. --rerun repeats a failed run without using up the current
 period; it exits with 77 if there is none.
 
 Locks are not reentrant. A nested `tenure lock` or `tenure elect` that would wait for its own caller
@@ -68,7 +68,7 @@ pub struct AcquireArgs {
     /// Maximum time to wait, also for an unavailable cluster [default: unlimited, or until the period of a job ends]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
-    /// Session TTL: the failover delay if this machine dies; shorter network outages are tolerated
+    /// Session TTL: the failover delay if this machine dies; outages below half of it are tolerated
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse_ttl)]
     ttl: Duration,
     /// Keep the lock unavailable for this long if it is lost, so that in-flight requests can finish
