@@ -28,8 +28,12 @@ struct Service {
     instances: usize,
     routable: usize,
     warnings: usize,
-    /// Drained or in maintenance.
+    /// Drained or in maintenance on purpose.
     withdrawn: usize,
+    /// The start of the latest of those drains. Maintenance has no time, and counts as the latest.
+    withdrawn_unix_ms: i64,
+    /// An instance was drained after it had failed. That excuses the instance, but no outage.
+    has_drained_failure: bool,
     failing: Vec<FailedInstance>,
     /// Failed instances that no longer have a record.
     losses: Vec<Loss>,
@@ -95,8 +99,13 @@ impl Services {
         let service = self.services.entry(name.clone()).or_default();
         service.instances += 1;
         service.losses.retain(|loss| loss.id != registration.id);
-        if record.drain.is_some() || record.maintenance {
+
+        let drained_unix_ms = record.drain.as_ref().map(|drain| drain.since_unix_ms);
+        if is_failing && !record.maintenance && drained_unix_ms > Some(since_unix_ms) {
+            service.has_drained_failure = true;
+        } else if record.drain.is_some() || record.maintenance {
             service.withdrawn += 1;
+            service.withdrawn_unix_ms = service.withdrawn_unix_ms.max(drained_unix_ms.unwrap_or(i64::MAX));
         } else if is_failing {
             service.failing.push(FailedInstance {
                 hosts: hosts.clone(),
@@ -179,12 +188,15 @@ impl Service {
 
         let has_failures = !self.failing.is_empty();
         let is_expected = withdrawn == 0 && (min_available > 0 || self.has_failed_last);
-        let last_loss = self.losses.last().filter(|_| self.has_failed_last && instances == 0);
+        let is_last = |loss: &&Loss| {
+            instances == withdrawn && (withdrawn == 0 || loss.unix_ms > self.withdrawn_unix_ms)
+        };
+        let last_loss = self.losses.last().filter(|_| self.has_failed_last).filter(is_last);
         let traffic = || format!("{routable} of {instances} instances can receive traffic");
 
         let (code, predicate) = if let Some(loss) = last_loss {
             (Code::ServiceDown, format!("has lost its last instance, {}", loss.id))
-        } else if routable == 0 && (has_failures || is_expected) {
+        } else if routable == 0 && (has_failures || self.has_drained_failure || is_expected) {
             (Code::ServiceDown, "has no instance that can receive traffic".to_owned())
         } else if routable < min_available && (has_failures || routable + withdrawn < min_available) {
             (Code::ServiceBelowMinimum, format!("is below its minimum of {min_available}: {}", traffic()))

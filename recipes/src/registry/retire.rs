@@ -49,8 +49,8 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Deletes a host's lost instances, losses and kept drains, unless it has an instance that is not
-    /// lost. Takes a transaction for each; a retry completes the rest.
+    /// Deletes a host's lost instances and kept drains, unless it has an instance that is not lost.
+    /// Takes a transaction for each; a retry completes the rest.
     pub async fn retire_host(&self, host: &str) -> Result<Outcome, Error> {
         check::name("host", host)?;
         let host = normalize_host(host);
@@ -72,7 +72,7 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Returns the transitions that remove a host's instances and losses, or `None` if it is in use.
+    /// Returns the transitions that remove all mentions of a host, or `None` if it is in use.
     async fn plan_host_removal(&self, host: &str) -> Result<Option<Vec<Transition>>, Failure> {
         let mut index = HostIndex::default();
         let mut instances = Vec::new();
@@ -100,7 +100,10 @@ impl<P: Primitives> Registry<P> {
             removals.push(unchanged(&lost.kv).delete(&lost.kv.key));
         }
         for (mut value, kv) in services {
-            if value.losses.extract_if(.., |loss| is_on_host(&loss.hosts)).count() > 0 {
+            // The losses stay without their host, because a service that ran only there is still down.
+            let mut on_host = value.losses.iter_mut().filter(|loss| is_on_host(&loss.hosts)).peekable();
+            if on_host.peek().is_some() {
+                on_host.for_each(|loss| loss.hosts.clear());
                 removals.push(departures::store(unchanged(&kv), &kv, &value));
             }
         }

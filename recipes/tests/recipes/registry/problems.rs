@@ -4,7 +4,7 @@ use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::retire_response::Outcome;
 use tenure_proto::tenure::v1::set_instance_request::Change;
-use tenure_proto::tenure::v1::{DeregisterRequest, Registration, ServicePolicy};
+use tenure_proto::tenure::v1::{DeregisterRequest, Drain, Registration, ServicePolicy};
 use tenure_recipes::problems::{Code, Survey};
 use tenure_recipes::{Primitives, Root};
 
@@ -83,6 +83,48 @@ fn dead_host_outlasts_its_records_and_restarts_elsewhere_until_it_returns() {
     assert_eq!(codes(&fixture), []);
     stop(&fixture, "4");
     assert_eq!(codes(&fixture), []);
+}
+
+#[test]
+fn draining_a_dead_instance_excuses_it_but_not_an_outage() {
+    for (survivors, min_available, expected) in [
+        (0, 0, vec![Code::ServiceDown]),
+        (0, 1, vec![Code::ServiceDown]),
+        (1, 2, vec![Code::ServiceBelowMinimum]),
+        (1, 1, vec![]),
+    ] {
+        let mut fixture = Fixture::with_policy(ServicePolicy { min_available, ..ServicePolicy::default() });
+        fixture.populate(survivors + 1);
+        fixture.advance_with_heartbeats(0..survivors, 20);
+        fixture.set(&survivors.to_string(), Change::Drain(Drain::default()), false);
+
+        assert_eq!(codes(&fixture), expected);
+    }
+}
+
+#[test]
+fn service_is_down_if_its_last_undrained_instance_has_died() {
+    let mut fixture = Fixture::with_reconciler();
+    fixture.populate(2);
+    fixture.set("0", Change::Drain(Drain::default()), false);
+    fixture.advance_with_heartbeats(0..1, EXPIRY);
+
+    assert_eq!(codes(&fixture), [Code::ServiceDown]);
+}
+
+#[test]
+fn service_stays_down_when_its_only_host_is_retired() {
+    let mut fixture = Fixture::with_reconciler();
+    start(&mut fixture, "0", "a");
+    start(&mut fixture, "1", "a");
+    fixture.advance(20);
+    assert_eq!(codes(&fixture), [Code::ServiceDown, Code::HostDown]);
+
+    for expected in [Outcome::Retired, Outcome::NotFound] {
+        let registry = fixture.registry.clone();
+        assert_eq!(run(async move { registry.retire_host("a").await.unwrap() }), expected);
+        assert_eq!(codes(&fixture), [Code::ServiceDown]);
+    }
 }
 
 #[test]
