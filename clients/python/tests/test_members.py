@@ -15,6 +15,7 @@ import pytest
 from support import PATIENCE, Proxy, background, eventually, shared
 
 from tenure import Client, OutcomeUnknown, _clock, aio
+from tenure._connection.patience import Patience, awake
 from tenure._connection.silence import Pace
 from tenure._connection.survey import choose
 from tenure._loop import call, run
@@ -137,6 +138,17 @@ def test_reads_and_watches_leave_a_silent_member(members: list[Scripted], errors
         changes.close()
     assert "Cluster-Id: a\r\n" in members[2].heads[PROBE]
     assert "Authorization" not in members[2].heads[PROBE]
+
+
+def test_time_after_the_patience_counts_toward_a_timeout() -> None:
+    async def main() -> None:
+        with Patience(0) as overdue:
+            await overdue.wait()
+            await asyncio.sleep(0.2)
+            before_exit = awake()
+        assert awake() >= before_exit
+
+    asyncio.run(main())
 
 
 def test_a_write_that_was_sent_is_not_repeated(members: list[Scripted]) -> None:

@@ -6,6 +6,7 @@ No grant may depend on them, because the server's clock runs on.
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 
@@ -57,6 +58,8 @@ class Patience(Latch):
     def _end_part(self) -> None:
         self._record_block()
         if self._left <= 0:
+            # No timer is left that could be overdue, however long the `with` lasts.
+            self._due = math.inf
             self.set("timed out")
         else:
             self._start_part()
