@@ -19,6 +19,7 @@ import (
 	"example.org/tenure.git/bench/go/internal/servers"
 )
 
+// With the default backlog of 50, some of the clients that connect at once would time out.
 const zookeeperConfig = `dataDir=%s
 clientPortAddress=127.0.0.1
 clientPort=%d
@@ -27,6 +28,7 @@ initLimit=10
 syncLimit=5
 forceSync=yes
 maxClientCnxns=0
+clientPortListenBacklog=1024
 admin.enableServer=false
 `
 
