@@ -30,7 +30,7 @@ struct Service {
     warnings: usize,
     /// Drained or in maintenance on purpose.
     withdrawn: usize,
-    /// The start of the latest of those drains. Maintenance has no time, and counts as the latest.
+    /// The start of the latest of those drains. For maintenance, the last change of health stands in.
     withdrawn_unix_ms: i64,
     /// An instance was drained after it had failed. That excuses the instance, but no outage.
     has_drained_failure: bool,
@@ -105,7 +105,8 @@ impl Services {
             service.has_drained_failure = true;
         } else if record.drain.is_some() || record.maintenance {
             service.withdrawn += 1;
-            service.withdrawn_unix_ms = service.withdrawn_unix_ms.max(drained_unix_ms.unwrap_or(i64::MAX));
+            service.withdrawn_unix_ms =
+                service.withdrawn_unix_ms.max(drained_unix_ms.unwrap_or(since_unix_ms));
         } else if is_failing {
             service.failing.push(FailedInstance {
                 hosts: hosts.clone(),

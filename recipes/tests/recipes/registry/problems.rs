@@ -103,13 +103,15 @@ fn draining_a_dead_instance_excuses_it_but_not_an_outage() {
 }
 
 #[test]
-fn service_is_down_if_its_last_undrained_instance_has_died() {
-    let mut fixture = Fixture::with_reconciler();
-    fixture.populate(2);
-    fixture.set("0", Change::Drain(Drain::default()), false);
-    fixture.advance_with_heartbeats(0..1, EXPIRY);
+fn service_is_down_if_its_last_routable_instance_has_died() {
+    for withdrawal in [Change::Drain(Drain::default()), Change::Maintenance(true)] {
+        let mut fixture = Fixture::with_reconciler();
+        fixture.populate(2);
+        fixture.set("0", withdrawal, false);
+        fixture.advance_with_heartbeats(0..1, EXPIRY);
 
-    assert_eq!(codes(&fixture), [Code::ServiceDown]);
+        assert_eq!(codes(&fixture), [Code::ServiceDown]);
+    }
 }
 
 #[test]
