@@ -155,14 +155,14 @@ impl Primitives for LocalStore {
     }
 
     async fn grant(&self, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
-        if self.knows_lease(lease) {
-            return Err(Failure::LeaseExists);
-        }
         let granted = self.node.leases.grant(self.owner_of_new_lease(lease)?, lease, ttl_s).await;
         granted.map(|(_, ttl_s, _)| ttl_s).map_err(|error| self.write_failure(error))
     }
 
     async fn grant_for_keys(&self, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
+        if self.knows_lease(lease) {
+            return Err(Failure::LeaseExists);
+        }
         let granted = self.node.leases.grant_for_keys(self.owner_of_new_lease(lease)?, lease, ttl_s).await;
         granted.map(|(_, ttl_s, _)| ttl_s).map_err(|error| self.write_failure(error))
     }

@@ -3,6 +3,7 @@
 
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::lease_client::LeaseClient;
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
@@ -10,7 +11,7 @@ use tenure_harness::{Cluster, Server};
 use tenure_proto::etcdserverpb::request_op::Request as Operation;
 use tenure_proto::etcdserverpb::response_op::Response as Outcome;
 use tenure_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
 };
 use tenure_proto::tenure::v1::{election_term::End, ended::How, *};
 use tenure_recipes::guard;
@@ -128,6 +129,26 @@ async fn session_can_be_opened_inspected_renewed_and_closed() {
     assert!(client.keys("mine", "").await.is_empty());
     let closed = client.get(session.id).await;
     assert_eq!((closed.session, closed.ended.unwrap().how()), (None, How::Closed));
+}
+
+#[tokio::test]
+async fn closing_a_session_usually_takes_two_log_entries() {
+    let server = Server::start();
+    let mut client = Client::connect(&server).await;
+    let mut maintenance = MaintenanceClient::connect(server.endpoint()).await.unwrap();
+    let mut log_index = async || maintenance.status(StatusRequest {}).await.unwrap().into_inner().raft_index;
+
+    let mut entries = Vec::new();
+    for _ in 0..21 {
+        let session = client.open("").await.id;
+        let before = log_index().await;
+        client.sessions.close(CloseSessionRequest { session }).await.unwrap();
+        entries.push(log_index().await - before);
+    }
+
+    // Some calls grant the shared lease, or coincide with the server's own writes.
+    entries.sort_unstable();
+    assert_eq!(entries[entries.len() / 2], 2, "{entries:?}");
 }
 
 #[tokio::test]
