@@ -23,8 +23,6 @@ LEADER_PAUSE_LIMIT = 4.0
 #: Seconds, as in slow_disk.c.
 SYNC_DELAY = 0.3
 EXTRA_CALLS_SHARE = 0.2
-#: A new process knows nothing of the cluster: it may make two checks, and one survey of up to 12 probes.
-PROBES_PER_PROCESS = 14
 
 
 class Stage:
@@ -134,13 +132,12 @@ async def count(application: Application, load: Awaitable[object]) -> Traffic:
     return Traffic(len(link.calls) - before.calls, link.probes - before.probes)
 
 
-def limit_extra_calls(application: Application, jobs: int, usual: Traffic, slow: Traffic) -> str:
+def limit_extra_calls(usual: Traffic, slow: Traffic) -> str:
     extra = sum(slow) - sum(usual)
     figures = f"{slow} instead of {usual}: {extra / sum(usual):+.0%}"
 
     # Probes of the usual load must not hide repeated calls.
-    excused = usual.probes + (PROBES_PER_PROCESS * jobs if application.is_cli else 0)
-    counted = slow.calls + max(slow.probes - excused, 0)
+    counted = slow.calls + max(slow.probes - usual.probes, 0)
     require(counted <= usual.calls * (1 + EXTRA_CALLS_SHARE), "storm", figures)
     return figures
 
@@ -156,7 +153,7 @@ async def slow_disk(stage: Stage, kind: str) -> str:
         require(min(await application.lock(jobs)) >= SYNC_DELAY, "environment", "the disks are not slow")
 
     await stage.together(kind, stage.slow_down_disks)
-    return limit_extra_calls(application, jobs, usual, await count(application, lock_slowly()))
+    return limit_extra_calls(usual, await count(application, lock_slowly()))
 
 
 async def long_queue(stage: Stage, kind: str) -> str:
@@ -180,7 +177,7 @@ async def long_queue(stage: Stage, kind: str) -> str:
 
     await application.lock(3)
     usual = await count(application, queue(0))
-    return limit_extra_calls(application, waiters, usual, await count(application, queue(3 * stage.scale)))
+    return limit_extra_calls(usual, await count(application, queue(3 * stage.scale)))
 
 
 CASES: dict[str, Callable[[Stage, str], Awaitable[str]]] = {

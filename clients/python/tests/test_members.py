@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from support import PATIENCE, Proxy, background, eventually, shared
@@ -264,6 +265,17 @@ def test_a_survey_is_repeated_soon_if_the_member_is_not_ready(members: list[Scri
         assert {serving(db) for _ in range(10)} == {0}
         members[0].probed["ready"] = True
         eventually(lambda: serving(db) == 1)
+
+
+def test_the_fourth_call_starts_the_first_survey(
+    members: list[Scripted], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    survey = AsyncMock()
+    monkeypatch.setattr("tenure._connection.survey.Surveyor._survey", survey)
+    with connect(members) as db:
+        for expected in (0, 0, 0, 1):
+            serving(db)
+            assert survey.call_count == expected
 
 
 def test_the_client_stays_among_equal_members(members: list[Scripted]) -> None:

@@ -80,7 +80,7 @@ impl Choice {
     pub fn begin_survey(&mut self, duration: Duration, term: u64, now: Moment) -> bool {
         self.successes = self.successes.saturating_add(1);
         let is_due = match self.survey {
-            None => self.successes >= CALLS_BEFORE_SURVEY,
+            None => self.successes > CALLS_BEFORE_SURVEY,
             Some((outdated_at, surveyed_term)) => now >= outdated_at || term != surveyed_term,
         };
 
@@ -160,7 +160,8 @@ mod tests {
     #[test]
     fn survey_repeats_in_a_new_term_or_when_it_is_outdated() {
         let mut choice = Choice::default();
-        assert_eq!([(); 4].map(|()| choice.begin_survey(GAIN_MIN, 1, at(0))), [false, false, true, false]);
+        let begins = [(); 5].map(|()| choice.begin_survey(GAIN_MIN, 1, at(0)));
+        assert_eq!(begins, [false, false, false, true, false]);
 
         for (duration, term, now, expected) in [
             (GAIN_MIN, 1, 9, false),

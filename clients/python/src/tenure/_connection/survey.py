@@ -53,16 +53,16 @@ class Surveyor:
         if member is not self._members.current or not self._members.has_choice:
             return
 
+        is_running = self._task is not None and not self._task.done()
+        if duration >= _GAIN_MIN and _clock.now() >= self._due and not is_running:
+            self._due = _clock.now() + _INTERVAL
+            self._task = self._spawn(self._survey(member))
+
         self._members.successes += 1
         term = response.get("header", {}).get("raft_term") or self._term
         if self._members.successes == _FIRST_CALLS or self._term not in (None, term):
             self._due = -math.inf
         self._term = term
-
-        is_running = self._task is not None and not self._task.done()
-        if duration >= _GAIN_MIN and _clock.now() >= self._due and not is_running:
-            self._due = _clock.now() + _INTERVAL
-            self._task = self._spawn(self._survey(member))
 
     async def _survey(self, member: Pool) -> None:
         self._members.resolve_ahead()
