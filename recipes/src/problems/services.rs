@@ -67,7 +67,7 @@ impl Services {
     }
 
     pub fn add_losses(&mut self, name: &str, mut stored: ServiceLosses, now_unix_ms: i64) {
-        // Each loss extends the key's lease, so the key can hold older ones.
+        // The key outlasts its latest loss, so it can hold older ones.
         stored.losses.retain(|loss| now_unix_ms.saturating_sub(loss.unix_ms) < LOSS_RETENTION_S * 1_000);
         stored.losses.iter().for_each(|loss| self.index.add(&loss.hosts));
 

@@ -12,11 +12,13 @@ use tenure_proto::tenure::v1::{InstanceRecord, ServiceLosses};
 use super::Registry;
 use super::hosts::host_names;
 use super::transition::{Freshness, Transition, read};
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, Primitives, grant_timer_lease};
 use crate::problems::LOSS_RETENTION_S;
 
 /// Number of losses that a service remembers.
 const LOSSES_MAX: usize = 16;
+/// The services whose latest losses fall into one such period share a lease.
+const PERIOD_S: i64 = 3_600;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Departure {
@@ -37,18 +39,23 @@ pub(super) fn store(transition: Transition, kv: &KeyValue, value: &ServiceLosses
     }
 }
 
+/// Returns the number of the period of a service's latest loss.
+fn period(value: &ServiceLosses) -> i64 {
+    value.losses.last().map_or(0, |loss| loss.unix_ms / (PERIOD_S * 1_000))
+}
+
 impl<P: Primitives> Registry<P> {
-    /// Adds the departure of `records`, which the caller has just read, to a transition. Also returns
-    /// the lease if one was granted; the caller discards it after a conflict.
+    /// Adds the departure of `records`, which the caller has just read, to a transition. If that
+    /// fails with [`Failure::LeaseUnknown`], the caller must retry.
     pub(super) async fn record_departures(
         &self,
         transition: Transition,
         service: &str,
         records: &[&InstanceRecord],
         departure: Departure,
-    ) -> Result<(Transition, Option<i64>), Failure> {
+    ) -> Result<Transition, Failure> {
         if !self.primitives.remembers_losses() {
-            return Ok((transition, None));
+            return Ok(transition);
         }
         let key = self.keys.losses(service);
         let found = read(&self.primitives, std::slice::from_ref(&key), Freshness::Serializable).await?;
@@ -71,16 +78,24 @@ impl<P: Primitives> Registry<P> {
         value.losses.drain(..value.losses.len().saturating_sub(LOSSES_MAX));
 
         match stored {
-            None if value.losses.is_empty() => Ok((transition, None)),
-            Some(_) if value == before => Ok((transition, None)),
-            // Only a new loss extends the lease.
-            Some(kv) if value.stopped || self.primitives.keep_alive(kv.lease).await?.is_some() => {
-                Ok((store(transition, &kv, &value), None))
+            None if value.losses.is_empty() => Ok(transition),
+            Some(_) if value == before => Ok(transition),
+            // Only a new loss extends the retention.
+            Some(kv) if value.stopped || period(&value) == period(&before) => {
+                Ok(store(transition, &kv, &value))
             }
-            _ => {
-                let (lease, _) = self.grant_lease(LOSS_RETENTION_S).await?;
-                Ok((transition.put(&key, &value, lease), Some(lease)))
-            }
+            _ => Ok(transition.put(&key, &value, self.lease_for_losses(period(&value)).await?)),
+        }
+    }
+
+    /// Returns the lease of a period, which outlasts the retention of all its losses.
+    async fn lease_for_losses(&self, period: i64) -> Result<i64, Failure> {
+        let (prefix, _) = self.keys.all_losses();
+        let parts: [&[u8]; 2] = [&prefix, &period.to_be_bytes()];
+
+        match grant_timer_lease(&self.primitives, &parts, LOSS_RETENTION_S + PERIOD_S).await {
+            (lease, Ok(_) | Err(Failure::LeaseExists)) => Ok(lease),
+            (_, Err(failure)) => Err(failure),
         }
     }
 }

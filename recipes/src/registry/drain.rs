@@ -70,7 +70,7 @@ impl<P: Primitives> Registry<P> {
                 let lease = self.lease_for_tombstone(&stored, alive.is_some()).await?;
                 let tombstone = Tombstone { incarnation: stored.incarnation() };
                 let removal = self.remove_transition(&stored, &tombstone, lease);
-                let (removal, _) =
+                let removal =
                     self.record_departures(removal, service, &[&record], Departure::Stopped).await?;
                 if_expired(self.forget(removal, service, id))
             }

@@ -278,10 +278,7 @@ impl<P: Primitives> Registry<P> {
         let mut new_leases = Vec::new();
         if action != Rewrite::Restore {
             let records: Vec<_> = instances.iter().map(|stored| &stored.record).collect();
-            let (extended, lease) =
-                self.record_departures(transition, service, &records, Departure::Failed).await?;
-            transition = extended;
-            new_leases.push(lease);
+            transition = self.record_departures(transition, service, &records, Departure::Failed).await?;
         }
         for stored in &instances {
             transition = self.add_rewrite(transition, stored, action, leases);

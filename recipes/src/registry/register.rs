@@ -344,7 +344,7 @@ impl<P: Primitives> Registry<P> {
 
         let has_failed = !is_operator && stored.record.health() == Health::Critical;
         let departure = if has_failed { Departure::Failed } else { Departure::Stopped };
-        let (transition, losses_lease) =
+        let transition =
             self.record_departures(transition, &request.service, &[&stored.record], departure).await?;
 
         // An operator removes the id with its settings. A process that leaves may return.
@@ -355,7 +355,6 @@ impl<P: Primitives> Registry<P> {
         };
         let Some(revision) = transition.commit(&self.primitives).await? else {
             self.discard_lease(overrides_lease).await;
-            self.discard_lease(losses_lease).await;
             return Ok(Attempt::Retry);
         };
         Ok(Attempt::Done(respond(revision, Outcome::Deregistered)))

@@ -13,6 +13,8 @@ use crate::support::run;
 
 /// Seconds after which a silent instance has no record.
 const EXPIRY: u64 = 200;
+const HOUR_MS: u64 = 3_600_000;
+const WEEK_MS: u64 = 7 * 24 * HOUR_MS;
 
 fn all_keys(fixture: &Fixture) -> Vec<KeyValue> {
     let store = fixture.store.clone();
@@ -32,6 +34,16 @@ fn start(fixture: &mut Fixture, id: &str, host: &str) {
     fixture.register(Registration { machine: host.into(), ..instance(id, 1) });
 }
 
+/// Registers an instance, and lets it expire.
+fn crash(fixture: &mut Fixture, service: &str) {
+    fixture.register(Registration { service: service.into(), machine: service.into(), ..instance("0", 1) });
+    fixture.advance(EXPIRY);
+}
+
+fn lease_count(fixture: &Fixture) -> usize {
+    fixture.store.with(|solo| solo.machine().leases().len())
+}
+
 fn stop(fixture: &Fixture, id: &str) {
     let registry = fixture.registry.clone();
     let request = DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation: 1 };
@@ -46,8 +58,40 @@ fn dead_service_is_down_for_a_week_and_then_leaves_no_key() {
     fixture.step(6 * 86_400_000);
     assert_eq!((fixture.lookup().len(), codes(&fixture)), (0, vec![Code::ServiceDown]));
 
-    fixture.step(86_400_000);
+    fixture.step(25 * HOUR_MS);
     assert_eq!(all_keys(&fixture), []);
+}
+
+#[test]
+fn dead_services_share_a_lease_but_are_retired_singly() {
+    let mut fixture = Fixture::with_reconciler();
+    let services = ["a", "b", "c"];
+    services.iter().for_each(|service| crash(&mut fixture, service));
+    assert_eq!((codes(&fixture).len(), lease_count(&fixture)), (3, 1));
+
+    for (service, expected) in services.into_iter().zip([2, 1, 0]) {
+        let registry = fixture.registry.clone();
+        run(async move { registry.retire_service(service).await.unwrap() });
+        assert_eq!(codes(&fixture).len(), expected);
+    }
+}
+
+#[test]
+fn each_dead_service_is_kept_for_a_week_after_its_own_latest_loss() {
+    let mut fixture = Fixture::with_reconciler();
+    crash(&mut fixture, "repeated");
+    fixture.step(HOUR_MS / 2);
+    crash(&mut fixture, "single");
+    fixture.step(3 * HOUR_MS);
+    crash(&mut fixture, "repeated");
+
+    // Just under a week after the loss of "single".
+    fixture.step(WEEK_MS - 3 * HOUR_MS - 2 * EXPIRY * 1_000);
+    assert_eq!(all_keys(&fixture).len(), 2);
+    fixture.step(3 * HOUR_MS);
+    assert_eq!(all_keys(&fixture).len(), 1);
+    fixture.step(2 * HOUR_MS);
+    assert_eq!((all_keys(&fixture), lease_count(&fixture)), (vec![], 0));
 }
 
 #[test]
