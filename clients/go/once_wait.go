@@ -9,6 +9,10 @@ import (
 	"time"
 )
 
+// oncePollInterval is the time between a waiter's reads of the record.
+// Even on a slow disk, a free lock is granted sooner.
+const oncePollInterval = time.Second
+
 // errSlotDone ends a wait for the lock.
 var errSlotDone = errors.New("another caller has started the slot")
 
@@ -117,8 +121,7 @@ func (j *onceJob) acquireUnlessDone(ctx context.Context, giveUp moment) (*Locked
 // pollUntilDone returns the run that rules out the slot, or nil when the context ends. Errors are left to
 // the read after the wait.
 func (j *onceJob) pollUntilDone(ctx context.Context) *Run {
-	var pauses backoff
-	for sleep(ctx, pauses.pause()) {
+	for sleep(ctx, oncePollInterval) {
 		if last, _ := j.lock.LastRun(ctx); j.isDone(last) {
 			return last
 		}

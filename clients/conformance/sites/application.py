@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Iterator
 
 from holders.drivers import CliClient, Client, Job, LibraryClient
 from holders.episode import Setup
@@ -31,10 +31,12 @@ class Application:
         self.cluster = cluster
         self.is_cli = isinstance(client, CliClient)
         self.holder: Job | None = None
+        #: The slots of the next requests; 0 for a plain lock.
+        self.slots: Iterator[int] = itertools.repeat(0)
 
     def request(self) -> Job:
         """Request the application's lock, to release it as soon as it is granted."""
-        job = self.client.start(Request((self.client.name,)))
+        job = self.client.start(Request((self.client.name,), slot=next(self.slots)))
         job.order("finish")
         return job
 

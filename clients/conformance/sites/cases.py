@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
 from collections.abc import Awaitable, Collection
 from typing import Callable, NamedTuple
 
@@ -23,6 +24,8 @@ LEADER_PAUSE_LIMIT = 4.0
 #: Seconds, as in slow_disk.c.
 SYNC_DELAY = 0.3
 EXTRA_CALLS_SHARE = 0.2
+#: Unix seconds.
+FIRST_SLOT = 1_700_000_000
 
 
 class Stage:
@@ -142,10 +145,12 @@ def limit_extra_calls(usual: Traffic, slow: Traffic) -> str:
     return figures
 
 
-async def slow_disk(stage: Stage, kind: str) -> str:
+async def slow_disk(stage: Stage, kind: str, is_scheduled: bool) -> str:
     """All disks become slow under a client that is used to fast ones."""
     application = await stage.connect(kind, stage.leader)
-    jobs = (3 if application.is_cli else 8) * stage.scale
+    if is_scheduled:
+        application.slots = itertools.count(FIRST_SLOT)
+    jobs = (3 if application.is_cli or is_scheduled else 8) * stage.scale
     await application.lock(3)
     usual = await count(application, application.lock(jobs))
 
@@ -182,7 +187,8 @@ async def long_queue(stage: Stage, kind: str) -> str:
 
 CASES: dict[str, Callable[[Stage, str], Awaitable[str]]] = {
     "distance": distance,
-    "slow-disk": slow_disk,
+    "slow-disk": functools.partial(slow_disk, is_scheduled=False),
+    "slow-disk-job": functools.partial(slow_disk, is_scheduled=True),
     "long-queue": long_queue,
     "one-site": one_site,
     "hung-follower": functools.partial(hung_member, is_leader=False),

@@ -2,7 +2,7 @@
 
 import { types } from "node:util";
 
-import { backoff, now } from "../clock.js";
+import { now } from "../clock.js";
 import { ATTEMPT_MS } from "../connection/cluster.js";
 import { BusyError, isOutage, RefusedError } from "../errors.js";
 import type { Acquisition, Claim } from "../holder/acquisition.js";
@@ -15,6 +15,8 @@ import { type Held, runUnder } from "./held.js";
 
 /** Lets a simultaneous caller record its start, so that this one skips instead of failing. */
 const WAIT_MIN_MS = 3000;
+/** Time between a waiter's checks of the slot. Even on a slow disk, a free lock is granted sooner. */
+const POLL_MS = 1000;
 /** Time for which recording a result is retried. */
 const RECORD_MS = 30_000;
 
@@ -118,7 +120,7 @@ export class Job {
 
   /** Spares this caller the wait for the end of another's run. Errors are left to Start. */
   async #pollUntilDone(done: Latch, waitEnded: Latch): Promise<void> {
-    for (let polls = 0; !(await waitAny([done, waitEnded], backoff(polls))); polls++) {
+    while (!(await waitAny([done, waitEnded], POLL_MS))) {
       const decision = await this.#check([waitEnded]).catch(() => undefined);
       if (decision?.outcome === "DONE") done.set(decision);
     }

@@ -19,7 +19,6 @@ pub use self::record::{INVALID_RUN, Run};
 pub use self::slot::{SLOT_IN_FUTURE, SLOT_IN_PAST, slot_at};
 pub use self::started::Started;
 use super::lock::Lock;
-use crate::connection::backoff::Backoff;
 use crate::connection::clock::{unix_ms, whole_seconds};
 use crate::connection::error::Error;
 use crate::holder::held::Held;
@@ -27,6 +26,8 @@ use crate::holder::held::Held;
 /// Shortest wait for the lock. Callers usually arrive in the same second, and the one that got the
 /// lock needs a moment to record its start. The others must then skip, not report a busy lock.
 const WAIT_MIN: Duration = Duration::from_secs(3);
+/// Time between a waiter's reads of the record. Even on a slow disk, a free lock is granted sooner.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A job that starts at most once per slot. This is not "exactly once": if the process dies after
 /// the start was recorded, that run is lost, unless another caller uses [`Once::retry`].
@@ -264,9 +265,8 @@ impl Once {
     /// Polls the record until another run rules out `slot`, so that this caller need not wait for the
     /// end of that run. Errors are left to the read under the lock.
     async fn wait_until_done(&self, slot: Slot) -> Record {
-        let mut backoff = Backoff::default();
         loop {
-            tokio::time::sleep(backoff.next_delay()).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             if let Ok(Some(run)) = self.last_record().await
                 && slot.is_done_by(&run)
             {

@@ -43,6 +43,8 @@ from .once_slot import Slot
 #: The shortest wait for the lock, in seconds. Callers usually arrive in the same second, and the one that
 #: got the lock needs a moment to record its start.
 _WAIT_MIN = 3
+#: Seconds between a waiter's reads of the record. Even on a slow disk, a free lock is granted sooner.
+_POLL_INTERVAL = 1
 #: Seconds for which a holder tries to record a result. They cover several elections.
 _RECORD_TIMEOUT = 30
 _PERMISSION_DENIED = 7
@@ -189,9 +191,8 @@ class Job:
 
     async def _poll(self, waiter: Acquisition, done: Latch) -> None:
         """Set `done` when a run rules out the slot. Errors are left to the read after the wait."""
-        backoff = Backoff()
         while not done.reason:
-            await asyncio.sleep(backoff.pause())
+            await asyncio.sleep(_POLL_INTERVAL)
             with contextlib.suppress(Error):
                 if self._is_done(decode_run(await self._read(waiter))):
                     done.set("another caller has started the slot")
