@@ -36,6 +36,8 @@ pub struct Client {
     generation: Option<Generation>,
     /// If set, the calls of this handle end at this time at the latest.
     deadline: Option<Moment>,
+    /// The calls of this handle take several writes, so they get twice the patience.
+    is_lengthy: bool,
 }
 
 struct Shared {
@@ -86,7 +88,7 @@ impl Client {
         let login = Arc::default();
         let pool = Arc::new(Pool::new(endpoints, &options, secure, &login)?);
         let shared = Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() });
-        Ok(Client { shared, generation: None, deadline: None })
+        Ok(Client { shared, generation: None, deadline: None, is_lengthy: false })
     }
 
     /// Sets the credentials of this client and all its clones. The client logs in before the first
@@ -122,6 +124,11 @@ impl Client {
     /// Returns a handle without the limit of [`Client::until`].
     pub(crate) fn without_deadline(&self) -> Client {
         Client { deadline: None, ..self.clone() }
+    }
+
+    /// Returns a handle for calls that take several writes.
+    pub(crate) fn lengthy(&self) -> Client {
+        Client { is_lengthy: true, ..self.clone() }
     }
 
     /// Fails if this handle is restricted to a cluster that the client has left.
@@ -318,6 +325,7 @@ impl Client {
         let member = pool.member(route);
         let sent = Moment::now();
         let deadline = sent.after(timeout);
+        let watched_from = if self.is_lengthy { sent.after(pool.choice.lock().patience()) } else { sent };
         // Checked after the route was chosen, so that the route has this handle's generation.
         self.check_cluster().map_err(Fault::Definite)?;
 
@@ -327,7 +335,7 @@ impl Client {
             biased;
             _ = self.lifecycle().closed() => return Err(Fault::Definite(Error::Closed)),
             response = tokio::time::timeout(timeout, call) => response,
-            never = pool.notice_silence(route, sent, may_wait) => match never {},
+            never = pool.notice_silence(route, watched_from, may_wait) => match never {},
         };
         let fault = match response {
             Ok(Ok(response)) => {

@@ -438,6 +438,7 @@ impl SessionCore {
         } else {
             let send = |channel, request| async move { sessions(channel).close(request).await };
             self.client
+                .lengthy()
                 .call(Retry::Idempotent, CloseSessionRequest { session: self.id }, send)
                 .await
                 .map(drop)
