@@ -26,8 +26,8 @@ const SECRET_ENDINGS: [&str; 11] =
     ["pass", "pw", "key", "auth", "authorization", "bearer", "cookie", "creds", "jwt", "sig", "signature"];
 /// Endings of names whose value only says where a secret is.
 const LOCATION_ENDINGS: [&str; 4] = ["file", "path", "dir", "stdin"];
-/// Prefixes of programs and subcommands, with the option or word that precedes their password.
-const SHORT_OPTIONS: [(&str, &str); 12] = [
+/// Prefixes of programs and subcommands, with the option that precedes their password.
+const SHORT_OPTIONS: [(&str, &str); 10] = [
     ("curl", "-b"),
     ("mysql", "-p"),
     ("mariadb", "-p"),
@@ -35,12 +35,13 @@ const SHORT_OPTIONS: [(&str, &str); 12] = [
     ("sshpass", "-p"),
     ("login", "-p"),
     ("redis-cli", "-a"),
-    ("redis-cli", "AUTH"),
     ("valkey-cli", "-a"),
-    ("valkey-cli", "AUTH"),
     ("sqlcmd", "-P"),
     ("ldap", "-w"),
 ];
+const REDIS_PROGRAMS: [&str; 2] = ["redis-cli", "valkey-cli"];
+/// Words of Redis commands, in any case, after which any argument can be a password.
+const REDIS_WORDS: [&str; 6] = ["auth", "auth2", "masterauth", "primaryauth", "requirepass", "setuser"];
 
 /// What follows a name.
 #[derive(Clone, Copy)]
@@ -85,10 +86,18 @@ pub struct Masker {
     expected: Option<Value>,
     /// The [`SHORT_OPTIONS`] of the programs that were named so far.
     short_options: BTreeSet<&'static str>,
+    /// One of [`REDIS_PROGRAMS`] was named.
+    is_redis: bool,
+    /// All further arguments are secret.
+    masks_rest: bool,
 }
 
 impl Masker {
     pub fn mask(&mut self, argument: &str) -> String {
+        if self.masks_rest {
+            return MASK.to_owned();
+        }
+
         // An expected value is scanned too, because the previous option may have been a switch.
         let expected = self.expected.take().and_then(|value| value.secret_in(argument));
         let secret = expected.into_iter().chain(self.find_secret(argument)).min();
@@ -119,6 +128,13 @@ impl Masker {
             next += piece.len();
             let name = piece.trim_end_matches(is_separator);
             let rest = &argument[start + name.len()..];
+
+            self.is_redis |= REDIS_PROGRAMS.iter().any(|program| name.starts_with(program));
+            let is_key = rest.starts_with([':', '/']);
+            if self.is_redis && !is_key && REDIS_WORDS.iter().any(|word| name.eq_ignore_ascii_case(word)) {
+                self.masks_rest = true;
+                return (!rest.is_empty()).then_some(start + name.len());
+            }
 
             let programs = SHORT_OPTIONS.iter().filter(|(program, _)| name.starts_with(program));
             self.short_options.extend(programs.map(|(_, option)| option));
@@ -198,6 +214,10 @@ mod tests {
             ("curl -U a:x -ua:x -b id=x -v", "curl -U a:*** -ua:*** -b *** -v"),
             ("curl -u x: -ux: https://x:@api.example", "curl -u *** -u*** https://***@api.example"),
             ("redis-cli AUTH x", "redis-cli AUTH ***"),
+            ("redis-cli auth app x", "redis-cli auth *** ***"),
+            ("sh -c 'valkey-cli Auth app x'", "sh -c valkey-cli Auth***"),
+            ("redis-cli config set requirepass x", "redis-cli config set requirepass ***"),
+            ("redis-cli acl setuser app >x", "redis-cli acl setuser *** ***"),
             ("/bin/mysqldump -u app -p!x shop", "/bin/mysqldump -u app -p*** shop"),
             ("redis-cli -p 1 -a x save", "redis-cli -p 1 -a *** save"),
         ] {
@@ -210,6 +230,8 @@ mod tests {
         for line in [
             "rotate-secrets.sh --password-file /run/secrets/db --keyspace shop --author größe",
             "ssh -p 22 app@db ls",
+            "redis-cli del author auth/sessions",
+            "gcloud auth list",
             "pg_dump --no-password postgres://app@db:5432/shop --user app",
             "curl http://auth:8080/token https://example.com/@app",
         ] {
