@@ -236,6 +236,9 @@ func (c *Client) recordSuccess(call call, route *route, used *connection, took t
 	if slices.Contains(renewalMethods, call.method) {
 		c.pool.renewedOver(route, used)
 	}
+	if slices.Contains(openingMethods, call.method) {
+		c.lookForSplit(call.cluster, route.member)
+	}
 	if call.interrupts.flight != nil && !c.orderedEndpoints && route.surveys.startsAfter(took, headerOf(call.out).GetRaftTerm()) {
 		go func() { route.surveys.finish(c.survey(route)) }()
 	}

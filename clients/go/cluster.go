@@ -45,6 +45,8 @@ type cluster struct {
 	text string
 	// token is nil while a login is due, and authDisabled if the cluster has no authentication.
 	token atomic.Pointer[string]
+	// isCompared is set once the other endpoints have been asked for their cluster.
+	isCompared atomic.Bool
 	// life is the parent of all sessions. It ends with a LostError after change has been set.
 	life    context.Context
 	endLife context.CancelCauseFunc
@@ -145,4 +147,25 @@ func (c *Client) resolveMismatch(pinned *cluster, route *route, other *mismatch)
 	}
 	c.pool.leave(route, route.since.elapsed() >= redialInterval)
 	return &unusable{&fault{text, other.executed}, route.member, ErrClusterChanged}
+}
+
+// lookForSplit probes all other addresses in the background, once for each cluster ID. It reports those
+// of another cluster, where other processes can get the same locks.
+func (c *Client) lookForSplit(pinned *cluster, own *member) {
+	if pinned.isCompared.Swap(true) {
+		return
+	}
+
+	for _, other := range c.pool.others(own) {
+		go func() {
+			_, err := c.probe(c.life, other)
+			c.pool.disconnectUnlessCurrent(other)
+
+			if foreign, isForeign := errorOf(err).(*mismatch); isForeign {
+				text := fmt.Sprintf("%s is in cluster %x, but this client uses cluster %s; run `tenure doctor` with these endpoints",
+					other.address, foreign.id, pinned.demand())
+				c.log(slog.LevelWarn, "the endpoints lead to two clusters, which can grant the same lock", "error", text)
+			}
+		}()
+	}
 }

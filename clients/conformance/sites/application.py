@@ -50,6 +50,14 @@ class Application:
         """Acquire and release in turn, and return the durations."""
         return [await self.complete(self.request()) for _ in range(times)]
 
+    def logged(self, text: str) -> list[str]:
+        """Return the lines of standard error with this text. A library's clients share them."""
+        if isinstance(self.client, LibraryClient):
+            lines = self.client.driver.log.read_text().splitlines()
+        else:
+            lines = [event.text for job in self.client.jobs for event in job.saw("log")]
+        return [line for line in lines if text in line]
+
     async def step(self) -> set[int]:
         """Let one process make more calls, and return the members that they went to."""
         before = len(self.link.calls)
@@ -84,11 +92,13 @@ class Application:
 
 @contextlib.asynccontextmanager
 async def connect(
-    setup: Setup, cluster: Cluster, kind: str, first: int, far: Collection[int] = ()
+    setup: Setup, cluster: Cluster, kind: str, first: int, far: Collection[int] = (), extra: str = ""
 ) -> AsyncIterator[Application]:
-    """Connect a client whose list of endpoints starts with the member `first`."""
+    """Connect a client whose list of endpoints starts with the member `first`, and ends with `extra`."""
     link = SiteLink([cluster.ports[member] for member in far])
     access = await cluster.connect(link, [(first + offset) % len(MEMBERS) for offset in MEMBERS])
+    if extra:
+        access.endpoints += f",{extra}"
     common = (f"{kind}-{next(SERIALS)}", History(), link, access, LONG_TTL)
 
     client: Client

@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import functools
 import itertools
+import tempfile
 from collections.abc import Awaitable, Collection
+from pathlib import Path
 from typing import Callable, NamedTuple
 
 from holders.episode import Setup
@@ -26,6 +28,7 @@ SYNC_DELAY = 0.3
 EXTRA_CALLS_SHARE = 0.2
 #: Unix seconds.
 FIRST_SLOT = 1_700_000_000
+SPLIT_WARNING = "the endpoints lead to two clusters"
 
 
 class Stage:
@@ -43,8 +46,9 @@ class Stage:
         self.preparing = set(kinds)
         self.change: asyncio.Future[None] | None = None
 
-    async def connect(self, kind: str, first: int, far: Collection[int] = ()) -> Application:
-        return await self.cleanup.enter_async_context(connect(self.setup, self.cluster, kind, first, far))
+    async def connect(self, kind: str, first: int, far: Collection[int] = (), extra: str = "") -> Application:
+        connecting = connect(self.setup, self.cluster, kind, first, far, extra)
+        return await self.cleanup.enter_async_context(connecting)
 
     async def together(self, kind: str, change: Callable[[], Awaitable[None]]) -> None:
         """Wait for the other drivers, and change the cluster once for all."""
@@ -185,12 +189,42 @@ async def long_queue(stage: Stage, kind: str) -> str:
     return limit_extra_calls(usual, await count(application, queue(3 * stage.scale)))
 
 
+async def cluster_id(cluster: Cluster) -> str:
+    async for _ in attempts("unavailable", "the cluster does not serve"):
+        if response := await cluster.ask(cluster.ports[0], "/v3/kv/range", {"key": "AA=="}):
+            break
+    assert response
+    return f"{int(response['header']['cluster_id']):x}"
+
+
+async def two_clusters(stage: Stage, kind: str) -> str:
+    """The last endpoint is down at first, and then a member that has founded a cluster of its own."""
+    stray = Cluster(Path(stage.cluster.program), Path(tempfile.mkdtemp(dir=stage.setup.home)), size=1)
+    stage.cleanup.callback(stray.close)
+    sound = await stage.connect(kind, stage.leader, extra=stray.endpoints)
+    await sound.lock(3)
+    require(not sound.logged(SPLIT_WARNING), "false-alarm", "a warning although there is one cluster")
+
+    stray.start(0)
+    ids = [await cluster_id(cluster) for cluster in (stage.cluster, stray)]
+    mixed = await stage.connect(kind, stage.leader, extra=stray.endpoints)
+    holder = await mixed.client.start(Request((mixed.client.name,))).running()
+    await until(lambda: mixed.logged(SPLIT_WARNING), "silent", "no warning about the second cluster")
+    holder.order("finish")
+    await mixed.complete(holder)
+
+    warnings = mixed.logged(SPLIT_WARNING)
+    require(all(one in line for one in ids for line in warnings), "silent", f"{warnings} lacks {ids}")
+    return f"addresses reported: {len(warnings)}"
+
+
 CASES: dict[str, Callable[[Stage, str], Awaitable[str]]] = {
     "distance": distance,
     "slow-disk": functools.partial(slow_disk, is_scheduled=False),
     "slow-disk-job": functools.partial(slow_disk, is_scheduled=True),
     "long-queue": long_queue,
     "one-site": one_site,
+    "two-clusters": two_clusters,
     "hung-follower": functools.partial(hung_member, is_leader=False),
     "hung-leader": functools.partial(hung_member, is_leader=True),
 }

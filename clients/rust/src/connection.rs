@@ -6,6 +6,7 @@
 //! failures  backoff                when a call is retried, and the error if it is not
 //! address  dialer  availability    members' names and addresses; how many members respond
 //! login  pin                       the user's token and the cluster's ID for each call
+//! split                            the warning about endpoints of two clusters
 //! multiplexer                      one stream for frequent acquisitions and releases
 //! feed                             streams that reconnect
 //! lifecycle  tls                   connection states and closing; certificate files
@@ -30,5 +31,6 @@ pub(crate) mod options;
 pub(crate) mod pin;
 pub(crate) mod pool;
 pub(crate) mod probes;
+pub(crate) mod split;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;

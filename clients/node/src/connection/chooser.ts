@@ -5,12 +5,12 @@ import { afterReading, now } from "../clock.js";
 import { Latch, type Stops, waitAny } from "../latch.js";
 import type { Member } from "./member.js";
 import type { Members } from "./members.js";
+import { sendProbe } from "./probe.js";
 import type { Pin } from "./timeline.js";
 
 const PATIENCE_MIN_MS = 250;
 /** A queued waiter accepts silence for this multiple of the patience. */
 const QUEUED_FACTOR = 10;
-const PROBE_MS = 2000;
 const PROBES_PER_COST = 3;
 const GAIN_MIN_MS = 5;
 const CALLS_BEFORE_SURVEY = 3;
@@ -170,14 +170,7 @@ export class Chooser {
   /** Returns nothing after a failure. A member that lacks the method succeeds without the field `ready`. */
   async #probe(member: Member, stops: Stops): Promise<Probe | undefined> {
     try {
-      const { status, body } = await member.send({
-        path: "/v1/members/probe",
-        headers: this.pin.timeline.headers(),
-        body: "{}",
-        giveUp: now() + PROBE_MS,
-        timeoutMs: PROBE_MS,
-        stops: [...stops, this.closed],
-      });
+      const { status, body } = await sendProbe(member, this.pin.timeline, [...stops, this.closed]);
       if (status === 200) return { ready: false, ...(JSON.parse(body) as Probe) };
       return status === 404 || status === 501 ? {} : undefined;
     } catch {

@@ -17,10 +17,13 @@ import { Members } from "./members.js";
 import { decode, Fault, type Message, type Reply, UNAUTHENTICATED } from "./response.js";
 import type { Settings } from "./settings.js";
 import { Slots } from "./slots.js";
+import { lookForSplit } from "./split.js";
 import { Pin, type Timeline } from "./timeline.js";
 
 /** Limits an attempt that may be repeated. Probes miss a dead connection, or a member behind a load balancer. */
 export const ATTEMPT_MS = 3000;
+/** Calls that create something that the client must renew. */
+const OPENINGS = new Set(["/v1/sessions/open", "/v1/registry/register"]);
 
 interface AttemptOptions {
   /** The request is not sent again if it may have been executed. */
@@ -138,6 +141,7 @@ export class Cluster {
       const response = await this.#exchange(member, timeline, path, request, { ...login }, limits);
 
       this.chooser.onSuccess(member, sent.idleMs, response.header?.raft_term);
+      if (OPENINGS.has(path)) lookForSplit(this.members, timeline, this.settings, [this.closed]);
       this.lastFailure = "no response";
       return Object.assign(response as T & Message, { sent });
     } catch (error) {

@@ -10,6 +10,8 @@ export class Timeline {
   /** 0 until the first response. */
   clusterId = 0n;
   revision = 0n;
+  /** The other endpoints have been asked for their cluster. */
+  isCompared = false;
   /** The headers that prove the login. */
   login: Record<string, string> | undefined;
   readonly pendingLogins = new Map<Member, Promise<Record<string, string>>>();

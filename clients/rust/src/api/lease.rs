@@ -63,7 +63,9 @@ impl Leases {
     pub(crate) async fn grant_with_retry(&self, retry: Retry, id: i64, ttl_s: i64) -> Result<i64, Error> {
         let grant = LeaseGrantRequest { id, ttl: ttl_s };
         let send = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
-        Ok(self.client.call(retry, grant, send).await?.ttl)
+        let response = self.client.call(retry, grant, send).await?;
+        self.client.pool().look_for_split();
+        Ok(response.ttl)
     }
 
     /// Renews a lease for its full TTL, and returns that TTL. Returns `None` if the lease does not

@@ -38,6 +38,8 @@ pub(crate) struct ClusterPin {
     login: Arc<Login>,
     /// The Raft term of the latest response.
     term: AtomicU64,
+    /// The cluster ID with which the other endpoints were last compared.
+    compared: AtomicU64,
 }
 
 #[derive(Default)]
@@ -52,7 +54,12 @@ struct State {
 
 impl ClusterPin {
     pub fn new(login: Arc<Login>) -> ClusterPin {
-        ClusterPin { state: watch::Sender::default(), login, term: AtomicU64::new(0) }
+        ClusterPin {
+            state: watch::Sender::default(),
+            login,
+            term: AtomicU64::new(0),
+            compared: AtomicU64::new(0),
+        }
     }
 
     pub fn term(&self) -> u64 {
@@ -71,6 +78,12 @@ impl ClusterPin {
     /// Returns the cluster ID of `generation` as metadata, or `None` before the first response.
     pub fn metadata(&self, generation: Generation) -> Option<HeaderValue> {
         self.state.borrow().ids.get(generation).map(|(_, metadata)| metadata.clone())
+    }
+
+    /// Returns the cluster ID of `generation`, but only to the first caller after it is known.
+    pub fn begin_split_check(&self, generation: Generation) -> Option<u64> {
+        let id = self.state.borrow().ids.get(generation)?.0;
+        (self.compared.swap(id, Ordering::Relaxed) != id).then_some(id)
     }
 
     /// Fails with the reason [`CLUSTER_CHANGED`](crate::CLUSTER_CHANGED) if `generation` is over.

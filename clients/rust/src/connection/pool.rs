@@ -163,7 +163,7 @@ struct Silence {
 /// An address to which the client could move.
 pub(crate) struct Alternative {
     index: usize,
-    address: SocketAddr,
+    pub address: SocketAddr,
     /// A connection of its own, for probes.
     pub channel: Channel,
     pub has_failed_recently: bool,

@@ -164,7 +164,7 @@ impl Pool {
     }
 
     /// Sends a probe for the cluster of `route`. Returns `None` if no response arrives.
-    async fn probe(&self, route: Route, channel: Channel) -> Option<Result<ProbeResponse, Status>> {
+    pub async fn probe(&self, route: Route, channel: Channel) -> Option<Result<ProbeResponse, Status>> {
         let mut client =
             MembersClient::new(channel.anonymous().expecting(self.pin.clone(), route.generation));
         match timeout(PROBE_TIMEOUT, client.probe(ProbeRequest {})).await.ok()? {

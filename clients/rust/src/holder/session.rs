@@ -178,6 +178,7 @@ impl Session {
         let SessionLease { id, ttl_s, generation, sent, opened_unix_ms, is_plain_lease, tracks_acquisitions } =
             SessionLease::obtain(client, whole_seconds(ttl).max(1), labels).await?;
         let client = &client.without_deadline();
+        client.pool().look_for_split();
 
         let deadline = Deadline::confirmed(seconds(ttl_s), sent, Moment::now());
         let core = Arc::new(SessionCore {

@@ -213,6 +213,8 @@ impl Instance {
         let generation = self.client.generation();
         let send = |channel, request| async move { registry(channel).register(request).await };
         let response = self.client.call(Retry::Stateless, request, send).await?;
+        self.client.pool().look_for_split();
+
         let ttl = match response.outcome() {
             RegisterOutcome::Registered => ttl_from_seconds(response.ttl_s),
             RegisterOutcome::AlreadyRegistered => {
@@ -504,6 +506,7 @@ async fn send_heartbeats(
                 let request = RegisterRequest { takeover: is_recovered, ..desired.register_request() };
                 match client.within(route.generation).admin().register(request).await {
                     Ok(response) if is_registered(&response, &desired.registration) => {
+                        client.pool().look_for_split();
                         generation = route.generation;
                         ttl = renewed_ttl(response.ttl_s, ttl);
                         sent = attempt_start;

@@ -22,6 +22,7 @@ from .requests import AUTH_DISABLED, encode
 from .responses import Fault, LoginNeeded, Message, Mismatch, cluster_id_of, decode, revision_of
 from .silence import SilenceDetector
 from .slots import Slots
+from .split import look_for_split
 from .survey import Surveyor
 from .timeline import Pin, Timeline
 
@@ -232,6 +233,8 @@ class Cluster:
         call = _Call(self.pin.timeline, path, message, timeout, patience, sent, repeat, waits)
         answer = await self._send(call)
         sent.sort(key=lambda moment: moment == answer.sent)
+        if path in _OPENINGS:
+            look_for_split(self._members, call.timeline, self.spawn)
 
         self.last_failure = ""
         self._on_contact(True)

@@ -12,7 +12,7 @@ from .http import Broken, NotConnected
 from .patience import awake
 from .pool import Pool
 from .requests import encode
-from .responses import Fault, decode
+from .responses import Fault, Mismatch, decode
 from .timeline import Timeline
 
 PROBE_TIMEOUT = 2.0
@@ -32,6 +32,8 @@ class Probed(NamedTuple):
     cost: float = math.inf
     #: The probe succeeded, but the member does not know its cost yet.
     is_unready: bool = False
+    #: The member's cluster ID if it is not the client's, and otherwise 0.
+    foreign_id: int = 0
 
 
 async def probe(member: Pool, timeline: Timeline) -> Probed:
@@ -54,6 +56,8 @@ async def probe(member: Pool, timeline: Timeline) -> Probed:
     try:
         response = decode(status, connection.headers, body)
         cost = _clock.now() - sent + int(response.get("leader_round_trip_us", 0)) / 1e6
+    except Mismatch as refusal:
+        return Probed(True, foreign_id=refusal.cluster_id)
     except (Fault, Error, ValueError, TypeError, OverflowError) as error:
         is_unimplemented = isinstance(error, Refused) and error.code == _UNIMPLEMENTED
         return Probed(True, is_unimplemented or status in _UNKNOWN_METHOD)

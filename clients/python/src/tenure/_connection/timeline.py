@@ -20,6 +20,8 @@ class Timeline:
         self.revision = 0
         #: The auth token, or `None` until authenticated.
         self.token: str | None = None
+        #: The other endpoints have been asked for their cluster.
+        self.is_compared = False
         #: The client has moved to another cluster ID, and never returns.
         self.ended = Latch()
 

@@ -17,7 +17,6 @@ final class Chooser {
   /** A queued waiter accepts silence for this multiple of the patience. */
   private static final int QUEUED_FACTOR = 10;
 
-  private static final double PROBE_SECONDS = 2;
   private static final int PROBES_PER_COST = 3;
   private static final double GAIN_SECONDS_MIN = 0.005;
   private static final int CALLS_BEFORE_SURVEY = 3;
@@ -119,7 +118,7 @@ final class Chooser {
           });
     }
 
-    if (silence.atMost(PROBE_SECONDS).awaitDone(first) && !silence.isCancelled()) {
+    if (silence.atMost(Transport.PROBE_SECONDS).awaitDone(first) && !silence.isCancelled()) {
       patience.record(seconds);
       members.leaveSilent(member, first.join());
     }
@@ -176,7 +175,7 @@ final class Chooser {
   }
 
   private @Nullable Json probe(Member member) {
-    Limit limit = Limit.after(PROBE_SECONDS).or(members::isClosed);
+    Limit limit = Limit.after(Transport.PROBE_SECONDS).or(members::isClosed);
     return limit.isCancelled() ? null : transport.probe(member, limit);
   }
 }

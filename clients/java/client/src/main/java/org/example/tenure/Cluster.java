@@ -26,6 +26,7 @@ final class Cluster {
   final double timeout;
 
   private final Transport transport;
+  private final SplitCheck splitCheck;
   private final Semaphore calls = new Semaphore(CALLS_MAX);
 
   Cluster(Members members, Transport transport, double timeout, boolean isOrdered) {
@@ -33,6 +34,7 @@ final class Cluster {
     this.transport = transport;
     this.timeout = timeout;
     chooser = new Chooser(members, transport, isOrdered);
+    splitCheck = new SplitCheck(members, transport);
   }
 
   Timeline timeline() {
@@ -124,8 +126,12 @@ final class Cluster {
   private Json attempt(Member member, Timeline timeline, Call call, double seconds, Limit limit) {
     // A move ends a stream, which its owner then opens at the new member.
     Limit life = call.listener == null ? limit : limit.or(() -> !members.isCurrent(member));
-    return new Attempt(chooser, member, call, this::retry)
-        .run(transport, timeline, life.atMost(seconds), life);
+    Json response =
+        new Attempt(chooser, member, call, this::retry)
+            .run(transport, timeline, life.atMost(seconds), life);
+
+    splitCheck.onSuccess(member, timeline, call);
+    return response;
   }
 
   /** The failures of a call since it last tried every member. */

@@ -1,11 +1,15 @@
 package org.example.tenure;
 
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicReference;
 
 /** A client's state for one cluster ID. Sessions, guards and logins belong to one timeline. */
 final class Timeline {
   /** The auth token; empty before a login. */
   final AtomicReference<String> token = new AtomicReference<>("");
+
+  /** The other endpoints have been asked for their cluster. */
+  final AtomicBoolean isCompared = new AtomicBoolean();
 
   /** The cluster ID; 0 until the first response. */
   volatile long id;

@@ -15,10 +15,14 @@ import org.jspecify.annotations.Nullable;
 
 /** Makes one attempt at one member, on the caller's thread. Every failure is a {@link Fault}. */
 final class Transport {
+  static final double PROBE_SECONDS = 2;
+
   private static final double LOGIN_SECONDS_MAX = 6;
   private static final Call PROBE = new Call("/v1/members/probe", new Json());
 
   private record Login(Member member, Timeline timeline) {}
+
+  private record Probed(int status, Json message) {}
 
   final Pin pin = new Pin();
   private final Supplier<SSLContext> tls;
@@ -58,6 +62,22 @@ final class Transport {
    * "ready".
    */
   @Nullable Json probe(Member member, Limit limit) {
+    Probed probed = sendProbe(member, limit);
+    return switch (probed.status) {
+      case 200 -> probed.message.with("ready", probed.message.flag("ready"));
+      case 404, 501 -> new Json();
+      default -> null;
+    };
+  }
+
+  /** Returns the cluster ID with which a member of another cluster refuses a probe, or 0. */
+  long foreignId(Member member, Limit limit) {
+    Json details = sendProbe(member, limit).message.first("details");
+    return details.object("metadata").number("cluster_id", 16);
+  }
+
+  /** Returns the status 0 if no response arrives. */
+  private Probed sendProbe(Member member, Limit limit) {
     Connection connection = member.take(true);
     boolean isReusable = false;
     try {
@@ -68,14 +88,9 @@ final class Transport {
 
       String body = response.readBody();
       isReusable = response.allowsReuse();
-      Json message = Json.parse(body);
-      return switch (response.status) {
-        case 200 -> message.with("ready", message.flag("ready"));
-        case 404, 501 -> new Json();
-        default -> null;
-      };
+      return new Probed(response.status, Json.parse(body));
     } catch (IOException e) {
-      return null;
+      return new Probed(0, new Json());
     } finally {
       finish(member, connection, isReusable);
     }
