@@ -90,6 +90,8 @@ struct PeerTable {
     successor: OnceLock<MemberId>,
     /// Set if a seed has founded the cluster.
     timeline: OnceLock<Timeline>,
+    /// Distinguishes this process from one with a copy of its data directory.
+    process_id: OnceLock<u64>,
     incarnations: Incarnations,
     foreign_calls: ForeignCalls,
 }
@@ -115,6 +117,7 @@ impl Peers {
                 self_removed: watch::Sender::new(false),
                 successor: OnceLock::new(),
                 timeline: OnceLock::new(),
+                process_id: OnceLock::new(),
                 incarnations: Incarnations::new(local_id),
                 foreign_calls: ForeignCalls::default(),
             }),
@@ -139,6 +142,14 @@ impl Peers {
 
     pub fn set_timeline(&self, timeline: Timeline) {
         self.table.timeline.get_or_init(|| timeline);
+    }
+
+    pub fn process_id(&self) -> u64 {
+        self.table.process_id.get().copied().unwrap_or_default()
+    }
+
+    pub fn set_process_id(&self, id: u64) {
+        self.table.process_id.get_or_init(|| id);
     }
 
     pub fn local_id(&self) -> MemberId {

@@ -116,7 +116,8 @@ pub enum Error {
     #[error(
         "this data directory is a copy of that of member {member}, which was found running elsewhere; a new member \
          needs an empty --data-dir. If the original is lost, replace it (tenure member replace), or save and \
-         restore this copy (docs/recovery.md). Delete {} only if the other process was the copy",
+         restore this copy (docs/recovery.md). If the other process is the copy, or the host from which this \
+         member has moved, keep this directory: stop that process, and delete {}",
         marker.display()
     )]
     Copied { member: MemberId, marker: PathBuf },
@@ -240,6 +241,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let outcome = tokio::select! {
         result = stop_requested(&node, signal) => result,
         error = wait_for_fatal_error(&startup, &node) => Err(error),
+        never = startup.watch_for_original(&node) => match never {},
     };
 
     supervisor.stopping();

@@ -87,7 +87,9 @@ impl Returning {
     pub fn obstacle(&self, responses: &[Response]) -> Option<Obstacle> {
         // Of two processes with one identity, the one at the listed address is the original.
         let home = self.home(responses);
-        let mut twins = responses.iter().filter(|response| self.is_twin(&response.description));
+        let mut twins = responses
+            .iter()
+            .filter(|response| is_twin(&response.description, self.cluster, self.member, self.incarnation));
         if let Some(twin) = twins.find(|twin| twin.address == home || self.is_away_from(&home)) {
             return Some(Obstacle::Original(twin.address.clone()));
         }
@@ -118,12 +120,6 @@ impl Returning {
         self.flags.as_ref().is_some_and(|flags| !flags.address().overlaps(home))
     }
 
-    /// Compares the incarnation too, because unrelated servers with equal flags have equal ids.
-    fn is_twin(&self, other: &ClusterDescription) -> bool {
-        (other.cluster, other.member) == (self.cluster.0, self.member.0)
-            && other.incarnations.get(&other.member).is_some_and(|theirs| Some(*theirs) == self.incarnation)
-    }
-
     fn is_successor(&self, response: &Response) -> bool {
         let Response { address, description } = response;
         let peer = self.members.iter().find(|member| Address::parse(&member.peer_urls) == *address);
@@ -139,4 +135,15 @@ impl Returning {
         let listed = Address(self.flags.as_ref()?.members.get(name)?.clone());
         (self.is_away_from(home) && listed.overlaps(home)).then(|| name.clone())
     }
+}
+
+/// Compares the incarnation too, because unrelated servers with equal flags have equal ids.
+pub fn is_twin(
+    other: &ClusterDescription,
+    cluster: ClusterId,
+    member: MemberId,
+    incarnation: Option<u64>,
+) -> bool {
+    (other.cluster, other.member) == (cluster.0, member.0)
+        && other.incarnations.get(&other.member).is_some_and(|theirs| Some(*theirs) == incarnation)
 }

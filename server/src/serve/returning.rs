@@ -1,9 +1,13 @@
 //! Keeps a copied data directory, or one of a replaced cluster, from starting. The rules are in
 //! `tenure_data::returning`. The finding is stored, because the other side may be down next time.
 
+use std::convert::Infallible;
+use std::time::Duration;
+
 use tenure_data::data_dir::{Identity, Marker};
+use tenure_data::founding::Response;
 use tenure_data::ids::MemberId;
-use tenure_data::returning::{Obstacle, Returning};
+use tenure_data::returning::{Obstacle, Returning, is_twin};
 use tenure_data::{incarnations, recovery};
 use tenure_disk::Files;
 use tenure_disk::store::Store;
@@ -12,6 +16,10 @@ use tenure_proto::internal::DescribeRequest;
 use super::Error;
 use super::startup::Startup;
 use crate::joining;
+use crate::node::Node;
+
+/// Longest pause between two calls of a running member to its listed address.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 impl Startup<'_> {
     /// Fails if this member must not return to its cluster. It must not listen to peers yet.
@@ -45,6 +53,43 @@ impl Startup<'_> {
                 Err(self.yield_to(successor, member, returning.members.iter().map(|peer| peer.id)))
             }
         }
+    }
+
+    /// Reports an original that starts after this copy. This member keeps serving: it may have moved
+    /// long ago, and stopping it would leave only the outdated data of its former host.
+    pub(super) async fn watch_for_original(&self, node: &Node) -> Infallible {
+        let member = node.peers.local_id();
+        let mut pause = self.config.raft.election_timeout;
+
+        // Only a sole voter can serve beside its original.
+        while self.data_dir.was_claimed() && node.consensus.voters() == [member.0] {
+            tokio::time::sleep(pause).await;
+            pause = (pause + pause / 4).min(PAUSE_MAX);
+
+            let Some(Response { address, description }) = self.find_twin(node).await else { continue };
+            if description.process_id == node.peers.process_id() {
+                break;
+            }
+
+            tracing::error!(
+                %member, %address,
+                "another process runs as this member, and both can grant the same locks; run `tenure doctor` \
+                 with the endpoints of both, and stop the one whose data you do not need"
+            );
+            pause = PAUSE_MAX;
+        }
+        std::future::pending().await
+    }
+
+    /// Returns the response of this member's listed address, if it has this member's identity.
+    async fn find_twin(&self, node: &Node) -> Option<Response> {
+        let home = node.members.local_address()?;
+        let response =
+            self.survey().query(|_| vec![home.clone()], |_| DescribeRequest::default()).await.pop()?;
+
+        let member = node.peers.local_id();
+        let incarnation = node.peers.incarnations().table_for_peers().get(&member.0).copied();
+        is_twin(&response.description, node.peers.cluster(), member, incarnation).then_some(response)
     }
 
     /// Returns the error with which `member` stops for a recovered cluster, and marks its directory.

@@ -180,6 +180,7 @@ impl Startup<'_> {
         let Startup { config, data_dir, net, .. } = self;
         let peers = Peers::new(identity.cluster, identity.member, net.clone(), config.raft.election_timeout);
         tokio::spawn(peers.foreign_calls().clone().expire(config.raft.election_timeout));
+        peers.set_process_id(Rng::from_system().next_u64());
         if let Some(timeline) = timeline {
             peers.set_timeline(timeline);
         }

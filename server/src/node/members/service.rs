@@ -85,6 +85,7 @@ impl Joining for DescribeService {
             voters,
             seed: None,
             timeline: peers.timeline().cloned(),
+            process_id: peers.process_id(),
         }))
     }
 }

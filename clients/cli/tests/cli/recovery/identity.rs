@@ -73,6 +73,22 @@ fn copy_of_a_running_member_never_serves_unless_it_is_recovered() {
 }
 
 #[test]
+fn moved_member_reports_its_returning_former_host_and_keeps_serving() {
+    let (mut former, mut moved) = original_and_copy();
+    moved.restart();
+    run_ok(&["put", "key", "new", "--endpoints", &moved.endpoint()]);
+    moved.stop();
+    moved.restart();
+    former.restart();
+
+    let finding = eventually("the other process is reported", TIMEOUT, || {
+        moved.latest_log().lines().find(|line| line.contains("both can grant")).map(str::to_owned)
+    });
+    assert!(finding.contains(&former.launch.peer_url()), "{finding}");
+    run_ok(&["put", "key", "newer", "--endpoints", &moved.endpoint()]);
+}
+
+#[test]
 fn copy_whose_flags_list_its_stopped_original_is_refused() {
     let (original, mut copy) = original_and_copy();
     copy.launch.name = "second".to_owned();
