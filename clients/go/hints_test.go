@@ -60,7 +60,7 @@ func (s *scripted) ServeHTTP(writer http.ResponseWriter, request *http.Request) 
 	case fails && s.sample.Status != 0:
 		http.Error(writer, "a page", s.sample.Status)
 		return
-	case fails || s.failedAt.Load() == nil:
+	case fails || s.failedAt.Load() == nil || method == "Probe":
 	case method == "Authenticate" && method != s.method:
 		s.react("login")
 	case request.Host == s.failedAt.Load():

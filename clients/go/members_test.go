@@ -266,7 +266,7 @@ func TestRenewalLeavesASilentMemberWithItsWaiters(t *testing.T) {
 	held := acquire(t, connect(t, members.endpoint).Lock("job"))
 	waiter := background(func() error { return db.Lock("job").Do(t.Context(), nothing) })
 	awaitWaiters(t, db.Lock("job"), 1)
-	eventually(t, "the waiter has had its check", func() bool { return members.path("Probe") != "" })
+	eventually(t, "the waiter has had its check", func() bool { return strings.Contains(members.path("Probe"), "a") })
 	session, err := db.Session(t.Context())
 	must(t, err)
 
