@@ -16,6 +16,7 @@ import contextlib
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -55,6 +56,12 @@ class Cluster(Members):
             os.kill(pid, what)
         if what == signal.SIGKILL:
             (self.home / f"pid{number}").unlink(missing_ok=True)
+
+    def wait_until_gone(self, number: int) -> None:
+        """Wait until a killed member's port is closed. Until then, it accepts calls and loses them."""
+        with contextlib.suppress(ConnectionError):
+            for _ in self._attempts(f"member {number} still listens"):
+                socket.create_connection(("127.0.0.1", self.ports[number]), timeout=5).close()
 
     def break_lock(self, name: str, reason: str) -> None:
         """End the lock of whoever holds it."""
@@ -118,6 +125,8 @@ def main() -> int:
     else:
         for number in numbers:
             cluster.signal(number, signals[verb])
+            if verb == "kill":
+                cluster.wait_until_gone(number)
     return 0
 
 
