@@ -314,12 +314,13 @@ def test_a_client_never_returns_to_a_cluster_that_it_has_left(first, second):
             db.kv.get("k")
 
 
-def test_a_member_that_is_not_serving_has_executed_nothing(endpoints, name):
+def test_a_member_that_is_not_serving_has_executed_nothing(endpoints, name, monkeypatch):
     refusal = {"code": 14, "message": "not serving clients yet", "details": [{"reason": "NOT_SERVING"}]}
 
     async def refuse(reader, writer):
         with contextlib.closing(writer):
             await reader.readuntil(b"}")
+            await asyncio.sleep(0.15)
             writer.write(b"HTTP/1.0 503 Service Unavailable\r\n\r\n" + json.dumps(refusal).encode())
 
     async def main():
@@ -327,7 +328,10 @@ def test_a_member_that_is_not_serving_has_executed_nothing(endpoints, name):
             waiting = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
             async with aio.Client(f"{waiting},{endpoints}") as db:
                 assert await db.kv.put(name, "v")
-            async with aio.Client(waiting, timeout=0.5) as db:
+
+            # A second attempt would start too late for its response.
+            monkeypatch.setattr("tenure._connection.backoff.Backoff.pause", lambda _: 1.75)
+            async with aio.Client(waiting, timeout=2) as db:
                 with pytest.raises(Unavailable, match="not serving"):
                     await db.kv.put(name, "v")
 

@@ -153,6 +153,8 @@ class Cluster:
         give_up = awake() + wait + self.options.timeout
         # A stalled connection, which no probe reveals, must not use up a short time limit.
         patience = min(ATTEMPT_TIMEOUT, self.options.timeout / (2 if self._members.may_be_several else 1))
+        # A retry without time for its response would turn a certain failure into an unknown outcome.
+        reserve = 0 if repeat else min(self.silence.pace.patience, self.options.timeout / 4)
         aborted = self._aborted
         backoff = Backoff()
         attempts = 0
@@ -178,7 +180,7 @@ class Cluster:
                     self._check(timeline, foreign)
                     member = self._members.skip(untrusted)
                     left = give_up - awake()
-                    if left <= 0 or aborted.reason or not admitted.reason:
+                    if left <= (reserve if attempts else 0) or aborted.reason or not admitted.reason:
                         break
                     limit = wait + patience if repeat else left
                     return await self.once(path, message, left, limit, sent, repeat, wait > 0)
