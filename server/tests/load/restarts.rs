@@ -103,6 +103,10 @@ fn never_sent(status: &Status) -> bool {
         if error.is::<ConnectError>() || error.downcast_ref().is_some_and(hyper::Error::is_canceled) {
             return true;
         }
+        // h2 gives this error only to requests that come after the last one that a member accepts.
+        if format!("{error:?}").contains(r#"GoAway(b"", NO_ERROR, Remote)"#) {
+            return true;
+        }
         cause = error.source();
     }
     false
