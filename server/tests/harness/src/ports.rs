@@ -2,36 +2,60 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
 use socket2::{Domain, Socket, Type};
 
-/// Range of server ports. It lies below the kernel's range for outgoing connections, so that no
-/// other process gets a server's port while that server restarts.
-const PORTS: std::ops::Range<u16> = 12_000..31_900;
+/// Ranges of server ports. They lie below the kernel's range for outgoing connections, so that no
+/// other process gets a server's port while that server restarts. Scripts have fixed ports between
+/// the two.
+const PORTS: [Range<u16>; 2] = [12_000..23_800, 25_000..31_900];
+const BLOCK_SIZE: u16 = 100;
 
-/// Returns a free port that this process has not handed out before. A test that runs in parallel
-/// may not have bound its port yet.
+/// The ports of this process.
+struct Reserve {
+    /// A listener on the first port of each block, which keeps other test processes away from it.
+    guards: Vec<TcpListener>,
+    /// The other ports of these blocks that were not handed out yet.
+    unused: BTreeSet<u16>,
+}
+
+impl Reserve {
+    fn add_block(&mut self) {
+        let mut blocks = PORTS.into_iter().flat_map(|range| range.step_by(BLOCK_SIZE.into()));
+        let (first, guard) = blocks
+            .find_map(|first| Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?)))
+            .unwrap_or_else(|| panic!("found no free ports in {PORTS:?}"));
+
+        self.guards.push(guard);
+        self.unused.extend(first + 1..first + BLOCK_SIZE);
+    }
+}
+
+/// Returns a free port that no other test gets, in this process or in another one. A test that runs
+/// in parallel may not have bound its port yet.
 pub fn free_port() -> u16 {
     free_ports(&[0])
 }
 
-/// Returns a port such that it is free with each of these offsets added.
+/// Returns a port such that it is free with each of these offsets added. They must be below 99.
 pub fn free_ports(offsets: &[u16]) -> u16 {
-    static ALLOCATED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut allocated = ALLOCATED.lock().unwrap_or_else(PoisonError::into_inner);
+    static RESERVE: Mutex<Reserve> = Mutex::new(Reserve { guards: Vec::new(), unused: BTreeSet::new() });
+    let mut reserve = RESERVE.lock().unwrap_or_else(PoisonError::into_inner);
 
-    for _ in 0..1_000 {
-        let first = rand::random_range(PORTS);
-        let ports = offsets.iter().map(|offset| first + offset);
-        let is_free = |port: u16| !allocated.contains(&port) && try_port(port).is_ok();
-        if ports.clone().all(is_free) {
-            allocated.extend(ports);
+    loop {
+        let is_free = |port: u16| reserve.unused.contains(&port) && try_port(port).is_ok();
+        let fits = |first: &u16| offsets.iter().all(|offset| is_free(first + offset));
+        if let Some(first) = reserve.unused.iter().copied().find(fits) {
+            for offset in offsets {
+                reserve.unused.remove(&(first + offset));
+            }
             return first;
         }
+        reserve.add_block();
     }
-    panic!("found no free ports in {PORTS:?}");
 }
 
 /// Binds the port for a moment, but does not listen on it. Another thread may start a process just
@@ -45,7 +69,6 @@ fn try_port(port: u16) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
     use std::process::Command;
 
     use super::*;
@@ -60,6 +83,16 @@ mod tests {
             assert_eq!(in_use.count(), 0, "ports reported as free were in use");
             assert!(spawner.join().unwrap());
         });
+    }
+
+    #[test]
+    fn ports_of_another_process_are_skipped() {
+        let [mut first, mut second] =
+            [(); 2].map(|()| Reserve { guards: Vec::new(), unused: BTreeSet::new() });
+        first.add_block();
+        second.add_block();
+
+        assert!(!first.unused.is_empty() && first.unused.is_disjoint(&second.unused));
     }
 
     #[test]
