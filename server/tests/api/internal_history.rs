@@ -115,12 +115,10 @@ async fn lock_history_never_fills_the_store() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
 async fn locks_work_during_upgrade_from_earlier_release() {
-    let earlier = std::env::var_os("TENURE_EARLIER")
-        .expect("TENURE_EARLIER must name the tenured of an earlier release");
     let mut cluster = Cluster::prepared(3, &FLAGS);
     let current = cluster.members[0].launch.program.clone();
     for member in &mut cluster.members {
-        member.launch.program = earlier.clone().into();
+        member.launch.program = tenure_harness::earlier_program();
     }
     cluster.start_all();
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
-use tenure_harness::{Cluster, Launch, Server, eventually, get};
+use tenure_harness::{Cluster, Launch, Server, earlier_program, eventually, get};
 use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tenure_state::level::LATEST;
 use tokio::sync::watch;
@@ -17,8 +17,8 @@ use tonic::transport::{Channel, Endpoint};
 use super::mixed_versions::{assert_same_data, known_level, level_of_log};
 use super::rpcs::call_all;
 use super::support::{
-    TIMEOUT, add_member, call, earlier_release, has_key, own_id, wait_for_any_log, wait_for_level,
-    wait_for_log, wait_for_snapshot, write_key,
+    TIMEOUT, add_member, call, has_key, own_id, wait_for_any_log, wait_for_level, wait_for_log,
+    wait_for_snapshot, write_key,
 };
 
 const HELD: u32 = LATEST - 1;
@@ -198,7 +198,7 @@ fn replace_last_member(cluster: &mut Cluster) {
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
 async fn upgrade_with_max_feature_level_rolls_back_to_earlier_release_under_load() {
     let mut cluster = Cluster::prepared(3, &BUSY_FLAGS);
-    cluster.members.iter_mut().for_each(|member| member.launch.program = earlier_release());
+    cluster.members.iter_mut().for_each(|member| member.launch.program = earlier_program());
     cluster.start_all();
     let level = known_level(&cluster).await;
     if level > 0 {
@@ -220,7 +220,7 @@ async fn upgrade_with_max_feature_level_rolls_back_to_earlier_release_under_load
     // The earlier release opens the files of a killed member, and receives a snapshot from this one.
     cluster.members[0].kill();
     load.wait_for_writes(1_200);
-    start_version(&mut cluster.members[0], earlier_release(), None);
+    start_version(&mut cluster.members[0], earlier_program(), None);
     wait_for_snapshot(&cluster.members[0]);
 
     // It leads members of this version, and must not raise the level either.
@@ -228,7 +228,7 @@ async fn upgrade_with_max_feature_level_rolls_back_to_earlier_release_under_load
     call_all(&cluster.members[1], level, "mixed").await;
     for member in &mut cluster.members[1..] {
         assert!(level_of_log(member) <= level);
-        start_version(member, earlier_release(), None);
+        start_version(member, earlier_program(), None);
         load.wait_for_writes(100);
     }
 

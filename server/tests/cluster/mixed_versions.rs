@@ -11,7 +11,7 @@ use tenure_disk::wal::{Wal, WalOptions};
 use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_grpc::internal::feature_level_client::FeatureLevelClient;
 use tenure_grpc::internal::feature_level_server::{FeatureLevel, FeatureLevelServer};
-use tenure_harness::{Cluster, Launch, Server, eventually};
+use tenure_harness::{Cluster, Launch, Server, earlier_level, earlier_program, eventually};
 use tenure_proto::etcdserverpb::request_op::Request::{RequestPut, RequestTxn};
 use tenure_proto::etcdserverpb::{AuthRoleAddRequest, PutRequest, RequestOp, TxnRequest};
 use tenure_proto::internal::command::Operation;
@@ -22,7 +22,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::rpcs::call_all;
 use super::support::{
-    TIMEOUT, add_member, call, earlier_release, has_key, wait_for_any_log, wait_for_level, wait_for_snapshot,
+    TIMEOUT, add_member, call, has_key, wait_for_any_log, wait_for_level, wait_for_log, wait_for_snapshot,
     write_key,
 };
 
@@ -169,7 +169,7 @@ pub async fn known_level(cluster: &Cluster) -> u32 {
 async fn all_rpcs_keep_earlier_release_members_consistent() {
     let mut cluster = Cluster::prepared(3, &FLAGS);
     for member in &mut cluster.members[..2] {
-        member.launch.program = earlier_release();
+        member.launch.program = earlier_program();
     }
     cluster.start_all();
     let level = known_level(&cluster).await;
@@ -188,15 +188,22 @@ async fn all_rpcs_keep_earlier_release_members_consistent() {
     assert!(level_of_log(&mut cluster.members[2]) <= level);
 }
 
-/// Starts a member with the earlier release, which must stop, and then with this one.
-fn assert_joins_only_after_upgrade(cluster: &mut Cluster, late: usize) {
+/// Starts a member with the earlier release, and then with this one. The earlier release must stop,
+/// unless it supports the cluster's level.
+fn assert_joins_only_at_the_level(cluster: &mut Cluster, late: usize) {
     let member = &mut cluster.members[late];
-    member.launch.program = earlier_release();
-    member.spawn();
-    assert_eq!(member.wait_for_exit(), Some(1));
-    assert!(member.log().contains("upgrade this member") && !member.log().contains("ready to serve"));
+    member.launch.program = earlier_program();
+    if earlier_level() < LATEST {
+        member.spawn();
+        assert_eq!(member.wait_for_exit(), Some(1));
+        assert!(member.log().contains("upgrade this member") && !member.log().contains("ready to serve"));
+        write_key(&cluster.members[0]);
+    } else {
+        member.restart();
+        write_key(member);
+        member.stop();
+    }
 
-    write_key(&cluster.members[0]);
     cluster.members[late].launch.program = Launch::program_under_test();
     cluster.members[late].restart();
     assert!(has_key(&cluster.members[late]));
@@ -204,10 +211,10 @@ fn assert_joins_only_after_upgrade(cluster: &mut Cluster, late: usize) {
 
 #[test]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-fn late_earlier_release_founder_stops_until_upgraded() {
+fn late_earlier_release_founder_joins_only_at_the_level() {
     let mut cluster = Cluster::prepared(3, &[]);
     cluster.start_members(&[0, 1]);
-    assert_joins_only_after_upgrade(&mut cluster, 2);
+    assert_joins_only_at_the_level(&mut cluster, 2);
 }
 
 #[test]
@@ -215,24 +222,29 @@ fn late_earlier_release_founder_stops_until_upgraded() {
 fn adding_earlier_release_member_keeps_quorum() {
     let mut cluster = Cluster::start(1);
     let added = add_member(&mut cluster);
-    assert_joins_only_after_upgrade(&mut cluster, added);
+    assert_joins_only_at_the_level(&mut cluster, added);
 }
 
 #[test]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-fn earlier_release_member_needing_snapshot_is_reported() {
+fn earlier_release_member_needing_snapshot_joins_only_at_the_level() {
     let mut cluster = Cluster::start_with(1, &["--snapshot-count=100", "--snapshot-catchup-entries=1"]);
     for _ in 0..1_300 {
         write_key(&cluster.members[0]);
     }
     let added = add_member(&mut cluster);
-    cluster.members[added].launch.program = earlier_release();
+    cluster.members[added].launch.program = earlier_program();
     cluster.members[added].spawn();
 
     wait_for_snapshot(&cluster.members[added]);
-    wait_for_any_log(&cluster, "it cannot join until it is upgraded");
+    let has_lower_level = earlier_level() < LATEST;
+    if has_lower_level {
+        wait_for_any_log(&cluster, "it cannot join until it is upgraded");
+    } else {
+        wait_for_log(&cluster.members[added], "ready to serve");
+    }
     cluster.members[added].kill();
-    assert!(!cluster.members[added].log().contains("ready to serve"));
+    assert_eq!(cluster.members[added].log().contains("ready to serve"), !has_lower_level);
 
     cluster.members[added].launch.program = Launch::program_under_test();
     cluster.members[added].restart();

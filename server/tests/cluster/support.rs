@@ -1,6 +1,5 @@
 //! Helpers that call members and wait for lines in their logs.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -12,10 +11,6 @@ use tonic::transport::{Channel, Endpoint};
 /// Time limit for anything that a healthy cluster does within one or two elections.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub const WAITING: &str = "is waiting for a quorum";
-
-pub fn earlier_release() -> PathBuf {
-    std::env::var_os("TENURE_EARLIER").expect("TENURE_EARLIER must name an earlier tenured").into()
-}
 
 /// Returns a channel to a member. It connects with its first request.
 pub fn channel(cluster: &Cluster, member: usize) -> Channel {

@@ -4,11 +4,12 @@
 
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
-use tenure_harness::{Cluster, eventually};
+use tenure_harness::{Cluster, earlier_program, eventually};
 use tenure_proto::etcdserverpb::{HashKvRequest, PutRequest};
 use tenure_state::level::LATEST;
 
-use super::support::{TIMEOUT, channel, earlier_release};
+use super::mixed_versions::known_level;
+use super::support::{TIMEOUT, channel};
 
 /// Number of puts through each member in each phase.
 const PUTS: usize = 100;
@@ -55,17 +56,21 @@ fn wait_until_raised(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
 async fn rolling_upgrade_from_earlier_release_keeps_state_equal() {
-    let earlier = earlier_release();
+    let earlier = earlier_program();
     let mut cluster = Cluster::prepared(3, &[]);
     let current = cluster.members[0].launch.program.clone();
     for member in &mut cluster.members {
         member.launch.program = earlier.clone();
     }
     cluster.start_all();
+    let has_lower_level = known_level(&cluster).await < LATEST;
     write_through_all(&cluster, "before").await;
 
     for member in 0..3 {
-        assert!(!is_level_raised(&cluster), "raised while a member was of the earlier release");
+        assert!(
+            !(has_lower_level && is_level_raised(&cluster)),
+            "raised while a member was of the earlier release"
+        );
         cluster.members[member].stop();
         cluster.members[member].launch.program = current.clone();
         cluster.members[member].restart();
@@ -85,13 +90,19 @@ async fn rolling_upgrade_from_earlier_release_keeps_state_equal() {
     write_through_all(&cluster, "restarted").await;
     assert_equal_hashes(&cluster).await;
 
-    // An earlier server can no longer join, and says what to do.
     cluster.members[0].stop();
     cluster.members[0].launch.program = earlier;
-    cluster.members[0].spawn();
-    assert_ne!(cluster.members[0].wait_for_exit(), Some(0));
-    let log = cluster.members[0].latest_log();
-    assert!(log.contains("upgrade this member") || log.contains("this version does not know"), "{log}");
+    if has_lower_level {
+        // An earlier server can no longer join, and says what to do.
+        cluster.members[0].spawn();
+        assert_ne!(cluster.members[0].wait_for_exit(), Some(0));
+        let log = cluster.members[0].latest_log();
+        assert!(log.contains("upgrade this member") || log.contains("this version does not know"), "{log}");
+    } else {
+        cluster.members[0].restart();
+        write_through_all(&cluster, "rolled back").await;
+        assert_equal_hashes(&cluster).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,10 +11,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 use tenure_client::{Client, Options, TlsFiles};
-use tenure_harness::{Launch, Server, eventually};
+use tenure_harness::{Launch, Server, earlier_level, earlier_program, eventually};
 use tokio::sync::watch;
 
-use crate::fixture::earlier::{earlier_level, earlier_program};
 use crate::fixture::running::until;
 use crate::fixture::{TIMEOUT, free_ports};
 
@@ -43,7 +42,7 @@ struct Deployment {
     home: TempDir,
     ports: [u16; 3],
     /// The earlier release's feature level.
-    earlier_level: u64,
+    earlier_level: u32,
 }
 
 impl Deployment {
@@ -290,7 +289,7 @@ async fn maintenance_and_upgrade_from_earlier_release_keep_data_and_locks() {
     check_clients(&cluster);
 
     cluster.roll(&current, false);
-    cluster.wait_for_level(|status| status["featureLevel"].as_u64() > Some(earlier_level));
+    cluster.wait_for_level(|status| status["featureLevel"] == tenure_state::level::LATEST);
     check_clients(&cluster);
 
     cluster.rotate_ca();

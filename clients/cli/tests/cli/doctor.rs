@@ -1,11 +1,10 @@
 //! Tests `tenure doctor`. Each test creates the conditions of some findings.
 
 use serde_json::Value;
-use tenure_harness::{Cluster, Launch, Server, eventually, free_port};
+use tenure_harness::{Cluster, Launch, Server, earlier_level, earlier_program, eventually, free_port};
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType};
 
-use crate::fixture::earlier::earlier_program;
 use crate::fixture::etcd::Etcd;
 use crate::fixture::{Client, TIMEOUT, run_err, run_ok, tenure};
 
@@ -268,7 +267,12 @@ fn doctor_finds_a_member_of_an_earlier_release() {
     cluster.members[0].launch.program = earlier_program();
     cluster.members.iter_mut().for_each(Server::spawn);
     let endpoint = cluster.members[1].endpoint();
-    expect_findings(&endpoint, &[], &["mixed-versions"]);
+
+    // Until the version number or the level is raised after a release, the two builds look alike.
+    let version = std::process::Command::new(earlier_program()).arg("--version").output().unwrap().stdout;
+    let looks_alike = String::from_utf8(version).unwrap().contains(env!("CARGO_PKG_VERSION"))
+        && earlier_level() == tenure_state::level::LATEST;
+    expect_findings(&endpoint, &[], if looks_alike { &[] } else { &["mixed-versions"] });
 
     cluster.members[0].stop();
     cluster.members[0].launch.program = Launch::program_under_test();

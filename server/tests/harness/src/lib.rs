@@ -5,6 +5,7 @@
 
 mod certificates;
 mod cluster;
+mod earlier;
 pub mod http;
 mod peers;
 mod ports;
@@ -18,6 +19,7 @@ pub mod script;
 
 pub use certificates::CertificateAuthority;
 pub use cluster::Cluster;
+pub use earlier::{earlier_level, earlier_program};
 pub use http::{get, post};
 pub use peers::{Etcd, NEW, NEWEST, OLD, cfssl_dir};
 pub use ports::{free_port, free_ports};

@@ -1,12 +1,11 @@
 //! Recoveries that an earlier version, or a crash, has left unfinished.
 
-use tenure_harness::Launch;
+use tenure_harness::{Launch, earlier_level, earlier_program};
 
 use super::*;
-use crate::fixture::earlier::{earlier_level, earlier_program};
 
 /// The feature level of version 0.3.0.
-const LEVEL_OF_0_3: u64 = 6;
+const LEVEL_OF_0_3: u32 = 6;
 
 /// Turns a restored directory into one of version 0.2.0, which wrote no such file.
 fn forget_seed_file(member: &Server) {
