@@ -71,8 +71,9 @@ final class ConnectionsTest extends ClientTestBase {
 
   @Test
   void resolverFollowsAClusterWhoseDataWasReplaced() throws Exception {
-    LocalMember member = fixtures.own(new LocalMember(folder, "http"));
-    Tenure client = fixtures.client(Tenure.builder(member.endpoint));
+    String peer = "http://127.0.0.1:" + freePort();
+    TestingServer member = twin(peer, "old");
+    Tenure client = fixtures.client(Tenure.builder(member.endpoints()));
     Json old = Json.of("service", name).with("id", "old").with("incarnation", 1).with("ttl_s", 600);
     Fixtures.post(
         client,
@@ -80,30 +81,30 @@ final class ConnectionsTest extends ClientTestBase {
         Json.of("registration", old).with("health", "HEALTH_PASSING"));
     Resolver resolver = client.resolve(name);
     assertEquals(1, resolver.all().size());
-    member.close();
+    member.stop();
 
     // The new history passes the old revision at an address that the resolver does not know.
-    String data = "--data-dir=" + folder.resolve("new");
-    String hidden = "http://127.0.0.2:" + member.port;
-    member.start(data, "--listen-client-urls=" + hidden);
-    Keys keys = fixtures.client(Tenure.builder(hidden)).kv();
+    TestingServer twin = twin(peer, "new");
+    Keys keys = twin.connect().kv();
     for (int i = 0; i < 20; i++) {
       keys.put(name, "");
     }
-    member.close();
+    twin.stop();
 
-    member.start(data);
+    Files.move(folder.resolve("old"), folder.resolve("aside"));
+    Files.move(folder.resolve("new"), folder.resolve("old"));
+    member.start();
     eventually(() -> resolver.all().isEmpty());
   }
 
   @Test
   void writeAvoidsAConnectionThatWasClosed() throws Exception {
-    LocalMember member = fixtures.own(new LocalMember(folder, "http"));
-    Keys keys = fixtures.client(Tenure.builder(member.endpoint)).kv();
+    TestingServer member = fixtures.server();
+    Keys keys = fixtures.client(Tenure.builder(member.endpoints())).kv();
     keys.get(name);
-    member.close();
+    member.stop();
     member.start();
-    fixtures.client(Tenure.builder(member.endpoint)).kv().get(name);
+    fixtures.client(Tenure.builder(member.endpoints())).kv().get(name);
     assertTrue(keys.replace(name, 0, ""));
   }
 
@@ -126,24 +127,24 @@ final class ConnectionsTest extends ClientTestBase {
 
   @Test
   void newClusterEndsGrantsAndGetsTheRegistrations() throws Exception {
-    LocalMember before = fixtures.own(new LocalMember(folder, "http"));
-    Tenure.Builder direct = Tenure.builder(before.endpoint);
+    TestingServer before = fixtures.server();
+    Tenure.Builder direct = Tenure.builder(before.endpoints());
     fixtures.client(direct).kv().get(name);
-    LocalMember after = fixtures.own(new LocalMember(folder, "http"));
-    Tenure other = fixtures.client(Tenure.builder(after.endpoint));
+    TestingServer after = fixtures.server();
+    Tenure other = fixtures.client(Tenure.builder(after.endpoints()));
     other.service(name).register();
     for (int i = 0; i < 20; i++) {
       other.kv().put(name, "");
     }
-    after.close();
+    after.stop();
 
     Tenure client =
         fixtures.client(
-            Tenure.builder(before.endpoint + "," + after.endpoint).ttl(Duration.ofHours(1)));
+            Tenure.builder(before.endpoints() + "," + after.endpoints()).ttl(Duration.ofHours(1)));
     Held held = client.lock(name).acquire();
     client.service(name).register();
     Resolver resolver = client.resolve(name);
-    before.close();
+    before.stop();
     after.start();
 
     eventually(() -> resolver.all().size() == 2);
@@ -156,17 +157,15 @@ final class ConnectionsTest extends ClientTestBase {
   void tlsFailuresAreReportedAtOnceAndFilesAreReloaded() throws Exception {
     Path good = certificates("good");
     Path other = certificates("other");
-    int port =
-        fixtures.own(
-                new LocalMember(
-                    folder,
-                    "https",
-                    "--cert-file=" + good + "/m/server.crt",
-                    "--key-file=" + good + "/m/server.key",
-                    "--client-cert-auth",
-                    "--trusted-ca-file=" + good + "/ca.crt"))
-            .port;
-    int clearPort = fixtures.own(new LocalMember(folder, "http")).port;
+    int port = freePort();
+    TestingServer server =
+        fixtures.server(
+            "--listen-client-http-urls=https://127.0.0.1:" + port,
+            "--cert-file=" + good + "/m/server.crt",
+            "--key-file=" + good + "/m/server.key",
+            "--client-cert-auth",
+            "--trusted-ca-file=" + good + "/ca.crt");
+    String clearText = server.endpoints().replace("127.0.0.1", "db.test");
     String endpoint = "db.test:" + port;
     secure("wrong.test:" + port + "," + endpoint, good, good)
         .lock(name)
@@ -178,7 +177,7 @@ final class ConnectionsTest extends ClientTestBase {
             outdated,
             secure(endpoint, good, other),
             secure("wrong.test:" + port, good, good),
-            secure("db.test:" + clearPort, good, good))) {
+            secure(clearText, good, good))) {
       assertThrows(
           UntrustedException.class, () -> client.lock(name).acquire(Duration.ofSeconds(20)));
       // The server's alert races with the request.
@@ -193,6 +192,22 @@ final class ConnectionsTest extends ClientTestBase {
       Files.copy(good.resolve(file), other.resolve(file), StandardCopyOption.REPLACE_EXISTING);
     }
     assertEquals("v", outdated.kv().get(name).orElseThrow().value());
+  }
+
+  /** Starts a cluster whose IDs depend only on its peer URL. */
+  private TestingServer twin(String peer, String data) {
+    return fixtures.server(
+        "--data-dir=" + folder.resolve(data),
+        "--listen-peer-urls=" + peer,
+        "--initial-advertise-peer-urls=" + peer,
+        "--initial-cluster=default=" + peer,
+        "--initial-cluster-token=twins");
+  }
+
+  private static int freePort() throws Exception {
+    try (var socket = new ServerSocket(0, 1, loopback(1))) {
+      return socket.getLocalPort();
+    }
   }
 
   private Path certificates(String set) throws Exception {

@@ -41,6 +41,11 @@ final class Fixtures {
     return own(builder.timeout(PATIENCE).build());
   }
 
+  /** Starts a cluster of one member, for a test that stops it or needs other flags. */
+  TestingServer server(String... flags) {
+    return own(new TestingServer(Path.of(variable("TENURE_BIN"), "tenured"), flags));
+  }
+
   void close() throws Exception {
     while (!opened.isEmpty()) {
       opened.pop().close();

@@ -11,7 +11,6 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
-import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.BlockingQueue;
@@ -23,17 +22,15 @@ import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.Test;
-import org.junit.jupiter.api.io.TempDir;
 
 /** Faults that users have reported of other lock libraries. */
 final class PitfallsTest extends ClientTestBase {
   private static final Duration SHORT_TTL = Duration.ofSeconds(4);
-  @TempDir Path folder;
 
   @Test
   void lostTermNeverReturnsAndCampaigningContinues() throws Exception {
-    LocalMember member = fixtures.own(new LocalMember(folder, "http"));
-    Tenure client = fixtures.client(Tenure.builder(member.endpoint).ttl(SHORT_TTL));
+    TestingServer member = fixtures.server();
+    Tenure client = fixtures.client(Tenure.builder(member.endpoints()).ttl(SHORT_TTL));
     BlockingQueue<Held> terms = new LinkedBlockingQueue<>();
     Future<Boolean> campaign =
         background(
@@ -50,7 +47,7 @@ final class PitfallsTest extends ClientTestBase {
             });
 
     Held first = terms.take();
-    member.close();
+    member.stop();
     eventually(first::wasLost);
     member.start();
 
@@ -115,8 +112,8 @@ final class PitfallsTest extends ClientTestBase {
 
   @Test
   void renewalsAndStreamsLogInAgain() throws Exception {
-    LocalMember member = fixtures.own(new LocalMember(folder, "http", "--bcrypt-cost=4"));
-    Tenure client = fixtures.client(Tenure.builder(member.endpoint).user("root", "example"));
+    TestingServer member = fixtures.server("--bcrypt-cost=4");
+    Tenure client = fixtures.client(Tenure.builder(member.endpoints()).user("root", "example"));
     Fixtures.post(client, "/v3/auth/user/add", Json.of("name", "root").with("password", "example"));
     Fixtures.post(client, "/v3/auth/user/grant", Json.of("user", "root").with("role", "root"));
     Fixtures.post(client, "/v3/auth/enable", new Json());
@@ -130,10 +127,11 @@ final class PitfallsTest extends ClientTestBase {
 
     assertThrows(
         RefusedException.class,
-        fixtures.client(Tenure.builder(member.endpoint).user("root", "wrong")).lock(name)::acquire);
+        fixtures.client(Tenure.builder(member.endpoints()).user("root", "wrong")).lock(name)
+            ::acquire);
     assertThrows(
         RefusedException.class,
-        fixtures.client(Tenure.builder(member.endpoint)).lock(name)::acquire);
+        fixtures.client(Tenure.builder(member.endpoints())).lock(name)::acquire);
   }
 
   @Test
@@ -172,9 +170,9 @@ final class PitfallsTest extends ClientTestBase {
 
   @Test
   void failedReleaseNeitherHangsNorHidesTheError() throws Exception {
-    LocalMember member = fixtures.own(new LocalMember(folder, "http"));
+    TestingServer member = fixtures.server();
     Lock lock =
-        fixtures.client(Tenure.builder(member.endpoint).ttl(Duration.ofHours(1))).lock(name);
+        fixtures.client(Tenure.builder(member.endpoints()).ttl(Duration.ofHours(1))).lock(name);
     IOException failure = new IOException("the task failed");
     Limit promptly = Limit.after(40);
 
@@ -185,7 +183,7 @@ final class PitfallsTest extends ClientTestBase {
             () ->
                 lock.run(
                     held -> {
-                      member.close();
+                      member.stop();
                       throw failure;
                     })));
     assertFalse(promptly.isReached());

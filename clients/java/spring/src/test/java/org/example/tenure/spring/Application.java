@@ -15,7 +15,7 @@ public class Application {
 
   static ConfigurableApplicationContext start(Class<?> beans, String... properties) {
     return SpringApplication.run(
-        new Class<?>[] {Application.class, beans}, Server.SHARED.arguments(properties));
+        new Class<?>[] {Application.class, beans}, SecuredServer.SHARED.arguments(properties));
   }
 
   /** Starts and stops an application, and returns the names of Tenure's beans in it. */

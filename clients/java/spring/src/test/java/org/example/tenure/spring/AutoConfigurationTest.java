@@ -78,7 +78,8 @@ class AutoConfigurationTest {
       }
     }
     Object arguments =
-        Server.SHARED.arguments("tenure.discovery.enabled=true", "tenure.discovery.service=web");
+        SecuredServer.SHARED.arguments(
+            "tenure.discovery.enabled=true", "tenure.discovery.service=web");
 
     // A loader that only filters names would still link this module against the hidden classes.
     ClassLoader original = Thread.currentThread().getContextClassLoader();
@@ -105,7 +106,7 @@ class AutoConfigurationTest {
             "tenureHealthIndicator",
             "tenureReadiness",
             "tenureMeterBinder"),
-        Set.copyOf(Application.beans(Server.SHARED.arguments())));
+        Set.copyOf(Application.beans(SecuredServer.SHARED.arguments())));
   }
 
   @Test
@@ -113,7 +114,8 @@ class AutoConfigurationTest {
     assertEquals(
         List.of(),
         Application.beans(
-            Server.SHARED.arguments("tenure.enabled=false", "tenure.discovery.enabled=true")));
+            SecuredServer.SHARED.arguments(
+                "tenure.enabled=false", "tenure.discovery.enabled=true")));
   }
 
   @Test
@@ -155,7 +157,7 @@ class AutoConfigurationTest {
   @ParameterizedTest
   @CsvSource({"guest, secret", "guest:secret, ''"})
   void passwordSelectsTheUser(String user, String password) throws Exception {
-    Server.SHARED.administer("grant guest keys guest/");
+    SecuredServer.SHARED.administer("grant guest keys guest/");
 
     try (var context = Application.start("tenure.user=" + user, "tenure.password=" + password)) {
       assertTrue(context.getBean(Tenure.class).kv().put("guest/key", "value") > 0);

@@ -1,6 +1,6 @@
 package org.example.tenure.spring;
 
-import static org.example.tenure.spring.Server.await;
+import static org.example.tenure.spring.SecuredServer.await;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
@@ -78,7 +78,7 @@ class DiscoveryTest {
       assertEquals(URI.create("https://[::1]:8080"), found.getUri());
       assertEquals(Map.of("weight", "7", "zone", "east", "team", "shop"), found.getMetadata());
 
-      try (var outage = Server.SHARED.freeze();
+      try (var outage = SecuredServer.SHARED.freeze();
           var reactive = new TenureReactiveDiscoveryClient(observer.getBean(Tenure.class))) {
         assertEquals(List.of(found), reactive.getInstances("web").collectList().block());
       }
@@ -90,8 +90,8 @@ class DiscoveryTest {
     try (var web =
         instance(
             Application.class,
-            "tenure.cert=" + Server.SHARED.file("root.crt"),
-            "tenure.key=" + Server.SHARED.file("root.key"))) {
+            "tenure.cert=" + SecuredServer.SHARED.file("root.crt"),
+            "tenure.key=" + SecuredServer.SHARED.file("root.key"))) {
       assertEquals(List.of("web"), web.getBean(DiscoveryClient.class).getServices());
     }
   }
@@ -202,7 +202,7 @@ class DiscoveryTest {
 
   @Test
   void watchesOfUnknownServicesAreLimitedAndEndOnClose() throws Exception {
-    Server.SHARED.administer("grant app service unknown/ --read");
+    SecuredServer.SHARED.administer("grant app service unknown/ --read");
     long before = watches();
     try (var discovery = new TenureDiscoveryClient(observer.getBean(Tenure.class))) {
       for (int i = 0; i < 40; i++) {

@@ -1,6 +1,6 @@
 package org.example.tenure.spring;
 
-import static org.example.tenure.spring.Server.await;
+import static org.example.tenure.spring.SecuredServer.await;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
@@ -116,7 +116,7 @@ class LockRegistryTest {
   void lossFailsRelockingAndUnlocking() throws Exception {
     TenureLock lock = registry.obtain("lost");
     assertTrue(lock.tryLock());
-    Server.SHARED.revoke(lock.held());
+    SecuredServer.SHARED.revoke(lock.held());
 
     assertThrows(LostException.class, lock::tryLock);
     assertThrows(LostException.class, lock::unlock);
@@ -138,7 +138,7 @@ class LockRegistryTest {
     assertTrue(lock.tryLock(Duration.ZERO, Duration.ofMinutes(10)));
 
     Held held = registry.obtain("distributed").held();
-    Server.SHARED.administer("break app/distributed --token " + held.token());
+    SecuredServer.SHARED.administer("break app/distributed --token " + held.token());
     await(() -> !held.isValid());
     assertThrows(LostException.class, lock::unlock);
     assertFalse(rival.obtain("distributed").tryLock());
@@ -169,7 +169,7 @@ class LockRegistryTest {
 
     try {
       Held first = terms.take();
-      Server.SHARED.revoke(first);
+      SecuredServer.SHARED.revoke(first);
       assertTrue(terms.take().token() > first.token());
     } finally {
       initiator.destroy();

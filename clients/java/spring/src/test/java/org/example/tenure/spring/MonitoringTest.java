@@ -1,6 +1,6 @@
 package org.example.tenure.spring;
 
-import static org.example.tenure.spring.Server.await;
+import static org.example.tenure.spring.SecuredServer.await;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -38,7 +38,7 @@ class MonitoringTest {
   void healthFollowsAnOutage() throws Exception {
     try (var context = Application.start("tenure.check-interval=50ms", "tenure.timeout=1s")) {
       await(() -> status(context).equals("UP"));
-      try (var outage = Server.SHARED.freeze()) {
+      try (var outage = SecuredServer.SHARED.freeze()) {
         await(() -> status(context).equals("UNKNOWN"));
       }
       await(() -> status(context).equals("UP"));
@@ -50,7 +50,7 @@ class MonitoringTest {
     try (var context = DiscoveryTest.instance(Application.class, "tenure.timeout=1h")) {
       HealthEndpoint health = context.getBean(HealthEndpoint.class);
       await(() -> status(context).equals("UP"));
-      try (var outage = Server.SHARED.freeze()) {
+      try (var outage = SecuredServer.SHARED.freeze()) {
         assertEquals("UP", health.healthForPath("discoveryComposite").getStatus().getCode());
         assertEquals("UP", status(context));
       }
@@ -65,7 +65,7 @@ class MonitoringTest {
       var lock = context.getBean(Tenure.class).lock("app/metered");
       lock.acquire().close();
       Held lost = lock.acquire();
-      Server.SHARED.revoke(lost);
+      SecuredServer.SHARED.revoke(lost);
       lost.release();
 
       try (Held held = lock.acquire()) {
@@ -87,10 +87,10 @@ class MonitoringTest {
             "tenure.key=",
             "tenure.check-interval=50ms",
             "tenure.ssl.bundle=old",
-            pem + "old.truststore.certificate=" + Server.SHARED.file("root.crt"),
-            pem + "new.truststore.certificate=" + Server.SHARED.file("ca.crt"),
-            pem + "new.keystore.certificate=" + Server.SHARED.file("app.crt"),
-            pem + "new.keystore.private-key=" + Server.SHARED.file("app.key"))) {
+            pem + "old.truststore.certificate=" + SecuredServer.SHARED.file("root.crt"),
+            pem + "new.truststore.certificate=" + SecuredServer.SHARED.file("ca.crt"),
+            pem + "new.keystore.certificate=" + SecuredServer.SHARED.file("app.crt"),
+            pem + "new.keystore.private-key=" + SecuredServer.SHARED.file("app.key"))) {
       await(() -> status(context).equals("DOWN"));
 
       context

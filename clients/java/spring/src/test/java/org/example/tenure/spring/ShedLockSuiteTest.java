@@ -1,6 +1,6 @@
 package org.example.tenure.spring;
 
-import static org.example.tenure.spring.Server.await;
+import static org.example.tenure.spring.SecuredServer.await;
 import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 

@@ -1,7 +1,7 @@
 package org.example.tenure.spring;
 
 import static java.time.Duration.ZERO;
-import static org.example.tenure.spring.Server.await;
+import static org.example.tenure.spring.SecuredServer.await;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
@@ -117,7 +117,7 @@ class ShedLockTest {
   @Test
   void taskThatLostItsLockKeepsOthersOutUntilItReturns() throws Exception {
     SimpleLock lock = provider.lock(task("protected", ZERO)).orElseThrow();
-    Server.SHARED.revoke(provider.held("protected"));
+    SecuredServer.SHARED.revoke(provider.held("protected"));
     assertFalse(rivalRuns("protected"));
 
     SimpleLock extended = lock.extend(HOUR.multipliedBy(2), ZERO).orElseThrow();
@@ -130,10 +130,10 @@ class ShedLockTest {
   void formerTaskLeavesTheKeyOfItsSuccessorAlone() throws Exception {
     LockConfiguration sameTime = task("succeeded", ZERO);
     SimpleLock former = provider.lock(sameTime).orElseThrow();
-    Server.SHARED.revoke(provider.held("succeeded"));
+    SecuredServer.SHARED.revoke(provider.held("succeeded"));
     tenure.kv().delete("shedlock/succeeded");
     SimpleLock successor = rival.lock(sameTime).orElseThrow();
-    Server.SHARED.revoke(rival.held("succeeded"));
+    SecuredServer.SHARED.revoke(rival.held("succeeded"));
 
     assertThrows(LostException.class, () -> former.extend(HOUR, ZERO));
     former.unlock();
@@ -145,7 +145,7 @@ class ShedLockTest {
   void taskThatEndsInAnOutageIsFreeAfterIt() throws Exception {
     try (var hasty = Application.start("tenure.timeout=2s")) {
       SimpleLock lock = hasty.getBean(LockProvider.class).lock(task("cut-off", ZERO)).orElseThrow();
-      try (var outage = Server.SHARED.freeze()) {
+      try (var outage = SecuredServer.SHARED.freeze()) {
         lock.unlock();
       }
       await(() -> rivalRuns("cut-off"));
@@ -158,7 +158,7 @@ class ShedLockTest {
       var quick = application.getBean(TenureLockProvider.class);
       SimpleLock lock = quick.lock(task("lost", ZERO)).orElseThrow();
       long token = quick.held("lost").token();
-      Server.SHARED.revoke(quick.held("lost"));
+      SecuredServer.SHARED.revoke(quick.held("lost"));
 
       assertTrue(rivalRuns("lost"));
       assertTrue(quick.lock(task("lost", ZERO)).isEmpty());
@@ -199,7 +199,7 @@ class ShedLockTest {
 
   @Test
   void applicationStartsInAnOutageAndItsTasksFail() throws Exception {
-    try (var outage = Server.SHARED.freeze();
+    try (var outage = SecuredServer.SHARED.freeze();
         var started = Application.start("tenure.timeout=200ms")) {
       LockProvider cutOff = started.getBean(LockProvider.class);
       assertThrows(UnavailableException.class, () -> cutOff.lock(task("outage", ZERO)));

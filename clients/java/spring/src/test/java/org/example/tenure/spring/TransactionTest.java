@@ -84,7 +84,7 @@ class TransactionTest {
     try (var context = Application.start(Database.class, "tenure.guard-transactions=" + guard)) {
       Ledger ledger = context.getBean(Ledger.class);
       Task<Exception> task =
-          held -> ledger.transfer(() -> awaitInterruptBy(() -> Server.SHARED.revoke(held)));
+          held -> ledger.transfer(() -> awaitInterruptBy(() -> SecuredServer.SHARED.revoke(held)));
 
       assertThrows(
           LostException.class, () -> context.getBean(Tenure.class).lock("app/ledger").run(task));
@@ -117,7 +117,8 @@ class TransactionTest {
       assertTrue(lock.tryLock());
 
       assertThrows(
-          LostException.class, () -> ledger.transfer(() -> Server.SHARED.revoke(lock.held())));
+          LostException.class,
+          () -> ledger.transfer(() -> SecuredServer.SHARED.revoke(lock.held())));
       assertThrows(LostException.class, lock::unlock);
       ledger.transfer(() -> {});
       assertEquals(2, ledger.entries());

@@ -16,46 +16,41 @@ import java.util.Objects;
 import java.util.concurrent.Callable;
 import java.util.concurrent.TimeUnit;
 import org.example.tenure.Held;
+import org.example.tenure.TestingServer;
 import org.springframework.util.FileSystemUtils;
 
 /**
  * One member for all tests, from the folder TENURE_BIN. Applications reach it through mTLS, as a
  * user with only the permissions that the README lists.
  */
-final class Server {
-  static final Server SHARED = new Server();
+final class SecuredServer {
+  static final SecuredServer SHARED = new SecuredServer();
 
   private final Path binaries =
       Path.of(Objects.requireNonNull(System.getenv("TENURE_BIN"), "TENURE_BIN is not set"))
           .toAbsolutePath();
   private final Path home;
   private final String url;
-  private final Process process;
 
-  private Server() {
+  private SecuredServer() {
     try {
       home = Files.createTempDirectory("tenure-spring");
+      Runtime.getRuntime()
+          .addShutdownHook(new Thread(() -> FileSystemUtils.deleteRecursively(home.toFile())));
       url = "https://127.0.0.1:" + freePort();
-      run(command("tenure", "secure --hosts 127.0.0.1 --users app"));
+      run(command("secure --hosts 127.0.0.1 --users app"));
 
-      String flags =
-          String.join(
-              " ",
-              "--data-dir data --initial-auth root-certificate --bcrypt-cost 4",
-              "--listen-client-urls " + url,
-              "--advertise-client-urls " + url,
-              "--listen-peer-urls http://127.0.0.1:" + freePort(),
-              "--client-cert-auth --trusted-ca-file tenure-secure/ca.crt",
-              "--cert-file tenure-secure/127.0.0.1/server.crt",
-              "--key-file tenure-secure/127.0.0.1/server.key");
-      Path log = home.resolve("log");
-      process = command("tenured", flags).redirectOutput(log.toFile()).start();
-      Runtime.getRuntime().addShutdownHook(new Thread(this::remove));
-      await(
-          () -> {
-            assertTrue(process.isAlive(), Files.readString(log));
-            return asRoot("user list").start().waitFor() == 0;
-          });
+      // It also listens in clear text, where a caller without a password has no permissions.
+      new TestingServer(
+          binaries.resolve("tenured"),
+          "--initial-auth=root-certificate",
+          "--bcrypt-cost=4",
+          "--listen-client-http-urls=" + url,
+          "--client-cert-auth",
+          "--trusted-ca-file=" + file("ca.crt"),
+          "--cert-file=" + file("127.0.0.1/server.crt"),
+          "--key-file=" + file("127.0.0.1/server.key"));
+      await(() -> asRoot("user list").start().waitFor() == 0);
 
       administer("user add guest:secret");
       administer("user add app --no-password");
@@ -101,6 +96,12 @@ final class Server {
 
   /** Stops the server's process until the result is closed. */
   AutoCloseable freeze() throws Exception {
+    ProcessHandle process =
+        ProcessHandle.current()
+            .children()
+            .filter(child -> child.info().commandLine().orElse("").contains("-urls=" + url))
+            .findAny()
+            .orElseThrow();
     run(new ProcessBuilder("sh", "-c", "kill -STOP " + process.pid()));
     return () -> run(new ProcessBuilder("sh", "-c", "kill -CONT " + process.pid()));
   }
@@ -114,7 +115,7 @@ final class Server {
   }
 
   private ProcessBuilder asRoot(String arguments) {
-    ProcessBuilder command = command("tenure", arguments + " --endpoints " + url);
+    ProcessBuilder command = command(arguments + " --endpoints " + url);
     command
         .command()
         .addAll(
@@ -123,8 +124,8 @@ final class Server {
     return command;
   }
 
-  private ProcessBuilder command(String binary, String arguments) {
-    ProcessBuilder command = new ProcessBuilder(binaries.resolve(binary).toString());
+  private ProcessBuilder command(String arguments) {
+    ProcessBuilder command = new ProcessBuilder(binaries.resolve("tenure").toString());
     command.command().addAll(List.of(arguments.split(" ")));
     command.environment().keySet().removeIf(name -> name.startsWith("TENURE_"));
     return command.directory(home.toFile()).redirectErrorStream(true);
@@ -140,10 +141,5 @@ final class Server {
     try (var socket = new ServerSocket(0, 1, InetAddress.getLoopbackAddress())) {
       return socket.getLocalPort();
     }
-  }
-
-  private void remove() {
-    process.destroyForcibly().onExit().join();
-    FileSystemUtils.deleteRecursively(home.toFile());
   }
 }
