@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
-"""Three members for the cases, and their faults.
+"""Members for the tests of the libraries, and their faults.
 
     cluster.py run PROGRAM COMMAND...   runs a command beside members of this program
     cluster.py freeze|thaw|kill|start all|leader|0|1|2
     cluster.py break LOCK REASON        ends the lock of whoever holds it
     cluster.py queued LOCK COUNT        waits until so many wait for a lock
     cluster.py stands ELECTION          waits until a candidate waits
+    cluster.py member PROGRAM FOLDER    runs one member for a test; see `serve_member`
 
-The command finds the members in TENURE_ENDPOINTS, and this program in TENURE_FAULTS.
+The command of `run` finds the members in TENURE_ENDPOINTS, and this program in TENURE_FAULTS.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Callable
 
-from launcher import Members, post
+from launcher import Members, free_ports, post, url
 
 MEMBERS = range(3)
 
@@ -103,11 +104,42 @@ def run(program: str, command: list[str]) -> int:
                     cluster.signal(number, signal.SIGKILL)
 
 
+def serve_member(program: str, home: Path) -> int:
+    """Run a cluster of one member, `m0`, with its data and log in `home`, until standard input ends.
+
+    Each line of input is a command as a JSON array, and gets one line in response:
+
+    - `["port"]`: a port of 127.0.0.1 that nobody else gets.
+    - `["peer"]`: the member's peer URL.
+    - `["start", URL, FLAG...]`: starts the member for clients at this URL, and waits until it listens.
+    - `["kill"]`: kills it, and waits for its end.
+    """
+    with contextlib.closing(Members(program, home, 1, env={})) as members:
+        for line in sys.stdin:
+            verb, *words = json.loads(line)
+            response = ""
+            if verb == "port":
+                response = str(free_ports(1)[0])
+            elif verb == "peer":
+                response = url(members.peer_ports[0])
+            elif verb == "start":
+                members.start(0, *words[1:], listen_client_urls=words[0], advertise_client_urls=words[0])
+                members.wait_until_listening(int(words[0].rpartition(":")[2]))
+            elif verb == "kill":
+                members.close()
+            else:
+                raise ValueError(f"unknown command {verb}")
+            print(response, flush=True)
+    return 0
+
+
 def main() -> int:
     """Do what the arguments say."""
     verb, *words = sys.argv[1:]
     if verb == "run":
         return run(words[0], words[1:])
+    if verb == "member":
+        return serve_member(words[0], Path(words[1]))
     cluster = Cluster(Path(os.environ["TENURE_CLUSTER"]))
     others: dict[str, Callable[..., None]] = {
         "break": cluster.break_lock,

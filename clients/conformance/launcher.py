@@ -128,6 +128,12 @@ class Members:
                     post(port, "/v3/kv/range", {"key": "AA=="})
                     break
 
+    def wait_until_listening(self, port: int) -> None:
+        """Wait until a port accepts connections. Unlike `wait`, this needs no credentials."""
+        for _ in self._attempts(f"port {port} is closed"):
+            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=5):
+                return
+
     def find_leader(self) -> int:
         """Wait until a member is the leader, and return its number."""
         attempts = self._attempts("the cluster has no leader")

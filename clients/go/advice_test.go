@@ -26,7 +26,7 @@ func TestClientWithoutTLSGetsAdvice(t *testing.T) {
 func TestRefusalGetsAdviceAndKeepsItsText(t *testing.T) {
 	const text = "etcdserver: user name is empty"
 	server := start(t)
-	mentions(t, connect(t, server.peer).Lock("job").Do(t.Context(), nothing), "peer port")
+	mentions(t, connect(t, server.ask("peer")).Lock("job").Do(t.Context(), nothing), "peer port")
 
 	refuse := intercept("", func(exchange) error { return status.Error(codes.InvalidArgument, text) })
 	_, err := connect(t, server.endpoint, refuse).KV().Get(t.Context(), "k")

@@ -49,8 +49,10 @@ func bothServers(t *testing.T, test func(t *testing.T, outcome error, options ..
 // restore replaces the server's data with the file backup.
 func (s *server) restore(flags ...string) {
 	s.kill()
-	must(s.t, os.RemoveAll(filepath.Join(s.directory, "data")))
-	s.cli(append([]string{"snapshot", "restore", "backup"}, s.identity()...)...)
+	must(s.t, os.RemoveAll(s.data()))
+	peer := s.ask("peer")
+	s.cli("snapshot", "restore", "backup", "--name=m0", "--data-dir="+s.data(),
+		"--initial-advertise-peer-urls="+peer, "--initial-cluster=m0="+peer)
 	s.run("http", flags...)
 }
 
@@ -283,7 +285,7 @@ func TestClientNeverReturnsToAClusterThatItLeft(t *testing.T) {
 		valueOf(t, db, "k")
 		server.cli("snapshot", "save", "backup")
 		server.kill()
-		data, aside := filepath.Join(server.directory, "data"), filepath.Join(server.directory, "aside")
+		data, aside := server.data(), filepath.Join(server.directory, "aside")
 		must(t, os.Rename(data, aside))
 		server.restore()
 		events, observing := collect(db.Election("e").Observe(ctx))
@@ -295,7 +297,7 @@ func TestClientNeverReturnsToAClusterThatItLeft(t *testing.T) {
 		must(t, os.RemoveAll(data))
 		must(t, os.Rename(aside, data))
 		endpoint := server.endpoint
-		server.endpoint = freeAddress(t)
+		server.endpoint = server.freeAddress()
 		server.run("http")
 		valueOf(t, connect(t, server.endpoint), "k")
 		server.post("/v1/raise-revision", `{"above": "2000000000000000"}`)

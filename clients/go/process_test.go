@@ -3,18 +3,16 @@
 package tenure_test
 
 import (
-	"bytes"
+	"bufio"
 	"cmp"
+	"encoding/json"
 	"fmt"
 	"net"
 	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"testing"
 )
 
@@ -33,60 +31,51 @@ func program(t testing.TB, name string) string {
 	return ""
 }
 
-var portsTried atomic.Int32
-
-// freeAddress avoids ephemeral ports, which an outgoing connection can take while a server restarts.
-func freeAddress(t testing.TB) (address string) {
-	eventually(t, "a port is free", func() bool {
-		address = fmt.Sprint("127.0.0.1:", 14400+(os.Getpid()*50+int(portsTried.Add(1)))%600)
-		listener, err := net.Listen("tcp", address)
-		return err == nil && listener.Close() == nil
-	})
-	return address
-}
-
-// spawn starts a program, waits until it listens, and returns the function that kills it.
-func (s *server) spawn(address, name string, arguments ...string) func() {
-	t := s.t
-	t.Helper()
-	var output bytes.Buffer
-	command := exec.Command(program(t, name), arguments...)
-	command.Env, command.Stderr = []string{}, &output
-	must(t, command.Start())
-	kill := sync.OnceFunc(func() {
-		_ = command.Process.Kill()
-		_ = command.Wait()
-		if t.Failed() {
-			t.Log(output.String())
-		}
-	})
-	s.processes = append(s.processes, kill)
-
-	eventually(t, name+" listens", func() bool {
-		connection, err := net.Dial("tcp", address)
-		return err == nil && connection.Close() == nil
-	})
-	return kill
-}
-
-// server is a cluster of one real member.
+// server is a cluster of one real member, which clients/conformance/cluster.py runs.
 type server struct {
-	t                         testing.TB
-	endpoint, peer, directory string
-	kill                      func()
-	processes                 []func()
+	t                   testing.TB
+	endpoint, directory string
+	commands            *json.Encoder
+	responses           *bufio.Scanner
 }
 
 func newServer(t testing.TB) *server {
-	s := &server{t: t, endpoint: freeAddress(t), peer: "http://" + freeAddress(t), directory: t.TempDir()}
+	s := &server{t: t, directory: t.TempDir()}
+	launcher := exec.Command("../conformance/cluster.py", "member", program(t, "tenured"), s.directory)
+	launcher.Stderr = os.Stderr
+	input, err := launcher.StdinPipe()
+	must(t, err)
+	output, err := launcher.StdoutPipe()
+	must(t, err)
+	must(t, launcher.Start())
+
 	// Registered first, so that the clients are closed before.
 	t.Cleanup(func() {
-		for _, kill := range s.processes {
-			kill()
+		_ = input.Close()
+		must(t, launcher.Wait())
+		if log, err := os.ReadFile(filepath.Join(s.directory, "m0.log")); err == nil && t.Failed() {
+			t.Logf("%s", log)
 		}
 	})
+	s.commands, s.responses = json.NewEncoder(input), bufio.NewScanner(output)
+	s.endpoint = s.freeAddress()
 	return s
 }
+
+func (s *server) ask(command ...string) string {
+	s.t.Helper()
+	must(s.t, s.commands.Encode(command))
+	if !s.responses.Scan() {
+		s.t.Fatalf("cluster.py ended at %v", command)
+	}
+	return s.responses.Text()
+}
+
+func (s *server) freeAddress() string { return "127.0.0.1:" + s.ask("port") }
+
+func (s *server) data() string { return filepath.Join(s.directory, "m0") }
+
+func (s *server) kill() { s.ask("kill") }
 
 func start(t testing.TB, flags ...string) *server {
 	s := newServer(t)
@@ -96,17 +85,8 @@ func start(t testing.TB, flags ...string) *server {
 	return s
 }
 
-func (s *server) identity() []string {
-	return []string{
-		"--name=m", "--data-dir=" + filepath.Join(s.directory, "data"),
-		"--initial-advertise-peer-urls=" + s.peer, "--initial-cluster=m=" + s.peer,
-	}
-}
-
 func (s *server) run(scheme string, flags ...string) {
-	url := scheme + "://" + s.endpoint
-	urls := []string{"--listen-client-urls=" + url, "--advertise-client-urls=" + url, "--listen-peer-urls=" + s.peer}
-	s.kill = s.spawn(s.endpoint, "tenured", slices.Concat(s.identity(), urls, flags)...)
+	s.ask(append([]string{"start", scheme + "://" + s.endpoint}, flags...)...)
 }
 
 func (s *server) cli(arguments ...string) {
@@ -148,10 +128,21 @@ var proxies = map[string]string{
 
 // behind starts a proxy in front of the server, and returns its address.
 func (s *server) behind(proxy string) string {
-	address, path := freeAddress(s.t), filepath.Join(s.directory, proxy)
+	address, path := s.freeAddress(), filepath.Join(s.directory, proxy)
 	must(s.t, os.WriteFile(path, fmt.Appendf(nil, proxies[proxy]+"\n", s.directory, address, s.endpoint), 0o600))
 
 	arguments := map[string][]string{"nginx": {"-e", "stderr", "-c", path}, "haproxy": {"-f", path}}
-	s.spawn(address, proxy, arguments[proxy]...)
+	command := exec.Command(program(s.t, proxy), arguments[proxy]...)
+	command.Env, command.Stderr = []string{}, s.t.Output()
+	must(s.t, command.Start())
+	s.t.Cleanup(func() {
+		_ = command.Process.Kill()
+		_ = command.Wait()
+	})
+
+	eventually(s.t, proxy+" listens", func() bool {
+		connection, err := net.Dial("tcp", address)
+		return err == nil && connection.Close() == nil
+	})
 	return address
 }

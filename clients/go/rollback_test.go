@@ -4,7 +4,6 @@ package tenure_test
 
 import (
 	"os"
-	"path/filepath"
 	"testing"
 
 	tenure "example.org/tenure.git/clients/go"
@@ -14,10 +13,10 @@ import (
 // wipe restarts the server without its data. Existing clients cannot reach it during prepare.
 func (s *server) wipe(prepare func()) {
 	s.kill()
-	must(s.t, os.RemoveAll(filepath.Join(s.directory, "data")))
+	must(s.t, os.RemoveAll(s.data()))
 
 	endpoint := s.endpoint
-	s.endpoint = freeAddress(s.t)
+	s.endpoint = s.freeAddress()
 	s.run("http")
 	_, err := connect(s.t, s.endpoint).KV().Get(s.t.Context(), "ready")
 	must(s.t, err)

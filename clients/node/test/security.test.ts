@@ -3,7 +3,6 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import dns from "node:dns/promises";
-import { once } from "node:events";
 import { copyFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { test, type TestContext } from "node:test";
@@ -17,34 +16,23 @@ async function startMember(
   scheme: string,
   flags: string[],
 ): Promise<[string, () => Promise<void>]> {
-  // The ports are reserved while this process runs.
-  const script = "import launcher, sys; print(*launcher.free_ports(2), flush=True); sys.stdin.read()";
-  const reservation = spawn("python3", ["-c", script], { cwd: `${ROOT}/../conformance` });
-  t.after(() => reservation.kill());
-  const [port, peerPort] = String(await once(createInterface(reservation.stdout), "line")).split(" ");
-
-  const words = [
-    `--data-dir=${folder(t)}`,
-    ...["listen", "advertise"].map((kind) => `--${kind}-client-urls=${scheme}://127.0.0.1:${port}`),
-    ...["listen", "initial-advertise"].map((kind) => `--${kind}-peer-urls=http://127.0.0.1:${peerPort}`),
-    ...flags,
-  ];
-  let kill = async (): Promise<void> => {};
-  t.signal.addEventListener("abort", () => void kill());
-  const restart = async (): Promise<void> => {
-    await kill();
-    const member = spawn(`${process.env.TENURE_BIN}/tenured`, words, { env: {} });
-    kill = async () => {
-      if (member.kill("SIGKILL")) await once(member, "exit");
-    };
-
-    let log = "";
-    member.stderr.on("data", (data) => (log += String(data)));
-    await until(() => log.includes("ready to serve") || assert.equal(member.exitCode, null, log));
+  const words = ["member", `${process.env.TENURE_BIN}/tenured`, folder(t)];
+  const launcher = spawn(`${ROOT}/../conformance/cluster.py`, words, { stdio: ["pipe", "pipe", "inherit"] });
+  const responses = createInterface(launcher.stdout)[Symbol.asyncIterator]();
+  const ask = async (...command: string[]): Promise<string> => {
+    launcher.stdin.write(`${JSON.stringify(command)}\n`);
+    const response = await responses.next();
+    return response.done ? assert.fail(`cluster.py ended at ${command[0]}`) : response.value;
   };
+  t.signal.addEventListener("abort", () => launcher.stdin.end());
 
+  const port = await ask("port");
+  const restart = async (): Promise<void> => {
+    await ask("kill");
+    await ask("start", `${scheme}://127.0.0.1:${port}`, ...flags);
+  };
   await restart();
-  return [port!, restart];
+  return [port, restart];
 }
 
 /** Writes PATH.pem and PATH.key: a CA, or a certificate for `name` that `issuer` signs. */

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import os
-import socket
 import subprocess
 import sys
 import textwrap
@@ -89,11 +88,7 @@ class Member:
     def start(self, *flags, scheme="http"):
         url = f"{scheme}://{self.endpoint}"
         self.members.start(0, *flags, listen_client_urls=url, advertise_client_urls=url)
-        eventually(self._listens)
-
-    def _listens(self):
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self.members.ports[0])) == 0
+        self.members.wait_until_listening(self.members.ports[0])
 
     def kill(self):
         self.members.close()

@@ -12,7 +12,6 @@ import (
 	"log"
 	"maps"
 	"math/rand/v2"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -106,21 +105,22 @@ func newFleet(t *testing.T) *fleet {
 	}
 	must(t, err)
 
-	client, err := net.Listen("tcp", "127.0.0.1:0")
+	launcher := exec.Command("../../../conformance/cluster.py", "member", program, t.TempDir())
+	launcher.Stderr = os.Stderr
+	commands, err := launcher.StdinPipe()
 	must(t, err)
-	peer, err := net.Listen("tcp", "127.0.0.1:0")
+	responses, err := launcher.StdoutPipe()
 	must(t, err)
-	must(t, cmp.Or(client.Close(), peer.Close()))
+	must(t, launcher.Start())
+	t.Cleanup(func() { must(t, cmp.Or(commands.Close(), launcher.Wait())) })
 
-	clientURL, peerURL := "http://"+client.Addr().String(), "http://"+peer.Addr().String()
-	server := exec.Command(program, "--name=m", "--data-dir="+filepath.Join(t.TempDir(), "data"), "--initial-cluster=m="+peerURL,
-		"--listen-client-urls="+clientURL, "--advertise-client-urls="+clientURL,
-		"--listen-peer-urls="+peerURL, "--initial-advertise-peer-urls="+peerURL)
-	server.Env = []string{}
-
-	f := &fleet{t: t, endpoint: client.Addr().String(), losers: map[*exec.Cmd]bool{}}
-	f.spawn(server)
-	return f
+	var port int
+	fmt.Fprintln(commands, `["port"]`)
+	_, err = fmt.Fscanln(responses, &port)
+	must(t, err)
+	endpoint := fmt.Sprint("127.0.0.1:", port)
+	fmt.Fprintf(commands, "[\"start\", \"http://%s\"]\n", endpoint)
+	return &fleet{t: t, endpoint: endpoint, losers: map[*exec.Cmd]bool{}}
 }
 
 func (f *fleet) join() *exec.Cmd {
