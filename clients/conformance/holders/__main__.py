@@ -103,7 +103,11 @@ async def run_episodes(
         await run_in_turn(runner, rounds, arguments.seconds * ROUNDS_SHARE)
         await runner.with_client_faults(steady, arguments.concurrency)
 
-    await asyncio.gather(rounds_then_client_faults(), runner.with_member_faults(faulty))
+    await asyncio.gather(
+        rounds_then_client_faults(),
+        runner.with_member_faults(faulty),
+        runner.with_partitions_and_clock_jumps(),
+    )
 
 
 async def run(arguments: argparse.Namespace, setup: Setup, selected: list[str]) -> Runner:

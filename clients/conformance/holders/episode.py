@@ -59,6 +59,8 @@ class Episode:
         self.random = random.Random(f"{setup.seed} {self.name}")
         self.history = History()
         self.clients: list[Client] = []
+        #: For a control: the rules that the checker must find broken.
+        self.breaks: set[str] = set()
 
     @property
     def jobs(self) -> list[Job]:

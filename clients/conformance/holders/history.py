@@ -55,6 +55,8 @@ class Request:
     #: Libraries: read the set in the key `names[0]`, and so many seconds later write it back with the
     #: job's id added, under the guard.
     write_after: float | None = None
+    #: Blocking Python: omit the guard from that write.
+    unguarded: bool = False
     #: Libraries: never look for a signal, and ignore interruptions. After `finish`, write the key
     #: `names[0]` under the guard. A `tick` without a check comes first and last.
     oblivious: bool = False

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import errno
 import functools
 import re
 import socket
+import struct
 from typing import Callable
 
 #: - reset: connections are closed, and so are new ones.
@@ -16,6 +18,13 @@ from typing import Callable
 #: - stall: existing connections are held in both directions, and new ones work.
 #: - mute-streams: unary calls work, and the messages of server streams are held.
 LINK_FAULTS = ("reset", "discard", "hold-requests", "hold-responses", "stall", "mute-streams")
+#: The kernel drops every packet of a connection, so its ends get no acknowledgements and retransmit.
+DROP_PACKETS = "drop-packets"
+
+SO_ATTACH_FILTER = 26
+SO_DETACH_FILTER = 27
+#: A socket filter of one instruction, `ret #0`.
+ACCEPT_NOTHING = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
 
 STREAM_REQUEST = re.compile(rb"POST /v1/\w+/(follow|campaign) ")
 FRAME_HEADER = 9
@@ -70,14 +79,23 @@ class Connection:
         self.healed.clear()
         if fault == "reset":
             self.abort()
+        elif fault == DROP_PACKETS:
+            self.set_option(SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(ACCEPT_NOTHING)))
 
     def heal(self) -> None:
+        if DROP_PACKETS in self.faults:
+            self.set_option(SO_DETACH_FILTER, struct.pack("i", 0))
         self.faults.clear()
         self.healed.set()
         if self.lost_bytes:
             self.abort()
         elif self.frames and not self.client.is_closing():
             self.client.write(self.frames.filter(b"", mute=False))
+
+    def set_option(self, option: int, value: bytes) -> None:
+        for writer in (self.client, self.server):
+            if not writer.is_closing():
+                writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, option, value)
 
     def abort(self) -> None:
         self.client.transport.abort()
@@ -103,7 +121,7 @@ class Connection:
         writer.close()
 
     async def hold(self, is_request: bool) -> bool:
-        holding = {"discard", "stall", "hold-requests" if is_request else "hold-responses"}
+        holding = {"discard", "stall", DROP_PACKETS, "hold-requests" if is_request else "hold-responses"}
         if self.is_http_stream and not is_request:
             holding.add("mute-streams")
         return bool(self.faults & holding) and await self.healed.wait()

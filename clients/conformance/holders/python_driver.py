@@ -154,7 +154,8 @@ class Job:
         try:
             self.enter(held)
             if self.command["write_after"] is not None:
-                threading.Thread(target=self.add_blocking, args=[held.kv], daemon=True).start()
+                kv = self.client.kv if self.command["unguarded"] else held.kv
+                threading.Thread(target=self.add_blocking, args=[kv], daemon=True).start()
             while self.tick(held):
                 time.sleep(TICK)
 

@@ -6,6 +6,7 @@ Faults of members would disturb all other episodes, so they have a second cluste
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 from collections import Counter
 from collections.abc import Awaitable, Iterator
@@ -14,6 +15,7 @@ from fnmatch import fnmatchcase
 from . import directed, fencing, liveness, shutdown, wire
 from .api import Refused
 from .checker import check
+from .clocks import ClockedCluster
 from .environments import DriverPair
 from .episode import Episode, Script, Setup
 from .history import Finding, Inconclusive, now
@@ -45,7 +47,7 @@ def directed_scripts(drivers: list[str]) -> dict[str, Script]:
 
 def select(drivers: list[str], patterns: list[str]) -> list[str]:
     names = [*directed_scripts(drivers), LAGGING_REPORT, CLIENT_SCHEDULE, MEMBER_SCHEDULE, RECOVERY]
-    names += liveness.NAMES
+    names += [*fencing.MEMBER_SCRIPTS, *liveness.NAMES]
     return [name for name in names if any(fnmatchcase(name, f"*{pattern}*") for pattern in patterns)]
 
 
@@ -97,7 +99,10 @@ class Runner:
             findings.append(Finding("error", repr(error)))
         finally:
             self.running[episode.cluster] -= 1
-            findings = check(episode.history) + findings
+            broken = check(episode.history)
+            findings = [one for one in broken if one.rule not in episode.breaks] + findings
+            if not doubt and (missed := episode.breaks - {one.rule for one in broken}):
+                findings.append(Finding("control", f"the checker did not report {sorted(missed)}"))
             if findings:
                 self.report(episode.name, findings, episode.history.timeline())
             await episode.close()
@@ -168,6 +173,22 @@ class Runner:
         for plays in self.rounds(cluster, MEMBER_SCHEDULE, MEMBER_FAULTS, EPISODES_PER_OUTAGE):
             await asyncio.gather(cause_outage(cluster, plays), *map(self.play, plays))
         await self.direct(cluster, RECOVERY, forced_recovery)
+
+    async def with_partitions_and_clock_jumps(self) -> None:
+        """Run these episodes in a third cluster, so that the others keep the real clock."""
+        scripts = {name: script for name, script in fencing.MEMBER_SCRIPTS.items() if name in self.selected}
+        if not scripts or not fencing.writers(self.setup.commands):
+            return
+
+        cluster = ClockedCluster(self.setup.home / "tenured", self.setup.home / "partitions-and-clocks")
+        with contextlib.closing(cluster):
+            await cluster.peers.listen(cluster.peer_ports)
+            for name, script in scripts.items():
+                await cluster.heal()
+                if name.startswith(fencing.CLOCK_JUMPS) and not cluster.has_own_clock():
+                    print(f"{name} is left out: the server is linked statically", flush=True)
+                else:
+                    await self.direct(cluster, name, script)
 
 
 async def complete(episode: Episode, script: Awaitable[None]) -> str:

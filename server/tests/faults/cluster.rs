@@ -27,8 +27,6 @@ pub enum Facility {
 pub struct ClusterConfig {
     pub program: PathBuf,
     pub members: usize,
-    /// Number of further addresses in the network, numbered after the members'.
-    pub extra_hosts: usize,
     /// Additional environment variables of the members, as `NAME=value`.
     pub environment: Vec<String>,
 }
@@ -56,8 +54,7 @@ impl Cluster {
     /// Panics if this machine lacks one of `facilities`, so that no fault is silently left out.
     pub fn start(config: &ClusterConfig, facilities: &[Facility]) -> Cluster {
         let home = tempfile::tempdir().expect("a temporary directory");
-        let hosts = config.members + config.extra_hosts;
-        let network = facilities.contains(&Facility::Network).then(|| require(Network::new(hosts)));
+        let network = facilities.contains(&Facility::Network).then(|| require(Network::new(config.members)));
         let clocks = facilities.contains(&Facility::Clocks);
         if clocks {
             require(try_faketime(home.path()));

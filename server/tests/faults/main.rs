@@ -12,7 +12,6 @@ mod campaign;
 mod check;
 mod cluster;
 mod fault;
-mod fencing;
 mod final_history;
 mod health;
 mod history;
@@ -39,12 +38,6 @@ static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(())
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn guarantees_hold_when_the_leader_is_killed() {
     run_campaigns(|fault| fault == Fault::KillLeader).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes too long for the default run"]
-async fn guarantees_hold_when_members_are_killed_or_paused() {
-    run_campaigns(|fault| fault.needs().is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,12 +102,7 @@ fn plan(members: usize, seed: u64, selected: fn(Fault) -> bool) -> Plan {
         faults.shuffle(&mut StdRng::seed_from_u64(seed));
     }
 
-    let config = ClusterConfig {
-        program: Launch::program_under_test(),
-        members,
-        extra_hosts: 0,
-        environment: Vec::new(),
-    };
+    let config = ClusterConfig { program: Launch::program_under_test(), members, environment: Vec::new() };
     let duration = Duration::from_millis(if tenure_harness::long() { 6_000 } else { 3_000 });
     Plan { config, seed, faults, fault_duration: duration }
 }

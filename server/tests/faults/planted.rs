@@ -88,7 +88,6 @@ fn planted(bug: &str, members: usize) -> ClusterConfig {
     ClusterConfig {
         program: tokio::task::block_in_place(build),
         members,
-        extra_hosts: 0,
         environment: vec![format!("PLANTED_BUG={bug}")],
     }
 }
