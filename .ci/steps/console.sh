@@ -7,7 +7,6 @@ source .ci/lib.sh
 
 programs="$(realpath "$(dirname "${1:-$binaries/tenured}")")"
 export CONSOLE_TOOLS="$cache/console-1"
-.ci/fetch/install.sh chromium iproute2
 if [ ! -e "$CONSOLE_TOOLS/complete" ]; then
   rm -rf "$CONSOLE_TOOLS"
   mkdir -p "$CONSOLE_TOOLS"

@@ -12,7 +12,6 @@ server="${1:-$binaries/tenured}"
 exposure_max=20
 
 require_binary "$server"
-.ci/fetch/install.sh systemd
 tools="$(kubernetes_tools)"
 
 unit="$(mktemp -d)"

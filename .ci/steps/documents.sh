@@ -5,9 +5,6 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
-.ci/fetch/install.sh bind9-dnsutils curl etcd-client iproute2 jq python3-venv
-.ci/fetch/java.sh
-
 # The host in the Go client's module path is a placeholder, so Go must not contact it.
 GOPROXY="$(go env GOPROXY | sed 's/[,|]direct//')"
 export GOPROXY

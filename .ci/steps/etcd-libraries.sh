@@ -6,6 +6,5 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
-.ci/peers.sh > /dev/null
 server/tests/interop/libraries/run ${1:+--server "$1"}
 server/tests/interop/libraries/secured/run --programs "$binaries"

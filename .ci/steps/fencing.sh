@@ -7,9 +7,6 @@ source .ci/lib.sh
 
 server="$(realpath "${1:-$binaries/tenured}")"
 require_binary "$server"
-.ci/fetch/install.sh python3-venv redis-server
-.ci/fetch/postgres.sh
-.ci/fetch/java.sh
 tools="$(python_tools fencing pytest==9.2.0 "psycopg[binary]==3.3.11")"
 
 jars="$(mktemp)"

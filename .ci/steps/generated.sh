@@ -10,7 +10,6 @@ cp --recursive --parents proto clients/go/generate "$copy"
 
 # go.mod decides the generator's version.
 go build -C clients/go -o "$copy/protoc-gen-go" google.golang.org/protobuf/cmd/protoc-gen-go
-.ci/peers.sh > /dev/null
 PATH="$copy:$cache:$PATH" "$copy/clients/go/generate"
 
 # The files name the version of protoc, which is not pinned.

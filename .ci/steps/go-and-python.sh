@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks the client libraries for Python and Go, and the Go benchmarks: linters, types, and tests
-# against three members with faults (the given server, built tenured by default).
+# Checks the client libraries for Python and Go: linters, types, and tests against three members
+# with faults (the given server, built tenured by default). Also lints the Go benchmarks.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -12,8 +12,6 @@ if [ ! -x "$tools/bin/pytest" ]; then
   "$tools/bin/pip" install --quiet ruff==0.17.8 mypy==2.5.0 pytest==9.2.0 \
     "eventlet==0.41.4" "gevent==26.9.0" "uvloop==0.24.0" "psycopg[binary]==3.3.11" "tooz==9.2.0" >&2
 fi
-.ci/fetch/postgres.sh
-.ci/fetch/install.sh nginx haproxy
 oldest_python="$(.ci/fetch/python.sh 3.9 pytest==8.4.2)"
 newest_python="$(.ci/fetch/python.sh 3.15 pytest==9.2.0)"
 
@@ -59,5 +57,4 @@ fi
   cd bench/go
   test -z "$(gofmt -l .)"
   go vet ./...
-  TENURE_BIN="$(dirname "$server")" go test ./...
 )

@@ -10,7 +10,6 @@ server="$(realpath "${1:-$binaries/tenured}")"
 export TENURE_BIN="${server%/*}"
 require_binary "$server"
 require_binary "$TENURE_BIN/tenure"
-.ci/fetch/java.sh
 
 released="$cache/java-$latest_release"
 if [ ! -e "$released/complete" ]; then

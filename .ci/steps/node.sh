@@ -17,7 +17,6 @@ export TENURE_BIN="${server%/*}"
 require_binary "$server"
 require_binary "$TENURE_BIN/tenure"
 require_commit "$latest_release"
-.ci/fetch/install.sh openssl
 
 rm -rf clients/node/dist
 bench/node/run --check

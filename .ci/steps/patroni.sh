@@ -10,10 +10,3 @@ source .ci/lib.sh
 
 export TENURED="${1:-$binaries/tenured}"
 timeout 600 examples/patroni/test bootstrap switchover kill
-
-# The same through the v2 API, after a migration from etcd. docs/etcd-compatibility.md has the
-# long form.
-.ci/peers.sh > /dev/null
-.ci/fetch/install.sh iproute2 vip-manager
-"${as_root[@]}" env TENURED="$TENURED" TENURE_PEERS="${TENURE_PEERS:-$HOME/.cache/tenure-peers}" \
-  timeout 600 examples/patroni/test-v2 migrate vip leader

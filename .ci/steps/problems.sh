@@ -5,7 +5,6 @@ cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 source grafana/setup
 
-.ci/fetch/install.sh faketime mount openssl
 namespace=(unshare --mount)
 if [ "$(id -u)" != 0 ]; then namespace+=(--map-root-user); fi
 "${namespace[@]}" python3 .ci/steps/problems.py "${TENURE_BIN:-$binaries}"

@@ -7,6 +7,5 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
-.ci/fetch/install.sh haproxy nginx python3
 PATH="$PATH:/usr/sbin" exec python3 server/tests/rolling_deploy/deploy.py \
   "${TENURE_BIN:-$binaries}"

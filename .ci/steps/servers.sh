@@ -6,7 +6,6 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
-.ci/fetch/install.sh python3-venv redis-server
 # Celery imports `packaging` for Redis without depending on it.
 tools="$(python_tools servers gunicorn==27.0.1 celery==5.7.0 redis==8.2.1 packaging==26.3)"
 PATH="$(realpath "${TENURE_BIN:-$binaries}"):$tools:$PATH" exec python3 -B clients/cli/tests/servers/check.py

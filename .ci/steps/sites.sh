@@ -4,6 +4,5 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-.ci/fetch/java.sh
 cargo build --locked --workspace --bin tenured --bin tenure --example holder_driver
 PYTHONPATH=clients/conformance exec python3 -m sites --short

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Runs the upgrade and rollback tests against the latest release. `just check-release` tests the
-# older ones.
+# Runs the upgrade and rollback tests against a release.
+#
+#   upgrades.sh [COMMIT]    uses this release instead of the latest one
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
-folder="$(.ci/fetch/earlier-releases.sh "$latest_release")"
-TENURE_EARLIER="$folder/tenured" cargo test --locked --workspace earlier_release -- --ignored
+folder="$(nice .ci/fetch/earlier-releases.sh "${1:-$latest_release}")"
+TENURE_EARLIER="$folder/tenured" cargo test --locked --workspace --no-fail-fast earlier_release -- --ignored

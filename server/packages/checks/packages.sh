@@ -16,7 +16,7 @@ port=23890
 
 say() { echo "packages.sh: $*"; }
 
-.ci/fetch/install.sh debootstrap rpm umoci
+.ci/fetch/install.sh debootstrap rpm systemd umoci
 .ci/fetch/java.sh
 if [ "${1:-}" != dist ]; then
   programs="${1:-$(server/packages/link-static.sh debug)}"

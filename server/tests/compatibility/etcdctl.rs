@@ -33,7 +33,7 @@ fn etcdctl_3_4_output_matches_etcd() {
 /// and the check must remove its keys. Its verdict on latency is printed but not asserted, because
 /// it depends on the disk.
 #[test]
-#[ignore = "takes a minute; .ci/run runs it"]
+#[ignore = "takes a minute, and needs etcd from .ci/peers.sh"]
 fn etcdctl_check_perf_ends_without_errors() {
     let server = Server::start();
     let endpoints = format!("--endpoints={}", server.endpoint());

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod calls;
+mod ci;
 mod documents;
 mod flags_page;
 mod grammar;
@@ -191,24 +192,6 @@ fn readme_lists_every_page() {
 }
 
 #[test]
-fn ci_starts_with_the_commands_of_the_readme() {
-    let readme = read("README.md");
-    let (first_screen, _) = readme.split_once("\n![").expect("the README has a picture");
-    let (_, rest) = first_screen.split_once("`apt install ").expect("the README names the prerequisites");
-    let (packages, _) = rest.split_once('`').unwrap();
-    let (build, _) = first_screen.lines().find_map(|line| line.split_once(" && ")).unwrap();
-    let test = first_screen.lines().find(|line| line.starts_with("cargo test")).unwrap();
-
-    let script = read(".ci/run");
-    assert!(script.contains("\nrun_alone test "), "`test` must be the first step");
-    let (_, step) = script.split_once("    test)\n").expect(".ci/run must have the step `test`");
-    assert_eq!(
-        step.lines().map(str::trim).take(3).collect::<Vec<_>>(),
-        [format!("timed .ci/fetch/install.sh {packages}"), format!("timed {build}"), format!("timed {test}")]
-    );
-}
-
-#[test]
 fn tests_reuse_the_dependencies_of_the_first_build() {
     let packages_with_features = |edges: &str| -> BTreeSet<String> {
         let mut cargo = std::process::Command::new(env!("CARGO"));
@@ -228,33 +211,6 @@ fn tests_reuse_the_dependencies_of_the_first_build() {
 
     let rebuilt = &packages_with_features("normal,build") - &packages_with_features("normal,build,dev");
     assert!(rebuilt.is_empty(), "dev-dependencies add features to {rebuilt:?}; enable them in the harness");
-}
-
-#[test]
-fn ci_runs_every_ignored_test() {
-    const PATTERN: &str = "earlier_release";
-    let command = format!("timed cargo test --workspace --no-fail-fast -- --ignored --skip {PATTERN}\n");
-    assert!(read(".ci/run").contains(&command), ".ci/run must run the ignored tests");
-    let command = format!("cargo test --locked --workspace {PATTERN} -- --ignored");
-    assert!(
-        read(".ci/steps/upgrades.sh").contains(&command),
-        "the step `upgrades` must run the skipped tests"
-    );
-
-    for file in sources() {
-        let mut lines = file.text.lines().map(str::trim);
-        while let Some(attribute) = lines.find(|line| line.starts_with("#[ignore")) {
-            assert_ne!(attribute, "#[ignore]", "{}: give the reason for ignoring the test", file.path);
-
-            let (name, _) = lines.find_map(|line| line.split_once("fn ")?.1.split_once('(')).unwrap();
-            let test = format!("{}: {name}", file.path);
-            assert_eq!(
-                test.contains(PATTERN),
-                attribute.contains("TENURE_EARLIER"),
-                "{test}: exactly the tests that need TENURE_EARLIER must have `{PATTERN}` in their name"
-            );
-        }
-    }
 }
 
 #[test]

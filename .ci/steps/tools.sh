@@ -1,0 +1,14 @@
+#!/usr/bin/env bash
+# Installs the Debian packages of all steps, and the other tools that several steps share. Steps run
+# side by side, so none may install these by itself.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+.ci/fetch/install.sh bind9-dnsutils chromium curl debootstrap dnsmasq-base e2fsprogs etcd-client faketime \
+  haproxy iproute2 jq mount nftables nginx openssl postgresql-15 procps python3-venv redis-server rpm \
+  systemd umoci unbound vip-manager
+.ci/fetch/java.sh
+
+.ci/peers.sh > /dev/null
+bash grafana/setup
+clients/node/build
