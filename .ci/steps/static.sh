@@ -1,13 +1,24 @@
 #!/usr/bin/env bash
-# Runs the formatters, the linters and the other checks of `just static`.
+# Runs the formatters and the linters.
+#
+#   static.sh [--all]    --all adds the links in the API documentation, and the fuzz targets
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+source .ci/lib.sh
 
 PATH="$(.ci/fetch/checkers.sh):$PATH"
-# In the usual directory, other steps would wait for Cargo's lock.
-export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$PWD/target}/static"
 
-nice just static
+# In the usual directory, other steps would wait for Cargo's lock. Only the dependencies are kept from
+# earlier runs: Cargo would take the sources of an older checkout for checked.
+export CARGO_TARGET_DIR="$cache/static"
+cargo clean --quiet --workspace
+
+nice just format lint scripts licences spelling
 # Alone, the client lacks the features that other crates enable in its dependencies.
 nice cargo clippy --locked --package tenure-client --features tls -- -D warnings
-nice server/fuzz/run check
+
+if [ "${1:-}" = --all ]; then
+  nice just documents
+  rm -rf "$CARGO_TARGET_DIR/fuzz"
+  nice server/fuzz/run check
+fi

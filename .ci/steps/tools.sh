@@ -10,5 +10,6 @@ cd "$(dirname "$0")/../.."
 .ci/fetch/java.sh
 
 .ci/peers.sh > /dev/null
+.ci/fetch/console-tools.sh > /dev/null
 bash grafana/setup
 clients/node/build

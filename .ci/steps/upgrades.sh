@@ -7,4 +7,5 @@ cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
 folder="$(nice .ci/fetch/earlier-releases.sh "${1:-$latest_release}")"
-TENURE_EARLIER="$folder/tenured" cargo test --locked --workspace --no-fail-fast earlier_release -- --ignored
+export TENURE_EARLIER="$folder/tenured"
+cargo test --locked --workspace --no-fail-fast --test server --test cli -- earlier_release --ignored

@@ -131,8 +131,10 @@ class Members:
     def wait_until_listening(self, port: int) -> None:
         """Wait until a port accepts connections. Unlike `wait`, this needs no credentials."""
         for _ in self._attempts(f"port {port} is closed"):
-            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=5):
-                return
+            # `create_connection` would look up the address, and tests replace that lookup.
+            with socket.socket() as probe:
+                if probe.connect_ex(("127.0.0.1", port)) == 0:
+                    return
 
     def find_leader(self) -> int:
         """Wait until a member is the leader, and return its number."""

@@ -99,7 +99,9 @@ async def partition(episode: Episode) -> None:
 
     async def cut_off_leader(clients: list[Client]) -> None:
         leader = await cluster.leader()
-        assume(all(client.link.reached == {cluster.ports[leader]} for client in clients), "the leader changed")
+        assume(
+            all(client.link.reached == {cluster.ports[leader]} for client in clients), "the leader changed"
+        )
         cluster.faulty.add(leader)
         cluster.peers.inject(DROP_PACKETS, partial(cluster.involves, leader))
         episode.history.note("fault", f"{DROP_PACKETS} of member {leader}")
@@ -144,7 +146,9 @@ MEMBER_SCRIPTS: dict[str, Script] = {
 
 def scripts(kind: str) -> dict[str, Script]:
     faults = ("paused", "cut-off", "killed") if writers([kind]) else ()
-    control: dict[str, Script] = {"blocking/late-write-unguarded": without_guard} if kind == "blocking" else {}
+    control: dict[str, Script] = (
+        {"blocking/late-write-unguarded": without_guard} if kind == "blocking" else {}
+    )
     return control | {
         f"{kind}/late-write-{fault}-{noun}": partial(late_write, fault, mode, kind)
         for fault in faults

@@ -1,6 +1,7 @@
 //! Sets every field of every method to its extremes: over gRPC and JSON, as an anonymous caller, a
 //! limited user and root. The cases come from the protobuf descriptors, so a new method or field is
 //! covered without a change here. The seed chooses their order, their text and the member.
+//! `TENURE_METHODS=N` tests only so many methods, which the seed chooses too.
 //!
 //! | file      | content                                                          |
 //! |-----------|------------------------------------------------------------------|
@@ -112,6 +113,9 @@ async fn members_survive_the_extremes_of_every_field() {
 
     let mut methods = public_methods();
     methods.shuffle(&mut rng);
+    if let Ok(count) = std::env::var("TENURE_METHODS") {
+        methods.truncate(count.parse().expect("TENURE_METHODS must be a whole number"));
+    }
     let (mut faults, mut never_succeeding, mut calls) = (Vec::new(), BTreeSet::new(), 0);
 
     for method in &methods {
@@ -155,7 +159,9 @@ async fn members_survive_the_extremes_of_every_field() {
 
     println!("{calls} calls of {} methods", methods.len());
     assert!(faults.is_empty(), "{}", faults.join("\n"));
-    assert_eq!(never_succeeding, NEVER_SUCCEEDING.into(), "extend the fixture for the additional methods");
+    let names = methods.iter().map(MethodDescriptor::full_name);
+    let expected = names.filter(|name| NEVER_SUCCEEDING.contains(name)).collect();
+    assert_eq!(never_succeeding, expected, "extend the fixture for the additional methods");
     restart_and_compare(&mut cluster, &members);
 }
 
