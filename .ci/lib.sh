@@ -29,6 +29,17 @@ require_commit() {
   git cat-file -e "$1^{commit}" 2> /dev/null || die "this checkout lacks commit $1; run 'git fetch --unshallow'"
 }
 
+# Starts a new target directory with a copy of the debug build, if there is one, so that Cargo does not
+# compile the same dependencies again.
+seed_target() {
+  if [ -d "$1" ] || [ ! -d "$binaries" ]; then return; fi
+
+  rm -rf "$1.new"
+  mkdir -p "$1.new"
+  cp --archive --reflink=auto "$binaries" "$binaries/../CACHEDIR.TAG" "$1.new"
+  mv "$1.new" "$1"
+}
+
 # Prints the `bin` folder of a cached virtual environment: python_tools NAME REQUIREMENT...
 # Other requirements get another environment.
 python_tools() {

@@ -22,13 +22,14 @@ build_release() {
   if [ -d "$prefix-$commit" ]; then return; fi
   require_commit "$commit"
 
-  # The releases share their compiled dependencies. Cargo tells their own crates apart only by the
-  # time of modification, hence --touch.
+  # The releases share their compiled dependencies, also with this checkout. Cargo tells their own
+  # crates apart only by the time of modification, hence --touch.
+  if [ "$profile" = dev ]; then seed_target "$work/target"; fi
   mkdir "$work/$commit"
   git archive "$commit" | tar --extract --touch --directory="$work/$commit"
   cargo build --locked --manifest-path "$work/$commit/Cargo.toml" --target-dir "$work/target" \
     --config 'profile.dev.debug=false' --config 'profile.dev.package."*".opt-level=0' \
-    --profile "$profile" --bin tenured --bin tenure
+    --profile "$profile" --workspace --bin tenured --bin tenure
 
   # A folder that an interrupted run has half filled must not count as complete.
   install -D --target-directory="$prefix-$commit.new" "$work/target/$output/tenured" "$work/target/$output/tenure"

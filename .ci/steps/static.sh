@@ -11,6 +11,7 @@ PATH="$(.ci/fetch/checkers.sh):$PATH"
 # In the usual directory, other steps would wait for Cargo's lock. Only the dependencies are kept from
 # earlier runs: Cargo would take the sources of an older checkout for checked.
 export CARGO_TARGET_DIR="$cache/static"
+seed_target "$CARGO_TARGET_DIR"
 cargo clean --quiet --workspace
 
 nice just format lint scripts licences spelling
