@@ -14,12 +14,12 @@ export CARGO_TARGET_DIR="$cache/static"
 seed_target "$CARGO_TARGET_DIR"
 cargo clean --quiet --workspace
 
-nice just format lint scripts licences spelling
+just format lint scripts licences spelling
 # Alone, the client lacks the features that other crates enable in its dependencies.
-nice cargo clippy --locked --package tenure-client --features tls -- -D warnings
+cargo clippy --locked --package tenure-client --features tls -- -D warnings
 
 if [ "${1:-}" = --all ]; then
-  nice just documents
+  just documents
   rm -rf "$CARGO_TARGET_DIR/fuzz"
-  nice server/fuzz/run check
+  server/fuzz/run check
 fi

@@ -6,6 +6,6 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
 
-folder="$(nice .ci/fetch/earlier-releases.sh "${1:-$latest_release}")"
+folder="$(.ci/fetch/earlier-releases.sh "${1:-$latest_release}")"
 export TENURE_EARLIER="$folder/tenured"
 cargo test --locked --workspace --no-fail-fast --test server --test cli -- earlier_release --ignored
