@@ -21,7 +21,6 @@
 //! | log limit       |                 | the size of the log          |                          |                      |
 //! | receiving a snapshot | a store being filled | chunks       | one at a time            | the sender waits     |
 
-mod acks;
 mod apply;
 mod codec;
 mod config;
@@ -79,7 +78,6 @@ pub use view::{HistoryGuard, Pin, View};
 
 use crate::metrics::Meters;
 use crate::peers::Peers;
-use acks::FollowerAcks;
 use apply::StateMachine;
 use contacts::Contacts;
 use durable::Durable;
@@ -156,7 +154,6 @@ pub struct Consensus {
     durable: Durable,
     sole_voter: SoleVoter,
     revocations: Revocations,
-    acks: FollowerAcks,
     contacts: Contacts,
     guard: LogGuard,
     /// Notified before each proposal.
@@ -186,7 +183,7 @@ impl Consensus {
         let revocations = log.revocations.clone();
 
         let machine = StateMachine::new(
-            sole_voter.clone(),
+            log.clone(),
             view.clone(),
             listener,
             options.record_bytes_max,
@@ -200,9 +197,8 @@ impl Consensus {
 
         let contacts = Contacts::default();
         contacts.lock().priority = options.priority;
-        let acks = FollowerAcks::new(options.member);
         let interval = Duration::from_millis(options.heartbeat_ms);
-        let heartbeats = network::Heartbeats { interval, contacts: contacts.clone(), acks: acks.clone() };
+        let heartbeats = network::Heartbeats { interval, contacts: contacts.clone() };
         let network = network::Network::new(peers.clone(), heartbeats, holds.clone(), options.meters.clone());
         let raft = openraft::Raft::new(options.member, config, network, log, machine).await;
         let raft = Raft::new(raft.map_err(StartError::new)?);
@@ -212,7 +208,7 @@ impl Consensus {
 
         let meters = options.meters.leaders.clone();
         let parts = monitor::Parts { raft, peers, contacts, guard, applied, meters };
-        Ok(Consensus::supervise(parts, inspector, snapshot_receiver, durable, sole_voter, revocations, acks))
+        Ok(Consensus::supervise(parts, inspector, snapshot_receiver, durable, sole_voter, revocations))
     }
 
     /// Starts the tasks that detect failures, and returns the handle. If this member was the leader
@@ -224,7 +220,6 @@ impl Consensus {
         durable: Durable,
         sole_voter: SoleVoter,
         revocations: Revocations,
-        acks: FollowerAcks,
     ) -> Consensus {
         let monitor::Parts { raft, peers, contacts, guard, applied, meters } = parts.clone();
 
@@ -257,7 +252,6 @@ impl Consensus {
             durable,
             sole_voter,
             revocations,
-            acks,
             contacts,
             guard,
             proposed,
@@ -389,7 +383,6 @@ impl Consensus {
     /// Confirms leadership with a quorum (ReadIndex), and returns the index that must be applied
     /// before a linearizable read. The caller must impose a timeout.
     pub async fn read_index(&self) -> Result<u64, Unavailable> {
-        let read = self.acks.begin_read();
         let options =
             LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.peers.response_timeout());
         let linearizer =
@@ -398,18 +391,7 @@ impl Consensus {
                 RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => Unavailable::NoLeader,
                 RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => Unavailable::LeaderChanged,
             })?;
-
-        // openraft may count a stale response, so check the quorum again; see `FollowerAcks`.
-        let index = linearizer.read_log_id();
-        let term = index.committed_leader_id().term;
-        let metrics = self.raft.server_metrics().borrow_watched().clone();
-        let voters = metrics.membership_config.membership().get_joint_config();
-        let mut leadership = self.leadership.clone();
-        tokio::select! {
-            biased;
-            () = self.acks.wait_for_quorum(voters, term, read) => Ok(index.index()),
-            _ = leadership.wait_for(|state| !state.is_leader || state.term != term) => Err(Unavailable::LeaderChanged),
-        }
+        Ok(linearizer.read_log_id().index())
     }
 
     /// Returns `Some` if this member is known to be the only voter. The value is an ID that changes

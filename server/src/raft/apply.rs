@@ -18,9 +18,9 @@ use tokio::sync::watch;
 
 use super::codec;
 use super::durable::Durable;
+use super::log::Log;
 use super::log_holds::LogHolds;
 use super::snapshot::{self, Data, SnapshotBuilder};
-use super::sole_voter::SoleVoter;
 use super::types::{LeaderTerm, LogId, Reply, StoredMembership, TypeConfig};
 use super::view::View;
 use crate::metrics::{Meters, Stopwatch};
@@ -70,7 +70,7 @@ pub struct StateMachine {
     pub(super) applied: Option<LogId>,
     pub(super) membership: StoredMembership,
     pub(super) record_bytes_max: usize,
-    sole_voter: SoleVoter,
+    log: Log,
     /// The leadership whose entries are being applied.
     leader_term: LeaderTerm,
     /// Index of the last applied entry, published after its effects.
@@ -85,7 +85,7 @@ pub struct StateMachine {
 impl StateMachine {
     /// Creates a state machine that resumes from the last applied entry recorded in the store.
     pub fn new(
-        sole_voter: SoleVoter,
+        log: Log,
         view: Arc<View>,
         listener: Arc<dyn ApplyListener>,
         record_bytes_max: usize,
@@ -112,7 +112,7 @@ impl StateMachine {
             holds,
             durable,
             meters,
-            sole_voter,
+            log,
             leader_term: applied.as_ref().map(leader_term).unwrap_or_default(),
             applied_index: watch::Sender::new(applied.map_or(0, |applied| applied.index)),
         })
@@ -172,12 +172,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut chunks = entries.ready_chunks(ENTRIES_PER_CHUNK);
         while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.into_iter().collect::<io::Result<Vec<_>>>()?;
-            self.view.store().capacity().await.map_err(io::Error::other)?;
-            self.listener.wait_for_capacity().await;
-
+            let mut chunk = chunk.into_iter().collect::<io::Result<Vec<_>>>()?;
             if let Some((last, _)) = chunk.last() {
-                if self.sole_voter.leads_others(leader_term(&last.log_id).member) {
+                if self.log.sole_voter.leads_others(leader_term(&last.log_id).member) {
                     // Let the replication tasks send the commit index first, because the
                     // followers' clients wait for it.
                     tokio::task::yield_now().await;
@@ -186,10 +183,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 self.durable.wait(last.log_id.index).await?;
             }
 
-            let stopwatch = Stopwatch::start();
-            let count = chunk.len();
-            self.apply_entries(chunk).await?;
-            self.meters.apply.record_batch(count, stopwatch.elapsed());
+            while !chunk.is_empty() {
+                self.view.store().capacity().await.map_err(io::Error::other)?;
+                self.listener.wait_for_capacity().await;
+                let count = self.log.load_commands(&mut chunk).await?;
+                let rest = chunk.split_off(count);
+
+                let stopwatch = Stopwatch::start();
+                self.apply_entries(std::mem::replace(&mut chunk, rest)).await?;
+                self.meters.apply.record_batch(count, stopwatch.elapsed());
+            }
         }
         Ok(())
     }

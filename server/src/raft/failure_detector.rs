@@ -91,14 +91,17 @@ impl FailureDetector {
         detector
     }
 
-    /// Responds to a request for a vote. The lease of a suspected leader does not count.
+    /// Responds to a request for a vote. The leader's lease does not count for a transfer, or if the
+    /// leader is suspected. That is safe because no read relies on the lease.
     pub async fn vote(
         &self,
         mut request: VoteRequest<TypeConfig>,
+        is_transfer: bool,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
-        // Candidates of earlier versions do not mark their requests themselves.
+        // The message does not name the leader that transfers, so it counts for the current one.
+        // Candidates of earlier versions do not mark their requests against a suspected leader.
         let vote = self.raft.metrics().borrow_watched().vote;
-        request.leadership_transfer |= self.suspects(vote);
+        request.leadership_transfer_from = (is_transfer || self.suspects(vote)).then_some(vote);
         self.raft.vote(request).await
     }
 

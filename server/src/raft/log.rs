@@ -5,9 +5,11 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 
+use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
 use openraft::EntryPayload;
-use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use tenure_data::entry::Proposal;
 use tenure_disk::wal::Wal;
 use tokio::sync::oneshot;
 
@@ -30,7 +32,7 @@ pub struct Log {
     wal: Wal,
     guard: LogGuard,
     recorder: DurabilityRecorder,
-    sole_voter: SoleVoter,
+    pub sole_voter: SoleVoter,
     pub revocations: Revocations,
 }
 
@@ -67,6 +69,31 @@ impl Log {
         });
     }
 
+    /// Reads the commands of the first of these consecutive entries, up to [`READ_BYTES_MAX`].
+    /// Returns the number of entries that can now be applied.
+    ///
+    /// openraft keeps up to 2,048 entries in memory before they are applied, whatever their size. With
+    /// their commands, these could take gigabytes on a member whose store is behind.
+    pub async fn load_commands(&self, entries: &mut [EntryResponder<TypeConfig>]) -> io::Result<usize> {
+        let lacks_command = |(entry, _): &EntryResponder<TypeConfig>| {
+            matches!(&entry.payload, EntryPayload::Normal(Proposal(command)) if command.is_empty())
+        };
+        let Some(complete) = entries.iter().position(lacks_command) else { return Ok(entries.len()) };
+
+        let incomplete = &mut entries[complete..];
+        let start = incomplete[0].0.log_id.index;
+        let loaded = self.read(start..start + incomplete.len() as u64, READ_BYTES_MAX).await?;
+        if loaded.first().is_none_or(|entry| entry.log_id != incomplete[0].0.log_id) {
+            return Err(io::Error::other(format!("the committed entry {start} is no longer in the log")));
+        }
+
+        let count = loaded.len();
+        for ((entry, _), loaded) in incomplete.iter_mut().zip(loaded) {
+            *entry = loaded;
+        }
+        Ok(complete + count)
+    }
+
     /// Reads entries, on a blocking thread unless they are in memory.
     async fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
         let located = self.wal.locate(range, bytes_max);
@@ -75,6 +102,13 @@ impl Log {
             move || located.read()?.into_iter().map(|(id, bytes)| codec::decode_entry(id, bytes)).collect();
         if in_memory { read() } else { simulation::blocking(read).await.map_err(io::Error::other)? }
     }
+}
+
+fn without_command(mut entry: Entry) -> Entry {
+    if let EntryPayload::Normal(command) = &mut entry.payload {
+        *command = Proposal(Bytes::new());
+    }
+    entry
 }
 
 /// Converts any range of log indexes to a half-open one.
@@ -100,7 +134,7 @@ impl RaftLogReader<TypeConfig> for Log {
         self.read(to_index_range(&range), u64::MAX).await
     }
 
-    /// Streams entries in bounded batches, yielding so that each is applied before the next read.
+    /// Streams the entries to apply, with empty commands: see [`Log::load_commands`].
     async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,
@@ -122,7 +156,7 @@ impl RaftLogReader<TypeConfig> for Log {
             // The byte limit may end a batch early, so continue after the last entry that was read.
             let Some(last) = entries.last() else { return Ok(None) };
             let resume_at = last.log_id.index + 1;
-            Ok(Some((stream::iter(entries.into_iter().map(Ok)), resume_at)))
+            Ok(Some((stream::iter(entries.into_iter().map(without_command).map(Ok)), resume_at)))
         });
         batches.try_flatten()
     }
@@ -131,12 +165,8 @@ impl RaftLogReader<TypeConfig> for Log {
         Ok(self.wal.vote().map(codec::from_disk_vote))
     }
 
-    /// Returns nothing if `start` is purged. A stream that openraft has replaced can still read, and
-    /// would send later entries as if they began at `start`.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let entries = self.read(start..end, READ_BYTES_MAX).await?;
-        let has_gap = entries.first().is_some_and(|entry| entry.log_id.index != start);
-        Ok(if has_gap { Vec::new() } else { entries })
+        self.read(start..end, READ_BYTES_MAX).await
     }
 }
 
@@ -226,12 +256,10 @@ impl RaftLogStorage<TypeConfig> for Log {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
-    use futures::StreamExt;
-    use tenure_data::entry::Proposal;
     use tenure_disk::FakeDisk;
     use tenure_disk::wal::{self, WalOptions, Workers};
     use tenure_proto::etcdserverpb::PutRequest;
@@ -244,7 +272,7 @@ mod tests {
     }
 
     /// Returns a log with the entries 1 to 6, of which only the last ones are in memory.
-    fn log(value_bytes: usize) -> Log {
+    pub fn log(value_bytes: usize) -> Log {
         let options = WalOptions {
             workers: Workers::Caller,
             segment_bytes: 1 << 20,
@@ -261,22 +289,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn entries_stream_yields_all_entries_in_bounded_batches() {
+    async fn entries_wait_for_apply_without_their_commands() {
         let mut log = log(900 << 10);
         assert!(!log.wal.locate(1..2, READ_BYTES_MAX).is_in_memory());
+        let stored = log.try_get_log_entries(1..7).await.unwrap();
+        let loaded_indexes = |entries: &[EntryResponder<TypeConfig>]| -> Vec<u64> {
+            let loaded = entries.iter().filter(|(entry, _)| stored.contains(entry));
+            loaded.map(|(entry, _)| entry.log_id.index).collect()
+        };
 
-        let indexes = log.entries_stream(1..7).await.map(|entry| entry.unwrap().log_id.index);
-        let batches: Vec<_> = indexes.ready_chunks(256).collect().await;
-        assert_eq!(batches, [[1, 2], [3, 4], [5, 6]]);
-    }
+        let stream = log.entries_stream(1..7).await.map_ok(|entry| (entry, None));
+        let mut entries: Vec<_> = stream.try_collect().await.unwrap();
+        assert_eq!((entries.len(), loaded_indexes(&entries)), (6, vec![]));
 
-    #[tokio::test]
-    async fn replication_never_skips_purged_entries() {
-        let mut log = log(1);
+        assert_eq!(log.load_commands(&mut entries).await.unwrap(), 2);
+        assert_eq!(loaded_indexes(&entries), [1, 2]);
+
         log.wal.purge(id(3));
-
-        assert_eq!(log.limited_get_log_entries(3, 7).await.unwrap().len(), 0);
-        assert_eq!(log.limited_get_log_entries(4, 7).await.unwrap().len(), 3);
+        let error = log.load_commands(&mut entries[2..]).await.unwrap_err();
+        assert_eq!(error.to_string(), "the committed entry 3 is no longer in the log");
     }
 
     #[tokio::test]

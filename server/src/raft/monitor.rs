@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::VoteRequest;
 use openraft::type_config::alias::InstantOf;
 use tenure_data::ids::MemberId;
 use tenure_disk::wal::Inspector;
@@ -305,8 +304,8 @@ impl Monitor {
             tracing::warn!(to = %MemberId(successor), "transferring leadership: {cause}");
             self.parts.meters.handovers.increment(1);
             table.transferred_term = metrics.current_term;
-            let timeout = 2 * self.parts.peers.response_timeout();
-            tokio::spawn(hand_over(self.parts.raft.clone(), metrics.current_term, successor, timeout));
+            let raft = self.parts.raft.clone();
+            tokio::spawn(async move { raft.trigger().transfer_leader(successor).await });
         }
 
         // `cluster.voters` excludes this member, which adds one to the voters that can write.
@@ -359,18 +358,4 @@ impl Monitor {
         let matched = metrics.replication.as_ref()?.get(&id)?.map_or(0, |entry| entry.index);
         Some(Voter { id, matched, disks: response.disks, disconnected, priority: contact.priority })
     }
-}
-
-/// Transfers leadership to `successor`, and forces a step-down if `term` is still current after
-/// `timeout`. Without that, openraft would wait forever when no peer can reach this member.
-async fn hand_over(raft: Raft, term: u64, successor: u64, timeout: Duration) -> Option<()> {
-    raft.trigger().transfer_leader(successor).await.ok()?;
-    tokio::time::sleep(timeout).await;
-
-    // Step down by voting for a fictitious candidate of the next term. No member has the ID 0, and
-    // the vote for any real candidate of that term ranks higher.
-    let last = raft.data_metrics().borrow_watched().last_log;
-    let mut request = VoteRequest::new(Vote::new(term + 1, 0), last);
-    request.leadership_transfer = true;
-    raft.vote(request).await.ok().map(drop)
 }

@@ -24,7 +24,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::{self, AbortHandle, BoxStream};
+use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{
@@ -32,7 +32,7 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, SnapshotResponse, AppendError, AppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tenure_data::ids::MemberId;
@@ -47,7 +47,6 @@ use tonic::transport::Channel;
 pub use inbound::Inbound;
 pub use service::{Service, SnapshotReceiver};
 
-use super::acks::{EntriesInFlight, FollowerAcks};
 use super::contacts::Contacts;
 use super::distance::Distance;
 use super::log_holds::LogHolds;
@@ -89,7 +88,6 @@ pub struct Network {
 pub struct Heartbeats {
     pub interval: Duration,
     pub contacts: Contacts,
-    pub acks: FollowerAcks,
 }
 
 impl Network {
@@ -151,7 +149,6 @@ struct Silence {
 struct AckRecorder {
     target: u64,
     term: u64,
-    in_flight: Arc<EntriesInFlight>,
     /// The index after which the peer still needs this log.
     acknowledged: Arc<AtomicU64>,
     contacts: Contacts,
@@ -163,7 +160,7 @@ impl AckRecorder {
     fn decode_and_record(
         &self,
         received: Result<AppendResponse, tonic::Status>,
-    ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let target = self.target;
         let response = received.map_err(|status| stream_error(target, status.message()))?;
         let result =
@@ -172,11 +169,10 @@ impl AckRecorder {
         match &result {
             Ok(Some(durable)) => {
                 self.acknowledged.fetch_max(durable.index, Ordering::Relaxed);
-                self.in_flight.record_durable(durable.index);
                 self.contacts.lock().acknowledge(target, self.term, durable.index);
             }
             // Report an error, or openraft would retry this conflict forever without backoff.
-            Err(StreamAppendError::Conflict(log_id))
+            Err(AppendError::Conflict { log_id, .. })
                 if self.contacts.lock().has_acknowledged(target, self.term, log_id.index) =>
             {
                 return Err(stream_error(target, "the member has lost acknowledged entries"));
@@ -229,36 +225,17 @@ impl Connection {
     }
 
     /// Streams entries to the peer and returns its responses, tracking the acknowledged indexes.
-    /// The acknowledgements also confirm leadership for linearizable reads.
     async fn replicate<S>(&self, mut input: S) -> Result<AppendResponses<'static>, RPCError<TypeConfig>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // Wait for the first request before connecting, because openraft applies its retry backoff
-        // by delaying `input`.
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         let term = first.vote.leader_id.term;
         let acknowledged = Arc::new(AtomicU64::new(first.prev_log_id.map_or(0, |id| id.index)));
 
-        let in_flight = Arc::new(EntriesInFlight::new(self.heartbeats.acks.clone(), self.target));
-        let track = {
-            let in_flight = in_flight.clone();
-            move |request: AppendEntriesRequest<TypeConfig>| {
-                if let Some(last) = request.entries.last() {
-                    in_flight.record_send(request.vote.leader_id.term, last.log_id.index);
-                }
-                request
-            }
-        };
-        let first = stream::iter([message::encode_append_request(track(first))]);
-        let rest = input.map(move |request| message::encode_next_append_request(track(request)));
-
-        // openraft shares state between this stream and the next one. So when the responses are
-        // dropped, the stream of requests must end, even if the connection still holds it.
-        let (requests, abort) = stream::abortable(first.chain(rest));
-        let abort = AbortOnDrop(abort);
-
-        let requests = self.peers.request_to(self.target, requests);
+        let first = stream::iter([message::encode_append_request(first)]);
+        let rest = input.map(message::encode_next_append_request);
+        let requests = self.peers.request_to(self.target, first.chain(rest));
         let mut client = self.client(Lane::Entries)?;
         let call = tokio::time::timeout(self.peers.response_timeout(), client.append(requests));
         let mut responses = match call.await {
@@ -269,10 +246,8 @@ impl Connection {
 
         let contacts = self.heartbeats.contacts.clone();
         let mut overflow = self.holds.clone().wait_for_overflow(acknowledged.clone()).boxed().fuse();
-        let recorder = AckRecorder { target: self.target, term, in_flight, acknowledged, contacts };
+        let recorder = AckRecorder { target: self.target, term, acknowledged, contacts };
         let responses = stream::poll_fn(move |context| {
-            // Moves the guard into the closure, so that it is dropped with the responses.
-            let _guard = &abort;
             if overflow.poll_unpin(context).is_ready() {
                 return Poll::Ready(Some(Err(stream_error(recorder.target, "the member is too far behind"))));
             }
@@ -347,15 +322,7 @@ fn stream_error(target: u64, reason: impl std::fmt::Display) -> RPCError<TypeCon
     Unreachable::from_string(format!("the stream of entries to member {target:x} ended: {reason}")).into()
 }
 
-type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
-
-struct AbortOnDrop(AbortHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
+type AppendResponses<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;

@@ -1,5 +1,4 @@
-//! openraft's async runtime: tokio, except for two things. Election timeouts use random numbers
-//! that a simulation can control, and calls to peers may take longer.
+//! openraft's async runtime: tokio, with random numbers that a simulation can control.
 
 use std::future::Future;
 use std::time::Duration;
@@ -9,12 +8,6 @@ use openraft::async_runtime::AsyncRuntime;
 use openraft::impls::TokioRuntime;
 
 use crate::runtime::ids::ThreadRng;
-
-/// openraft would end a heartbeat after one heartbeat interval and a vote request after a part of
-/// the election timeout, which is too early if members are far apart. `network.rs` limits each call
-/// to one election timeout, so openraft's own limit is raised above the longest configurable
-/// election timeout.
-const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
@@ -48,7 +41,7 @@ impl AsyncRuntime for Runtime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(CALL_TIMEOUT_MIN), future)
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -51,12 +51,12 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, tempfile::TempDir> for Builder 
         let listener = Arc::new(NoListener);
         let holds = LogHolds::default();
         let meters = Meters::unregistered();
-        let sole_voter = SoleVoter::new(1);
+        let log = Log::new(wal, SoleVoter::new(1));
         let machine =
-            StateMachine::new(sole_voter.clone(), view, listener, 1 << 20, holds, all_durable, meters)
+            StateMachine::new(log.clone(), view, listener, 1 << 20, holds, all_durable, meters)
                 .expect("the state machine loads from an empty store");
 
-        Ok((dir, Log::new(wal, sole_voter), machine))
+        Ok((dir, log, machine))
     }
 }
 

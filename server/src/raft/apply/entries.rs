@@ -200,7 +200,7 @@ impl StateMachine {
         let Origin { log_id, proposal, responder } = origin;
         self.enter_leader_term(&log_id);
         // A proposal that was made for another member has no caller here.
-        let local_proposal = proposal.filter(|id| id.member == self.sole_voter.member);
+        let local_proposal = proposal.filter(|id| id.member == self.log.sole_voter.member);
 
         let Outcome { result, revision, effects, deferred: reads } = match result {
             Ok(outcome) => outcome,

@@ -25,7 +25,7 @@ fn open(dir: &Path) -> StateMachine {
     let machine = tenure_data::load::machine(&store, CACHE_BYTES).unwrap();
 
     StateMachine::new(
-        SoleVoter::new(1),
+        crate::raft::log::tests::log(0),
         Arc::new(View::new(machine, store)),
         Arc::new(NoListener),
         CACHE_BYTES,

@@ -2,7 +2,7 @@
 
 use futures::{Stream, StreamExt, stream};
 use openraft::errors::{RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use tenure_data::ids::MemberId;
 use tenure_proto::internal::{AppendRequest, AppendResponse};
 
@@ -37,7 +37,7 @@ impl Connection {
     async fn round_trip(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<StreamAppendResult<TypeConfig>, Unreachable<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, Unreachable<TypeConfig>> {
         let term = request.vote.leader_id.term;
         if let Some(matched) = request.prev_log_id {
             // Record the matched index here too, because the entry stream misses progress that the
@@ -71,7 +71,7 @@ impl Connection {
         // A heartbeat only names an entry that the follower has acknowledged, so a conflict means
         // that the follower has lost data.
         match result {
-            Err(StreamAppendError::Conflict(entry)) => Err(self.report_loss(entry.index)),
+            Err(AppendError::Conflict { log_id, .. }) => Err(self.report_loss(log_id.index)),
             result => Ok(result),
         }
     }
@@ -96,7 +96,7 @@ impl Connection {
         request: AppendRequest,
         term: u64,
     ) -> Result<AppendResponse, Unreachable<TypeConfig>> {
-        let Heartbeats { interval, contacts, acks } = self.heartbeats.clone();
+        let Heartbeats { interval, contacts } = self.heartbeats.clone();
         // Stop repeating after a handover or while muted, or the voters would reject the next
         // leader.
         let is_still_leader = || {
@@ -112,7 +112,7 @@ impl Connection {
 
         self.heartbeat_stream = None;
         let client = self.client(Lane::Control)?;
-        let opened = HeartbeatStream::open(client, &self.peers, self.target, request.clone(), acks).await;
+        let opened = HeartbeatStream::open(client, &self.peers, self.target, request.clone()).await;
         let stream = self.heartbeat_stream.insert(opened.map_err(|status| self.status_error(&status))?);
         contacts.lock().member(self.target).priority = stream.priority;
 

@@ -1,12 +1,11 @@
 //! A stream of heartbeats and their responses. With a call for each heartbeat, headers and trailers
 //! would make up most of the traffic.
 
-use std::collections::VecDeque;
 use std::pin::pin;
 use std::time::Duration;
 
 use tenure_grpc::internal::replication_client::ReplicationClient;
-use tenure_proto::internal::{AppendRequest, AppendResponse, append_response::Outcome};
+use tenure_proto::internal::{AppendRequest, AppendResponse};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
@@ -15,7 +14,6 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use crate::peers::Peers;
-use crate::raft::acks::{FollowerAcks, Sent};
 
 /// Maximum number of heartbeats that wait for the connection. If there are more, the peer is not
 /// reading, and further ones are not sent.
@@ -25,10 +23,8 @@ const UNSENT_MAX: usize = 4;
 pub struct HeartbeatStream {
     requests: mpsc::Sender<AppendRequest>,
     responses: Streaming<AppendResponse>,
-    /// Heartbeats without a response yet. Responses arrive in the order of the requests.
-    unacked: VecDeque<Sent>,
-    target: u64,
-    acks: FollowerAcks,
+    /// Number of heartbeats without a response yet. Responses arrive in the order of the requests.
+    unacked: usize,
     /// The peer's leader priority; 0 if its version has none.
     pub priority: u32,
 }
@@ -43,10 +39,8 @@ impl HeartbeatStream {
         peers: &Peers,
         target: u64,
         first: AppendRequest,
-        acks: FollowerAcks,
     ) -> Result<HeartbeatStream, Status> {
         let (requests, receiver) = mpsc::channel(UNSENT_MAX);
-        let unacked = VecDeque::from([acks.stamp(term(&first))]);
         requests.try_send(first).map_err(|_| stream_closed())?;
 
         let mut request = peers.request_to(target, ReceiverStream::new(receiver));
@@ -55,7 +49,7 @@ impl HeartbeatStream {
 
         // The follower reports its leader priority in the response headers. The default is 0.
         let priority = metadata.get(super::PRIORITY).and_then(|value| value.to_str().ok()?.parse().ok());
-        Ok(HeartbeatStream { requests, responses, unacked, target, acks, priority: priority.unwrap_or(0) })
+        Ok(HeartbeatStream { requests, responses, unacked: 1, priority: priority.unwrap_or(0) })
     }
 
     /// Sends a heartbeat and waits for its response, skipping responses to earlier heartbeats.
@@ -73,25 +67,22 @@ impl HeartbeatStream {
         interval: Duration,
         repeat: impl Fn() -> bool,
     ) -> Result<AppendResponse, Status> {
-        let sent = self.acks.stamp(term(&request));
         self.requests.send(request.clone()).await.map_err(|_| stream_closed())?;
-        self.unacked.push_back(sent);
+        self.unacked += 1;
         self.wait_for_response(request, interval, repeat).await
     }
 
     /// Waits for the response to the last heartbeat sent. While waiting, resends `request` every
     /// `interval` as long as `repeat` returns true.
-    ///
-    /// Records each accepted heartbeat in [`FollowerAcks`], including those whose responses are
-    /// skipped, because linearizable reads wait for these acknowledgements.
     pub async fn wait_for_response(
         &mut self,
         request: AppendRequest,
         interval: Duration,
         repeat: impl Fn() -> bool,
     ) -> Result<AppendResponse, Status> {
-        // Responses to earlier heartbeats arrive first.
-        let mut responses_to_skip = self.unacked.len() - 1;
+        // Responses to earlier heartbeats arrive first. They do not confirm leadership for a read
+        // that began after those were sent.
+        let mut responses_to_skip = self.unacked - 1;
         let mut timer = pin!(sleep(interval));
 
         loop {
@@ -99,7 +90,7 @@ impl HeartbeatStream {
                 biased;
                 response = self.responses.message() => {
                     let response = response?.ok_or_else(stream_closed)?;
-                    self.record_response(&response);
+                    self.unacked -= 1;
 
                     if responses_to_skip == 0 {
                         return Ok(response);
@@ -108,29 +99,13 @@ impl HeartbeatStream {
                 }
                 () = &mut timer => {
                     timer.set(sleep(interval));
-                    let sent = self.acks.stamp(term(&request));
                     if repeat() && self.requests.try_send(request.clone()).is_ok() {
-                        self.unacked.push_back(sent);
+                        self.unacked += 1;
                     }
                 }
             }
         }
     }
-
-    /// Matches `response` with the oldest heartbeat in flight, and records that heartbeat as
-    /// acknowledged if the follower accepted it.
-    fn record_response(&mut self, response: &AppendResponse) {
-        let Some(sent) = self.unacked.pop_front() else { return };
-
-        // `Nothing` is a success too: the heartbeat named no log entry for the follower to confirm.
-        if matches!(response.outcome, Some(Outcome::Durable(_) | Outcome::Nothing(_))) {
-            self.acks.add(self.target, sent);
-        }
-    }
-}
-
-fn term(heartbeat: &AppendRequest) -> u64 {
-    heartbeat.vote.as_ref().map_or(0, |vote| vote.term)
 }
 
 fn stream_closed() -> Status {

@@ -1,14 +1,14 @@
 //! Checks a leader's requests before openraft sees them, and responds to its heartbeats.
 //!
-//! openraft responds to a heartbeat only when all entries that arrived before it are durable. Reads
-//! and renewals would then wait for this member's disk. A leader only needs to know that no later
-//! vote was granted, so the response is sent from here and openraft gets the heartbeat afterwards.
+//! openraft responds to nothing while it saves a vote. Reads and renewals would then wait for this
+//! member's disk. A leader only needs to know that no later vote was granted, so the response is
+//! sent from here and openraft gets the heartbeat afterwards.
 
 use std::io;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use tenure_proto::internal::AppendResponse;
 use tokio::sync::watch;
 
@@ -93,7 +93,7 @@ impl Inbound {
     /// Handles a heartbeat. Responds to the current leader directly and relays the heartbeat to
     /// openraft afterwards, so that the response does not wait for pending disk writes. The inner
     /// error is a rejection for the leader; the outer one means that this member is stopping.
-    async fn handle_heartbeat(&self, request: Request) -> io::Result<StreamAppendResult<TypeConfig>> {
+    async fn handle_heartbeat(&self, request: Request) -> io::Result<AppendResult<TypeConfig>> {
         let stopped = || io::Error::other("consensus has stopped");
 
         // Only an empty request of the current leader can bypass openraft.
@@ -109,7 +109,7 @@ impl Inbound {
             && self.guard.check_acknowledged(&entry).is_err()
         {
             // The log has lost an entry that this member had acknowledged.
-            return Ok(Err(StreamAppendError::Conflict(entry)));
+            return Ok(Err(AppendError::Conflict { log_id: entry, hint: None }));
         }
 
         self.check_request(&request)?;

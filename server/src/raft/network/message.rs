@@ -5,7 +5,7 @@
 use std::io;
 
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
@@ -110,22 +110,22 @@ fn next_index(index: u64) -> io::Result<u64> {
     index.checked_add(1).ok_or_else(|| malformed("the log index overflows"))
 }
 
-pub fn encode_append_response(result: &StreamAppendResult<TypeConfig>) -> AppendResponse {
+pub fn encode_append_response(result: &AppendResult<TypeConfig>) -> AppendResponse {
     let outcome = match result {
         Ok(Some(id)) => Outcome::Durable(encode_log_id(id)),
         Ok(None) => Outcome::Nothing(true),
-        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(encode_log_id(id)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::Later(encode_vote(vote)),
+        Err(AppendError::Conflict { log_id, hint: _ }) => Outcome::Conflict(encode_log_id(log_id)),
+        Err(AppendError::HigherVote(vote)) => Outcome::Later(encode_vote(vote)),
     };
     AppendResponse { outcome: Some(outcome), disks: None }
 }
 
-pub fn decode_append_response(message: AppendResponse) -> io::Result<StreamAppendResult<TypeConfig>> {
+pub fn decode_append_response(message: AppendResponse) -> io::Result<AppendResult<TypeConfig>> {
     match message.outcome {
         Some(Outcome::Durable(id)) => Ok(Ok(Some(decode_log_id(&id)))),
         Some(Outcome::Nothing(_)) => Ok(Ok(None)),
-        Some(Outcome::Conflict(id)) => Ok(Err(StreamAppendError::Conflict(decode_log_id(&id)))),
-        Some(Outcome::Later(encoded)) => Ok(Err(StreamAppendError::HigherVote(decode_vote(Some(encoded))?))),
+        Some(Outcome::Conflict(id)) => Ok(Err(AppendError::Conflict { log_id: decode_log_id(&id), hint: None })),
+        Some(Outcome::Later(encoded)) => Ok(Err(AppendError::HigherVote(decode_vote(Some(encoded))?))),
         None => Err(malformed("unknown append outcome")),
     }
 }
@@ -135,14 +135,12 @@ pub fn encode_ballot_request(request: &VoteRequest<TypeConfig>, is_pre_vote: boo
         vote: Some(encode_vote(&request.vote)),
         last: request.last_log_id.as_ref().map(encode_log_id),
         pre: is_pre_vote,
-        transfer: request.leadership_transfer,
+        transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
 pub fn decode_ballot_request(message: BallotRequest) -> io::Result<VoteRequest<TypeConfig>> {
-    let mut request = VoteRequest::new(decode_vote(message.vote)?, message.last.as_ref().map(decode_log_id));
-    request.leadership_transfer = message.transfer;
-    Ok(request)
+    Ok(VoteRequest::new(decode_vote(message.vote)?, message.last.as_ref().map(decode_log_id)))
 }
 
 pub fn encode_ballot_response(response: &VoteResponse<TypeConfig>) -> BallotResponse {

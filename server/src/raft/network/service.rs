@@ -138,6 +138,7 @@ impl Replication for Service {
         let caller = self.peers.caller(request.metadata())?;
         let message = request.into_inner();
         let is_pre_vote = message.pre;
+        let is_transfer = message.transfer;
         let request = message::decode_ballot_request(message).map_err(invalid_argument)?;
         check_voter(request.vote.leader_id.node_id, caller)?;
         if let Some(failure) = self.inbound.guard.failure() {
@@ -147,7 +148,7 @@ impl Replication for Service {
         let response = if is_pre_vote {
             self.detector.pre_vote(request).await
         } else {
-            self.detector.vote(request).await
+            self.detector.vote(request, is_transfer).await
         };
         let response = response.map_err(|error| self.stopped(error))?;
         Ok(Response::new(message::encode_ballot_response(&response)))

@@ -83,7 +83,7 @@ fn machine(view: &Arc<View>, log: &Log) -> StateMachine {
     let view = view.clone();
 
     StateMachine::new(
-        SoleVoter::new(MEMBER),
+        log.clone(),
         view,
         Arc::new(NoListener),
         RECORD_BYTES_MAX,
