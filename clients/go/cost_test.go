@@ -60,10 +60,12 @@ func TestSuccessorTakesItsTermFromTheReportWithoutACall(t *testing.T) {
 
 	var follows, refusesStand atomic.Bool
 	db := connect(t, endpoint, tenure.Timeout(3*time.Second), failWhile(&refusesStand, "/Stand"), filterStreams(func(message any) bool {
-		if _, isReport := message.(*wire.FollowSessionResponse); isReport {
+		response, isReport := message.(*wire.FollowSessionResponse)
+		if isReport {
 			follows.Store(true)
 		}
-		return true
+		// A report from before the candidacy would make the candidate stand again.
+		return !isReport || len(response.GetReport().GetAcquisitions()) > 0
 	}))
 	terms, _ = lead(t.Context(), db.Election("e"), "b")
 	awaitCandidates(t, db.Election("e"), 1)
