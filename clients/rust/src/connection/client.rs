@@ -508,7 +508,8 @@ impl Client {
             let retry_at = Moment::now().after(delay);
             let is_unreachable = failures.never_connected(self.pool())
                 && retry_at >= start.after(self.options().first_contact_timeout);
-            if retry_at >= deadline || is_unreachable {
+            let reserve = failures.reserve(delay, deadline.since(start));
+            if retry_at.after(reserve) >= deadline || is_unreachable {
                 return Err(failures.error(fault));
             }
             tokio::time::sleep(delay).await;

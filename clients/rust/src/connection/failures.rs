@@ -8,6 +8,8 @@ use super::backoff::Backoff;
 use super::error::{Error, Fault, TLS_FAILED};
 use super::pool::{Pool, Route};
 
+const RESERVE_MAX: Duration = Duration::from_millis(500);
+
 #[derive(Default)]
 pub(crate) struct Failures {
     count: usize,
@@ -59,6 +61,12 @@ impl Failures {
         Ok(if must_pause { self.backoff.next_delay() } else { Duration::ZERO })
     }
 
+    /// Returns the time that must remain for an attempt after `pause`, in a call that has `total`. An
+    /// attempt without time for its response would turn a refusal into an unknown outcome.
+    pub fn reserve(&self, pause: Duration, total: Duration) -> Duration {
+        if pause.is_zero() || self.outcome_unknown { Duration::ZERO } else { RESERVE_MAX.min(total / 20) }
+    }
+
     fn is_rejected_everywhere(&self, pool: &Pool) -> bool {
         pool.members().iter().all(|member| {
             self.rejections.get(&member.address).is_some_and(|count| *count >= member.dialer.address_count())
@@ -84,5 +92,22 @@ impl Failures {
         let error = fault.into_error(&format!("after {} attempts", self.count));
         // An earlier attempt may have been executed, whatever the last one reported.
         if self.outcome_unknown { Error::Unknown(error.to_string()) } else { error }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_refusals_needs_time_for_its_response() {
+        let [pause, short, long] = [100, 1_000, 60_000].map(Duration::from_millis);
+        let refused = Failures::default();
+        assert_eq!(refused.reserve(pause, short), Duration::from_millis(50));
+        assert_eq!(refused.reserve(pause, long), RESERVE_MAX);
+
+        assert_eq!(refused.reserve(Duration::ZERO, long), Duration::ZERO, "a member has not been tried");
+        let unknown = Failures { outcome_unknown: true, ..Failures::default() };
+        assert_eq!(unknown.reserve(pause, long), Duration::ZERO);
     }
 }
