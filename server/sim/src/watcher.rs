@@ -38,6 +38,8 @@ pub struct Segment {
     pub regression: Option<(i64, i64)>,
     /// Set when the member ended the watch.
     ended: Option<WatchEnd>,
+    /// Number of the current watch. That on a stopping member can outlive the start of its successor.
+    watch: u64,
 }
 
 /// The reason why a member ended a watch.
@@ -104,7 +106,10 @@ impl Watcher {
         self.target = Some((member.index, member.runs));
         // The planted bug affects one watch in four.
         let drops_event = self.drops_event && self.rng.below(4) == 0;
-        member.spawn(run_watch(handles, self.prefix, self.current_segment().clone(), drops_event));
+        let segment = self.current_segment().clone();
+        segment.lock().watch += 1;
+        let watch = segment.lock().watch;
+        member.spawn(run_watch(handles, self.prefix, segment, watch, drops_event));
     }
 }
 
@@ -114,8 +119,13 @@ async fn run_watch(
     handles: MemberHandles,
     prefix: &'static [u8],
     segment: Arc<Mutex<Segment>>,
+    watch: u64,
     mut drops_event: bool,
 ) {
+    if segment.lock().watch != watch {
+        return;
+    }
+
     let stream = handles.watches.open(None);
     let from = segment.lock().resume_revision();
     let interval = Interval::new(prefix, &prefix_end(prefix));
@@ -138,6 +148,7 @@ async fn run_watch(
         let next = stream.next().await;
         let mut segment = segment.lock();
         match next {
+            _ if segment.watch != watch => return,
             Ok(Next::Events(delivery)) => {
                 // The planted bug drops only the first event.
                 let skipped = usize::from(std::mem::take(&mut drops_event));
