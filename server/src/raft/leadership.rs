@@ -8,6 +8,7 @@ use std::sync::Weak;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 use tenure_data::ids::MemberId;
 use tokio::sync::watch;
 
@@ -109,9 +110,9 @@ pub fn track(
             is_health_current = true;
             tokio::select! {
                 biased;
-                changed = updates.changed() => match changed {
-                    Ok(()) => is_health_current = false,
-                    Err(_) => return,
+                changed = role_changed(&mut updates, &metrics) => match changed {
+                    Some(()) => is_health_current = false,
+                    None => return,
                 },
                 Ok(()) = health.changed() => {}
                 () = tokio::time::sleep(election_timeout / CHECKS_PER_TIMEOUT) => checks_without_leader += 1,
@@ -119,6 +120,23 @@ pub fn track(
         }
     });
     leadership
+}
+
+/// Waits until the metrics differ from `known` in more than the time of the leader's last message.
+/// Returns `None` once Raft has stopped.
+async fn role_changed(
+    updates: &mut WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    known: &RaftServerMetrics<TypeConfig>,
+) -> Option<()> {
+    let role = |metrics: &RaftServerMetrics<TypeConfig>| {
+        (metrics.vote, metrics.state, metrics.current_leader, *metrics.membership_config.log_id())
+    };
+
+    while role(&updates.borrow_watched()) == role(known) {
+        updates.changed().await.ok()?;
+    }
+    // A leader that has stopped must not look like a follower, whose writes would wait for a leader.
+    (updates.borrow_watched().state != ServerState::Shutdown).then_some(())
 }
 
 /// Copies the other members' addresses from the current membership into the peer table.

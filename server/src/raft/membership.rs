@@ -13,7 +13,7 @@ use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
-use openraft::{ChangeMembers, EntryPayload, Instant};
+use openraft::{EntryPayload, Instant};
 
 use super::types::{LogId, Membership, Peer, TypeConfig};
 use super::{Consensus, Disk, Unavailable};
@@ -159,21 +159,9 @@ impl Consensus {
     /// member is not the leader, or if `roster` is no longer the current membership.
     pub async fn change(&self, roster: &Roster, change: Change) -> Result<u64, ChangeError> {
         let precondition = [Precondition::LastMembershipLogId { last_membership_log_id: roster.log_id }];
-        let written = match change {
-            // openraft requires `SetNodes` to change the addresses of an existing member.
-            Change::Move { id, peer_urls } => {
-                let voter_wanted =
-                    roster.participants.get(&id).is_some_and(|participant| participant.voter_wanted);
-                let update = ChangeMembers::SetNodes([(id, Peer { peer_urls, voter_wanted })].into());
-                let retain_as_learners = true;
-                self.raft.change_membership_if(update, retain_as_learners, precondition).boxed().await
-            }
-            change => {
-                let membership = next_membership(roster, change).map_err(ChangeError::Rejected)?;
-                self.raft.append_membership(membership, EntryPayload::Blank, precondition).boxed().await
-            }
-        };
-
+        let membership = next_membership(roster, change).map_err(ChangeError::Rejected)?;
+        let written =
+            self.raft.append_membership(membership, EntryPayload::Blank, precondition).boxed().await;
         written.map(|written| written.log_id.index).map_err(to_change_error)
     }
 }
@@ -197,7 +185,9 @@ fn next_membership(roster: &Roster, change: Change) -> Result<Membership, String
             voters.remove(&id);
             peers.remove(&id);
         }
-        Change::Move { .. } => return Err("peer URLs must be changed with SetNodes".into()),
+        Change::Move { id, peer_urls } => {
+            peers.entry(id).or_default().peer_urls = peer_urls;
+        }
     }
 
     Membership::new(vec![voters], peers).map_err(|error| error.to_string())

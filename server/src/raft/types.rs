@@ -37,12 +37,21 @@ pub struct Deferred {
 }
 
 /// A member's peer URLs, and whether it should become a voter.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Eq)]
 pub struct Peer {
     pub peer_urls: Vec<String>,
     /// The member was added as a voter. It stays a learner until it has caught up, and then the
     /// leader promotes it. So a quorum never waits for a process that was not even started.
     pub voter_wanted: bool,
+}
+
+/// Ignores the URLs, because openraft closes its streams to a member that has changed. An update must
+/// still commit over the old address: the member moves only afterwards, and a wrong URL must be
+/// correctable. New connections take their addresses from `peers.rs`.
+impl PartialEq for Peer {
+    fn eq(&self, other: &Peer) -> bool {
+        self.voter_wanted == other.voter_wanted
+    }
 }
 
 /// openraft's type parameters. Written by hand because openraft's macro does not accept a custom
