@@ -2,12 +2,17 @@
 //! and `monitor.rs` share it without involving openraft's task, which may be waiting for the disk.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use tenure_data::ids::MemberId;
 use tenure_proto::internal::DiskReport;
 
 use super::types::LeaderTerm;
+
+/// Number of failures that is logged. A member that has stopped fails a heartbeat earlier.
+const LOGGED_FAILURES: u32 = 5;
 
 /// Handle to the shared state.
 #[derive(Clone, Default)]
@@ -31,6 +36,8 @@ pub struct ContactTable {
     pub transferred_term: u64,
     /// The term whose heartbeats are suspended, so that the followers can elect another leader.
     pub muted_term: Option<u64>,
+    /// The error of the last snapshot that this member could not store, until it has caught up.
+    pub snapshot_error: Option<String>,
     pub members: BTreeMap<u64, Contact>,
 }
 
@@ -50,6 +57,8 @@ pub struct Contact {
     /// The term, and the highest index that it has acknowledged to this member as that term's
     /// leader.
     pub acknowledged: (u64, u64),
+    /// Number of consecutive failures to send it entries or a snapshot, while heartbeats got through.
+    pub replication_failures: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -63,6 +72,20 @@ pub struct HeartbeatResponse {
 impl Contacts {
     pub fn lock(&self) -> MutexGuard<'_, ContactTable> {
         self.0.lock()
+    }
+
+    /// Counts a failure to send entries or a snapshot to `member`, and logs one that persists.
+    pub fn replication_failed(&self, member: u64, error: &dyn Display) {
+        let mut table = self.lock();
+        let contact = table.member(member);
+        contact.replication_failures = contact.replication_failures.saturating_add(1);
+
+        if contact.replication_failures == LOGGED_FAILURES {
+            tracing::warn!(
+                member = %MemberId(member), %error,
+                "a member responds to heartbeats, but cannot receive the log; see its own log"
+            );
+        }
     }
 
     /// Registers an open proposal stream to or from `member`, until the returned guard is dropped.
@@ -92,7 +115,10 @@ impl ContactTable {
 
     pub fn acknowledge(&mut self, member: u64, term: u64, index: u64) {
         let contact = self.member(member);
-        contact.acknowledged = contact.acknowledged.max((term, index));
+        if (term, index) > contact.acknowledged {
+            contact.acknowledged = (term, index);
+            contact.replication_failures = 0;
+        }
     }
 
     pub fn has_acknowledged(&mut self, member: u64, term: u64, index: u64) -> bool {

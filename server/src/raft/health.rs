@@ -28,6 +28,7 @@ pub enum Problem {
     NoLeader,
     LeaderUnreachable,
     QuorumStalled,
+    SnapshotFailed,
 }
 
 impl fmt::Display for Problem {
@@ -36,6 +37,9 @@ impl fmt::Display for Problem {
             Problem::DiskStalled(disk) => write!(f, "the disk of the {} is stalled", disk.name()),
             Problem::NoLeader => f.write_str("the cluster has no leader, or did not respond in time"),
             Problem::LeaderUnreachable => f.write_str("this member cannot connect to the leader"),
+            Problem::SnapshotFailed => {
+                f.write_str("this member cannot store the snapshot that it needs to catch up")
+            }
             Problem::QuorumStalled => {
                 f.write_str("cannot commit writes because too many followers have stalled disks")
             }

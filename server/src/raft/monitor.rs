@@ -171,6 +171,12 @@ impl Monitor {
 
         let committed = table.leader_committed.max(metrics.cluster_committed.map_or(0, |id| id.index));
         let is_behind = committed > applied;
+        if !is_behind {
+            table.snapshot_error = None;
+        }
+
+        let snapshot_problem = table.snapshot_error.as_ref().map(|_| Problem::SnapshotFailed);
+        let cluster_problem = cluster_problem.or(snapshot_problem);
         let health = self.assess_health(&table, cluster_problem, is_behind);
         self.health.send_if_modified(|previous| std::mem::replace(previous, health) != health);
     }

@@ -32,7 +32,7 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, AppendError, AppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tenure_data::ids::MemberId;
@@ -162,9 +162,8 @@ impl AckRecorder {
         received: Result<AppendResponse, tonic::Status>,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let target = self.target;
-        let response = received.map_err(|status| stream_error(target, status.message()))?;
-        let result =
-            message::decode_append_response(response).map_err(|error| stream_error(target, error))?;
+        let response = received.map_err(|status| self.fail(status.message()))?;
+        let result = message::decode_append_response(response).map_err(|error| self.fail(error))?;
 
         match &result {
             Ok(Some(durable)) => {
@@ -175,11 +174,18 @@ impl AckRecorder {
             Err(AppendError::Conflict { log_id, .. })
                 if self.contacts.lock().has_acknowledged(target, self.term, log_id.index) =>
             {
-                return Err(stream_error(target, "the member has lost acknowledged entries"));
+                return Err(self.fail("the member has lost acknowledged entries"));
             }
             _ => {}
         }
         Ok(result)
+    }
+
+    /// Reports that the stream broke, and returns the error for openraft.
+    fn fail(&self, reason: impl std::fmt::Display) -> RPCError<TypeConfig> {
+        self.contacts.replication_failed(self.target, &reason);
+        Unreachable::from_string(format!("the stream of entries to member {:x} ended: {reason}", self.target))
+            .into()
     }
 }
 
@@ -205,6 +211,10 @@ impl Connection {
     fn status_error(&self, status: &tonic::Status) -> Unreachable<TypeConfig> {
         self.peers.detect_removal(status);
         self.unreachable(status.message())
+    }
+
+    fn report(&self, error: &dyn std::fmt::Display) {
+        self.heartbeats.contacts.replication_failed(self.target, error);
     }
 
     /// Makes a unary call to the peer, with a timeout of one election timeout.
@@ -249,7 +259,7 @@ impl Connection {
         let recorder = AckRecorder { target: self.target, term, acknowledged, contacts };
         let responses = stream::poll_fn(move |context| {
             if overflow.poll_unpin(context).is_ready() {
-                return Poll::Ready(Some(Err(stream_error(recorder.target, "the member is too far behind"))));
+                return Poll::Ready(Some(Err(recorder.fail("the member is too far behind"))));
             }
             responses.poll_next_unpin(context).map(|response| Some(recorder.decode_and_record(response?)))
         });
@@ -271,6 +281,7 @@ impl Connection {
         };
 
         self.meter.record_failure();
+        self.heartbeats.contacts.lock().member(self.target).replication_failures = 0;
         let since = *self.silence.since.get_or_insert_with(Instant::now);
         if since.elapsed() < self.peers.response_timeout() {
             return;
@@ -317,11 +328,6 @@ pub async fn grants_pre_vote(peers: &Peers, voter: u64, request: &VoteRequest<Ty
     matches!(response, Ok(Ok(response)) if response.get_ref().granted)
 }
 
-/// Returns the error for a stream of entries that worked and then broke.
-fn stream_error(target: u64, reason: impl std::fmt::Display) -> RPCError<TypeConfig> {
-    Unreachable::from_string(format!("the stream of entries to member {target:x} ended: {reason}")).into()
-}
-
 type AppendResponses<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -347,7 +353,7 @@ impl NetStreamAppend<TypeConfig> for Connection {
     {
         Box::pin(async move {
             match self.purpose {
-                Purpose::Entries => self.replicate(input).await,
+                Purpose::Entries => self.replicate(input).await.inspect_err(|error| self.report(error)),
                 Purpose::Heartbeats => self.send_heartbeat(input).await,
             }
         })
@@ -427,7 +433,7 @@ impl NetSnapshot<TypeConfig> for Connection {
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            sent = self.send_snapshot(vote, local, option.soft_ttl()) => Ok(sent?),
+            sent = self.send_snapshot(vote, local, option.soft_ttl()) => Ok(sent.inspect_err(|error| self.report(error))?),
         }
     }
 }

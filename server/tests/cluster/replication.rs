@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
-use tenure_harness::{Cluster, Deadline};
+use tenure_harness::{Cluster, Deadline, eventually, get};
 use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::transport::Channel;
 
-use super::support::{TIMEOUT, channel};
+use super::support::{TIMEOUT, channel, wait_for_any_log, wait_for_log, write_key};
 
 /// Number of concurrent requests.
 const WRITERS: u32 = 32;
@@ -248,4 +248,33 @@ async fn frozen_follower_does_not_block_writes_and_catches_up() {
         (before.leader, before.raft_term),
         "the leader or term changed"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_cannot_store_a_snapshot_reports_it_until_it_has_caught_up() {
+    let mut cluster = Cluster::start_with(3, &["--snapshot-count=5", "--snapshot-catchup-bytes=1"]);
+    let leader = cluster.leader().await;
+    let lagging = other_than([leader, leader]);
+    cluster.members[lagging].stop();
+    let others = [leader, other_than([leader, lagging])];
+    for _ in 0..100 {
+        write_key(&cluster.members[leader]);
+    }
+
+    // A file takes the place of the next database, once the member has removed leftovers.
+    others.iter().for_each(|other| cluster.members[*other].freeze());
+    cluster.members[lagging].spawn();
+    wait_for_log(&cluster.members[lagging], "there is no leader");
+    let obstacle = cluster.members[lagging].launch.data_dir.join("state/state-0001");
+    std::fs::write(&obstacle, "").unwrap();
+    others.iter().for_each(|other| cluster.members[*other].resume());
+
+    wait_for_any_log(&cluster, "a member responds to heartbeats, but cannot receive the log");
+    let log = cluster.members[lagging].latest_log();
+    assert_eq!(log.matches("cannot create the database").count(), 1, "{log}");
+    let port = cluster.members[lagging].launch.client_port;
+    eventually("the reason", TIMEOUT, || get(port, "/readyz").1.find("cannot store the snapshot"));
+
+    std::fs::remove_file(obstacle).unwrap();
+    eventually("readiness", TIMEOUT, || get(port, "/readyz").0.starts_with("HTTP/1.1 200").then_some(()));
 }

@@ -124,7 +124,9 @@ pub fn decode_append_response(message: AppendResponse) -> io::Result<AppendResul
     match message.outcome {
         Some(Outcome::Durable(id)) => Ok(Ok(Some(decode_log_id(&id)))),
         Some(Outcome::Nothing(_)) => Ok(Ok(None)),
-        Some(Outcome::Conflict(id)) => Ok(Err(AppendError::Conflict { log_id: decode_log_id(&id), hint: None })),
+        Some(Outcome::Conflict(id)) => {
+            Ok(Err(AppendError::Conflict { log_id: decode_log_id(&id), hint: None }))
+        }
         Some(Outcome::Later(encoded)) => Ok(Err(AppendError::HigherVote(decode_vote(Some(encoded))?))),
         None => Err(malformed("unknown append outcome")),
     }

@@ -26,8 +26,8 @@ use super::{HEARTBEATS, Inbound, PRIORITY, message};
 use crate::peers::Peers;
 use crate::raft::failure_detector::FailureDetector;
 use crate::raft::snapshot::{self, Data, Meta, ReceivedState, Snapshot, StateLoader};
-use crate::raft::types::{CommittedLeaderId, TypeConfig, Vote};
-use crate::raft::{Raft, View};
+use crate::raft::types::{CommittedLeaderId, LeaderTerm, TypeConfig, Vote};
+use crate::raft::{Problem, Raft, View};
 use crate::runtime::background::Background;
 
 /// Maximum size of one leader's entries that wait for this member's disk, in bytes. Further entries
@@ -210,13 +210,16 @@ impl Service {
             return Ok(higher_vote);
         }
 
-        tracing::info!(from = %caller, index = meta.last_log_id.map_or(0, |id| id.index), "receiving a snapshot");
+        let index = meta.last_log_id.map_or(0, |id| id.index);
+        tracing::info!(from = %caller, index, "receiving a snapshot");
+        let leader = LeaderTerm { term: vote.leader_id.term, member: caller.0 };
+        self.inbound.contacts.lock().record_leader_contact(leader, index);
+
         let SnapshotReceiver { view, record_bytes_max } = self.snapshot_receiver.clone();
-        let background = Background::start("snapshot-take").map_err(io_status)?;
-        let loader =
-            run_in_background(&background, move || StateLoader::begin(&view, applied, record_bytes_max))
-                .await?;
-        let received = receive_chunks(chunks, SnapshotAssembler::new(loader), &background).await?;
+        let background = Background::start("snapshot-take").map_err(|error| self.snapshot_failed(error))?;
+        let begin = move || StateLoader::begin(&view, applied, record_bytes_max);
+        let loader = self.run_in_background(&background, begin).await?;
+        let received = self.receive_chunks(chunks, SnapshotAssembler::new(loader), &background).await?;
 
         // Check again, because the term or the log may have changed during the transfer.
         if let Some(higher_vote) = self.check_snapshot(&vote, &meta)? {
@@ -256,50 +259,66 @@ impl Service {
         }
         Ok(None)
     }
-}
 
-/// Receives the chunks until the snapshot is complete.
-async fn receive_chunks(
-    mut chunks: Streaming<SnapshotPiece>,
-    mut assembler: Box<SnapshotAssembler>,
-    background: &Background,
-) -> Result<Box<ReceivedState>, Status> {
-    loop {
-        let ended_early = || invalid_argument(malformed("the stream ended before the last chunk"));
-        let next_chunk = chunks.message().await.and_then(|chunk| chunk.ok_or_else(ended_early));
-        let chunk = match next_chunk {
-            Ok(chunk) => chunk,
-            Err(status) => {
-                // Dropping a partial snapshot may block on the disk.
-                let discard = move || {
-                    drop(assembler);
-                    Ok(())
-                };
-                run_in_background(background, discard).await?;
-                return Err(status);
+    /// Receives the chunks until the snapshot is complete.
+    async fn receive_chunks(
+        &self,
+        mut chunks: Streaming<SnapshotPiece>,
+        mut assembler: Box<SnapshotAssembler>,
+        background: &Background,
+    ) -> Result<Box<ReceivedState>, Status> {
+        loop {
+            let ended_early = || invalid_argument(malformed("the stream ended before the last chunk"));
+            let next_chunk = chunks.message().await.and_then(|chunk| chunk.ok_or_else(ended_early));
+            let chunk = match next_chunk {
+                Ok(chunk) => chunk,
+                Err(status) => {
+                    // Dropping a partial snapshot may block on the disk.
+                    let discard = move || {
+                        drop(assembler);
+                        Ok(())
+                    };
+                    self.run_in_background(background, discard).await?;
+                    return Err(status);
+                }
+            };
+
+            let assembled = self.run_in_background(background, move || assembler.add(chunk)).await?;
+            match assembled {
+                Assembled::Incomplete(incomplete) => assembler = incomplete,
+                Assembled::Complete(received) => return Ok(received),
             }
-        };
-
-        let assembled = run_in_background(background, move || assembler.add(chunk)).await?;
-        match assembled {
-            Assembled::Incomplete(incomplete) => assembler = incomplete,
-            Assembled::Complete(received) => return Ok(received),
         }
     }
-}
 
-/// Runs the part of receiving a snapshot that blocks on the disk.
-async fn run_in_background<T: Send + 'static>(
-    background: &Background,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, Status> {
-    background.run(work).await.map_err(io::Error::other).flatten().map_err(io_status)
-}
+    /// Runs the part of receiving a snapshot that blocks on the disk.
+    async fn run_in_background<T: Send + 'static>(
+        &self,
+        background: &Background,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Status> {
+        background
+            .run(work)
+            .await
+            .map_err(io::Error::other)
+            .flatten()
+            .map_err(|error| self.snapshot_failed(error))
+    }
 
-fn io_status(error: io::Error) -> Status {
-    let code =
-        if error.kind() == io::ErrorKind::InvalidData { Code::InvalidArgument } else { Code::Unavailable };
-    Status::new(code, format!("tenure: {error}"))
+    /// Records that this member cannot store a snapshot, and returns the error for the leader.
+    fn snapshot_failed(&self, error: io::Error) -> Status {
+        let previous = self.inbound.contacts.lock().snapshot_error.replace(error.to_string());
+        if previous != Some(error.to_string()) {
+            tracing::error!(%error, "{}", Problem::SnapshotFailed);
+        }
+
+        let code = if error.kind() == io::ErrorKind::InvalidData {
+            Code::InvalidArgument
+        } else {
+            Code::Unavailable
+        };
+        Status::new(code, format!("tenure: {error}"))
+    }
 }
 
 /// State shared by a stream's requests and their responses.
