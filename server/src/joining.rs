@@ -60,7 +60,7 @@ pub enum Error {
     )]
     AlreadyBootstrapped(MemberId),
     #[error(
-        "member {0} has already been bootstrapped: its Raft log files are missing; check whether --wal-dir has changed. Otherwise \
+        "member {0} has already been bootstrapped: its Raft log files are missing (*.wal); check whether --wal-dir has changed. Otherwise \
          run `tenure member replace {0}` (or etcdctl member remove and member add), then start it with an empty --data-dir and \
          --initial-cluster-state=existing. If it is the only member, restore a backup"
     )]

@@ -81,7 +81,7 @@ pub use primitives::{LocalStore, LocalWatch as Watched};
 pub use quota::{DatabaseSize, Quota};
 pub use read_index::ReadIndex;
 pub use reader::{Read, Reader};
-pub use reclaimer::Reclaimer;
+pub use reclaimer::{Reclaimer, warn_of_small_disk};
 pub use recorder::{Class as EventClass, Recorder};
 pub use sweeper::{Pace, Sweeper};
 pub use watches::{Next, WatchStream, Watches};

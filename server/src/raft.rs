@@ -460,6 +460,11 @@ impl Consensus {
         self.guard.failure().or_else(|| fatal.map(|fatal| fatal.to_string()))
     }
 
+    /// Returns whether the leader has shown that this member lacks entries that it acknowledged.
+    pub fn has_lost_entries(&self) -> bool {
+        self.guard.has_lost_entries()
+    }
+
     pub async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().boxed().await {
             tracing::warn!(%error, "the Raft task did not shut down cleanly");

@@ -122,6 +122,12 @@ pub enum Error {
     )]
     Copied { member: MemberId, marker: PathBuf },
     #[error(
+        "member {member} has lost entries that it had acknowledged, so its vote could erase them in the cluster; \
+         replace it (tenure member replace). If you have put its current files back, delete {}",
+        marker.display()
+    )]
+    Outdated { member: MemberId, marker: PathBuf },
+    #[error(
         "{} is the data directory of {owner}, or a copy of it, but --initial-cluster lists {owner} as another \
          member; start a new member with an empty --data-dir",
         path.display()
@@ -353,7 +359,7 @@ async fn wait_for_fatal_error(startup: &Startup<'_>, node: &Node) -> Error {
             }
             None => Error::Removed(node.peers.local_id()),
         },
-        failure = wait_for_failure(node) => Error::Failed(failure),
+        failure = wait_for_failure(node) => startup.remember_failure(node, failure),
     }
 }
 

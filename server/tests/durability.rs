@@ -1,5 +1,6 @@
-//! Tests that acknowledged writes survive crashes, power cuts, disk failures and upgrades.
+//! Tests that acknowledged writes survive crashes, power cuts, disk failures, damage and upgrades.
 
+mod damage;
 mod disk_failure;
 mod kill;
 mod power_cut;

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crc32c::crc32c;
 use prost::Message;
 use tenure_disk::{DirLock, Disk};
 use tenure_proto::internal::StoredMember;
@@ -22,6 +23,11 @@ const ETCD_SUBDIR: &str = "member";
 /// Name of the packages' data directory. Earlier versions of `tenure secure` used its parent.
 const PACKAGED_NAME: &str = "data";
 const FORMAT: u32 = 1;
+/// Begins the line of IDENTITY with the checksum of all others. Earlier versions read it as a URL of
+/// the first member, which the next line replaces.
+const CHECKSUM_PREFIX: &str = "crc32c:";
+/// Begins a file with a message: field 15, with the checksum of the rest. Earlier versions skip it.
+const CHECKSUM_TAG: u8 = 0x7d;
 /// Default of `--initial-cluster-token`.
 pub const DEFAULT_TOKEN: &str = "etcd-cluster";
 
@@ -40,6 +46,8 @@ pub enum Marker {
     Copied,
     /// A recovered cluster has told this member to stop.
     Replaced,
+    /// A leader has shown that the log lacks entries that this member had acknowledged.
+    Outdated,
 }
 
 impl Marker {
@@ -51,6 +59,7 @@ impl Marker {
             Marker::RaiseAfterForce => "RAISE-AFTER-FORCE",
             Marker::Copied => "COPIED",
             Marker::Replaced => "REPLACED",
+            Marker::Outdated => "OUTDATED",
         }
     }
 }
@@ -137,6 +146,9 @@ pub fn read_identity(path: &Path) -> Result<Option<Identity>, Error> {
     match std::fs::read_to_string(path.join(IDENTITY)) {
         Ok(text) => Ok(Some(parse_identity(&path.join(IDENTITY), &text)?)),
         Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) if source.kind() == io::ErrorKind::InvalidData => {
+            Err(Error::Damaged(path.join(IDENTITY)))
+        }
         Err(source) => Err(Error::Io { attempt: "read the identity in", path: path.to_owned(), source }),
     }
 }
@@ -163,9 +175,13 @@ pub enum Error {
         .0.join("member/snap/db").display()
     )]
     Etcd(PathBuf),
-    #[error("data directory {} has format {found}, but this version supports format {FORMAT}; start the version that wrote it", path.display())]
+    #[error("{} has format {found}, but this version supports format {FORMAT}; start the version that wrote it", path.display())]
     Format { path: PathBuf, found: String },
-    #[error("cannot parse {}; restore the file, or remove the member and add it again with an empty --data-dir", .0.display())]
+    #[error(
+        "the file {} is damaged or missing; restore it, or remove the member and add it again with an empty \
+         --data-dir; if it is the only one, restore a backup",
+        .0.display()
+    )]
     Damaged(PathBuf),
     #[error("data directory {} contains an unfinished restore; empty it and restore again", .0.display())]
     Unfinished(PathBuf),
@@ -270,9 +286,19 @@ impl DataDir {
         self.identity.is_some()
     }
 
-    /// Durably writes or replaces the identity.
+    /// Returns the error for a directory that has data, but no identity.
+    pub fn missing_identity(&self) -> Error {
+        Error::Damaged(self.path.join(IDENTITY))
+    }
+
+    /// Durably writes the identity, unless the file is up to date.
     pub fn claim(&self, disk: &dyn Disk, identity: &Identity) -> Result<(), Error> {
-        let written = replace_file(disk, &self.path, IDENTITY, format_identity(identity).as_bytes());
+        let text = format_identity(identity);
+        if std::fs::read_to_string(self.path.join(IDENTITY)).is_ok_and(|stored| stored == text) {
+            return Ok(());
+        }
+
+        let written = replace_file(disk, &self.path, IDENTITY, text.as_bytes());
         written.map_err(|source| self.io_error("write the identity in", source))
     }
 
@@ -315,7 +341,9 @@ impl DataDir {
         name: &str,
         message: &impl Message,
     ) -> Result<(), Error> {
-        let written = replace_file(disk, &self.path, name, &message.encode_to_vec());
+        let message = message.encode_to_vec();
+        let content = [&[CHECKSUM_TAG][..], &crc32c(&message).to_le_bytes(), &message].concat();
+        let written = replace_file(disk, &self.path, name, &content);
         written.map_err(|source| Error::Io { attempt: "write", path: self.path.join(name), source })
     }
 
@@ -371,10 +399,20 @@ fn check_not_misplaced(path: &Path) -> Result<(), Error> {
 pub(crate) fn read_message<M: Message + Default>(dir: &Path, name: &str) -> Result<Option<M>, Error> {
     let path = dir.join(name);
     match std::fs::read(&path) {
-        Ok(bytes) => M::decode(bytes.as_slice()).map(Some).map_err(|_| Error::Damaged(path)),
+        Ok(bytes) => decode_message(&bytes).map(Some).ok_or(Error::Damaged(path)),
         Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(Error::Io { attempt: "read", path, source }),
     }
+}
+
+fn decode_message<M: Message + Default>(bytes: &[u8]) -> Option<M> {
+    let (tag, rest) = bytes.split_first()?;
+    if *tag != CHECKSUM_TAG {
+        return M::decode(bytes).ok();
+    }
+
+    let (checksum, message) = rest.split_first_chunk()?;
+    M::decode(message).ok().filter(|_| u32::from_le_bytes(*checksum) == crc32c(message))
 }
 
 /// Replaces a file in `dir` durably and atomically.
@@ -395,12 +433,16 @@ fn format_identity(identity: &Identity) -> String {
         Origin::Joined => "joined",
     };
 
-    let mut text =
+    let head =
         format!("tenure {FORMAT}\ncluster {cluster}\nmember {member}\ntoken {token}\norigin {origin}\n");
+    let mut members = String::new();
     for (id, peer_urls) in first_members {
-        text += &format!("with {id:x} {}\n", peer_urls.join(","));
+        members += &format!("with {id:x} {}\n", peer_urls.join(","));
     }
-    text
+
+    let checksum = crc32c(format!("{head}{members}").as_bytes());
+    let first = first_members.keys().next().unwrap_or(&member.0);
+    format!("{head}with {first:x} {CHECKSUM_PREFIX}{checksum:08x}\n{members}")
 }
 
 /// Entries that file systems keep in a volume's root: that of ext4, and snapshots of NetApp and
@@ -440,8 +482,17 @@ fn parse_identity(path: &Path, text: &str) -> Result<Identity, Error> {
     };
 
     let format = next_field("tenure").ok_or_else(damaged)?;
+    let has_checksum = text.lines().any(|line| line.starts_with("with ") && line.contains(CHECKSUM_PREFIX));
     if format != FORMAT.to_string() {
-        return Err(Error::Format { path: path.to_owned(), found: format });
+        // The checksum shows whether the number is all that differs from a file of this format.
+        let repaired = text.replacen(&format, &FORMAT.to_string(), 1);
+        let is_damaged =
+            format.parse::<u32>().is_err() || (has_checksum && parse_identity(path, &repaired).is_ok());
+        return Err(if is_damaged {
+            damaged()
+        } else {
+            Error::Format { path: path.to_owned(), found: format }
+        });
     }
 
     let mut next_id =
@@ -456,7 +507,10 @@ fn parse_identity(path: &Path, text: &str) -> Result<Identity, Error> {
     };
     let first_members = lines.map(parse_member).collect::<Option<_>>().ok_or_else(damaged)?;
 
-    Ok(Identity { cluster, member, token, origin, first_members })
+    let identity = Identity { cluster, member, token, origin, first_members };
+    let is_whole = text.ends_with('\n') && !identity.first_members.is_empty();
+    let is_intact = is_whole && (!has_checksum || text == format_identity(&identity));
+    if is_intact { Ok(identity) } else { Err(damaged()) }
 }
 
 /// Parses a member line of the identity file: `with HEX_ID URL,URL,...`.
@@ -555,9 +609,17 @@ mod tests {
         let path = Path::new("IDENTITY");
         assert!(parse_identity(path, &valid).is_ok());
 
-        // Every truncation before the member list is an error.
-        for length in 0..valid.find("with").unwrap() {
+        for length in 0..valid.len() {
             assert!(parse_identity(path, &valid[..length]).is_err(), "{:?}", &valid[..length]);
+        }
+        for bit in 0..valid.len() * 8 {
+            let mut bytes = valid.clone().into_bytes();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            let text = String::from_utf8_lossy(&bytes);
+            match parse_identity(path, &text) {
+                Ok(parsed) => assert_eq!(parsed, identity(Origin::Joined), "{text}"),
+                Err(error) => assert!(matches!(error, Error::Damaged(_)), "{text}: {error}"),
+            }
         }
         assert!(parse_identity(path, &valid.replace("joined", "guessed")).is_err());
         assert!(parse_identity(path, &(valid + "something else\n")).is_err());

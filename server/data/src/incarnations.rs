@@ -14,6 +14,8 @@ use crate::data_dir::replace_file;
 use crate::ids::{ClusterId, MemberId};
 
 pub const FILE: &str = "INCARNATIONS";
+const DAMAGED: &str = "the file is damaged, so replace this member (tenure member replace), or delete the file \
+                       if it is the only member";
 
 /// Incarnations by member id.
 pub type Table = BTreeMap<u64, u64>;
@@ -46,13 +48,26 @@ pub fn load(disk: &dyn Disk, dir: &Path, cluster: ClusterId, member_id: MemberId
     let mut bytes = vec![0; file.size()? as usize];
     file.read_full_at(&mut bytes, 0)?;
 
-    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the file is damaged");
+    let damaged = || io::Error::new(io::ErrorKind::InvalidData, DAMAGED);
     let text = String::from_utf8_lossy(&bytes);
-    let (owner, table) = text.trim_end().split_once('\n').ok_or_else(damaged)?;
-    if owner != format!("cluster {cluster} member {member_id}") {
-        return Ok(Table::new());
+    let (owner, entries) =
+        text.strip_suffix('\n').and_then(|text| text.split_once('\n')).ok_or_else(damaged)?;
+    let table = parse(entries).ok_or_else(damaged)?;
+
+    let has_checksum = entries.contains('+');
+    if has_checksum && text != format_file(owner, &table) {
+        return Err(damaged());
     }
-    parse(table).ok_or_else(damaged)
+    Ok(if owner == format!("cluster {cluster} member {member_id}") { table } else { Table::new() })
+}
+
+/// Formats the file with a checksum, because a wrong incarnation would stop a healthy member. Earlier
+/// versions read `ID=+CHECKSUM;` as an incarnation, which the next entry replaces.
+fn format_file(owner: &str, table: &Table) -> String {
+    let entries = format(table);
+    let checksum = crc32c::crc32c(format!("{owner}{entries}").as_bytes());
+    let first = table.keys().next().map(|id| format!("{id:x}=+{checksum:x};")).unwrap_or_default();
+    format!("{owner}\n{first}{entries}\n")
 }
 
 /// Replaces the stored table durably and atomically.
@@ -63,6 +78,36 @@ pub fn save(
     member_id: MemberId,
     table: &Table,
 ) -> io::Result<()> {
-    let text = format!("cluster {cluster} member {member_id}\n{}\n", format(table));
+    let text = format_file(&format!("cluster {cluster} member {member_id}"), table);
     replace_file(disk, dir, FILE, text.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use tenure_disk::Files;
+
+    use super::*;
+
+    #[test]
+    fn flipped_bit_changes_no_incarnation() {
+        let dir = tempfile::tempdir().unwrap();
+        let table = Table::from([(0xa1, 0x1234), (0xa2, 0x5678)]);
+        let load = || load(&Files, dir.path(), ClusterId(7), MemberId(0xa1));
+        save(&Files, dir.path(), ClusterId(7), MemberId(0xa1), &table).unwrap();
+        assert_eq!(load().unwrap(), table);
+
+        let valid = std::fs::read(dir.path().join(FILE)).unwrap();
+        for bit in 0..valid.len() * 8 {
+            let mut bytes = valid.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            std::fs::write(dir.path().join(FILE), bytes).unwrap();
+
+            match load() {
+                Ok(loaded) => assert_eq!(loaded, table, "bit {bit}"),
+                Err(error) => assert_eq!(error.to_string(), DAMAGED),
+            }
+        }
+    }
 }

@@ -70,8 +70,9 @@ pub fn check_consistency(wal: &Wal, store: &Store) -> Result<(), Fatal> {
     // after a crash the log may still end earlier.
     if last < applied && !installed {
         return Err(Fatal(format!(
-            "the Raft log ends at index {last}, but the state was applied up to {applied}: log files are missing; \
-             check whether --wal-dir has changed, or restore a backup"
+            "the Raft log ends at index {last}, but the state was applied up to {applied}: log files are missing \
+             or truncated (*.wal); check whether --wal-dir has changed. Otherwise replace this member (tenure member \
+             replace); if it is the only one, restore a backup"
         )));
     }
     if applied < last_purged {

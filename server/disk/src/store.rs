@@ -19,8 +19,7 @@
 //!
 //! - Purge the log only up to the `applied` that [`Store::sync`] returned.
 //! - Compare [`Store::applied`] with the first index of the log at start. A gap means that the
-//!   database lost more than its unsynced tail, as fjall opens some damaged journals without
-//!   an error. Set the store aside and rebuild it.
+//!   store was replaced by an older or an empty one.
 //! - Await [`Store::capacity`] before applying more. Nothing else bounds the backlog.
 //!
 //! # Reads
@@ -66,6 +65,7 @@ mod retire;
 mod scan;
 mod shared;
 mod snapshot;
+mod tables;
 mod thread;
 
 use std::ops::ControlFlow;
@@ -81,6 +81,7 @@ pub use self::memory::Memory;
 pub use self::open_error::OpenError;
 pub use self::options::{Observer, StoreEvent, StoreOptions};
 pub use self::read_ahead::ReadAhead;
+pub use self::reclaim::copy_bytes;
 pub use self::reclaim_outcome::{ReclaimError, Reclaimed};
 pub use self::scan::{Chunk, MetaScan, Scan};
 pub use self::shared::{Capacity, Drained, StoreStats};
@@ -89,6 +90,7 @@ pub use self::snapshot::Snapshot;
 use self::batch::Batch;
 use self::shared::{ReclaimDone, Shared};
 use self::thread::StoreThread;
+use crate::usage;
 
 /// A handle to the store; clones share it. Dropping the last one commits what is still in memory
 /// and closes the database, which blocks for the disk. A [`Scan`], [`Snapshot`], [`Capacity`] or
@@ -100,8 +102,8 @@ pub struct Store {
 
 impl Store {
     /// Opens the store in `dir`, and creates it if the directory is empty or absent. Removes the
-    /// remains of an interrupted install. Blocks while it replays the database's journal, which can
-    /// take seconds.
+    /// remains of an interrupted install. Blocks while it verifies all files and replays the
+    /// database's journal, which can take seconds.
     pub fn open(dir: &Path, options: StoreOptions) -> Result<Store, OpenError> {
         let shared = Arc::new(open::open(dir, options)?);
         let thread = StoreThread::start(shared).map_err(|error| OpenError::Io {
@@ -237,6 +239,11 @@ impl Store {
     /// Returns the disk space of the live database. Blocks while it lists the files.
     pub fn database_bytes(&self) -> u64 {
         self.shared().engine().size_on_disk()
+    }
+
+    /// Returns the free space of the store's file system, or `u64::MAX` if that is unknown.
+    pub fn available_bytes(&self) -> u64 {
+        self.shared().dir().and_then(|dir| usage::available_bytes(dir).ok()).unwrap_or(u64::MAX)
     }
 
     /// Starts reclaiming the disk space of the records dropped so far, by replacing the database

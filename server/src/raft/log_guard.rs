@@ -11,6 +11,7 @@ use tenure_disk::wal::Inspector;
 use super::codec;
 use super::types::{LogId, TypeConfig, Vote};
 
+const LOST_ENTRY: &str = "the log has lost entry";
 const REPLACE_ADVICE: &str = "remove this member (tenure member remove), add it again (tenure member add), and \
                        start it with an empty --data-dir";
 
@@ -37,6 +38,10 @@ impl LogGuard {
         self.failure.get().cloned()
     }
 
+    pub fn has_lost_entries(&self) -> bool {
+        self.failure.get().is_some_and(|failure| failure.starts_with(LOST_ENTRY))
+    }
+
     /// Returns whether `vote` is at least as recent as this member's own vote. The WAL records a
     /// vote before it is granted, so the result cannot miss a granted vote.
     pub fn is_current(&self, vote: &Vote) -> bool {
@@ -52,8 +57,8 @@ impl LogGuard {
         }
 
         Err(self.fail(format!(
-            "the log has lost entry {}, which this member had acknowledged (it now ends at {}); the data \
-             directory was emptied or replaced by an older copy, or the disk lost writes; {REPLACE_ADVICE}",
+            "{LOST_ENTRY} {}, which this member had acknowledged (it now ends at {}); the data directory was \
+             emptied or replaced by an older copy, or the disk lost writes; {REPLACE_ADVICE}",
             entry.index,
             last.unwrap_or(0),
         )))

@@ -52,9 +52,8 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, tempfile::TempDir> for Builder 
         let holds = LogHolds::default();
         let meters = Meters::unregistered();
         let log = Log::new(wal, SoleVoter::new(1));
-        let machine =
-            StateMachine::new(log.clone(), view, listener, 1 << 20, holds, all_durable, meters)
-                .expect("the state machine loads from an empty store");
+        let machine = StateMachine::new(log.clone(), view, listener, 1 << 20, holds, all_durable, meters)
+            .expect("the state machine loads from an empty store");
 
         Ok((dir, log, machine))
     }

@@ -32,6 +32,9 @@ impl Startup<'_> {
         if self.data_dir.has_marker(Marker::Replaced) {
             return Err(Error::Superseded { member, marker: self.data_dir.marker_path(Marker::Replaced) });
         }
+        if self.data_dir.has_marker(Marker::Outdated) {
+            return Err(Error::Outdated { member, marker: self.data_dir.marker_path(Marker::Outdated) });
+        }
 
         let known = incarnations::load(&Files, dir, cluster, member)
             .map_err(|error| joining::Error::Storage { dir: dir.to_owned(), reason: error.to_string() })?;
@@ -90,6 +93,17 @@ impl Startup<'_> {
         let member = node.peers.local_id();
         let incarnation = node.peers.incarnations().table_for_peers().get(&member.0).copied();
         is_twin(&response.description, node.peers.cluster(), member, incarnation).then_some(response)
+    }
+
+    /// Returns the error with which this member stops for `failure`. Marks its directory if that has
+    /// lost entries, because only the current leader can tell.
+    pub(super) fn remember_failure(&self, node: &Node, failure: String) -> Error {
+        if node.consensus.has_lost_entries()
+            && let Err(error) = self.data_dir.create_marker(&Files, Marker::Outdated)
+        {
+            tracing::error!("{error}");
+        }
+        Error::Failed(failure)
     }
 
     /// Returns the error with which `member` stops for a recovered cluster, and marks its directory.

@@ -22,7 +22,7 @@ use super::{Error, administrator, recovery};
 use crate::config::{AutoCompaction, Config, ListenAddress};
 use crate::joining::{self, Survey};
 use crate::metrics::{Disk, Meters};
-use crate::node::{Node, Pace, Retention, Rules, Settings};
+use crate::node::{Node, Pace, Retention, Rules, Settings, warn_of_small_disk};
 use crate::peers::incarnations::Stage;
 use crate::peers::{Peers, Port};
 use crate::process::readiness::Readiness;
@@ -92,6 +92,13 @@ impl Startup<'_> {
         caches: &CacheSizes,
         meters: &Arc<Meters>,
     ) -> Result<(Identity, Option<Timeline>, Storage), Error> {
+        // An interrupted first start leaves a store, but has applied nothing.
+        if self.data_dir.state_dir().exists()
+            && self.open_storage(caches, meters).await?.store.applied().is_some()
+        {
+            return Err(self.data_dir.missing_identity().into());
+        }
+
         let bootstrap = self.config.bootstrap()?;
         self.listen_to_peers().await?;
         self.readiness.set_waiting("this member has no data and is looking for its cluster");
@@ -162,9 +169,14 @@ impl Startup<'_> {
             ..StoreOptions::default()
         };
 
+        let data_dir = self.config.data_dir.clone();
+        let quota_bytes = self.config.limits.quota_bytes;
         let open = move || {
             let wal = open_log(&log_dir, log_options)?;
             let store = open_store(&state_dir, &wal, store_options)?;
+            if let Some(quota_bytes) = quota_bytes {
+                warn_of_small_disk(&data_dir, &store, quota_bytes);
+            }
             Ok(Storage { wal, store, log_dir })
         };
         blocking(open).await?
@@ -206,14 +218,10 @@ impl Startup<'_> {
         Ok(peers)
     }
 
-    /// Stores the identity in the data directory, unless one is stored already. Call it as late as
-    /// possible, so that a member that the cluster refuses can be restarted with different flags.
+    /// Stores the identity in the data directory. Call it as late as possible, so that a member
+    /// that the cluster refuses can be restarted with different flags.
     fn claim(&self, identity: &Identity, peers: &Peers) -> Result<(), Error> {
-        if self.data_dir.was_claimed() {
-            return Ok(());
-        }
-
-        if let Some(timeline) = peers.timeline() {
+        if let Some(timeline) = peers.timeline().filter(|_| !self.data_dir.was_claimed()) {
             copy_timeline(&Files, &self.data_dir, timeline, identity.member)?;
         }
         Ok(self.data_dir.claim(&Files, identity)?)
@@ -305,13 +313,14 @@ fn open_store(dir: &Path, log: &Wal, options: StoreOptions) -> Result<Store, Ope
     let log_state = log.state();
     let is_complete = log_state.last.is_some() && log_state.last_purged.is_none();
     let damage = match Store::open(dir, options.clone()) {
-        Err(damage @ OpenError::Rebuildable { .. }) if is_complete => damage,
+        Err(OpenError::Rebuildable { cause, .. }) if is_complete => cause,
         outcome => return outcome,
     };
 
     let aside = Store::set_aside(dir)?;
     tracing::warn!(%damage, aside = %aside.display(),
-        "the store is damaged; moved it aside to rebuild it from the complete log");
+        "the store is damaged; moved it aside to rebuild it from the complete log. Check the disk; you can \
+         delete the old files once the member serves");
     Store::open(dir, options)
 }
 

@@ -1,6 +1,7 @@
 //! A member that lost its log stays out of its cluster, in every order of starts.
 
 use std::fs;
+use std::process::Command;
 
 use serde_json::json;
 use tenure_harness::{Cluster, Server};
@@ -152,4 +153,29 @@ fn assert_recoverable(survivor: &mut Server) {
     survivor.launch.extra_flags.push("--force-new-cluster".to_owned());
     survivor.restart();
     assert!(has_key(survivor));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn older_copy_that_the_leader_has_exposed_stays_refused() {
+    let mut cluster = Cluster::start_with(3, &["--election-timeout=5000"]);
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    let data_dir = cluster.members[follower].launch.data_dir.clone();
+    let copy = data_dir.with_extension("copy");
+    cluster.members[follower].stop();
+    assert!(Command::new("cp").arg("-a").args([&data_dir, &copy]).status().unwrap().success());
+
+    // Without the third member, the write needs the follower's acknowledgement.
+    cluster.members[follower].restart();
+    cluster.members[(leader + 2) % 3].stop();
+    write_key(&cluster.members[leader]);
+    wipe(&mut cluster.members[follower]);
+    fs::rename(copy, data_dir).unwrap();
+
+    for expected in ["the log has lost entry", "OUTDATED"] {
+        cluster.members[follower].spawn();
+        assert_eq!(cluster.members[follower].wait_for_exit(), Some(1));
+        assert!(cluster.members[follower].latest_log().contains(expected));
+        cluster.members[leader].freeze();
+    }
 }

@@ -97,7 +97,7 @@ fn unpack(archive: &Path, launch: &Launch) {
     assert!(status.success(), "cannot unpack {}", archive.display());
 }
 
-fn restore_backup(backup: &Path, launch: &Launch) {
+pub fn restore_backup(backup: &Path, launch: &Launch) {
     let peer_urls = parse_peer_urls(&launch.peer_url()).unwrap();
     let plan = Plan {
         has_members: true,

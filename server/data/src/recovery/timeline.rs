@@ -102,6 +102,7 @@ fn complete(
         Marker::RaiseAfterForce,
         Marker::Copied,
         Marker::Replaced,
+        Marker::Outdated,
     ] {
         data_dir.remove_marker(disk, marker)?;
     }

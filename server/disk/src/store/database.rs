@@ -4,9 +4,10 @@
 //! Any error of fjall is final for the database. It is recorded, reported once, and returned
 //! by all later calls.
 
+use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -20,9 +21,10 @@ use tenure_state::{Fatal, RecordId};
 
 use super::batch::{APPLIED, Batch};
 use super::directory::{DatabaseDirectory, sync_directory};
-use super::journal::{self, Cut};
+use super::open_error::is_damage;
 use super::options::{Observer, StoreEvent, StoreOptions};
 use super::read_cache::ReadCache;
+use super::{journal, tables};
 use crate::{background, usage};
 
 /// Minimum journal size that fjall accepts.
@@ -60,6 +62,8 @@ pub(super) struct Database {
     committed: Mutex<fjall::Snapshot>,
     /// Committed bytes that the kernel was not asked to write yet.
     unwritten: AtomicUsize,
+    /// The last commit found a full journal beside the active one.
+    had_full_journal: AtomicBool,
     fatal: OnceLock<Fatal>,
     observer: Observer,
     /// The last field, so that the database is closed before its directory is removed.
@@ -67,9 +71,36 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// Opens the database at `path`, creating it if absent. First truncates a torn batch at the end
-    /// of the journal, and fails if that removes a batch that had been synced.
+    /// Opens the existing database at `path`, after it has verified all files and truncated a torn
+    /// batch at the end of the journal. Fails if anything that had been synced is damaged.
     pub fn open(path: &Path, options: &StoreOptions) -> fjall::Result<Database> {
+        tables::verify(path)?;
+        let journal = journal::repair(path)?;
+        // fjall needs this file, which holds no data.
+        File::options().create(true).append(true).open(path.join("lock"))?;
+        let database = Database::load(path, options)?;
+
+        let versions = [&database.records, &database.meta].map(|keyspace| keyspace.tree.current_version());
+        let copied =
+            versions.iter().flat_map(|version| version.iter_tables()).map(|table| table.global_seqno());
+        let flushed = database.meta.tree.get_highest_persisted_seqno();
+        journal.check_tables(copied.filter(|seqno| *seqno > 0).max(), flushed)?;
+
+        if let Some(kept) = journal.cut {
+            (options.observer)(StoreEvent::Repaired { file: journal.file, kept });
+        }
+        Ok(database)
+    }
+
+    /// Creates an empty database at `path`, in place of any remains of an earlier attempt.
+    pub fn create(path: &Path, options: &StoreOptions) -> fjall::Result<Database> {
+        if path.try_exists()? {
+            std::fs::remove_dir_all(path)?;
+        }
+        Database::load(path, options)
+    }
+
+    fn load(path: &Path, options: &StoreOptions) -> fjall::Result<Database> {
         // fjall reads the working directory even for an absolute path, and panics if there is
         // none.
         std::env::current_dir().map_err(|error| {
@@ -78,7 +109,6 @@ impl Database {
             ))
         })?;
 
-        let cut = journal::repair(path)?;
         let builder = fjall::Database::builder(path)
             .cache_size(options.cache_bytes)
             .max_journaling_size(options.journal_bytes_max.max(JOURNAL_BYTES_MIN))
@@ -103,10 +133,6 @@ impl Database {
             sync_directory(parent)?;
         }
 
-        if let Some(cut) = cut {
-            Database::confirm_repair(path, cut, &meta, options)?;
-        }
-
         Ok(Database {
             records,
             meta,
@@ -115,33 +141,11 @@ impl Database {
             cache: ReadCache::new(options.read_cache_bytes),
             memtable_bytes: options.memtable_bytes,
             unwritten: AtomicUsize::new(0),
+            had_full_journal: AtomicBool::new(false),
             fatal: OnceLock::new(),
             observer: Arc::clone(&options.observer),
             directory: DatabaseDirectory::new(path.into()),
         })
-    }
-
-    /// Creates an empty database at `path`, in place of any remains of an earlier attempt.
-    pub fn create(path: &Path, options: &StoreOptions) -> fjall::Result<Database> {
-        if path.try_exists()? {
-            std::fs::remove_dir_all(path)?;
-        }
-        Database::open(path, options)
-    }
-
-    /// Accepts and reports the truncation of the journal at `path`. Fails if it removed a batch
-    /// that had been synced.
-    fn confirm_repair(path: &Path, cut: Cut, meta: &Keyspace, options: &StoreOptions) -> fjall::Result<()> {
-        let Cut { file, kept, lost_from } = cut;
-        // Tables contain only batches that were synced to the journal. If the repair removed such a
-        // batch, the journal was corrupt, not torn, and applied records may be missing.
-        if lost_from.is_some_and(|lost| meta.tree.get_highest_persisted_seqno() >= Some(lost)) {
-            return Err(fjall::Error::JournalRecovery(fjall::JournalRecoveryError::ChecksumMismatch));
-        }
-
-        journal::accept_truncation(path)?;
-        (options.observer)(StoreEvent::Repaired { file, kept });
-        Ok(())
     }
 
     /// Returns the committed record with this id.
@@ -165,6 +169,13 @@ impl Database {
             [] => return Ok(()),
             [batch] => self.commit_one(batch)?,
             _ => self.commit_one(&Batch::merged(batches))?,
+        }
+
+        // Nothing would show the loss of a full journal once later batches follow it, or a wrong
+        // number in the first of those. So both go into tables at once.
+        let has_full_journal = self.database.journal_count() > 1;
+        if !self.had_full_journal.swap(has_full_journal, Ordering::Relaxed) && has_full_journal {
+            self.close_memtables(&[&self.records, &self.meta])?;
         }
 
         let bytes = batches.iter().map(|batch| batch.bytes).sum();
@@ -247,15 +258,15 @@ impl Database {
             (self.observer)(StoreEvent::Stalled { took: started.elapsed() });
         }
 
-        let is_full = |keyspace: &&Keyspace| self.is_full(keyspace);
-        let full: Vec<&Keyspace> = [&self.records, &self.meta].into_iter().filter(is_full).collect();
-        if full.is_empty() {
-            return Ok(());
+        // The metadata is never flushed alone, so its tables show which batches need no journal. A
+        // full journal is deleted only once both keyspaces have been flushed.
+        let has_full_records = self.is_full(&self.records);
+        if self.is_full(&self.meta) || (has_full_records && self.database.journal_count() > 1) {
+            self.close_memtables(&[&self.records, &self.meta])?;
+        } else if has_full_records {
+            self.close_memtables(&[&self.records])?;
         }
-
-        // A full journal is deleted only once both keyspaces have been flushed.
-        let closed = if self.database.journal_count() > 1 { vec![&self.records, &self.meta] } else { full };
-        self.close_memtables(&closed).map_err(|error| self.fail_with_error("start a memtable flush", &error))
+        Ok(())
     }
 
     /// Syncs the journal, then seals the memtables of `keyspaces` so that fjall flushes them.
@@ -263,16 +274,17 @@ impl Database {
     /// If a table held data that is not synced in the journal, a power cut could leave one keyspace
     /// ahead of the other. fjall's own sync is not enough, as fjall also flushes memtables that
     /// were sealed after that sync.
-    fn close_memtables(&self, keyspaces: &[&Keyspace]) -> fjall::Result<()> {
+    fn close_memtables(&self, keyspaces: &[&Keyspace]) -> Result<(), Fatal> {
+        let fail = |error| self.fail_with_error("start a memtable flush", &error);
         let newest = self.meta.tree.get_highest_seqno();
-        self.database.persist(PersistMode::SyncAll)?;
+        self.database.persist(PersistMode::SyncAll).map_err(fail)?;
         // During a flush, the sync above may have missed an error: see `persist`.
         if !self.is_flushing() {
             journal::record_synced(self.directory.path(), newest);
         }
 
         for keyspace in keyspaces {
-            keyspace.rotate_memtable()?;
+            keyspace.rotate_memtable().map_err(fail)?;
         }
         Ok(())
     }
@@ -316,9 +328,11 @@ impl Database {
         Ok(())
     }
 
-    /// Completes a bulk-loaded database by writing the applied position and syncing.
+    /// Completes a bulk-loaded database by writing the applied position. Afterwards the tables are
+    /// durable, and consistent without the journal.
     pub fn seal(&self, applied: Bytes) -> Result<(), Fatal> {
         self.commit_one(&Batch::new(Vec::new(), applied))?;
+        self.close_memtables(&[&self.records, &self.meta])?;
         self.persist()
     }
 
@@ -358,17 +372,33 @@ impl Database {
         &self.directory
     }
 
-    /// Marks the database as failed because the operation `attempt` returned `error`.
+    /// Marks the database as failed because the operation `attempt` returned `error`. If damage may
+    /// be the cause, first reads all tables to find the file.
     pub fn fail_with_error(&self, attempt: &str, error: &fjall::Error) -> Fatal {
-        self.fail(format!("cannot {attempt}: {error}"))
+        let may_be_damage = match error {
+            fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => is_damage(error),
+            _ => true,
+        };
+        let verified =
+            (may_be_damage && self.health().is_ok()).then(|| tables::verify(self.directory.path()));
+
+        match verified {
+            Some(Err(damage)) if is_damage(&damage) => self.record_failure(format!(
+                "cannot {attempt}: {damage}; check the disk, then restart the server, which rebuilds the store \
+                 if its log is complete; otherwise replace this member, or restore a backup"
+            )),
+            _ => self.fail(format!("cannot {attempt}: {error}")),
+        }
     }
 
-    /// Marks the database as failed. Only the first failure is stored, reported and returned.
+    /// Marks the database as failed, for a reason other than damage.
     pub fn fail(&self, reason: String) -> Fatal {
-        let path = self.directory.path().display();
-        let fatal = Fatal(format!(
-            "store {path}: {reason}; check the disk and its free space, then restart the server"
-        ));
+        self.record_failure(format!("{reason}; check the disk and its free space, then restart the server"))
+    }
+
+    /// Only the first failure is stored, reported and returned.
+    fn record_failure(&self, text: String) -> Fatal {
+        let fatal = Fatal(format!("store {}: {text}", self.directory.path().display()));
 
         let is_first_failure = self.fatal.set(fatal.clone()).is_ok();
         if is_first_failure {

@@ -83,9 +83,12 @@ impl Engine {
         }
     }
 
-    /// Calls [`Engine::fail`] with the attempted operation and fjall's error.
+    /// Like [`Engine::fail`], for the attempted operation and fjall's error.
     pub fn fail_with_error(&self, attempt: &str, error: &fjall::Error) -> Fatal {
-        self.fail(format!("cannot {attempt}: {error}"))
+        match self {
+            Engine::Database(database) => database.fail_with_error(attempt, error),
+            Engine::Memory(_) => self.fail(format!("cannot {attempt}: {error}")),
+        }
     }
 
     /// Returns the fatal error for `reason`. A database on disk also fails all later calls.

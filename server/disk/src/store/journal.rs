@@ -1,4 +1,4 @@
-//! Repairs the database's journal before fjall reads it.
+//! Repairs the database's journal before fjall reads it, and tells a power cut from damage.
 //!
 //! # Dependency on fjall's private format
 //!
@@ -12,8 +12,7 @@
 //!   active, no file header, and zeros in unused space;
 //! - a journal is still synced before the next one starts, and batches have rising sequence
 //!   numbers;
-//! - recovery still accepts a journal that ends after a batch, and ignores our files `cut`,
-//!   `cut.new` and `synced`.
+//! - recovery still accepts a journal that ends after a batch, and ignores our file `synced`.
 //!
 //! Then run the tests in `tests/store/crash.rs` and `tests/store/damage.rs`, and open a data
 //! directory that the previous release left after `kill -9`.
@@ -35,11 +34,16 @@
 //! The checksum does not cover a batch's sequence number, although a wrong one would let old values
 //! hide newer ones. The journal is therefore also cut where the numbers stop rising.
 //!
-//! Only the newest journal needs this. fjall syncs a journal before it starts the next one.
+//! # Damage
 //!
-//! Only the open database can tell whether a power cut caused the loss, as its tables show what had
-//! been synced. Until then a file `cut` beside the journal stores the lowest sequence number that
-//! was lost. A start that follows a refused or interrupted one thus checks the same number.
+//! A power cut loses nothing that was synced. So the journals are damaged if:
+//!
+//! - one that is not the newest is torn, as fjall syncs a journal before it starts the next one;
+//! - they end before the batch in `synced`;
+//! - they end before the last batch in the metadata's tables, which hold only synced batches;
+//! - they begin before the tables of a copy or an install, as fjall would skip such a batch.
+//!
+//! A prefix of a damaged journal is not used, because it need not be consistent with the tables.
 //!
 //! ```text
 //!   batch:  1 count:u32 seqno:u64 | items | 3 xxh3(items):u64 "FJL" 3            (integers are little-endian)
@@ -48,7 +52,8 @@
 //! ```
 
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -56,6 +61,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Advice, fadvise};
 
 use super::directory::sync_directory;
+use super::open_error::damaged;
 
 const START: u8 = 1;
 const ITEM: u8 = 2;
@@ -75,21 +81,37 @@ const TRAILER: &[u8] = b"FJL\x03";
 /// Highest plausible sequence number. fjall panics once its counter reaches 2^63.
 const SEQNO_MAX: u64 = 1 << 62;
 const BUFFER_BYTES: usize = 256 << 10;
-const CUT_FILE: &str = "cut";
 const SYNCED_FILE: &str = "synced";
 
-/// Result of truncating a journal.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Cut {
+/// The journals after their repair.
+pub(super) struct Journal {
+    /// The newest journal.
     pub file: PathBuf,
-    /// Length of the remaining journal in bytes.
-    pub kept: u64,
-    /// Lowest sequence number that a lost batch can have, or `None` if it is unknown.
-    pub lost_from: Option<u64>,
+    /// Its remaining length in bytes, if a torn batch was removed.
+    pub cut: Option<u64>,
+    /// Sequence numbers of the batches in all journals.
+    seqnos: Option<RangeInclusive<u64>>,
+    synced: Option<u64>,
+    /// No journal was ever deleted.
+    is_complete: bool,
 }
 
-/// Records that the journal is synced up to batch `seqno`. Errors are ignored, because the record
-/// only saves work at the next start.
+impl Journal {
+    /// Fails if the journals do not fit the tables. `copied` is the highest sequence number of the
+    /// tables that bypassed the journal, and `flushed` that of the metadata's tables.
+    pub fn check_tables(&self, copied: Option<u64>, flushed: Option<u64>) -> io::Result<()> {
+        let fits = match &self.seqnos {
+            Some(seqnos) => copied < Some(*seqnos.start()) && flushed <= Some(*seqnos.end()),
+            None if self.is_complete => copied.is_none() && flushed.is_none(),
+            // The batches of deleted journals are in tables.
+            None => flushed >= self.synced,
+        };
+        if fits { Ok(()) } else { Err(damaged(&self.file, "does not fit the tables; batches are missing")) }
+    }
+}
+
+/// Records that the journal is synced up to batch `seqno`. Errors are ignored, because an older
+/// record or none is true as well.
 pub(super) fn record_synced(dir: &Path, seqno: Option<u64>) {
     if let Some(seqno) = seqno {
         drop(std::fs::write(dir.join(SYNCED_FILE), seqno.to_le_bytes()));
@@ -100,7 +122,8 @@ pub(super) fn record_synced(dir: &Path, seqno: Option<u64>) {
 #[cfg(target_os = "linux")]
 pub(super) fn write_back(dir: &Path) {
     // Errors are ignored: they only leave more data for the next sync to write.
-    if let Ok(Some(path)) = newest_journal(dir)
+    if let Ok(journals) = list_journals(dir)
+        && let Some(path) = journals.last()
         && let Ok(file) = File::open(path)
     {
         // `DontNeed` starts write-back. Evicting pages is harmless, as only recovery reads them.
@@ -112,69 +135,78 @@ pub(super) fn write_back(dir: &Path) {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn write_back(_dir: &Path) {}
 
-/// Truncates the active journal in `dir` after its last complete batch, and syncs it.
+/// Truncates the newest journal in `dir` after its last complete batch, and syncs it. The caller
+/// must also call [`Journal::check_tables`].
 ///
-/// Returns a `Cut` if a torn batch was removed, now or by an earlier unfinished repair. The caller
-/// must verify that no synced batch was lost, and then call [`accept_truncation`].
-pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
-    let Some(path) = newest_journal(dir)? else { return Ok(None) };
-    let file = File::options().read(true).write(true).open(&path)?;
-    let mut batches = Batches { reader: BufReader::with_capacity(BUFFER_BYTES, &file), batch: Vec::new() };
-    let synced = read_number(&dir.join(SYNCED_FILE))?;
+/// # Errors
+/// `InvalidData` if a synced batch is damaged. Nothing is truncated then.
+pub(super) fn repair(dir: &Path) -> io::Result<Journal> {
+    let mut journals = list_journals(dir)?;
+    let is_complete = journals.first().is_some_and(|path| path.ends_with("0.jnl"));
+    let path = journals.pop().ok_or_else(|| damaged(&dir.join("*.jnl"), "is missing"))?;
+    let synced_file = dir.join(SYNCED_FILE);
+    let synced = read_number(&synced_file)?;
 
-    // Find the end of the complete batches. Write those again that are not known to be synced:
-    // after a failed fsync they may be readable, but the sync below would skip their clean pages.
+    let mut seqnos = None;
+    for full in &journals {
+        let file = File::open(full)?;
+        let (kept, _) = read_batches(&file, &mut seqnos, Some(u64::MAX))?;
+        if !is_zero(&file, kept)? {
+            return Err(damaged(full, &format!("is corrupt at byte {kept}")));
+        }
+    }
+
+    let file = File::options().read(true).write(true).open(&path)?;
+    let (kept, torn_seqno) = read_batches(&file, &mut seqnos, synced)?;
+    let last_seqno = seqnos.as_ref().map(|seqnos| *seqnos.end());
+    let has_lost_synced = match last_seqno {
+        Some(_) => last_seqno < synced,
+        // The header of a torn first batch is intact, because it lies within the first page.
+        None => synced.is_some_and(|synced| is_complete || torn_seqno.is_some_and(|torn| torn <= synced)),
+    };
+    if has_lost_synced {
+        let problem =
+            format!("is readable only up to byte {kept}, and lacks the batch in {}", synced_file.display());
+        return Err(damaged(&path, &problem));
+    }
+
+    let cut = (!is_zero(&file, kept)?).then_some(kept);
+    file.set_len(kept)?;
+    file.sync_all()?;
+    sync_directory(dir)?;
+    record_synced(dir, last_seqno);
+    Ok(Journal { file: path, cut, seqnos, synced, is_complete })
+}
+
+/// Reads a journal's complete batches, and extends `seqnos` by them. Returns their size in bytes, and
+/// the sequence number of an incomplete batch after them.
+///
+/// Writes the batches after `synced` again: after a failed fsync they may be readable, but the next
+/// sync would skip their clean pages.
+fn read_batches(
+    file: &File,
+    seqnos: &mut Option<RangeInclusive<u64>>,
+    synced: Option<u64>,
+) -> io::Result<(u64, Option<u64>)> {
+    let mut batches = Batches { reader: BufReader::with_capacity(BUFFER_BYTES, file), batch: Vec::new() };
     let mut kept = 0;
-    let mut last_seqno = None;
-    let mut before_last = (kept, last_seqno);
+    let mut before_last = (kept, seqnos.clone());
+
     while let Some(seqno) = batches.next()? {
         // One of the two numbers is damaged, and either may be, so neither batch is kept.
-        if last_seqno.is_some_and(|last_seqno| seqno <= last_seqno) {
-            (kept, last_seqno) = before_last;
+        if seqnos.as_ref().is_some_and(|seqnos| seqno <= *seqnos.end()) {
+            (kept, *seqnos) = before_last;
             break;
         }
 
         if synced.is_none_or(|synced| seqno > synced) {
             file.write_all_at(&batches.batch, kept)?;
         }
-        before_last = (kept, last_seqno);
+        before_last = (kept, seqnos.clone());
         kept += batches.batch.len() as u64;
-        last_seqno = Some(seqno);
+        *seqnos = Some(seqnos.as_ref().map_or(seqno, |seqnos| *seqnos.start())..=seqno);
     }
-
-    // Non-zero bytes after the complete batches are a torn batch. Record it before truncating.
-    let mut lost_from = read_number(&dir.join(CUT_FILE))?;
-    let has_unfinished_repair = lost_from.is_some();
-    let has_torn_batch = !is_zero(&file, kept)?;
-    if has_torn_batch {
-        // The torn batch follows the last complete one. If there is none, use the torn batch's own
-        // header, which was written atomically because it lies within the first page.
-        let torn_seqno = match last_seqno {
-            Some(last_seqno) => Some(last_seqno + 1),
-            None => batches.seqno(),
-        };
-        // An earlier unfinished repair may have removed a lower sequence number.
-        lost_from = lost_from.into_iter().chain(torn_seqno).min();
-        if let Some(lost) = lost_from {
-            write_cut_file(dir, lost)?;
-        }
-    }
-
-    file.set_len(kept)?;
-    file.sync_all()?;
-    sync_directory(dir)?;
-    record_synced(dir, last_seqno);
-
-    let is_cut = has_torn_batch || has_unfinished_repair;
-    Ok(is_cut.then_some(Cut { file: path, kept, lost_from }))
-}
-
-/// Deletes the marker file that [`repair`] left. Call this only if no synced batch was lost.
-pub(super) fn accept_truncation(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(dir.join(CUT_FILE)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => sync_directory(dir),
-    }
+    Ok((kept, batches.seqno()))
 }
 
 /// Reads a file that holds one `u64`. Returns `None` if it is missing or has another size.
@@ -186,35 +218,20 @@ fn read_number(path: &Path) -> io::Result<Option<u64>> {
     }
 }
 
-/// Atomically and durably records the lowest sequence number that a repair may have removed.
-fn write_cut_file(dir: &Path, lost_from: u64) -> io::Result<()> {
-    let temporary = dir.join("cut.new");
-    let mut file = File::create(&temporary)?;
-    file.write_all(&lost_from.to_le_bytes())?;
-    file.sync_all()?;
-
-    std::fs::rename(temporary, dir.join(CUT_FILE))?;
-    sync_directory(dir)
-}
-
-/// Returns the path of the journal with the highest number, which is the active one.
-fn newest_journal(dir: &Path) -> io::Result<Option<PathBuf>> {
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
-
-    let mut newest = None;
-    for entry in entries {
+/// Returns the paths of the journals, oldest first. The last one is active.
+fn list_journals(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut journals = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         let file_name = path.file_name().and_then(|name| name.to_str());
         let stem = file_name.and_then(|name| name.strip_suffix(".jnl"));
         if let Some(number) = stem.and_then(|stem| stem.parse::<u64>().ok()) {
-            newest = newest.max(Some((number, path)));
+            journals.push((number, path));
         }
     }
-    Ok(newest.map(|(_, path)| path))
+
+    journals.sort_unstable();
+    Ok(journals.into_iter().map(|(_, path)| path).collect())
 }
 
 /// Reads a journal batch by batch.

@@ -1,6 +1,5 @@
 //! Opens the store and classifies the errors.
 
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -8,7 +7,7 @@ use super::database::Database;
 use super::directory::Directory;
 use super::engine::Engine;
 use super::memory::{InMemory, Memory};
-use super::open_error::OpenError;
+use super::open_error::{OpenError, is_damage};
 use super::options::StoreOptions;
 use super::shared::{Location, Shared};
 
@@ -21,7 +20,8 @@ pub(super) fn open(dir: &Path, options: StoreOptions) -> Result<Shared, OpenErro
         None => directory.begin_first_database()?,
     };
 
-    let database = Database::open(&path, &options).map_err(|error| classify(&path, error))?;
+    let open = if live.is_some() { Database::open } else { Database::create };
+    let database = open(&path, &options).map_err(|error| classify(&path, error))?;
     if live.is_none() {
         // A new database becomes the live one only after it was created completely.
         directory.switch(&path).map_err(|error| OpenError::Io {
@@ -50,15 +50,10 @@ pub(super) fn classify(path: &Path, error: fjall::Error) -> OpenError {
     let path = path.to_owned();
     match error {
         fjall::Error::Locked => OpenError::Locked { path },
-        fjall::Error::InvalidVersion(Some(_)) => OpenError::OtherFormat { path, cause: error.to_string() },
         fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) if !is_damage(&error) => {
             OpenError::Io { attempt: "open the store", path, error }
         }
+        fjall::Error::Io(error) => OpenError::Rebuildable { path, cause: error.to_string() },
         error => OpenError::Rebuildable { path, cause: error.to_string() },
     }
-}
-
-fn is_damage(error: &io::Error) -> bool {
-    use io::ErrorKind::{AlreadyExists, InvalidData, NotFound, UnexpectedEof};
-    matches!(error.kind(), AlreadyExists | InvalidData | NotFound | UnexpectedEof)
 }

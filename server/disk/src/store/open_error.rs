@@ -1,7 +1,7 @@
 //! The reasons why a store cannot be opened. The caller decides what to do about a damaged one.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Error from opening a store. Each text is one line: what was attempted, on what, what to do.
 #[derive(Debug, thiserror::Error)]
@@ -17,9 +17,17 @@ pub enum OpenError {
         path.display()
     )]
     Rebuildable { path: PathBuf, cause: String },
-    #[error("cannot open the store {}: another release wrote it ({cause}); start that release, or move the \
-     store to another directory", path.display())]
-    OtherFormat { path: PathBuf, cause: String },
     #[error("cannot {attempt} {}: {error}; check permissions, free space and the disk", path.display())]
     Io { attempt: &'static str, path: PathBuf, error: io::Error },
+}
+
+/// Returns the error for a file of the database that does not hold what was written.
+pub(super) fn damaged(file: &Path, problem: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the file {} {problem}", file.display()))
+}
+
+/// Returns whether `error` reports a missing, truncated or unexpected file, not a failing disk.
+pub(super) fn is_damage(error: &io::Error) -> bool {
+    use io::ErrorKind::{AlreadyExists, InvalidData, NotFound, UnexpectedEof};
+    matches!(error.kind(), AlreadyExists | InvalidData | NotFound | UnexpectedEof)
 }

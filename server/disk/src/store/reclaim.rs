@@ -9,7 +9,8 @@
 //! 1. It copies the records and then the metadata, in the order of their keys, straight into tables.
 //!    A commit's changes to keys that were already copied are kept in memory.
 //! 2. It commits these changes to the new database.
-//! 3. It syncs the new database and switches CURRENT, without a commit in between.
+//! 3. It writes those into tables too, syncs the new database and switches CURRENT, without a
+//!    commit in between. The copy alone mixes several states, so it must not depend on a journal.
 //!
 //! Until the switch, a crash or an error leaves the old database complete.
 
@@ -51,6 +52,11 @@ const RESERVE_BYTES_MAX: u64 = 128 << 20;
 /// Does the store thread's pending work without waiting for more. Returns the committed batches.
 pub(super) type Serve = fn(&Shared) -> Vec<Arc<Batch>>;
 
+/// Returns the free space that a copy of `live_bytes` needs.
+pub fn copy_bytes(live_bytes: u64) -> u64 {
+    live_bytes.saturating_add(live_bytes.clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX))
+}
+
 /// Replaces the database with a copy of about `live_bytes`. Must run on the store thread.
 pub(super) fn run(shared: &Arc<Shared>, live_bytes: u64, serve: Serve) -> Result<Reclaimed, ReclaimError> {
     let _reclaiming = shared.reclaiming.lock();
@@ -61,14 +67,14 @@ pub(super) fn run(shared: &Arc<Shared>, live_bytes: u64, serve: Serve) -> Result
 
     let started = Instant::now();
     let before = source.size_on_disk();
-    let reserve = live_bytes.clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
-    let needed = live_bytes.saturating_add(reserve);
+    let needed = copy_bytes(live_bytes);
+    let reserve = needed - live_bytes;
     let mut copier = Copier { shared, serve, source, needed, reserve, missed: VecDeque::new() };
     copier.check(needed)?;
 
     let path = directory.next_database_path(source.directory().path());
     // If the removal fails, the next attempt or the next opening of the store repeats it.
-    let (target, reclaimed) = copier.fill(&path).inspect_err(|_| drop(fs::remove_dir_all(&path)))?;
+    let target = copier.fill(&path).inspect_err(|_| drop(fs::remove_dir_all(&path)))?;
     let after = target.size_on_disk();
 
     // After a failed switch, CURRENT may name either database, so neither may change any more.
@@ -77,7 +83,7 @@ pub(super) fn run(shared: &Arc<Shared>, live_bytes: u64, serve: Serve) -> Result
     retire::start(shared, old);
 
     (shared.options.observer)(StoreEvent::Reclaimed { took: started.elapsed(), before, after });
-    Ok(reclaimed)
+    Ok(Reclaimed { file_bytes: after })
 }
 
 struct Copier<'a> {
@@ -93,18 +99,17 @@ struct Copier<'a> {
 
 impl Copier<'_> {
     /// Creates a durable database at `path` with the contents that the source has on return.
-    fn fill(&mut self, path: &Path) -> Result<(Database, Reclaimed), ReclaimError> {
+    fn fill(&mut self, path: &Path) -> Result<Database, ReclaimError> {
         // A failure of the copy is not a failure of the store.
         let unobserved = StoreOptions { observer: Arc::new(|_| {}), ..self.shared.options.clone() };
         let mut target = Database::create(path, &unobserved)?;
 
         let (old_records, old_meta) = self.source.keyspaces();
         let (records, meta) = target.keyspaces();
-        let record_bytes = self.copy(old_records, records, |batch, last| {
+        self.copy(old_records, records, |batch, last| {
             batch.filtered(|record_id| record_id.encode().as_slice() <= last, |_| false)
         })?;
         self.copy(old_meta, meta, |batch, last| batch.filtered(|_| true, |key| key <= last))?;
-        let overhead_bytes = (records.disk_space() + meta.disk_space()).saturating_sub(record_bytes);
 
         self.catch_up(&target)?;
         if let Some(applied) = self.source.view().applied()? {
@@ -112,21 +117,20 @@ impl Copier<'_> {
         }
 
         target.set_observer(Arc::clone(&self.shared.options.observer));
-        Ok((target, Reclaimed { overhead_bytes }))
+        Ok(target)
     }
 
-    /// Copies a keyspace, and returns the size of its values. `missed` selects the changes of a
-    /// batch that later steps will not see, given the last key that was copied.
+    /// Copies a keyspace. `missed` selects the changes of a batch that later steps will not see,
+    /// given the last key that was copied.
     fn copy(
         &mut self,
         from: &Keyspace,
         to: &Keyspace,
         missed: impl Fn(&Batch, &[u8]) -> Batch,
-    ) -> Result<u64, ReclaimError> {
+    ) -> Result<(), ReclaimError> {
         let mut tables = to.start_ingestion()?;
         // Keys are never empty, so this precedes all of them.
         let mut last = UserKey::empty();
-        let mut value_bytes = 0;
         let mut unsynced_bytes = 0;
 
         loop {
@@ -141,7 +145,6 @@ impl Copier<'_> {
                 let (key, value) =
                     pair.into_inner().map_err(|error| self.source.fail_with_error("read a table", &error))?;
                 bytes += key.len() + value.len();
-                value_bytes += value.len() as u64;
                 // The table's index keeps keys, and a slice would keep its whole block in memory.
                 tables.write(&key[..], value)?;
                 if bytes >= budget {
@@ -163,8 +166,7 @@ impl Copier<'_> {
             }
         }
 
-        tables.finish()?;
-        Ok(value_bytes)
+        Ok(tables.finish()?)
     }
 
     /// Commits the missed changes to `target`, until it equals the source.

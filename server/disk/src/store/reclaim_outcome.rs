@@ -3,8 +3,8 @@
 /// The database was replaced by a copy without the dropped records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reclaimed {
-    /// Size of the copy beyond that of its records: ids, indexes and metadata.
-    pub overhead_bytes: u64,
+    /// Disk space of the copy, as the file system reports it.
+    pub file_bytes: u64,
 }
 
 /// Reason why no space was reclaimed. The contents of the store are unchanged.

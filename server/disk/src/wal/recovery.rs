@@ -31,8 +31,10 @@
 //!   in a written sector breaks its checksum. A flip never makes a batch look torn.
 //! - **More damage**, such as a page zeroed later: after the log's end, every sector must be
 //!   unwritten or belong to the torn batch. A sector of a later batch proves that the torn one was
-//!   acknowledged. Two cases cannot be detected: an acknowledged *last* batch that lost whole
-//!   sectors, and a deleted last segment file.
+//!   acknowledged. No power cut makes a file shorter than it was prepared, or removes the segment
+//!   that a prepared one names. The log alone cannot detect an acknowledged *last* batch that lost
+//!   whole sectors, or a truncation beyond the prepared size; the store shows these, unless it has
+//!   not applied the lost entries yet.
 //! - **A torn batch is never overwritten.** The log continues in a new segment, whose checkpoint
 //!   says where the old one ends, so the remains cannot mix with new sectors.
 //!
@@ -407,6 +409,12 @@ impl Replay {
                 continue;
             }
 
+            let written = segment.preparation.active;
+            if written > active.map_or(0, |active| active.segment.number) {
+                let file = segment::path(segment.path.parent().unwrap_or(Path::new("")), written);
+                return Err(OpenError::Damaged { file, offset: 0, reason: "it is missing or empty".into() });
+            }
+
             let torn = self.find_torn(&segment, FIRST_BATCH_SECTOR)?;
             if torn.is_none() && unlinked.prepared.is_none() {
                 unlinked.prepared = Some(segment);
@@ -434,9 +442,13 @@ impl Replay {
     }
 
     /// Scans the sectors from `end` onwards for the remains of a torn batch. Fails on a corrupt
-    /// sector, or on a sector of a later batch.
+    /// sector, on a sector of a later batch, or if the file was truncated.
     fn find_torn(&self, segment: &Segment, end: u32) -> Result<Option<Torn>, OpenError> {
         let mut sectors = Sectors::new(segment)?;
+        if sectors.size < segment.preparation.bytes {
+            return Err(damaged(segment, sectors.end(), "the file was truncated"));
+        }
+
         let mut count = 0;
         for sector_index in end..sectors.end() {
             let sector = sectors.read_sector(sector_index)?;

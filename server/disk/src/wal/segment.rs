@@ -1,6 +1,6 @@
-//! A segment is one file of the log. Its first sector contains the segment's number and the file's
-//! current generation. The other sectors contain batches, followed by zeros or the content of an
-//! earlier generation.
+//! A segment is one file of the log. Its first sector contains the segment's number, and the file's
+//! current generation and preparation. The other sectors contain batches, followed by zeros or
+//! the content of an earlier generation.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,20 @@ use crate::disk::{Disk, DiskFile};
 const MAGIC: &[u8; 8] = b"TENURLOG";
 const VERSION: u32 = 1;
 
+/// Facts from the time at which a segment was prepared, which later show a loss. They are 0 if unknown.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Preparation {
+    /// Size of the file.
+    pub bytes: u64,
+    /// Number of a segment that already had a durable batch.
+    pub active: u64,
+}
+
 /// An open segment file.
 pub(super) struct Segment {
     pub number: u64,
     pub generation: u8,
+    pub preparation: Preparation,
     pub path: PathBuf,
     pub file: Arc<dyn DiskFile>,
 }
@@ -46,7 +56,7 @@ impl Segment {
             return Err(damaged("segment header checksum mismatch"));
         }
 
-        // Layout: magic (8 bytes), version (4), segment number (8), generation (1).
+        // Layout: magic (8 bytes), version (4), segment number (8), generation (1), preparation (16).
         let data = sector::data(&header);
         if data[..8] != *MAGIC {
             return Err(damaged("the file is not a log segment"));
@@ -60,17 +70,21 @@ impl Segment {
         if data[12..20] != number.to_le_bytes() || generation >= sector::GENERATIONS {
             return Err(damaged("the header belongs to another segment"));
         }
-        Ok(Segment { number, generation, path, file })
+        let number_at = |offset: usize| data[offset..].first_chunk().copied().map_or(0, u64::from_le_bytes);
+        let preparation = Preparation { bytes: number_at(21), active: number_at(29) };
+        Ok(Segment { number, generation, preparation, path, file })
     }
 
-    /// Encodes a segment's header sector: magic, format version, segment number and generation.
-    pub fn encode_header(number: u64, generation: u8) -> [u8; SECTOR] {
+    /// Encodes a segment's header sector.
+    pub fn encode_header(number: u64, generation: u8, preparation: Preparation) -> [u8; SECTOR] {
         let mut header = [0; SECTOR];
         let data = &mut header[sector::HEAD..];
         data[..8].copy_from_slice(MAGIC);
         data[8..12].copy_from_slice(&VERSION.to_le_bytes());
         data[12..20].copy_from_slice(&number.to_le_bytes());
         data[20] = generation;
+        data[21..29].copy_from_slice(&preparation.bytes.to_le_bytes());
+        data[29..37].copy_from_slice(&preparation.active.to_le_bytes());
 
         sector::seal_segment_header(&mut header);
         header
@@ -129,7 +143,7 @@ impl Segment {
 /// Reads a segment's sectors in order, in large pieces.
 pub(super) struct Sectors<'a> {
     segment: &'a Segment,
-    size: u64,
+    pub size: u64,
     buffer: Vec<u8>,
     buffer_offset: u64,
 }
@@ -195,18 +209,18 @@ mod tests {
     fn foreign_segment_header_is_rejected() {
         let disk = FakeDisk::default();
         let file = disk.create(&path(Path::new("/d"), 7)).unwrap();
-        file.write_all_at(&Segment::encode_header(7, 3), 0).unwrap();
+        file.write_all_at(&Segment::encode_header(7, 3, Preparation::default()), 0).unwrap();
         let segment = Segment::open(&disk, Path::new("/d"), 7).unwrap();
         assert_eq!((segment.number, segment.generation), (7, 3));
 
-        let mut header = Segment::encode_header(7, 3);
+        let mut header = Segment::encode_header(7, 3, Preparation::default());
         header[sector::HEAD + 8] = 2;
         sector::seal_segment_header(&mut header);
         file.write_all_at(&header, 0).unwrap();
         let error = Segment::open(&disk, Path::new("/d"), 7).err().unwrap().to_string();
         assert!(error.contains("has format 2, but this version supports format 1"), "{error}");
 
-        file.write_all_at(&Segment::encode_header(8, 3), 0).unwrap();
+        file.write_all_at(&Segment::encode_header(8, 3, Preparation::default()), 0).unwrap();
         let error = Segment::open(&disk, Path::new("/d"), 7).err().unwrap().to_string();
         assert!(error.contains("belongs to another segment"), "{error}");
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 
-use super::segment::{self, Segment};
+use super::segment::{self, Preparation, Segment};
 use super::{Observer, WalEvent, WalOptions, Workers, sector};
 use crate::background;
 use crate::disk::Disk;
@@ -30,6 +30,8 @@ pub(super) struct SegmentPool {
     next_number: u64,
     ready: Option<Prepared>,
     requested: bool,
+    /// Number of the newest segment that the writer has made durable, or 0.
+    pub active: u64,
 }
 
 type Prepared = io::Result<Segment>;
@@ -40,7 +42,7 @@ enum PoolWorker {
 }
 
 enum Job {
-    Prepare { number: u64, bytes: u64 },
+    Prepare { number: u64, wanted: Preparation },
     Retire(Vec<Arc<Segment>>),
 }
 
@@ -68,7 +70,7 @@ impl SegmentPool {
             Workers::Threads => preparer.spawn()?,
         };
         let requested = ready.is_some();
-        Ok(SegmentPool { worker, next_number, ready: ready.map(Ok), requested })
+        Ok(SegmentPool { worker, next_number, ready: ready.map(Ok), requested, active: 0 })
     }
 
     /// Starts preparing the next segment with size `bytes`, unless one is already requested.
@@ -81,13 +83,14 @@ impl SegmentPool {
         self.requested = true;
         let number = self.next_number;
         self.next_number += 1;
+        let wanted = Preparation { bytes, active: self.active };
 
         match &mut self.worker {
-            PoolWorker::Caller(preparer) => self.ready = Some(preparer.prepare(number, bytes)),
+            PoolWorker::Caller(preparer) => self.ready = Some(preparer.prepare(number, wanted)),
             PoolWorker::Thread { jobs, .. } => {
                 if let Some(jobs) = jobs {
                     // If the thread has exited, `take` reports the error.
-                    let _ = jobs.send(Job::Prepare { number, bytes });
+                    let _ = jobs.send(Job::Prepare { number, wanted });
                 }
             }
         }
@@ -202,8 +205,8 @@ impl SegmentPreparer {
             for job in receiver {
                 match job {
                     Job::Retire(segments) => self.retire(segments),
-                    Job::Prepare { number, bytes } => {
-                        let segment = self.prepare(number, bytes);
+                    Job::Prepare { number, wanted } => {
+                        let segment = self.prepare(number, wanted);
                         if done.send(segment).is_err() {
                             return;
                         }
@@ -216,14 +219,14 @@ impl SegmentPreparer {
         Ok(PoolWorker::Thread { jobs: Some(jobs), prepared, thread: Some(thread) })
     }
 
-    /// Prepares a segment from a spare file, or else from a new file of size `bytes`.
-    fn prepare(&mut self, number: u64, bytes: u64) -> Prepared {
+    /// Prepares a segment from a spare file, or else from a new file of the wanted size.
+    fn prepare(&mut self, number: u64, wanted: Preparation) -> Prepared {
         let (temporary, generation) = match self.spares.pop() {
             Some((path, generation)) => (path, generation + 1),
             None => (self.dir.join(format!("{number:020}.new")), 0),
         };
 
-        let result = self.initialize(&temporary, number, generation, bytes);
+        let result = self.initialize(&temporary, number, generation, wanted);
         result.map_err(|error| {
             // Best effort: recovery also removes unfinished files.
             let _ = self.disk.remove(&temporary);
@@ -235,7 +238,8 @@ impl SegmentPreparer {
 
     /// Zero-fills the file if it is new, writes the segment header, and renames the file durably.
     /// `generation` counts the earlier uses of the file.
-    fn initialize(&self, temporary: &Path, number: u64, generation: u8, bytes: u64) -> Prepared {
+    fn initialize(&self, temporary: &Path, number: u64, generation: u8, wanted: Preparation) -> Prepared {
+        let Preparation { bytes, active } = wanted;
         let is_new = generation == 0;
         let file = if is_new { self.disk.create(temporary)? } else { self.disk.open(temporary)? };
 
@@ -250,13 +254,14 @@ impl SegmentPreparer {
             }
         }
 
-        file.write_all_at(&Segment::encode_header(number, generation), 0)?;
+        let preparation = Preparation { bytes: file.size()?, active };
+        file.write_all_at(&Segment::encode_header(number, generation, preparation), 0)?;
         file.sync_data()?;
 
         let path = segment::path(&self.dir, number);
         self.disk.rename(temporary, &path)?;
         self.disk.sync_dir(&self.dir)?;
-        Ok(Segment { number, generation, path, file })
+        Ok(Segment { number, generation, preparation, path, file })
     }
 
     /// Recycles or deletes segments, oldest first. Syncs after each one and stops at the first

@@ -223,7 +223,8 @@ impl Writer {
         }
 
         // Prepare the next segment ahead of time.
-        if self.active.is_some() {
+        if let Some(active) = &self.active {
+            self.pool.active = active.segment.number;
             self.pool.request(self.next_segment_bytes());
         }
         Ok(())

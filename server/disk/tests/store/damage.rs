@@ -44,6 +44,20 @@ fn open_error(dir: &Path) -> OpenError {
     error
 }
 
+/// Asserts that the store is refused for damage to `file`, also at a second attempt.
+fn assert_damaged(dir: &Path, file: &Path) {
+    for _ in 0..2 {
+        let error = open_error(dir);
+        assert!(matches!(error, OpenError::Rebuildable { .. }), "{error}");
+        assert!(error.to_string().contains(file.to_str().unwrap()), "{}: {error}", file.display());
+    }
+}
+
+/// Removes the record of the last sync, as a power cut can.
+fn forget_sync(dir: &Path) {
+    fs::remove_file(journal_of(dir).with_file_name("synced")).unwrap();
+}
+
 fn journal_of(dir: &Path) -> PathBuf {
     files_below(dir).into_iter().find(|path| path.extension().is_some_and(|end| end == "jnl")).unwrap()
 }
@@ -61,7 +75,8 @@ fn lose_record(dir: &Path, main: i64) -> PathBuf {
 }
 
 /// A page of the journal reached the disk as zeros although later pages are there, as can happen in
-/// a power cut. The store opens with all whole batches before it and reports the repair.
+/// a power cut. Unless that page had been synced, the store opens with all whole batches before it
+/// and reports the repair.
 #[test]
 fn torn_journal_is_truncated_to_last_complete_batch() {
     let (store, dir) = new_store();
@@ -71,6 +86,8 @@ fn torn_journal_is_truncated_to_last_complete_batch() {
     }
     drop(store);
     let journal = lose_record(dir.path(), 70);
+    assert_damaged(dir.path(), &journal);
+    forget_sync(dir.path());
 
     let events = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&events);
@@ -101,10 +118,8 @@ fn damage_in_synced_journal_requires_a_rebuild() {
     }
     drop(store);
     flush_tables(&dir);
-    lose_record(&dir, 50);
-
-    assert!(matches!(open_error(&dir), OpenError::Rebuildable { .. }));
-    assert!(matches!(open_error(&dir), OpenError::Rebuildable { .. }), "a retry fails in the same way");
+    forget_sync(&dir);
+    assert_damaged(&dir, &lose_record(&dir, 50));
 
     let aside = Store::set_aside(&dir).unwrap();
     assert_eq!(aside, parent.path().join("store.aside"));
@@ -134,6 +149,7 @@ fn truncated_journal_recovers_a_prefix_of_the_writes() {
     let bytes = fs::read(&journal).unwrap();
     let offset = bytes.windows(9).position(|window| window == b"record 70").unwrap();
     fs::write(&journal, &bytes[..offset + 4]).unwrap();
+    forget_sync(dir.path());
 
     let store = open(dir.path());
     assert_eq!(store.applied(), Some(applied(69)));
@@ -184,47 +200,97 @@ fn unfinished_first_database_is_recreated() {
     assert_eq!(revisions(&open(dir.path())), [1]);
 }
 
-/// Any file missing from the database counts as damage.
 #[test]
-fn missing_database_file_requires_a_rebuild() {
-    for file in ["version", "keyspaces/0/current", "keyspaces/1/tables"] {
-        let dir = written_as_tables(1);
-        let path = dir.path().join("state-0000").join(file);
-        if path.is_dir() {
-            fs::remove_dir_all(path).unwrap()
-        } else {
-            fs::remove_file(path).unwrap()
-        }
-
-        assert!(matches!(open_error(dir.path()), OpenError::Rebuildable { .. }), "{file}");
+fn missing_or_changed_database_file_requires_a_rebuild() {
+    let dir = written_as_tables(1);
+    let database = dir.path().join("state-0000");
+    let mut files = vec![database.join("version")];
+    for keyspace in ["keyspaces/0", "keyspaces/1", "keyspaces/2"].map(|name| database.join(name)) {
+        let list = format!("v{}", fs::read(keyspace.join("current")).unwrap()[0]);
+        let tables = files_below(&keyspace.join("tables"));
+        files.extend([keyspace.join("current"), keyspace.join(list), tables.into_iter().max().unwrap()]);
     }
+
+    for file in &files {
+        let original = fs::read(file).unwrap();
+        fs::remove_file(file).unwrap();
+        assert_damaged(dir.path(), file);
+
+        let mut changed = original.clone();
+        changed[original.len() / 2] ^= 1;
+        fs::write(file, changed).unwrap();
+        assert_damaged(dir.path(), file);
+        fs::write(file, original).unwrap();
+    }
+    assert_eq!(revisions(&open(dir.path())), [1]);
 }
 
-/// A table has a damaged block. The read that finds it fails, and from then on every call fails
+/// A copy that has lost its journal is refused even without the record of the last sync.
+#[test]
+fn copy_without_its_journal_requires_a_rebuild() {
+    let dir = written_as_tables(10);
+    start_reclaim(&open(dir.path()), 0).recv().unwrap().unwrap();
+    let journal = journal_of(dir.path());
+    forget_sync(dir.path());
+
+    fs::write(&journal, "").unwrap();
+    assert_damaged(dir.path(), &journal);
+    fs::remove_file(&journal).unwrap();
+    assert_damaged(dir.path(), &journal.with_file_name("*.jnl"));
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn full_journal_is_deleted_after_the_next_write_and_verified_until_then() {
+    let (store, dir) = new_store();
+    let full = journal_of(dir.path());
+    let link = dir.path().join("link");
+    fs::hard_link(&full, &link).unwrap();
+
+    // fjall compresses larger records, and starts a journal after 64 MB.
+    let write = |main: i64| Write::Record { at: record_id(main), bytes: vec![1; 4_000].into() };
+    let mut last = 0;
+    while !full.with_file_name("1.jnl").exists() {
+        store.write((last + 1..=last + 20).map(write).collect(), applied(1)).unwrap();
+        store.sync().unwrap();
+        last += 20;
+    }
+    store.write(vec![set("key", Some("value"))], applied(2)).unwrap();
+    drop(store);
+    assert!(!full.exists());
+
+    // As after a crash just before its deletion.
+    fs::rename(link, &full).unwrap();
+    let file = fs::File::options().write(true).open(&full).unwrap();
+    file.write_all_at(b"damage", 1 << 20).unwrap();
+    assert_damaged(dir.path(), &full);
+
+    fs::remove_file(&full).unwrap();
+    assert_eq!(revisions(&open(dir.path())).len() as i64, last);
+}
+
+/// A block is damaged while the store is open. The read that finds it fails, and from then on every call fails
 /// with the same error.
 #[test]
 fn corrupt_block_fails_the_store() {
     let last = 4000;
     let dir = written_as_tables(last);
-    let records = dir.path().join("state-0000/keyspaces/1/tables");
-    for table in files_below(&records) {
-        let mut bytes = fs::read(&table).unwrap();
-        let middle = bytes.len() / 2;
-        bytes[middle..middle + 5000].fill(b'!');
-        fs::write(&table, bytes).unwrap();
-    }
-
     let events = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&events);
     let observer = Arc::new(move |event| recorded.lock().unwrap().push(event));
     let store = Store::open(dir.path(), StoreOptions { observer, ..options() }).unwrap();
+
+    for table in files_below(&dir.path().join("state-0000/keyspaces/1/tables")) {
+        let file = fs::File::options().write(true).open(table).unwrap();
+        file.write_all_at(&[b'!'; 5000], file.metadata().unwrap().len() / 2).unwrap();
+    }
 
     let mut ahead = store.snapshot().unwrap().records_ahead().unwrap();
     let mut scan = store.scanner(FIRST, END).unwrap();
     let fatal = ahead.find_map(Result::err).unwrap();
     assert!(ahead.next().is_none(), "a read-ahead ends after its error");
     assert_eq!(scan.find_map(Result::err).as_ref(), Some(&fatal));
-    assert!(fatal.0.contains("state-0000") && fatal.0.lines().count() == 1, "{fatal}");
+    assert!(fatal.0.contains("state-0000/keyspaces/1/tables/") && fatal.0.lines().count() == 1, "{fatal}");
     assert!(scan.next().is_none(), "a scan ends after its error");
 
     assert_eq!(store.health(), Err(fatal.clone()));
@@ -294,6 +360,7 @@ fn damaged_sequence_number_in_journal_recovers_a_prefix_of_the_writes() {
             (0..bytes.len()).filter(|offset| *offset == 0 || bytes[..*offset].ends_with(TRAILER));
         // The number follows a tag and a count.
         file.write_all_at(&u64::to_le_bytes(seqno), starts.nth(batch - 1).unwrap() as u64 + 5).unwrap();
+        forget_sync(dir.path());
 
         let store = open(dir.path());
         let kept = revisions(&store).len() as i64;

@@ -105,10 +105,10 @@ fn torn_batch_keeps_acknowledged_prefix() {
     assert_eq!(opening.len(), 2, "some batches opened a segment, some did not");
 }
 
-/// The file ends within the last batch, at every possible byte.
+/// The file ends within the last batch, at every possible byte. No power cut shortens a prepared file.
 #[test]
 #[ignore = "takes too long for the default run"]
-fn truncated_file_loses_only_the_last_batch() {
+fn truncated_file_is_refused() {
     for disk in disks() {
         let wal = open(&disk);
         let next = wal.state().last.map_or(1, |last| last.index + 1);
@@ -133,7 +133,8 @@ fn truncated_file_loses_only_the_last_batch() {
         for cut in first / 512 * 512..=last {
             let disk = written.fork();
             disk.truncate(path, cut as u64);
-            assert!(!interrupted.check_recovery(&disk, &format!("cut at {cut}")));
+            let error = try_open(&disk).err().unwrap().to_string();
+            assert!(error.contains(path.to_str().unwrap()), "cut at {cut}: {error}");
         }
     }
 }
@@ -313,7 +314,7 @@ fn missing_or_foreign_segment_is_rejected() {
 
     let files = segment_files(&disk);
     assert!(files.len() > 4);
-    for path in &files[..files.len() - 2] {
+    for path in &files[..files.len() - 1] {
         let copy = disk.fork();
         copy.remove(path).unwrap();
         let error = try_open(&copy).err().unwrap();

@@ -82,16 +82,8 @@ fn machine(view: &Arc<View>, log: &Log) -> StateMachine {
     let meters = Meters::unregistered();
     let view = view.clone();
 
-    StateMachine::new(
-        log.clone(),
-        view,
-        Arc::new(NoListener),
-        RECORD_BYTES_MAX,
-        holds,
-        log.durable(),
-        meters,
-    )
-    .unwrap()
+    StateMachine::new(log.clone(), view, Arc::new(NoListener), RECORD_BYTES_MAX, holds, log.durable(), meters)
+        .unwrap()
 }
 
 async fn start(disk: &FakeDisk, state: &Path) -> Consensus {
