@@ -411,8 +411,7 @@ impl Replay {
 
             let written = segment.preparation.active;
             if written > active.map_or(0, |active| active.segment.number) {
-                let file = segment::path(segment.path.parent().unwrap_or(Path::new("")), written);
-                return Err(OpenError::Damaged { file, offset: 0, reason: "it is missing or empty".into() });
+                return Err(missing_segment(&segment, written));
             }
 
             let torn = self.find_torn(&segment, FIRST_BATCH_SECTOR)?;
@@ -434,11 +433,7 @@ impl Replay {
         }
 
         let (number, _) = oldest.checkpoint.previous.unwrap_or_default();
-        Err(damaged(
-            &oldest.segment,
-            FIRST_BATCH_SECTOR,
-            &format!("the preceding segment {number} is missing"),
-        ))
+        Err(missing_segment(&oldest.segment, number))
     }
 
     /// Scans the sectors from `end` onwards for the remains of a torn batch. Fails on a corrupt
@@ -533,6 +528,12 @@ fn read_batch(
         previous = Some(head);
     }
     Ok(BatchRead::Incomplete)
+}
+
+/// Returns the error for the segment `number`, to which `witness` refers.
+fn missing_segment(witness: &Segment, number: u64) -> OpenError {
+    let file = segment::path(witness.path.parent().unwrap_or(Path::new("")), number);
+    OpenError::Damaged { file, offset: 0, reason: "it is missing or empty".to_owned() }
 }
 
 fn damaged(segment: &Segment, sector_index: u32, reason: &str) -> OpenError {

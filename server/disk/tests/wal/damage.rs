@@ -317,8 +317,8 @@ fn missing_or_foreign_segment_is_rejected() {
     for path in &files[..files.len() - 1] {
         let copy = disk.fork();
         copy.remove(path).unwrap();
-        let error = try_open(&copy).err().unwrap();
-        assert!(error.to_string().contains("missing"), "{error}");
+        let error = try_open(&copy).err().unwrap().to_string();
+        assert!(error.contains(path.to_str().unwrap()) && error.contains("missing"), "{error}");
     }
 
     let other = FakeDisk::default();
