@@ -1,12 +1,11 @@
 //! Recovers the state of a stopped member from its log and its store.
 //!
 //! A stopped member knows that an entry is committed if its store has applied it, or if the log
-//! recorded it as committed. Later entries may never have been acknowledged. They are left out, as
-//! in etcd.
+//! recorded it as committed, or if the cluster has only one voter. Later entries are left out, as in
+//! etcd: those of a leader that was cut off would make an outdated member look the most recent.
 
 use std::fmt;
 
-use bytes::Bytes;
 use tenure_disk::store::Store;
 use tenure_disk::wal::{LogId, Wal};
 use tenure_proto::internal::Applied;
@@ -46,10 +45,22 @@ pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
     let applied_index = applied.position.map_or(0, |position| position.index);
     let committed = committed_index(wal, applied_index);
 
+    let last = wal.state().last.map_or(0, |last| last.index);
+    let is_committed = |index: u64, applied: &Applied| index <= committed || has_one_voter(applied);
+
     let mut next = applied_index + 1;
-    while let Some(entries) = read_entries(wal, &mut next, committed)? {
+    while next <= last && is_committed(next, &applied) {
+        let entries = wal.read(next..last + 1, READ_BYTES).map_err(fatal)?;
+        if entries.is_empty() {
+            break;
+        }
+
         let mut batch = Batch::new(&mut machine, &store, entries.len());
         for (id, bytes) in entries {
+            if !is_committed(id.index, &applied) {
+                break;
+            }
+            next = id.index + 1;
             let payload = Payload::decode(id, bytes).map_err(fatal)?;
             apply_entry(&mut batch, id, payload, &mut applied)?;
         }
@@ -58,8 +69,11 @@ pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
         store.drained().wait()?;
     }
 
-    let last = wal.state().last.map_or(0, |last| last.index);
-    Ok(Recovered { machine, store, uncommitted: last.saturating_sub(committed) })
+    Ok(Recovered { machine, store, uncommitted: (last + 1).saturating_sub(next) })
+}
+
+fn has_one_voter(applied: &Applied) -> bool {
+    applied.membership.as_ref().is_some_and(|all| matches!(&all.configs[..], [only] if only.ids.len() == 1))
 }
 
 /// Applies one entry, unless it is a duplicate proposal, and advances `applied` to it.
@@ -94,18 +108,6 @@ fn apply_entry(
     Ok(())
 }
 
-/// Reads the next entries up to `upto`, and advances `next` past them. Returns `None` at the end.
-fn read_entries(wal: &Wal, next: &mut u64, upto: u64) -> Result<Option<Vec<(LogId, Bytes)>>, Fatal> {
-    if *next > upto {
-        return Ok(None);
-    }
-
-    let entries = wal.read(*next..upto + 1, READ_BYTES).map_err(fatal)?;
-    let Some((last, _)) = entries.last() else { return Ok(None) };
-    *next = last.index + 1;
-    Ok(Some(entries))
-}
-
 fn fatal(error: impl fmt::Display) -> Fatal {
     Fatal(error.to_string())
 }
@@ -138,13 +140,15 @@ mod tests {
         LogId { term: 3, node: 1, index }
     }
 
-    /// Creates a log of three members with two puts that are known to be committed and one that is
+    /// Creates a log of these voters with two puts that are known to be committed and one that is
     /// not, beside an empty store.
-    fn create_crashed_member(dir: &Path) {
+    fn create_crashed_member(dir: &Path, voters: &[u64]) {
         let (wal, _store) = open(dir);
         let node = |id: u64| Node { id, peer_urls: vec![format!("http://m{id}:1")], voter_wanted: true };
-        let membership =
-            Membership { configs: vec![VoterSet { ids: vec![1, 2, 3] }], nodes: (1..=3).map(node).collect() };
+        let membership = Membership {
+            configs: vec![VoterSet { ids: voters.to_vec() }],
+            nodes: voters.iter().copied().map(node).collect(),
+        };
         let founding = Payload::Membership(membership).encode();
         let put = |key: &str| {
             let put = PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
@@ -160,9 +164,19 @@ mod tests {
     }
 
     #[test]
+    fn whole_log_of_a_single_voter_is_committed() {
+        let dir = tempfile::tempdir().unwrap();
+        create_crashed_member(dir.path(), &[1]);
+        let (wal, store) = open(dir.path());
+
+        let recovered = recover(&wal, store).unwrap();
+        assert_eq!((recovered.machine.index().live_keys(), recovered.uncommitted), (3, 0));
+    }
+
+    #[test]
     fn recover_applies_committed_entries() {
         let dir = tempfile::tempdir().unwrap();
-        create_crashed_member(dir.path());
+        create_crashed_member(dir.path(), &[1, 2, 3]);
         let (wal, store) = open(dir.path());
 
         let recovered = recover(&wal, store).unwrap();

@@ -8,7 +8,7 @@ use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 #[cfg(target_os = "linux")]
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -62,6 +62,11 @@ pub trait DiskFile: Send + Sync {
     /// error: the state of those writes is then unknown, and a second call may report success for
     /// pages that the kernel has discarded.
     fn sync_data(&self) -> io::Result<()>;
+
+    /// Returns whether the file has no name left, so that a restart would not find it.
+    fn is_deleted(&self) -> bool {
+        false
+    }
 
     /// Reopens the file for direct, synchronous writes, or returns `None` if that is unsupported.
     /// The buffer address, offset and length of each write must be page-aligned.
@@ -214,6 +219,10 @@ impl DiskFile for File {
 
     fn sync_data(&self) -> io::Result<()> {
         File::sync_data(self)
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
     }
 
     #[cfg(target_os = "linux")]

@@ -75,7 +75,10 @@ impl Log {
     /// openraft keeps up to 2,048 entries in memory before they are applied, whatever their size. With
     /// their commands, these could take gigabytes on a member whose store is behind.
     pub async fn load_commands(&self, entries: &mut [EntryResponder<TypeConfig>]) -> io::Result<usize> {
-        let lacks_command = |(entry, _): &EntryResponder<TypeConfig>| matches!(&entry.payload, EntryPayload::Normal(Proposal(command)) if command.is_empty());
+        let lacks_command = |(entry, _): &EntryResponder<TypeConfig>| match &entry.payload {
+            EntryPayload::Normal(Proposal(command)) => command.is_empty(),
+            _ => false,
+        };
         let Some(complete) = entries.iter().position(lacks_command) else { return Ok(entries.len()) };
 
         let incomplete = &mut entries[complete..];

@@ -11,7 +11,6 @@ use tenure_disk::wal::Inspector;
 use super::codec;
 use super::types::{LogId, TypeConfig, Vote};
 
-const LOST_ENTRY: &str = "the log has lost entry";
 const REPLACE_ADVICE: &str = "remove this member (tenure member remove), add it again (tenure member add), and \
                        start it with an empty --data-dir";
 
@@ -21,7 +20,13 @@ pub struct LogGuard {
     wal: Inspector,
     /// After a crash, the store may be ahead of the committed index in the log.
     applied_at_start: Arc<OnceLock<u64>>,
-    failure: Arc<OnceLock<String>>,
+    failure: Arc<OnceLock<(Fault, String)>>,
+}
+
+#[derive(PartialEq)]
+enum Fault {
+    LostEntries,
+    Diverged,
 }
 
 impl LogGuard {
@@ -35,11 +40,11 @@ impl LogGuard {
 
     /// Returns why this member must stop.
     pub fn failure(&self) -> Option<String> {
-        self.failure.get().cloned()
+        self.failure.get().map(|(_, message)| message.clone())
     }
 
     pub fn has_lost_entries(&self) -> bool {
-        self.failure.get().is_some_and(|failure| failure.starts_with(LOST_ENTRY))
+        self.failure.get().is_some_and(|(fault, _)| *fault == Fault::LostEntries)
     }
 
     /// Returns whether `vote` is at least as recent as this member's own vote. The WAL records a
@@ -56,12 +61,13 @@ impl LogGuard {
             return Ok(());
         }
 
-        Err(self.fail(format!(
-            "{LOST_ENTRY} {}, which this member had acknowledged (it now ends at {}); the data directory was \
+        let message = format!(
+            "the log has lost entry {}, which this member had acknowledged (it now ends at {}); the data directory was \
              emptied or replaced by an older copy, or the disk lost writes; {REPLACE_ADVICE}",
             entry.index,
             last.unwrap_or(0),
-        )))
+        );
+        Err(self.fail(Fault::LostEntries, message))
     }
 
     /// Checks that a request of the current leader agrees with the committed entries. A failed
@@ -96,16 +102,17 @@ impl LogGuard {
 
     /// Records and returns the failure that the leader disagrees with the committed entry `index`.
     fn diverged(&self, index: u64) -> io::Error {
-        self.fail(format!(
+        let message = format!(
             "the leader would overwrite entry {index}, which is committed on this member; the leader was probably \
              elected by a member that had lost its data; this member may have the only copy of \
              acknowledged writes, so save them (tenure snapshot save --data-dir); then restore the \
              cluster from that file, or {REPLACE_ADVICE}"
-        ))
+        );
+        self.fail(Fault::Diverged, message)
     }
 
     /// Records `message` unless an earlier failure is recorded, and returns the recorded failure.
-    fn fail(&self, message: String) -> io::Error {
-        io::Error::other(self.failure.get_or_init(|| message).clone())
+    fn fail(&self, fault: Fault, message: String) -> io::Error {
+        io::Error::other(self.failure.get_or_init(|| (fault, message)).1.clone())
     }
 }

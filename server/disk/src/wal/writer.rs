@@ -250,6 +250,10 @@ impl Writer {
         active.appender.write(bytes, u64::from(active.end) * SECTOR as u64)?;
         let written_at = Instant::now();
         active.appender.sync()?;
+        if active.segment.file.is_deleted() {
+            let text = format!("{} was deleted while in use", active.segment.path.display());
+            return Err(io::Error::new(io::ErrorKind::NotFound, text));
+        }
 
         // In a new segment, the records follow the checkpoint's sector.
         let checkpoint_sectors = u32::from(new_segment.is_some());
@@ -326,7 +330,11 @@ impl Writer {
 
     /// Stops the log permanently, and fails all waiting callers with the returned error.
     fn fail(&mut self, error: io::Error, shared: &Shared) -> io::Error {
-        let text = format!("the log has failed: {error}; restart this member to recover it from disk");
+        let remedy = match error.kind() {
+            io::ErrorKind::NotFound => "replace this member (tenure member replace), or restore a backup",
+            _ => "restart this member to recover it from disk",
+        };
+        let text = format!("the log has failed: {error}; {remedy}");
         self.observer.notify(WalEvent::Broken(&text));
 
         let stopped = Stopped { kind: error.kind(), text };

@@ -380,3 +380,17 @@ fn greatest_numbers_with_valid_checksums_are_harmless_or_refused() {
         assert!(!error.contains("checksum"), "{error}");
     }
 }
+
+#[test]
+fn write_to_a_deleted_file_is_not_acknowledged() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = WalOptions { workers: Workers::Caller, ..WalOptions::default() };
+    let wal = Wal::open(Arc::new(tenure_disk::Files), dir.path(), options).unwrap();
+    let entry = |index| vec![(LogId { term: 1, node: 1, index }, Bytes::from_static(b"entry"))];
+    wal.append(entry(1), |done| done.unwrap());
+
+    std::fs::remove_dir_all(dir.path()).unwrap();
+    wal.append(entry(2), |done| assert!(done.is_err()));
+    let reason = wal.stop_reason().unwrap().to_string();
+    assert!(reason.contains(".wal was deleted while in use"), "{reason}");
+}

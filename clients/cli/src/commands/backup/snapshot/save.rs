@@ -132,7 +132,8 @@ impl Save {
         );
         if stopped.uncommitted > 0 {
             warn(&format!(
-                "skipped {} entries at the end of the log that are not known to be committed",
+                "skipped {} entries at the end of the log that are not known to be committed; the last \
+                 writes before this member stopped may be among them, even if they were acknowledged",
                 stopped.uncommitted
             ));
         }

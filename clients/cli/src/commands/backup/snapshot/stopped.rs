@@ -157,6 +157,9 @@ fn copy_state_and_log(data_dir: &Path, log: &Path) -> Result<TempDir, Failure> {
 fn mirror(from: &Path, to: &Path, mode: FileMode) -> Result<(), Failure> {
     let failed = |error: std::io::Error| {
         let text = format!("cannot copy {} to {}: {error}", from.display(), to.display());
+        if error.kind() == std::io::ErrorKind::NotFound {
+            return Failure::failed(format!("{} is missing; use another member or a backup", from.display()));
+        }
         Failure::failed(format!("{text}; set TMPDIR to a directory with space for the log"))
     };
 
