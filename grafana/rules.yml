@@ -79,14 +79,6 @@ groups:
         annotations:
           summary: 'Members of another cluster call {{ $labels.instance }}. If both clusters serve, they can grant the same locks.'
           runbook_url: 'docs/troubleshooting.md#there-are-two-clusters-or-two-leaders'
-      - alert: TenureDiskStalled
-        expr: 'tenure_disk_write_wait_seconds{job=~".*(tenure|etcd).*"} > 5'
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: 'A write to the {{ $labels.disk }} of {{ $labels.instance }} has waited for {{ $value }} s: check its disk.'
-          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureLeaderUnreachable
         expr: 'tenure_leader_unreachable{job=~".*(tenure|etcd).*"} > 0'
         for: 1m
@@ -103,8 +95,10 @@ groups:
         annotations:
           summary: '{{ $value }} leader changes in 15 minutes: check the disks and the network of the members.'
           runbook_url: 'docs/troubleshooting.md#the-leader-changes-often'
+      # A refusal is no failure, and neither is a full queue or a lock's time limit. A method counts
+      # as called at least once a second, so that one failure of a rare call is no high share.
       - alert: TenureHighNumberOfFailedGRPCRequests
-        expr: '100 * sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])) / sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*"}[5m])) > 1'
+        expr: '100 * sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*", grpc_code=~"Unknown|Internal|Unavailable|DataLoss"}[5m]) or rate(grpc_server_handled_total{job=~".*(tenure|etcd).*", grpc_service=~"etcdserverpb.*", grpc_code=~"ResourceExhausted|DeadlineExceeded"}[5m])) / clamp_min(sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*"}[5m])), 1) > 1'
         for: 10m
         labels:
           severity: warning
@@ -112,7 +106,7 @@ groups:
           summary: '{{ $value }} % of {{ $labels.grpc_method }} failed on {{ $labels.instance }}.'
           runbook_url: 'docs/troubleshooting.md#requests-fail'
       - alert: TenureHighNumberOfFailedGRPCRequests
-        expr: '100 * sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])) / sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*"}[5m])) > 5'
+        expr: '100 * sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*", grpc_code=~"Unknown|Internal|Unavailable|DataLoss"}[5m]) or rate(grpc_server_handled_total{job=~".*(tenure|etcd).*", grpc_service=~"etcdserverpb.*", grpc_code=~"ResourceExhausted|DeadlineExceeded"}[5m])) / clamp_min(sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*"}[5m])), 1) > 5'
         for: 5m
         labels:
           severity: critical
@@ -167,14 +161,6 @@ groups:
         annotations:
           summary: 'The 99th percentile of commits to the store is {{ $value }} s on {{ $labels.instance }}.'
           runbook_url: 'docs/troubleshooting.md#requests-are-slow'
-      - alert: TenureDatabaseQuotaLowSpace
-        expr: '100 * etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} / (etcd_server_quota_backend_bytes{job=~".*(tenure|etcd).*"} > 0) > 95'
-        for: 10m
-        labels:
-          severity: critical
-        annotations:
-          summary: '{{ $value }} % of the quota is used: compact, delete, or raise --quota-backend-bytes.'
-          runbook_url: 'docs/troubleshooting.md#the-quota-is-running-out'
       # With --compact-when-full, only current values can exhaust the quota.
       - alert: TenureExcessiveDatabaseGrowth
         expr: '((predict_linear(tenure_store_live_bytes{job=~".*(tenure|etcd).*"}[4h], 4 * 60 * 60) and tenure_compact_when_full{job=~".*(tenure|etcd).*"} == 1) or predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"}[4h], 4 * 60 * 60)) > (etcd_server_quota_backend_bytes{job=~".*(tenure|etcd).*"} > 0)'
@@ -193,31 +179,6 @@ groups:
         annotations:
           summary: 'More than half of the data of {{ $labels.instance }} is history: see --auto-compaction-retention.'
           runbook_url: 'docs/troubleshooting.md#the-quota-is-running-out'
-      # The limits are those of `tenure doctor`: a share of a small disk, and a size on a large one.
-      - alert: TenureDiskLowSpace
-        expr: 'tenure_disk_available_bytes{job=~".*(tenure|etcd).*"} < clamp_max(tenure_disk_capacity_bytes{job=~".*(tenure|etcd).*"} / 5, 10 * 2^30)'
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: 'The disk of the {{ $labels.disk }} of {{ $labels.instance }} has {{ $value | humanize1024 }}B left: delete old backups, or enlarge it.'
-          runbook_url: 'docs/troubleshooting.md#the-disk-is-filling-up'
-      - alert: TenureDiskLowSpace
-        expr: 'tenure_disk_available_bytes{job=~".*(tenure|etcd).*"} < clamp_max(tenure_disk_capacity_bytes{job=~".*(tenure|etcd).*"} / 20, 2.5 * 2^30)'
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: 'The disk of the {{ $labels.disk }} of {{ $labels.instance }} has {{ $value | humanize1024 }}B left, and the member stops when it is full.'
-          runbook_url: 'docs/troubleshooting.md#the-disk-is-filling-up'
-      - alert: TenureDiskNotReclaimed
-        expr: 'tenure_store_reclaim_failing{job=~".*(tenure|etcd).*"} == 1'
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $labels.instance }} cannot reclaim the disk space of compacted history: see its log.'
-          runbook_url: 'docs/troubleshooting.md#the-disk-is-filling-up'
       # A restart resets the metric, so the rule looks back instead of reading its current value.
       - alert: TenureBackupOverdue
         expr: 'time() - max by (job) (max_over_time(tenure_last_backup_timestamp_seconds{job=~".*(tenure|etcd).*"}[1d])) > 24 * 60 * 60'
@@ -227,14 +188,6 @@ groups:
         annotations:
           summary: 'No member of {{ $labels.job }} has sent a backup for more than a day: check tenure-backup.timer or the CronJob.'
           runbook_url: 'docs/troubleshooting.md#backups-are-overdue'
-      - alert: TenureApplyBehind
-        expr: 'tenure_apply_behind_entries{job=~".*(tenure|etcd).*"} > 5000'
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $labels.instance }} is {{ $value }} entries behind.'
-          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureLeasesEndLate
         expr: 'histogram_quantile(0.99, sum by (job, le) (rate(tenure_lease_expiry_lateness_seconds_bucket{job=~".*(tenure|etcd).*"}[5m]))) > 5'
         for: 5m
@@ -276,15 +229,6 @@ groups:
         annotations:
           summary: '{{ with $labels.name }}The job {{ . }}{{ else }}A scheduled job{{ end }} has failed or was interrupted: see `tenure ls jobs`.'
           runbook_url: 'docs/scheduled-jobs.md#overdue-and-failed-jobs'
-      # Covers the codes without an alert of their own. Without names, the count raises the alert.
-      - alert: TenureProblem
-        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code!~"member-unreachable|service-protected|election-vacant|low-disk-space|certificate-expiry|job-failed|job-overdue"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code!~"member-unreachable|service-protected|election-vacant|low-disk-space|certificate-expiry|job-failed|job-overdue"} and on (job, instance) etcd_server_has_leader == 1) > 0'
-        for: 2m
-        labels:
-          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
-        annotations:
-          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
-          runbook_url: 'docs/troubleshooting.md#check-a-cluster'
       - alert: TenureProblemsIncomplete
         expr: 'min by (job) (tenure_problems_incomplete{job=~".*(tenure|etcd).*"}) > 0'
         for: 1h
@@ -293,15 +237,6 @@ groups:
         annotations:
           summary: 'No member of {{ $labels.job }} can check for all problems: see `tenure doctor` for the reason.'
           runbook_url: 'docs/troubleshooting.md#check-a-cluster'
-      # Version 0.3.0 lists no problems, so its finished elections count too.
-      - alert: TenureElectionsWithoutLeader
-        expr: '(max by (job) (tenure_problems{job=~".*(tenure|etcd).*", code="election-vacant"}) or max by (job) (tenure_elections{job=~".*(tenure|etcd).*"} - tenure_elections_led{job=~".*(tenure|etcd).*"})) > 0'
-        for: 15m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $value }} elections have lost their leader: see `tenure doctor`.'
-          runbook_url: 'docs/troubleshooting.md#an-election-has-no-leader'
       - alert: TenureManyInstancesLost
         expr: 'max by (job) (increase(tenure_registry_lost_total{job=~".*(tenure|etcd).*"}[5m])) > 20'
         for: 0m
@@ -309,14 +244,6 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} registered instances were lost in five minutes.'
-          runbook_url: 'docs/troubleshooting.md#instances-are-lost'
-      - alert: TenureServicesProtected
-        expr: 'max by (job) (tenure_registry_protected_services{job=~".*(tenure|etcd).*"}) > 0'
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $value }} services lost so many instances at once that protection keeps them in rotation: see `tenure why` and `tenure end-protection`.'
           runbook_url: 'docs/troubleshooting.md#instances-are-lost'
       - alert: TenureFileDescriptorsRunOut
         expr: 'process_open_fds{job=~".*(tenure|etcd).*"} / process_max_fds{job=~".*(tenure|etcd).*"} > 0.8'
@@ -326,19 +253,102 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} uses {{ $value }} of its file descriptor limit.'
           runbook_url: 'docs/troubleshooting.md#file-descriptors-are-running-out'
-      - alert: TenureCertificateExpiresSoon
-        expr: '(tenure_certificate_expiry_timestamp_seconds{job=~".*(tenure|etcd).*"} - time()) / 86400 < 21'
+  # Generated by server/tests/tidy/alerts.rs. Without names, a problem's count raises its alert.
+  - name: tenure-problems
+    rules:
+      - alert: TenureProblem
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code!~"foreign-cluster|member-unreachable|service-protected|election-vacant|member-lagging|slow-disk|low-space|low-disk-space|unreclaimed-space|certificate-expiry|old-backup|job-failed|job-overdue|member-unstarted|even-voters|mixed-versions|stale-peer-urls|stale-initial-cluster"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code!~"foreign-cluster|member-unreachable|service-protected|election-vacant|member-lagging|slow-disk|low-space|low-disk-space|unreclaimed-space|certificate-expiry|old-backup|job-failed|job-overdue|member-unstarted|even-voters|mixed-versions|stale-peer-urls|stale-initial-cluster"} and on (job, instance) etcd_server_has_leader == 1) > 0'
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#check-a-cluster'
+      - alert: TenureMembersDown
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"member-unreachable"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"member-unreachable"} and on (job, instance) etcd_server_has_leader == 1) > 0'
+        for: 3m
+        labels:
+          severity: 'warning'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#a-member-is-down'
+      - alert: TenureApplyBehind
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"member-lagging"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"member-lagging"} and on (job, instance) etcd_server_has_leader == 1) > 0'
+        for: 5m
+        labels:
+          severity: 'warning'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
+      - alert: TenureElectionsWithoutLeader
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"election-vacant"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"election-vacant"} and on (job, instance) etcd_server_has_leader == 1) > 0'
         for: 15m
         labels:
-          severity: warning
+          severity: 'warning'
         annotations:
-          summary: 'The {{ $labels.usage }} certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days: replace its file.'
-          runbook_url: 'docs/troubleshooting.md#a-certificate-is-expiring'
-      - alert: TenureCertificateExpiresSoon
-        expr: '(tenure_certificate_expiry_timestamp_seconds{job=~".*(tenure|etcd).*"} - time()) / 86400 < 3'
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#an-election-has-no-leader'
+      - alert: TenureServicesProtected
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"service-protected"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"service-protected"} and on (job, instance) etcd_server_has_leader == 1) > 0'
         for: 1m
         labels:
-          severity: critical
+          severity: 'warning'
         annotations:
-          summary: 'The {{ $labels.usage }} certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days, and new connections will fail: replace its file.'
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#instances-are-lost'
+      - alert: TenureChangeUnfinished
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"member-unstarted|even-voters|mixed-versions|stale-peer-urls|stale-initial-cluster"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"member-unstarted|even-voters|mixed-versions|stale-peer-urls|stale-initial-cluster"} and on (job, instance) etcd_server_has_leader == 1) > 0'
+        for: 24h
+        labels:
+          severity: 'warning'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#check-a-cluster'
+      - alert: TenureProblem
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"slow-disk", severity="warning"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"slow-disk", severity="warning"} and on (job, instance) etcd_server_has_leader == 1) > 0'
+        for: 10m
+        labels:
+          severity: 'warning'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
+      - alert: TenureDiskStalled
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"slow-disk", severity="error"}) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"slow-disk", severity="error"}) > 0'
+        for: 1m
+        labels:
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
+      - alert: TenureDatabaseQuotaLowSpace
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"low-space"}) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"low-space"}) > 0'
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#the-quota-is-running-out'
+      - alert: TenureDiskLowSpace
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"low-disk-space"}) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"low-disk-space"}) > 0'
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#the-disk-is-filling-up'
+      - alert: TenureDiskNotReclaimed
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"unreclaimed-space"}) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"unreclaimed-space"}) > 0'
+        for: 5m
+        labels:
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
+          runbook_url: 'docs/troubleshooting.md#the-disk-is-filling-up'
+      - alert: TenureCertificateExpiresSoon
+        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"certificate-expiry"}) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"certificate-expiry"}) > 0'
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
+        annotations:
+          summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
           runbook_url: 'docs/troubleshooting.md#a-certificate-is-expiring'

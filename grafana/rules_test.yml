@@ -18,24 +18,21 @@ tests:
           - {labels: '{code="service-down", name="web", severity="critical"}', value: 1}
           - {labels: '{code="job-late", severity="warning"}', value: 1}
 
-  # Only `small` and `full` are low on space: `roomy` has 50 GB left, and `empty` is a small disk.
+  # A broken link between followers alerts. Mixed versions and a refused request do not.
   - interval: 1m
     input_series:
-      - {series: 'tenure_disk_available_bytes{job="tenure", instance="roomy", disk="store"}', values: '5e10x15'}
-      - {series: 'tenure_disk_capacity_bytes{job="tenure", instance="roomy", disk="store"}', values: '5e11x15'}
-      - {series: 'tenure_disk_available_bytes{job="tenure", instance="empty", disk="store"}', values: '9e8x15'}
-      - {series: 'tenure_disk_capacity_bytes{job="tenure", instance="empty", disk="store"}', values: '1e9x15'}
-      - {series: 'tenure_disk_available_bytes{job="tenure", instance="small", disk="store"}', values: '15e7x15'}
-      - {series: 'tenure_disk_capacity_bytes{job="tenure", instance="small", disk="store"}', values: '1e9x15'}
-      - {series: 'tenure_disk_available_bytes{job="tenure", instance="full", disk="wal"}', values: '2e9x15'}
-      - {series: 'tenure_disk_capacity_bytes{job="tenure", instance="full", disk="wal"}', values: '5e11x15'}
+      - {series: 'up{job="tenure", instance="a"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{job="tenure", instance="a"}', values: '1x30'}
+      - {series: 'tenure_problems{job="tenure", instance="a", code="member-unreachable", severity="error"}', values: '1x30'}
+      - {series: 'tenure_problems{job="tenure", instance="a", code="mixed-versions", severity="warning"}', values: '1x30'}
+      - {series: 'grpc_server_handled_total{job="tenure", instance="a", grpc_code="FailedPrecondition"}', values: '0+600x30'}
+      - {series: 'tenure_problem{job="tenure", instance="cut", code="low-disk-space", severity="error", name="cut"}', values: '1x30'}
     promql_expr_test:
-      - expr: 'count by (instance, severity) (ALERTS{alertname="TenureDiskLowSpace", alertstate="firing"})'
-        eval_time: 15m
+      - expr: 'count by (alertname, severity) (ALERTS{alertstate="firing"})'
+        eval_time: 30m
         exp_samples:
-          - {labels: '{instance="small", severity="warning"}', value: 1}
-          - {labels: '{instance="full", severity="warning"}', value: 1}
-          - {labels: '{instance="full", severity="critical"}', value: 1}
+          - {labels: '{alertname="TenureMembersDown", severity="warning"}', value: 1}
+          - {labels: '{alertname="TenureDiskLowSpace", severity="critical"}', value: 1}
 
   # An election overlaps in minute 2, during an upgrade. From minute 6, `b` leads another cluster.
   - interval: 1m
@@ -213,23 +210,20 @@ tests:
         eval_time: 12m
         exp_samples: []
 
-  # History grows on both members. Only `b` compacts when it is full, but it cannot reclaim space.
+  # History grows on both members. Only `b` compacts when it is full.
   - interval: 1m
     input_series:
       - {series: 'etcd_mvcc_db_total_size_in_bytes{job="tenure", instance="a"}', values: '1000000000+10000000x20'}
       - {series: 'etcd_server_quota_backend_bytes{job="tenure", instance="a"}', values: '2e9x20'}
       - {series: 'tenure_store_live_bytes{job="tenure", instance="a"}', values: '1e6x20'}
       - {series: 'tenure_compact_when_full{job="tenure", instance="a"}', values: '0x20'}
-      - {series: 'tenure_store_reclaim_failing{job="tenure", instance="a"}', values: '0x20'}
       - {series: 'etcd_mvcc_db_total_size_in_bytes{job="tenure", instance="b"}', values: '1000000000+10000000x20'}
       - {series: 'etcd_server_quota_backend_bytes{job="tenure", instance="b"}', values: '2e9x20'}
       - {series: 'tenure_store_live_bytes{job="tenure", instance="b"}', values: '1e6x20'}
       - {series: 'tenure_compact_when_full{job="tenure", instance="b"}', values: '1x20'}
-      - {series: 'tenure_store_reclaim_failing{job="tenure", instance="b"}', values: '1x20'}
     promql_expr_test:
       - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing", instance!=""})'
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="TenureExcessiveDatabaseGrowth", instance="a"}', value: 1}
           - {labels: '{alertname="TenureHistoryOutweighsData", instance="a"}', value: 1}
-          - {labels: '{alertname="TenureDiskNotReclaimed", instance="b"}', value: 1}

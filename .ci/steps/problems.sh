@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Stages every problem code beside a real Prometheus; see problems.py.
+# Stages a day of faults beside a real Prometheus; see server/tests/problems/day.py.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
@@ -7,4 +7,5 @@ source grafana/setup
 
 namespace=(unshare --mount)
 if [ "$(id -u)" != 0 ]; then namespace+=(--map-root-user); fi
-"${namespace[@]}" python3 .ci/steps/problems.py "${TENURE_BIN:-$binaries}"
+earlier="$(.ci/fetch/earlier-releases.sh "$latest_release")"
+"${namespace[@]}" python3 server/tests/problems/day.py "${TENURE_BIN:-$binaries}" "$earlier"

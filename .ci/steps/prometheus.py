@@ -231,21 +231,11 @@ def check(port):
     print(f"{count} expressions of {len(DASHBOARDS)} dashboards and {len(rules)} rules gave data")
 
 
-def run_job(binaries: pathlib.Path, client: list[int], *flags: str) -> None:
+def run_job(binaries: pathlib.Path, client: list[int]) -> None:
     job = ("lock", "jobs/report", "--once-per", "1s", "--endpoints", f"127.0.0.1:{client[0]}")
-    command = [binaries / "tenure", *job, *flags, "--", "true"]
+    command = [binaries / "tenure", *job, "--", "true"]
     # The load can make an attempt time out.
     wait_for("a run of the job", 60, lambda: subprocess.run(command, check=False).returncode == 0)
-
-
-def check_job_alert(binaries: pathlib.Path, client: list[int], port: int) -> None:
-    """Check that the job that ran once raises an alert, and that its next success ends the alert."""
-    alert = 'ALERTS{alertname="TenureJobOverdue", alertstate="firing", name="jobs/report"}'
-    wait_for("the alert for an overdue job", 60, lambda: has_data(port, alert))
-
-    run_job(binaries, client, "--overdue-after", "1h")
-    wait_for("the alert to clear", 60, lambda: not has_data(port, alert))
-    print("TenureJobOverdue fired for a job that stopped running, and cleared after its next success")
 
 
 def active_targets(port):
@@ -365,7 +355,6 @@ def main():
             start_load(processes, binaries, client, long)
             began = time.monotonic()
             check(port)
-            check_job_alert(binaries, client, port)
             if long:
                 time.sleep(max(0, LONG - (time.monotonic() - began)))
                 draw(port)

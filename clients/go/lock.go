@@ -237,6 +237,7 @@ func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockReques
 	in.WaitMs = proto.Int64(0)
 	// A broken connection must not cost the place in the queue.
 	if in.KeepPlace = giveUp.until() > 0; in.KeepPlace {
+		in.HasDeadline = giveUp != never
 		request.interrupts.waiter = a
 		request.wait = func() time.Duration {
 			span := min(max(giveUp.until(), time.Millisecond), waitAtOnce)

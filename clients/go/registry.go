@@ -320,7 +320,7 @@ func (r *Registered) sendBeat(send func(call) error) (*wire.HeartbeatResult, err
 	health, note := r.state()
 	in := &wire.HeartbeatRequest{Heartbeats: []*wire.Heartbeat{{
 		Service: r.registration.GetService(), Id: r.registration.GetId(),
-		Incarnation: r.registration.GetIncarnation(), Health: health, Note: note,
+		Incarnation: r.registration.GetIncarnation(), Health: health, Note: note, Confirmed: true,
 	}}}
 	out := &wire.HeartbeatResponse{}
 	if err := send(call{method: "/tenure.v1.Registry/Beat", in: in, out: out}); err != nil {

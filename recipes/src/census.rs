@@ -8,6 +8,7 @@ use prost::Message;
 use tenure_proto::tenure::v1::{Health, InstanceRecord};
 
 use crate::key::Root;
+use crate::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey};
 
 /// All counts at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -134,25 +135,30 @@ impl CensusBuilder {
     /// Counts the next key. `value` is called only where the value matters; a missing value counts
     /// as empty.
     pub fn add_key(&mut self, key: &[u8], value: impl FnOnce() -> Option<Bytes>) {
-        let Some(segments) = self.root.segments(key) else { return };
-        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+        if let Some(key) = InternalKey::parse(&self.root, key) {
+            self.add(&key, value);
+        }
+    }
 
+    pub(crate) fn add(&mut self, key: &InternalKey, value: impl FnOnce() -> Option<Bytes>) {
         let census = &mut self.census;
-        match segments[..] {
-            ["session", _] => census.sessions += 1,
-            ["lock", _, "state"] => census.locks.known += 1,
-            ["lock", _, "holder" | "upgraded", ..] => census.locks.holders += 1,
-            ["lock", name, "queue", ..] => self.count_waiter(name),
-            ["election", _, "term", "now"] => census.elections.known += 1,
-            ["election", _, "term", "leader", _] => census.elections.led += 1,
-            ["election", _, "candidate", ..] => census.elections.candidates += 1,
-            ["services", _] => census.registry.services += 1,
-            ["registry", _, "protection"] => census.registry.protected += 1,
-            ["registry", service, "alive", id] => {
-                self.enter_service(service);
-                self.alive.insert(id.to_owned());
+        match key {
+            InternalKey::Session => census.sessions += 1,
+            InternalKey::Lock(_, LockKey::State) => census.locks.known += 1,
+            InternalKey::Lock(_, LockKey::Holder { .. }) => census.locks.holders += 1,
+            InternalKey::Lock(name, LockKey::Queued { .. }) => self.count_waiter(name),
+            InternalKey::Election(_, ElectionKey::LatestTerm) => census.elections.known += 1,
+            InternalKey::Election(_, ElectionKey::Leader(_)) => census.elections.led += 1,
+            InternalKey::Election(_, ElectionKey::Candidate { .. }) => census.elections.candidates += 1,
+            InternalKey::ServicePolicy(_) => census.registry.services += 1,
+            InternalKey::Registry(RegistryKey::Service { kind: ServiceKey::Protection, .. }) => {
+                census.registry.protected += 1
             }
-            ["registry", service, "instance", id] => {
+            InternalKey::Registry(RegistryKey::Instance { service, kind: InstanceKey::Alive, id }) => {
+                self.enter_service(service);
+                self.alive.insert(id.clone());
+            }
+            InternalKey::Registry(RegistryKey::Instance { service, kind: InstanceKey::Instance, id }) => {
                 self.enter_service(service);
                 let record = value().and_then(|value| InstanceRecord::decode(value).ok()).unwrap_or_default();
                 let state = State::from_record(&record, self.alive.contains(id));
@@ -165,6 +171,10 @@ impl CensusBuilder {
     #[deprecated(note = "renamed to `add_key`")]
     pub fn take(&mut self, key: &[u8], value: impl FnOnce() -> Option<Bytes>) {
         self.add_key(key, value);
+    }
+
+    pub(crate) fn counts(&self) -> Census {
+        self.census.clone()
     }
 
     pub fn finish(self) -> Census {

@@ -16,7 +16,7 @@
 mod campaign;
 mod candidacy;
 mod delete;
-mod keys;
+pub(crate) mod keys;
 mod lookup;
 mod observe;
 mod ops;
@@ -33,6 +33,7 @@ use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
 
 use crate::attempt::Attempt;
 use crate::key::Root;
+use crate::layout::InternalKey;
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
 use crate::session;
@@ -44,6 +45,7 @@ use transition::Transition;
 
 pub use campaign::Campaign;
 pub use observe::Observation;
+pub(crate) use state::is_eligible;
 pub use transfer::TransferProgress;
 pub use validate::{CANDIDATES_MAX, VALUE_BYTES_MAX};
 
@@ -77,19 +79,15 @@ pub async fn reconcile<P: Primitives>(primitives: &P, root: &Root, name: &str) -
 ///
 /// Called for each key of a closing session, so that a successor is elected immediately.
 pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Result<(), Error> {
-    let segments = root.segments(key).unwrap_or_default();
-    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let ["election", name, ..] = segments[..] else {
+    let Some(InternalKey::Election(name, KeyRole::Leader(epoch))) = InternalKey::parse(root, key) else {
         return Ok(());
     };
 
     let elections = Elections::new(primitives.clone(), root.clone());
-    let keys = elections.keys(name);
-    let Some(KeyRole::Leader(epoch)) = keys.parse_role(key) else { return Ok(()) };
+    let keys = elections.keys(&name);
     let state = elections.read(&keys, Candidates::None).await?;
     let Some(term) = state.leading().filter(|term| term.epoch == epoch) else { return Ok(()) };
 
-    let name = name.to_owned();
     let token = term.token;
     let request = ElectionResignRequest { name, token, closing: true, ..ElectionResignRequest::default() };
     elections.resign(&request).await.map(|_| ())

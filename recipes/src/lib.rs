@@ -15,6 +15,7 @@ pub mod etcd;
 pub mod guard;
 pub mod job;
 pub mod key;
+pub mod layout;
 pub mod lock;
 pub mod outage;
 pub mod primitives;

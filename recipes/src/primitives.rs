@@ -112,11 +112,6 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     fn keeps_overrides(&self) -> bool {
         true
     }
-
-    /// Returns whether every process that writes the registry keeps the losses of services current.
-    fn remembers_losses(&self) -> bool {
-        true
-    }
 }
 
 /// Grants the lease of a timer, whose id is derived from `parts`. Returns the id with the result.

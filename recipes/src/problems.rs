@@ -1,30 +1,39 @@
-//! Decides what needs an operator's attention. The API, the metrics, `tenure doctor` and the console
-//! all show these problems. What was stopped on purpose is not one.
+//! Decides what needs an operator's attention. The API, the metrics, the command line and the console
+//! only show these problems. What was stopped on purpose is not one.
 
 mod codes;
 mod forecast;
 mod grants;
+pub mod members;
+mod metrics;
 mod services;
+
+use std::cell::LazyCell;
 
 use bytes::Bytes;
 use prost::Message;
 use tenure_proto::tenure::v1;
 
-use crate::job::Record;
+use crate::census::{Census, CensusBuilder};
+use crate::job::{Record, RunState};
 use crate::key::Root;
+use crate::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey, Timer};
+use crate::registry::{DEPARTURES_MAX, FAILURES_KEPT};
 pub use codes::{Code, Kind, Severity};
 pub use forecast::Forecast;
 use grants::Grants;
+pub use metrics::Metrics;
 use services::Services;
 
-/// Time for which the loss of an instance is remembered, in seconds.
-pub(crate) const LOSS_RETENTION_S: i64 = 7 * 86_400;
 /// Time after which waiting for a lock, or starting, has taken too long.
 const PATIENCE_MS: i64 = 600_000;
+/// Time within which failures count as repeated.
+const REPEAT_WINDOW_MS: i64 = 900_000;
 
 /// A problem. The order is that of urgency.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
+    pub severity: Severity,
     pub code: Code,
     pub name: String,
     /// What is wrong, as the rest of a sentence that starts with the subject.
@@ -38,7 +47,30 @@ pub struct Problem {
 impl Problem {
     pub fn new(code: Code, name: &str, predicate: impl Into<String>) -> Problem {
         let name = name.to_owned();
-        Problem { code, name, predicate: predicate.into(), since_unix_ms: 0, is_explained: false }
+        let severity = code.severity();
+        Problem { severity, code, name, predicate: predicate.into(), since_unix_ms: 0, is_explained: false }
+    }
+
+    /// Returns the problem of a subject whose latest failures were close together. `times_unix_ms`
+    /// is ordered from the oldest.
+    pub fn if_repeated(
+        code: Code,
+        name: &str,
+        predicate: &str,
+        times_unix_ms: &[i64],
+        now_unix_ms: i64,
+    ) -> Option<Problem> {
+        let first_unix_ms = times_unix_ms[times_unix_ms.len().checked_sub(FAILURES_KEPT)?];
+        let predicate = format!(
+            "{predicate} at least {FAILURES_KEPT} times within {} minutes",
+            REPEAT_WINDOW_MS / 60_000
+        );
+        let is_recent = now_unix_ms.saturating_sub(first_unix_ms) < REPEAT_WINDOW_MS;
+        is_recent.then(|| Problem::new(code, name, predicate).since(first_unix_ms))
+    }
+
+    fn error_if(self, is_error: bool) -> Problem {
+        Problem { severity: if is_error { Severity::Error } else { self.severity }, ..self }
     }
 
     fn since(self, since_unix_ms: i64) -> Problem {
@@ -50,7 +82,7 @@ impl Problem {
         let kind = code.kind().as_str();
         v1::Problem {
             code: code.as_str().to_owned(),
-            severity: code.severity().as_str().to_owned(),
+            severity: self.severity.as_str().to_owned(),
             kind: kind.to_owned(),
             name: name.clone(),
             message: match code.kind() {
@@ -59,6 +91,7 @@ impl Problem {
             },
             remedy: code.remedy().replace("{}", &shell_word(name)),
             since_unix_ms: self.since_unix_ms,
+            explained: self.is_explained,
         }
     }
 }
@@ -73,21 +106,31 @@ fn shell_word(name: &str) -> String {
     if is_plain { name.to_owned() } else { format!("'{name}'") }
 }
 
+/// Formats a time in the future.
+pub fn within(hours: u64) -> String {
+    match hours {
+        0..2 => "within two hours".to_owned(),
+        2..48 => format!("in about {hours} hours"),
+        _ => format!("in about {} days", hours / 24),
+    }
+}
+
 /// An examination in progress. It tolerates keys from different revisions.
 pub struct Survey {
     root: Root,
     now_unix_ms: i64,
+    census: CensusBuilder,
+    departures: usize,
     grants: Grants,
     services: Services,
     jobs: Vec<Problem>,
 }
 
 impl Survey {
-    /// The first segments of the keys that [`Survey::add_key`] needs, in the order that it needs.
-    pub const SECTIONS: [&str; 6] = ["election", "hosts", "lock", "losses", "registry", "services"];
-
     pub fn new(root: Root, now_unix_ms: i64) -> Survey {
         Survey {
+            census: CensusBuilder::new(root.clone()),
+            departures: 0,
             root,
             now_unix_ms,
             grants: Grants::default(),
@@ -104,22 +147,45 @@ impl Survey {
             }
         }
 
-        let Some(segments) = self.root.segments(key) else { return };
-        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+        let Some(key) = InternalKey::parse(&self.root, key) else { return };
+        let value = LazyCell::new(value);
+        let value = || (*value).clone();
+        self.census.add(&key, value);
+
         let now = self.now_unix_ms;
-        let Survey { grants, services, .. } = self;
-        match segments[..] {
-            ["election", name, "candidate", ..] => grants.election(name).candidates += 1,
-            ["election", name, "term", "now"] => with(value(), |term| grants.add_term(name, term)),
-            ["election", name, "timer", "delay" | "settle"] => grants.election(name).is_pausing = true,
-            ["lock", name, "queue", ..] if !grants.has_waiter(name) => {
-                with(value(), |waiter| grants.add_first_waiter(name, &waiter));
+        let Survey { grants, services, departures, .. } = self;
+        match &key {
+            InternalKey::Election(name, ElectionKey::Candidate { .. }) => {
+                with(value(), |candidate| grants.election(name).candidates.push(candidate));
             }
-            ["hosts", ..] => with(value(), |drain| services.add_host_drain(drain)),
-            ["losses", name] => with(value(), |losses| services.add_losses(name, losses, now)),
-            ["registry", _, "instance", _] => with(value(), |record| services.add_instance(&record, now)),
-            ["registry", name, "protection"] => with(value(), |kept| services.add_protection(name, kept)),
-            ["services", name] => with(value(), |policy| services.add_policy(name, &policy)),
+            InternalKey::ElectionPolicy(name) if grants.has_candidates(name) => {
+                with(value(), |policy| grants.election(name).policy = policy);
+            }
+            InternalKey::Election(name, ElectionKey::LatestTerm) => {
+                with(value(), |term| grants.add_term(name, term))
+            }
+            InternalKey::Election(
+                name,
+                ElectionKey::Timer(Timer::Delay | Timer::Settle | Timer::Revocation),
+            ) => {
+                grants.election(name).is_pausing = true;
+            }
+            InternalKey::Lock(name, LockKey::Queued { .. }) if !grants.has_waiter(name) => {
+                with(value(), |waiter| grants.add_waiter(name, &waiter));
+            }
+            InternalKey::HostDrain => with(value(), |drain| services.add_host_drain(drain)),
+            InternalKey::Departure(..) => {
+                *departures += 1;
+                with(value(), |record| services.add_departure(&record, now));
+            }
+            InternalKey::Losses(name) => with(value(), |losses| services.add_losses(name, &losses)),
+            InternalKey::Registry(RegistryKey::Instance { kind: InstanceKey::Instance, .. }) => {
+                with(value(), |record| services.add_instance(&record, now));
+            }
+            InternalKey::Registry(RegistryKey::Service { service, kind: ServiceKey::Protection }) => {
+                with(value(), |protection| services.add_protection(service, protection));
+            }
+            InternalKey::ServicePolicy(name) => with(value(), |policy| services.add_policy(name, &policy)),
             _ => {}
         }
     }
@@ -129,6 +195,7 @@ impl Survey {
         if run.is_failing(is_interrupted) {
             let predicate = match run.exit_code {
                 _ if is_interrupted => "was interrupted".to_owned(),
+                _ if run.state == RunState::Started => "is running after a failure".to_owned(),
                 Some(code) if code != 0 => format!("has failed with exit code {code}"),
                 _ => "has failed".to_owned(),
             };
@@ -143,6 +210,15 @@ impl Survey {
             self.jobs
                 .push(Problem::new(Code::JobLate, name, "has not started at its usual time").since(since));
         }
+    }
+
+    pub fn census(&self) -> Census {
+        self.census.counts()
+    }
+
+    /// Returns whether further failures of instances would be remembered.
+    pub fn has_room_for_failures(&self) -> bool {
+        self.departures < DEPARTURES_MAX
     }
 
     /// Returns the problems, the most urgent first.
@@ -184,15 +260,30 @@ mod tests {
 
     #[test]
     fn resignation_is_a_problem_only_after_a_crash() {
-        let count = |note: &str| {
+        let count = |failed: bool| {
             let end = v1::election_term::End::Resigned.into();
-            let term = v1::ElectionTerm { end, note: note.to_owned(), ..Default::default() };
+            let note = "the command exited with code 1".to_owned();
+            let term = v1::ElectionTerm { end, note, failed, ..Default::default() };
             let mut survey = Survey::new(Root::server(), 0);
             survey.add_key(b"/_tenure/election/db/term/now", || Some(term.encode_to_vec().into()));
             survey.finish().len()
         };
-        let notes = ["", "the command exited with code 143", "the command exited with code 137"];
-        assert_eq!(notes.map(count), [0, 0, 1]);
+        assert_eq!([false, true].map(count), [0, 1]);
+    }
+
+    #[test]
+    fn vacancy_with_a_candidate_is_a_problem_only_if_none_is_eligible() {
+        let count = |ineligible: bool, required: &[&str]| {
+            let candidate = v1::Candidate { ineligible, ..Default::default() };
+            let required_labels = required.iter().map(|name| ((*name).to_owned(), String::new())).collect();
+            let policy = v1::ElectionPolicy { required_labels, ..Default::default() };
+            let mut survey = Survey::new(Root::server(), 0);
+            let key = b"/_tenure/election/db/candidate/a/0000000000000001";
+            survey.add_key(key, || Some(candidate.encode_to_vec().into()));
+            survey.add_key(b"/_tenure/elections/db", || Some(policy.encode_to_vec().into()));
+            survey.finish().len()
+        };
+        assert_eq!([count(false, &[]), count(true, &[]), count(false, &["zone"])], [0, 1, 1]);
     }
 
     #[test]

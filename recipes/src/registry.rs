@@ -10,7 +10,7 @@
 //!
 //! Every transition is one transaction that compares what was read. Windows, deadlines and the
 //! removal of lost instances are leases. Nothing here reads a clock; callers pass timestamps, which
-//! are for display, and help `loss.rs` to tell replacements from survivors.
+//! are for display, and tell replacements from survivors in `loss.rs` and `departures.rs`.
 
 mod checks;
 mod control;
@@ -22,7 +22,7 @@ mod heartbeat;
 mod host_drains;
 mod hosts;
 mod instance;
-mod keys;
+pub(crate) mod keys;
 mod lookup;
 mod loss;
 mod mirror;
@@ -51,10 +51,13 @@ use damping::Damping;
 use keys::Keys;
 
 pub use checks::{KeyChange, ServiceCheck, affected};
+pub use departures::DEPARTURES_MAX;
 pub use follow::{Follow, Update};
 pub use host_drains::{host_drain_key, host_drain_range};
 pub use hosts::{HostIndex, host_names, normalize_host};
+pub(crate) use instance::FAILURES_KEPT;
 pub use instance::StoredInstance;
+pub(crate) use instance::is_starting;
 pub use mirror::{Delta, InstanceChange, Mirror};
 pub use policy::Policy as EffectivePolicy;
 pub use projection::prefix as projection_prefix;

@@ -11,12 +11,15 @@ import { healthOf, outage } from "./lib/health.js";
 import { handleShortcut, keepingFocus } from "./lib/keyboard.js";
 import { empty, link, time, unbroken } from "./lib/parts.js";
 import { Permissions } from "./lib/permissions.js";
+import { followProblems, forgetProblems, problemsOf } from "./lib/problems.js";
 import { SearchField } from "./lib/search.js";
 import { messageOf, now, setClock } from "./lib/text.js";
 import { access } from "./pages/access.js";
 import { election, elections } from "./pages/elections.js";
 import { find, loadResults, search } from "./pages/find.js";
 import { host, hosts } from "./pages/hosts.js";
+import { problemRow } from "./pages/issues.js";
+import { jobs } from "./pages/jobs.js";
 import { keys } from "./pages/keys.js";
 import { lock, locks } from "./pages/locks.js";
 import { denied, loginForm } from "./pages/login.js";
@@ -62,6 +65,7 @@ const PAGES = new Map([
   ["hosts", { title: "Hosts", all: hosts, one: host }],
   ["elections", { title: "Elections", all: elections, one: election, stored: "election" }],
   ["locks", { title: "Locks", all: locks, one: lock, stored: "lock" }],
+  ["jobs", { title: "Jobs", all: jobs, one: lock }],
   ["sessions", { title: "Sessions", all: sessions, one: session, stored: "session" }],
   ["keys", { title: "Keys", all: keys, one: keys }],
   ["members", { title: "Members", all: members }],
@@ -145,11 +149,13 @@ function content() {
   const { kind, name } = place();
   const { title, one } = PAGES.get(kind) ?? {};
   const path = page.path ?? (name && one && h("a", { href: `#/${kind}` }, title));
+  const problems = problemsOf(kind.slice(0, -1), name).map((problem) => problemRow(context, problem));
   return [
     draftReminder(drafts, kind === "keys" ? name : undefined),
     path && h("nav", { key: "path", class: "path", "aria-label": "Path" }, path),
     h("h1", {}, unbroken(page.title)),
     actions.outcome(),
+    problems.length > 0 && h("ul", { key: "problems", class: "card rows issues" }, problems),
     h("div", { key: `page ${openedAt}` }, phase === "loaded" ? page.view() : phase === "denied" ? denied(cluster, kind, name, Boolean(one)) : waiting()),
     hint && h("footer", {}, hint),
   ];
@@ -208,6 +214,7 @@ function logout() {
   drafts.discard(() => true);
   cluster.logout();
   permissions.forget();
+  forgetProblems();
   open();
 }
 
@@ -224,6 +231,7 @@ async function follow(end) {
     let pause = REFUSAL_PAUSE;
     try {
       await prepare(signal);
+      await followProblems(cluster, signal);
       if (cluster.isLeaderless && !page.worksWithoutLeader) return redraw();
       await page.follow(signal);
     } catch (error) {
@@ -239,6 +247,7 @@ async function follow(end) {
       if (kind === "login") {
         cluster.logout();
         permissions.forget();
+        forgetProblems();
         return redraw();
       }
       redraw();

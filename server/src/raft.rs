@@ -427,6 +427,11 @@ impl Consensus {
         self.health.clone()
     }
 
+    /// Returns the error of the last snapshot that this member could not store, until it has caught up.
+    pub fn snapshot_error(&self) -> Option<String> {
+        self.contacts.lock().snapshot_error.clone()
+    }
+
     /// Records that a stream of forwarded proposals to or from `member` is open. The member
     /// is evidently running, so a leader resumes replication to it without waiting for its backoff.
     pub fn link(&self, member: u64) -> Link {

@@ -12,8 +12,9 @@
 //! | `certificates` | expiry of the certificates in use                             |
 //! | `recipes`  | sessions, locks, elections and instances, counted by their keys   |
 //! | `jobs`     | scheduled jobs, from their records                                |
-//! | `problems` | what needs attention; the API lists it too                        |
+//! | `problems` | the one scan of the keys, and what needs attention                |
 
+mod cached;
 mod certificates;
 mod disks;
 mod identity;
@@ -58,15 +59,29 @@ pub struct Scrape {
 }
 
 struct Collectors {
+    network: NetworkMetrics,
+    recipes: RecipeMetrics,
+    jobs: JobMetrics,
+    process: Process,
+}
+
+/// The metrics that the members' rules examine. Each list of problems updates them.
+struct FactMetrics {
     member: MemberMetrics,
     identity: IdentityMetrics,
     store: StoreMetrics,
     disks: DiskMetrics,
-    network: NetworkMetrics,
-    recipes: RecipeMetrics,
-    jobs: JobMetrics,
     certificates: CertificateMetrics,
-    process: Process,
+}
+
+impl FactMetrics {
+    fn update(&self) {
+        self.member.update();
+        self.identity.update();
+        self.store.update();
+        self.disks.update();
+        self.certificates.update();
+    }
 }
 
 impl Scrape {
@@ -80,16 +95,18 @@ impl Scrape {
         certificates: CertificateMetrics,
     ) -> Scrape {
         let started_unix_ms = node.clock.unix_ms().saturating_sub(node.clock.now_ms());
-        let problems = Problems::new(node, config, certificates.clone());
-        let collectors = Collectors {
+        let facts = FactMetrics {
             member: MemberMetrics::new(node, cluster, member, &registry),
             identity: IdentityMetrics::new(node, config, &registry),
             store: StoreMetrics::new(node, &registry),
             disks: DiskMetrics::new(config, registry.clone()),
-            network: NetworkMetrics::new(node, member, registry.clone(), clients),
-            recipes: RecipeMetrics::new(node, &registry),
-            jobs: JobMetrics::new(node, config),
             certificates,
+        };
+        let problems = Arc::new(Problems::new(node, config, registry.clone(), facts));
+        let collectors = Collectors {
+            network: NetworkMetrics::new(node, member, registry.clone(), clients),
+            recipes: RecipeMetrics::new(&registry),
+            jobs: JobMetrics::new(node, config),
             process: Process::new(&registry, started_unix_ms),
         };
 
@@ -112,20 +129,15 @@ impl Scrape {
         let report = self.problems.report(PROBE_PATIENCE).await?;
 
         // An owned guard, because the blocking task keeps running if the request is cancelled.
-        let mut collectors = self.collectors.clone().lock_owned().await;
+        let collectors = self.collectors.clone().lock_owned().await;
         self.served.increment(1);
 
         let registry = self.registry.clone();
         let collect = move || {
-            collectors.member.update();
-            collectors.identity.update();
-            collectors.store.update();
-            collectors.disks.update();
             collectors.network.update();
-            collectors.recipes.update();
-            collectors.certificates.update();
+            collectors.recipes.set(&report.scan.census);
             collectors.process.update();
-            registry.render() + &collectors.jobs.render() + &report.render(&collectors.jobs)
+            registry.render() + &collectors.jobs.render(&report.scan.jobs) + &report.render(&collectors.jobs)
         };
         simulation::blocking(collect).await.ok()
     }

@@ -208,13 +208,13 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
         started = startup.start_node(meters) => started?,
     };
 
-    let checks = Checks::new(&config.check_networks, &node, &registry);
-    startup.port.open(node.peer_services([checks.service()]), node.peers.clone());
-    startup.listen_to_peers().await?;
-
     let ids = (identity.cluster, identity.member);
     let scrape =
         Scrape::new(&node, &config, ids, registry.clone(), ports.traffic.clone(), tls.metrics(&registry));
+    let checks = Checks::new(&config.check_networks, &node, &registry);
+    startup.port.open(node.peer_services([checks.service(), scrape.problems.service()]), node.peers.clone());
+    startup.listen_to_peers().await?;
+
     let frontend = Frontend {
         problems: scrape.problems.clone(),
         pages: Arc::new(Pages::new(&node, scrape, &registry)),

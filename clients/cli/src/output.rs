@@ -5,6 +5,7 @@ pub mod events;
 pub mod hosts;
 pub mod instances;
 pub mod jobs;
+pub mod problems;
 pub mod progress;
 
 use std::io::{ErrorKind, Write};

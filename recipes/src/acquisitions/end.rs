@@ -9,6 +9,7 @@ use tenure_proto::tenure::v1::{DeposeRequest, ElectionResignRequest, Ended};
 use super::inventory::{Inventory, Item, LeaseKeys, Role};
 use crate::election::{self, Elections};
 use crate::key::Root;
+use crate::layout::InternalKey;
 use crate::lock::keys::{Part, part};
 use crate::lock::{self, BreakRequest};
 use crate::primitives::{Failure, Primitives};
@@ -226,11 +227,13 @@ impl<P: LeaseKeys> Call<'_, P> {
 
     /// Runs the due transitions of the lock or election that `key` belongs to.
     async fn reconcile(&self, key: &[u8]) -> Result<(), Failure> {
-        match &self.root.segments(key).unwrap_or_default()[..] {
-            [kind, name, ..] if kind == lock::keys::KIND => {
-                lock::reconcile_after(self.primitives, self.root, name, &[key], self.unix_ms).await
+        match InternalKey::parse(self.root, key) {
+            Some(InternalKey::Lock(name, _)) => {
+                lock::reconcile_after(self.primitives, self.root, &name, &[key], self.unix_ms).await
             }
-            [_, name, ..] => election::reconcile(self.primitives, self.root, name).await,
+            Some(InternalKey::Election(name, _)) => {
+                election::reconcile(self.primitives, self.root, &name).await
+            }
             _ => Ok(()),
         }
     }

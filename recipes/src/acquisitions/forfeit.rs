@@ -5,6 +5,7 @@ use tenure_proto::tenure::v1::{DeposeRequest, LockQueued};
 
 use crate::election::Elections;
 use crate::key::Root;
+use crate::layout::{ElectionKey, InstanceKey, InternalKey, RegistryKey};
 use crate::lock::keys::{Part, part};
 use crate::lock::{self, BreakRequest, QueuePlace};
 use crate::primitives::Primitives;
@@ -75,21 +76,20 @@ impl<P: Primitives> Call<'_, P> {
             return self.delete(kv).await;
         }
 
-        let segments = self.root.segments(&kv.key).unwrap_or_default();
-        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-        match segments[..] {
-            ["election", name, "term", "leader", _] => {
+        match InternalKey::parse(self.root, &kv.key) {
+            Some(InternalKey::Election(name, ElectionKey::Leader(_))) => {
                 let request = DeposeRequest {
-                    name: name.to_owned(),
+                    name,
                     token: kv.create_revision,
                     note: REASON.to_owned(),
                     ..DeposeRequest::default()
                 };
                 Elections::new(self.primitives.clone(), self.root.clone()).depose(&request).await.map(drop)
             }
-            ["election", _, "candidate" | "deposed", ..] | ["registry", _, "alive", _] => {
-                self.delete(kv).await
-            }
+            Some(
+                InternalKey::Election(_, ElectionKey::Candidate { .. } | ElectionKey::Deposed)
+                | InternalKey::Registry(RegistryKey::Instance { kind: InstanceKey::Alive, .. }),
+            ) => self.delete(kv).await,
             _ => Ok(()),
         }
     }

@@ -9,8 +9,9 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Candidate, LockHolding, LockQueued};
 
 use crate::key::Root;
+use crate::layout::{ElectionKey, InternalKey};
 use crate::lock::Owner;
-use crate::lock::keys::{Keys, Part, part};
+use crate::lock::keys::{Keys, Part};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::decode;
 
@@ -91,39 +92,23 @@ impl Inventory {
 
 /// Decodes the key of a holder, waiter, leader or candidate. Returns `None` for any other key.
 fn decode_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
-    let Some((name, part)) = part(root, &kv.key) else { return decode_election_item(root, kv) };
-
-    let (acquisition_id, role) = match part {
-        Part::Holder { owner, .. } => {
+    let of_candidate = || decode(kv).map(|candidate: Candidate| candidate.acquisition_id);
+    let (name, acquisition_id, role) = match InternalKey::parse(root, &kv.key) {
+        Some(InternalKey::Lock(name, Part::Holder { owner, .. })) => {
             let holding: LockHolding = decode(kv)?;
-            (holding.acquisition_id, Role::Holder(owner, holding))
+            (name, holding.acquisition_id, Role::Holder(owner, holding))
         }
-        Part::Queued { owner, .. } => {
+        Some(InternalKey::Lock(name, Part::Queued { owner, .. })) => {
             let LockQueued { acquisition_id, .. } = decode(kv)?;
             let keys = vec![kv.key.to_vec(), Keys::new(root, &name).place(&owner)];
-            (acquisition_id, Role::Waiter { keys })
+            (name, acquisition_id, Role::Waiter { keys })
+        }
+        Some(InternalKey::Election(name, ElectionKey::Leader(_))) => (name, of_candidate()?, Role::Leader),
+        Some(InternalKey::Election(name, ElectionKey::Candidate { .. })) => {
+            (name, of_candidate()?, Role::Waiter { keys: vec![kv.key.to_vec()] })
         }
         _ => return Ok(None),
     };
 
     Ok(Some(Item { acquisition_id, name, created: kv.create_revision, key: kv.key.clone(), role }))
-}
-
-fn decode_election_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
-    let segments = root.segments(&kv.key).unwrap_or_default();
-    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let (name, role) = match segments[..] {
-        ["election", name, "term", "leader", _] => (name, Role::Leader),
-        ["election", name, "candidate", _, _] => (name, Role::Waiter { keys: vec![kv.key.to_vec()] }),
-        _ => return Ok(None),
-    };
-
-    let Candidate { acquisition_id, .. } = decode(kv)?;
-    Ok(Some(Item {
-        acquisition_id,
-        name: name.to_owned(),
-        created: kv.create_revision,
-        key: kv.key.clone(),
-        role,
-    }))
 }

@@ -383,7 +383,7 @@ pub(super) fn changed_keys<'a>(
 ) -> impl Iterator<Item = (KeyRole, Option<&'a KeyValue>)> {
     change.events.iter().filter_map(|event| {
         let kv = event.kv.as_ref()?;
-        let role = keys.parse_role(&kv.key)?;
+        let role = keys.parse_role(&kv.key).filter(|role| *role != KeyRole::Deposed)?;
         let is_put = event.r#type() == EventType::Put;
         Some((role, is_put.then_some(kv)))
     })

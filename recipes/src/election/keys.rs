@@ -12,7 +12,7 @@ pub(super) struct Keys {
 
 /// The role of one of an election's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum KeyRole {
+pub enum KeyRole {
     /// The latest term, current or ended.
     LatestTerm,
     /// Holder key of a term, attached to the leader's session.
@@ -31,11 +31,35 @@ pub(super) enum KeyRole {
     Timer(Timer),
     /// Records the epoch after which the settling period started.
     Settling,
+    /// An untracked leader has not been notified yet that it was deposed.
+    Deposed,
+}
+
+impl KeyRole {
+    /// Parses the segments after the election's name.
+    pub(crate) fn parse(role: &[&str]) -> Option<KeyRole> {
+        Some(match role {
+            ["term", "now"] => KeyRole::LatestTerm,
+            ["term", "leader", epoch] => KeyRole::Leader(epoch.parse().ok()?),
+            ["term", "past", epoch] => KeyRole::PastTerm(epoch.parse().ok()?),
+            ["candidate", id, session] => {
+                KeyRole::Candidate { id: (*id).to_owned(), session: parse_session(session)? }
+            }
+            ["handover"] => KeyRole::Handover,
+            ["transfer", id] => KeyRole::Transfer((*id).to_owned()),
+            ["timer", segment] => {
+                KeyRole::Timer(Timer::ALL.into_iter().find(|timer| timer.as_str() == *segment)?)
+            }
+            ["settling"] => KeyRole::Settling,
+            ["deposed", _, _] => KeyRole::Deposed,
+            _ => return None,
+        })
+    }
 }
 
 /// Periods, each a key on a lease of its own that exists until the period ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Timer {
+pub enum Timer {
     /// No election after a leader was lost.
     Delay,
     /// Wait for better candidates after a vacancy.
@@ -157,25 +181,7 @@ impl Keys {
         let segments = self.root.segments(key)?;
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
         let ["election", name, rest @ ..] = &segments[..] else { return None };
-        if *name != self.name {
-            return None;
-        }
-
-        Some(match rest {
-            ["term", "now"] => KeyRole::LatestTerm,
-            ["term", "leader", epoch] => KeyRole::Leader(epoch.parse().ok()?),
-            ["term", "past", epoch] => KeyRole::PastTerm(epoch.parse().ok()?),
-            ["candidate", id, session] => {
-                KeyRole::Candidate { id: (*id).to_owned(), session: parse_session(session)? }
-            }
-            ["handover"] => KeyRole::Handover,
-            ["transfer", id] => KeyRole::Transfer((*id).to_owned()),
-            ["timer", segment] => {
-                KeyRole::Timer(Timer::ALL.into_iter().find(|timer| timer.as_str() == *segment)?)
-            }
-            ["settling"] => KeyRole::Settling,
-            _ => return None,
-        })
+        KeyRole::parse(rest).filter(|_| *name == self.name)
     }
 
     fn key(&self, rest: &[&str]) -> Vec<u8> {

@@ -92,7 +92,7 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     };
 
     let transition = Transition {
-        end: Some(Ending { end, note: request.note.clone(), transfer_id }),
+        end: Some(Ending { end, note: request.note.clone(), transfer_id, failed: request.failed }),
         handover: handover_end,
         stand_again: request.stand_again && !request.closing,
         ..start_term(state, designated)
@@ -116,7 +116,7 @@ pub(super) fn depose(state: &State, token: i64, note: &str, skip_delay: bool) ->
     if state.current(token).is_none() {
         return Verdict::Respond(Departure::NotCurrent);
     }
-    let ending = Ending { end: End::Deposed, note: note.to_owned(), transfer_id: String::new() };
+    let ending = Ending { end: End::Deposed, note: note.to_owned(), ..Ending::default() };
     let unknown_requester = "";
     Verdict::Apply(Box::new(remove_leader(state, ending, unknown_requester, skip_delay)), Departure::Ended)
 }
@@ -126,7 +126,7 @@ pub(super) fn kill(state: &State, token: i64, ended: &Ended) -> Verdict<()> {
     if state.current(token).is_none() {
         return Verdict::Respond(());
     }
-    let ending = Ending { end: End::SessionExpired, note: ended.reason.clone(), transfer_id: String::new() };
+    let ending = Ending { end: End::SessionExpired, note: ended.reason.clone(), ..Ending::default() };
     Verdict::Apply(Box::new(remove_leader(state, ending, &ended.by, ended.skip_delay)), ())
 }
 
@@ -202,7 +202,7 @@ fn due_with_leader(state: &State, term: &ElectionTerm) -> Option<Transition> {
         return Some(abort_handover(Reason::Deadline));
     }
     let note = format!("did not hand over to {} within {} s", handover.to_candidate_id, handover.deadline_s);
-    let ending = Ending { end: End::Deposed, note, transfer_id: handover.transfer_id.clone() };
+    let ending = Ending { end: End::Deposed, note, transfer_id: handover.transfer_id.clone(), failed: false };
     Some(remove_leader(state, ending, &handover.requested_by, handover.skip_delay))
 }
 
@@ -254,7 +254,7 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
     let end = state.lost_term().map(|_| Ending {
         end: End::SessionExpired,
         note: state.session_end.note.clone(),
-        transfer_id: String::new(),
+        ..Ending::default()
     });
     if end.is_some() && delay_s > 0 && !state.session_end.waives_delay {
         return Some(Transition { end, timers: vec![(Timer::Delay, delay_s)], ..Transition::default() });

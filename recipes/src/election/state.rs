@@ -158,7 +158,7 @@ impl State {
                 self.settling = Some(StoredValue { value, mod_revision: kv.mod_revision });
             }
             KeyRole::Transfer(_) => self.transfers.push(decode_stored(kv)?),
-            KeyRole::Leader(_) | KeyRole::PastTerm(_) => {}
+            KeyRole::Leader(_) | KeyRole::PastTerm(_) | KeyRole::Deposed => {}
         }
         Ok(())
     }
@@ -288,9 +288,16 @@ impl Policy {
 
     /// Returns whether the candidate is eligible.
     pub(super) fn is_eligible(&self, candidate: &Candidate) -> bool {
-        !candidate.ineligible
-            && self.required_labels.iter().all(|(name, value)| candidate.labels.get(name) == Some(value))
+        is_eligible(candidate, &self.required_labels)
     }
+}
+
+pub(crate) fn is_eligible<'a>(
+    candidate: &Candidate,
+    required_labels: impl IntoIterator<Item = (&'a String, &'a String)>,
+) -> bool {
+    !candidate.ineligible
+        && required_labels.into_iter().all(|(name, value)| candidate.labels.get(name) == Some(value))
 }
 
 /// Sorts by greater priority, then greater rank, then age.

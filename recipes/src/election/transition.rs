@@ -41,12 +41,13 @@ pub(super) struct Transition {
     pub revocation: Option<Revocation>,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Ending {
     pub end: End,
     pub note: String,
     /// Set if a switchover ended the term.
     pub transfer_id: String,
+    pub failed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -186,12 +187,15 @@ impl Transition {
     /// Appends the operations that record the end of the latest term and remove its leader. With
     /// `stand_again`, the leader becomes a candidate again.
     fn end_term(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
-        let (Some(Ending { end, note, transfer_id }), Some(last)) = (&self.end, &state.last) else { return };
+        let (Some(Ending { end, note, transfer_id, failed }), Some(last)) = (&self.end, &state.last) else {
+            return;
+        };
 
         let mut record = last.value.clone();
         record.set_end(*end);
         record.end_unix_ms = state.unix_ms;
         record.note.clone_from(note);
+        record.failed = *failed;
         record.transfer_id.clone_from(transfer_id);
         success.push(ops::put(keys.past_term(record.epoch), &record, NO_LEASE));
 

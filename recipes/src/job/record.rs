@@ -106,7 +106,6 @@ impl Record {
     }
 
     /// Returns the time from which the job is overdue unless it starts again, or `None` for never.
-    /// server/console/lib/jobs.js has the same rule.
     pub fn overdue_unix_ms(&self) -> Option<i64> {
         if let Some(after_s) = self.overdue_after_s {
             return (after_s > 0).then(|| self.started_unix_ms.saturating_add(after_s.saturating_mul(1_000)));

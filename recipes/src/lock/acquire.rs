@@ -441,6 +441,7 @@ impl<P: Primitives> Call<'_, P> {
             acquisition_id: request.acquisition_id,
             notify: request.notify && request.acquisition_id != 0,
             leaving: false,
+            has_deadline: request.has_deadline,
         };
         self.primitives.check_space(queued.encoded_len() * request.locks.len()).await?;
 

@@ -144,29 +144,30 @@ impl<'a> Keys<'a> {
 /// [`Keys::joins`], which describes no state of the lock.
 pub fn part(root: &Root, key: &[u8]) -> Option<(String, Part)> {
     let segments = root.segments(key)?;
-    let (kind, rest) = segments.split_first()?;
-    if kind != KIND {
-        return None;
-    }
+    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    let [KIND, name, ref role @ ..] = segments[..] else { return None };
+    Some((name.to_owned(), Part::parse(role)?))
+}
 
-    let (name, rest) = rest.split_first()?;
-    let rest: Vec<&str> = rest.iter().map(String::as_str).collect();
-    let part = match rest[..] {
-        ["state"] => Part::State,
-        ["delay"] => Part::Delay,
-        ["policy"] => Part::Policy,
-        ["holder", session, id] => Part::Holder { owner: parse_owner(session, id)?, upgraded: false },
-        ["upgraded", session, id] => Part::Holder { owner: parse_owner(session, id)?, upgraded: true },
-        ["mark", session, id] => Part::Mark(parse_owner(session, id)?),
-        ["place", session, id] => Part::Place(parse_owner(session, id)?),
-        ["ended", session, id] => Part::Broken(parse_owner(session, id)?),
-        ["revoked", session, id] => Part::Revoked(parse_owner(session, id)?),
-        ["queue", number, session, id] => {
-            Part::Queued { number: number.to_owned(), owner: parse_owner(session, id)? }
-        }
-        _ => return None,
-    };
-    Some((name.clone(), part))
+impl Part {
+    /// Parses the segments after the lock's name.
+    pub(crate) fn parse(role: &[&str]) -> Option<Part> {
+        Some(match *role {
+            ["state"] => Part::State,
+            ["delay"] => Part::Delay,
+            ["policy"] => Part::Policy,
+            ["holder", session, id] => Part::Holder { owner: parse_owner(session, id)?, upgraded: false },
+            ["upgraded", session, id] => Part::Holder { owner: parse_owner(session, id)?, upgraded: true },
+            ["mark", session, id] => Part::Mark(parse_owner(session, id)?),
+            ["place", session, id] => Part::Place(parse_owner(session, id)?),
+            ["ended", session, id] => Part::Broken(parse_owner(session, id)?),
+            ["revoked", session, id] => Part::Revoked(parse_owner(session, id)?),
+            ["queue", number, session, id] => {
+                Part::Queued { number: number.to_owned(), owner: parse_owner(session, id)? }
+            }
+            _ => return None,
+        })
+    }
 }
 
 fn parse_owner(session: &str, id: &str) -> Option<Owner> {

@@ -31,6 +31,8 @@ pub struct LockRequest {
     pub acquisition_id: i64,
     /// Notify the session when a tracked request leaves the queue.
     pub notify: bool,
+    /// The caller will not wait for ever. For the list of problems only.
+    pub has_deadline: bool,
 }
 
 impl LockRequest {

@@ -1,7 +1,7 @@
-//! The table of problem codes. docs/monitoring.md describes them, and .ci/steps/problems.py fails
-//! unless it stages each.
+//! The table of problem codes. docs/monitoring.md describes them, and the alerts for them in
+//! grafana/rules.yml are generated from it.
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     Error,
     Warning,
@@ -55,6 +55,7 @@ macro_rules! codes {
                 match self { $(Code::$code => $name),* }
             }
 
+            /// Returns the usual severity. Some rules raise a warning to an error.
             pub fn severity(self) -> Severity {
                 match self { $(Code::$code => Severity::$severity),* }
             }
@@ -71,7 +72,16 @@ macro_rules! codes {
     };
 }
 
+impl Code {
+    pub fn parse(name: &str) -> Option<Code> {
+        Code::ALL.iter().copied().find(|code| code.as_str() == name)
+    }
+}
+
 codes! {
+    ForeignCluster "foreign-cluster" Error Member
+        "pass all current and former hosts to `tenure doctor --endpoints`, and stop the cluster that \
+         clients must not use; see \"Lost hosts return\" in docs/recovery.md";
     Corrupt "corrupt" Error Member
         "stop it, move its data directory away, run `tenure member replace {}` and start it; then run \
          `tenure alarm disarm`";
@@ -89,14 +99,25 @@ codes! {
         "start more instances, or lower --min-available with `tenure policy service {}`";
     ElectionVacant "election-vacant" Error Election
         "start a candidate, or see `tenure why {}`; if it is gone for good, run `tenure retire election {}`";
+    ServiceUnstable "service-unstable" Warning Service
+        "see `tenure history {}` for the reasons of the failures";
+    MemberUnstable "member-unstable" Warning Member
+        "look in its log for the cause of restarts, and check its links to the other members";
+    MemberLagging "member-lagging" Warning Member
+        "wait if it has just started; otherwise check its disk, its CPU and its link to the leader";
+    SlowDisk "slow-disk" Warning Member
+        "move other workloads off that disk, or put --wal-dir on a faster disk";
     HostDown "host-down" Warning Host
         "check the machine; if it is gone for good, run `tenure retire host {}`";
     HostDrainIncomplete "host-drain-incomplete" Warning Host
         "start replacements elsewhere and repeat `tenure drain --host`, or run `tenure undrain --host {}`";
     LowSpace "low-space" Warning Cluster
-        "delete keys and run `tenure compact REVISION`, or raise --quota-backend-bytes";
+        "delete keys and run `tenure compact REVISION`, set --auto-compaction-retention and \
+         --compact-when-full, or raise --quota-backend-bytes";
     LowDiskSpace "low-disk-space" Warning Member
-        "delete old backups or enlarge the disk; a member stops when its disk is full";
+        "delete old backups and lower --keep, or enlarge the disk; a member stops when its disk is full";
+    UnreclaimedSpace "unreclaimed-space" Warning Member
+        "run `tenure defrag`, which shows what prevents it; upgrade a member of version 0.3.0 or earlier";
     QuotaFilling "quota-filling" Warning Cluster
         "delete keys and run `tenure compact REVISION`, set --auto-compaction-retention, or raise \
          --quota-backend-bytes";
@@ -104,6 +125,8 @@ codes! {
         "find the files that grow, such as backups or logs, or enlarge the disk";
     CertificateExpiry "certificate-expiry" Warning Member
         "replace the file with a renewed certificate; the member reloads it without a restart";
+    OldBackup "old-backup" Warning Cluster
+        "run `tenure snapshot save DIR --keep N` on a schedule, as tenure-backup.timer does";
     JobFailed "job-failed" Warning Job
         "read its output on the host in `tenure show {}`, then run `tenure lock {} --rerun -- COMMAND`";
     JobOverdue "job-overdue" Warning Job
@@ -114,4 +137,16 @@ codes! {
         "repair or deregister the instances that `tenure why {}` names";
     LockLongWait "lock-long-wait" Warning Lock
         "find the holder with `tenure why {}`; if it hangs, stop it or use `tenure break`";
+    MemberUnstarted "member-unstarted" Warning Member
+        "start it with an empty data directory, or run `tenure member remove {}`";
+    EvenVoters "even-voters" Warning Cluster
+        "add a member with `tenure member add`, or remove one, but none that runs while another does not";
+    MixedVersions "mixed-versions" Warning Cluster
+        "finish the upgrade, one member at a time";
+    StalePeerUrls "stale-peer-urls" Warning Member
+        "if it has moved, run `tenure member update {} --peer-urls URL` with the value of that flag; \
+         otherwise correct the flag and restart it";
+    StaleInitialCluster "stale-initial-cluster" Warning Cluster
+        "add any members that are missing; if none is, set the flag to that list and restart these members \
+         one at a time";
 }

@@ -3,21 +3,24 @@
 use std::collections::BTreeMap;
 
 use tenure_proto::tenure::v1::election_term::End;
-use tenure_proto::tenure::v1::{ElectionTerm, LockQueued};
+use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, LockQueued};
 
 use super::{Code, PATIENCE_MS, Problem};
+use crate::election::is_eligible;
 
 #[derive(Default)]
 pub(super) struct Grants {
     elections: BTreeMap<String, Election>,
-    /// The time at which each lock's first waiter arrived.
+    /// The time at which each lock's first waiter with a time limit arrived.
     waits: BTreeMap<String, i64>,
 }
 
 #[derive(Default)]
 pub(super) struct Election {
-    pub candidates: usize,
-    /// The policy delays the next term.
+    /// Kept only during a vacancy.
+    pub candidates: Vec<Candidate>,
+    pub policy: ElectionPolicy,
+    /// The policy or a revocation delays the next term.
     pub is_pausing: bool,
     has_leader: bool,
     /// How the last term ended, unless its leader left on purpose.
@@ -34,22 +37,32 @@ impl Grants {
         let fate = match term.end() {
             End::SessionExpired => Some("lost its session"),
             End::Deposed => Some("was deposed"),
-            End::Resigned if is_failure(&term.note) => Some("ran a command that failed"),
+            End::Resigned if term.failed => Some("resigned after a failure"),
             End::Running | End::Resigned | End::Transferred | End::Closed => None,
         };
 
         let election = self.election(name);
         election.has_leader = term.end() == End::Running;
+        if election.has_leader {
+            election.candidates = Vec::new();
+        }
         election.vacant_since_unix_ms = term.end_unix_ms;
         election.failure = fate.map(|fate| format!("{} {fate}", term.leader.unwrap_or_default().id));
+    }
+
+    pub fn has_candidates(&self, name: &str) -> bool {
+        self.elections.get(name).is_some_and(|election| !election.candidates.is_empty())
     }
 
     pub fn has_waiter(&self, name: &str) -> bool {
         self.waits.contains_key(name)
     }
 
-    pub fn add_first_waiter(&mut self, name: &str, waiter: &LockQueued) {
-        self.waits.insert(name.to_owned(), waiter.since_unix_ms);
+    /// A waiter without a time limit is a standby, which may wait for months.
+    pub fn add_waiter(&mut self, name: &str, waiter: &LockQueued) {
+        if waiter.has_deadline {
+            self.waits.insert(name.to_owned(), waiter.since_unix_ms);
+        }
     }
 
     pub fn problems(&self, now_unix_ms: i64) -> impl Iterator<Item = Problem> {
@@ -64,19 +77,13 @@ impl Grants {
     }
 }
 
-/// Returns whether `tenure elect` has noted that its command failed. A command that SIGHUP, SIGINT
-/// or SIGTERM has ended was stopped on purpose.
-fn is_failure(note: &str) -> bool {
-    let exit_code = note.strip_prefix("the command exited with code ");
-    note.starts_with("the command ") && !matches!(exit_code, Some("129" | "130" | "143"))
-}
-
 impl Election {
     fn problem(&self, name: &str) -> Option<Problem> {
-        let predicate = match self.candidates {
+        let can_lead = |candidate| is_eligible(candidate, &self.policy.required_labels);
+        let predicate = match self.candidates.len() {
             _ if self.has_leader => return None,
             0 => format!("has no leader and no candidates: {}", self.failure.as_ref()?),
-            _ if self.is_pausing => return None,
+            _ if self.is_pausing || self.candidates.iter().any(can_lead) => return None,
             _ => "has no leader, because no candidate can be elected".to_owned(),
         };
         Some(Problem::new(Code::ElectionVacant, name, predicate).since(self.vacant_since_unix_ms))

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_proto::tenure::v1::service_losses::Loss;
 use tenure_proto::tenure::v1::{Health, HostDrain, InstanceRecord, Protection, ServiceLosses, ServicePolicy};
 
-use super::{Code, LOSS_RETENTION_S, PATIENCE_MS, Problem};
-use crate::registry::{HostIndex, host_names};
+use super::{Code, PATIENCE_MS, Problem};
+use crate::registry::{HostIndex, host_names, is_starting};
 
 /// Number of services that the problem of a host names.
 const NAMES_MAX: usize = 5;
@@ -25,20 +24,17 @@ pub(super) struct Services {
 
 #[derive(Default)]
 struct Service {
-    instances: usize,
     routable: usize,
     warnings: usize,
-    /// Drained or in maintenance on purpose.
+    /// Starting, or drained or in maintenance on purpose.
     withdrawn: usize,
-    /// The start of the latest of those drains. For maintenance, the last change of health stands in.
-    withdrawn_unix_ms: i64,
-    /// An instance was drained after it had failed. That excuses the instance, but no outage.
-    has_drained_failure: bool,
-    failing: Vec<FailedInstance>,
-    /// Failed instances that no longer have a record.
-    losses: Vec<Loss>,
-    /// The latest instance to leave did so by failure.
-    has_failed_last: bool,
+    /// Critical instances that were drained afterwards. That excuses them, but no outage.
+    drained_failures: usize,
+    /// The failing instances and the open failures, by id.
+    failing: BTreeMap<String, FailedInstance>,
+    /// Version 0.4.0 has recorded that its last instance failed.
+    has_failed_earlier: bool,
+    repeated_failures: Option<Problem>,
     min_available: usize,
     protection: Option<Protection>,
 }
@@ -46,6 +42,7 @@ struct Service {
 struct FailedInstance {
     hosts: Vec<String>,
     since_unix_ms: i64,
+    /// It is lost, or has no record.
     is_lost: bool,
 }
 
@@ -66,14 +63,19 @@ impl Services {
         self.drains.entry(drain.host).or_default().insert(drain.service);
     }
 
-    pub fn add_losses(&mut self, name: &str, mut stored: ServiceLosses, now_unix_ms: i64) {
-        // The key outlasts its latest loss, so it can hold older ones.
-        stored.losses.retain(|loss| now_unix_ms.saturating_sub(loss.unix_ms) < LOSS_RETENTION_S * 1_000);
-        stored.losses.iter().for_each(|loss| self.index.add(&loss.hosts));
+    pub fn add_departure(&mut self, record: &InstanceRecord, now_unix_ms: i64) {
+        let Some(registration) = record.registration.as_ref().filter(|_| record.failed) else { return };
+        let hosts = host_names(registration);
+        self.index.add(&hosts);
 
-        let service = self.service(name);
-        service.has_failed_last = !stored.stopped;
-        service.losses = stored.losses;
+        let service = self.service(&registration.service);
+        service.add_failures(&registration.service, record, now_unix_ms);
+        let failed = FailedInstance { hosts, since_unix_ms: record.health_since_unix_ms, is_lost: true };
+        service.failing.insert(registration.id.clone(), failed);
+    }
+
+    pub fn add_losses(&mut self, name: &str, losses: &ServiceLosses) {
+        self.service(name).has_failed_earlier = !losses.stopped;
     }
 
     pub fn add_protection(&mut self, name: &str, protection: Protection) {
@@ -84,46 +86,45 @@ impl Services {
         self.service(name).min_available = policy.min_available as usize;
     }
 
-    /// Adds an instance. The drains of hosts and the losses must have been added before.
+    /// Adds an instance. The drains of hosts and the departures must have been added before.
     pub fn add_instance(&mut self, record: &InstanceRecord, now_unix_ms: i64) {
-        let Some(registration) = &record.registration else { return };
+        let Some(registration) = record.registration.as_ref().filter(|_| !record.failed) else { return };
         let name = &registration.service;
         let hosts = host_names(registration);
         self.index.add(&hosts);
 
         let since_unix_ms = record.health_since_unix_ms;
-        let is_starting = record.health() == Health::Starting;
-        let is_stuck = is_starting && now_unix_ms.saturating_sub(since_unix_ms) >= PATIENCE_MS;
-        let is_failing = record.lost || record.health() == Health::Critical || is_stuck;
+        let is_starting = is_starting(record);
+        let is_stuck = now_unix_ms.saturating_sub(since_unix_ms) >= PATIENCE_MS;
+        let is_failing =
+            record.lost || if is_starting { is_stuck } else { record.health() == Health::Critical };
+        if !is_failing {
+            self.working.insert(hosts.clone());
+        }
 
         let service = self.services.entry(name.clone()).or_default();
-        service.instances += 1;
-        service.losses.retain(|loss| loss.id != registration.id);
+        service.add_failures(name, record, now_unix_ms);
+        // A failure lasts until its id has passed a check again.
+        if record.never_passed && service.failing.contains_key(&registration.id) {
+            return;
+        }
+        service.failing.remove(&registration.id);
 
         let drained_unix_ms = record.drain.as_ref().map(|drain| drain.since_unix_ms);
         if is_failing && !record.maintenance && drained_unix_ms > Some(since_unix_ms) {
-            service.has_drained_failure = true;
-        } else if record.drain.is_some() || record.maintenance {
+            service.drained_failures += 1;
+        } else if record.drain.is_some() || record.maintenance || is_starting && !is_failing {
             service.withdrawn += 1;
-            service.withdrawn_unix_ms =
-                service.withdrawn_unix_ms.max(drained_unix_ms.unwrap_or(since_unix_ms));
         } else if is_failing {
-            service.failing.push(FailedInstance {
-                hosts: hosts.clone(),
-                since_unix_ms,
-                is_lost: record.lost,
-            });
-        } else if !is_starting {
+            let failed = FailedInstance { hosts, since_unix_ms, is_lost: record.lost };
+            service.failing.insert(registration.id.clone(), failed);
+        } else {
             service.routable += 1;
             service.warnings += usize::from(record.health() == Health::Warning);
             let covers = |services: &BTreeSet<String>| services.contains("") || services.contains(name);
             for host in hosts.iter().filter(|host| self.drains.get(*host).is_some_and(covers)) {
                 self.undrained.entry(host.clone()).or_default().insert(name.clone());
             }
-        }
-
-        if !is_failing {
-            self.working.insert(hosts);
         }
     }
 
@@ -135,10 +136,11 @@ impl Services {
 
         let mut problems = Vec::new();
         for (name, service) in &self.services {
+            problems.extend(service.repeated_failures.clone());
             let Some(mut problem) = service.problem(name) else { continue };
             problem.is_explained = problem.code == Code::ServiceDegraded
                 && service.warnings == 0
-                && service.failing.iter().all(is_explained);
+                && service.failing.values().all(is_explained);
             problems.push(problem);
         }
         for (name, host) in &down {
@@ -157,47 +159,53 @@ impl Services {
     fn hosts_down(&self) -> BTreeMap<&str, Host> {
         let mut hosts: BTreeMap<&str, Host> = BTreeMap::new();
         for (name, service) in &self.services {
-            let failing = service.failing.iter().map(|one| (&one.hosts, one.since_unix_ms, one.is_lost));
-            let losses = service.losses.iter().map(|loss| (&loss.hosts, loss.unix_ms, true));
-            for (names, since_unix_ms, is_lost) in failing.chain(losses) {
-                let Some(host) = self.index.host_of(names) else { continue };
+            for failed in service.failing.values() {
+                let Some(host) = self.index.host_of(&failed.hosts) else { continue };
                 let host = hosts.entry(host).or_default();
                 host.services.insert(name.clone());
-                host.lost += usize::from(is_lost);
-                host.since_unix_ms = host.since_unix_ms.max(since_unix_ms);
+                host.lost += usize::from(failed.is_lost);
+                host.since_unix_ms = host.since_unix_ms.max(failed.since_unix_ms);
             }
         }
 
         for host in self.working.iter().filter_map(|names| self.index.host_of(names)) {
             hosts.remove(host);
         }
-        let is_drained = |name: &str| self.drains.get(name).is_some_and(|services| services.contains(""));
-        hosts.retain(|name, host| (host.services.len() > 1 || host.lost > 1) && !is_drained(name));
+        hosts.retain(|_, host| host.services.len() > 1 || host.lost > 1);
         hosts
     }
 }
 
 impl Service {
+    fn add_failures(&mut self, name: &str, record: &InstanceRecord, now_unix_ms: i64) {
+        let times = &record.failures_unix_ms;
+        let problem = || {
+            Problem::if_repeated(
+                Code::ServiceUnstable,
+                name,
+                "has an instance that has failed",
+                times,
+                now_unix_ms,
+            )
+        };
+        self.repeated_failures = self.repeated_failures.take().or_else(problem);
+    }
+
     /// Returns the service's most urgent problem.
     fn problem(&self, name: &str) -> Option<Problem> {
-        let Service { instances, routable, warnings, withdrawn, min_available, .. } = *self;
+        let Service { routable, warnings, withdrawn, drained_failures, min_available, .. } = *self;
         if let Some(Protection { lost, instances, since_unix_ms, .. }) = self.protection {
             let predicate =
                 format!("keeps silent instances in rotation: {lost} of {instances} went silent at once");
             return Some(Problem::new(Code::ServiceProtected, name, predicate).since(since_unix_ms));
         }
 
+        let instances = routable + withdrawn + drained_failures + self.failing.len();
         let has_failures = !self.failing.is_empty();
-        let is_expected = withdrawn == 0 && (min_available > 0 || self.has_failed_last);
-        let is_last = |loss: &&Loss| {
-            instances == withdrawn && (withdrawn == 0 || loss.unix_ms > self.withdrawn_unix_ms)
-        };
-        let last_loss = self.losses.last().filter(|_| self.has_failed_last).filter(is_last);
+        let is_expected = withdrawn == 0 && (min_available > 0 || self.has_failed_earlier);
         let traffic = || format!("{routable} of {instances} instances can receive traffic");
 
-        let (code, predicate) = if let Some(loss) = last_loss {
-            (Code::ServiceDown, format!("has lost its last instance, {}", loss.id))
-        } else if routable == 0 && (has_failures || self.has_drained_failure || is_expected) {
+        let (code, predicate) = if routable == 0 && (has_failures || drained_failures > 0 || is_expected) {
             (Code::ServiceDown, "has no instance that can receive traffic".to_owned())
         } else if routable < min_available && (has_failures || routable + withdrawn < min_available) {
             (Code::ServiceBelowMinimum, format!("is below its minimum of {min_available}: {}", traffic()))
@@ -209,8 +217,7 @@ impl Service {
             return None;
         };
 
-        let times =
-            self.failing.iter().map(|one| one.since_unix_ms).chain(last_loss.map(|loss| loss.unix_ms));
+        let times = self.failing.values().map(|failed| failed.since_unix_ms);
         Some(Problem::new(code, name, predicate).since(times.max().unwrap_or(0)))
     }
 }

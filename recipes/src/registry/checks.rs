@@ -1,5 +1,5 @@
 //! Decides which changes make it necessary to check a service. Ordinary registrations, heartbeats
-//! and deregistrations do so only during a protection, or beside standby instances.
+//! and deregistrations do so only during a protection, beside standby instances, or after a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +20,8 @@ pub enum ServiceCheck {
     Ended,
     /// An instance has changed, which may start or end the traffic of those with weight 0.
     Standby,
+    /// An instance has changed, which may settle a departure.
+    Departed,
 }
 
 impl ServiceCheck {
@@ -31,6 +33,7 @@ impl ServiceCheck {
             ServiceCheck::Emptied => Some((keys.instances(service).0, false)),
             ServiceCheck::Recovered => Some((keys.service_key(ServiceKey::Protection, service), true)),
             ServiceCheck::Ended => None,
+            ServiceCheck::Departed => Some((keys.departures(service).0, true)),
             ServiceCheck::Standby => Some((keys.service_key(ServiceKey::Standby, service), true)),
         }
     }
@@ -61,7 +64,7 @@ pub fn affected<'a>(
             }
             (Some(ParsedKey::Instance { kind: InstanceKey::Instance, service, id }), _) => {
                 let due = checks.entry(service.clone()).or_default();
-                due.extend([ServiceCheck::Recovered, ServiceCheck::Standby]);
+                due.extend([ServiceCheck::Recovered, ServiceCheck::Standby, ServiceCheck::Departed]);
                 if change == KeyChange::Deleted {
                     due.insert(ServiceCheck::Emptied);
                     removed_instances.insert((service, id));
@@ -104,6 +107,7 @@ impl<P: Primitives> Registry<P> {
     pub async fn run_check(&self, service: &str, check: ServiceCheck) -> Result<(), Failure> {
         match check {
             ServiceCheck::Ended => self.reconcile(service).await,
+            ServiceCheck::Departed => self.settle_departures(service).await,
             ServiceCheck::Emptied => self.remove_if_empty(service).await,
             ServiceCheck::Recovered => {
                 // A recovered instance matters only if it may end a mass-loss protection.

@@ -1,101 +1,168 @@
-//! Remembers the instances that left by failure. Their records soon expire, and a dead service would
-//! then look like one that was stopped on purpose.
+//! Remembers each failed instance until its id returns, a newcomer replaces it, or an operator
+//! removes it. Without that, a service that has lost instances would look like a smaller one.
 //!
-//! The key only feeds the list of problems, so it is written without a compare: simultaneous
-//! departures may overwrite each other's entries, but never conflict.
+//! A departure is a copy of the instance's record. While a service has failures, orderly stops are
+//! remembered too, so that the restart of a survivor is not taken for a replacement. Each departure
+//! has a key of its own, so simultaneous ones never conflict; the reconciler settles them.
 
-use prost::Message;
-use tenure_proto::mvccpb::KeyValue;
-use tenure_proto::tenure::v1::service_losses::Loss;
-use tenure_proto::tenure::v1::{InstanceRecord, ServiceLosses};
+use std::cmp::Reverse;
 
-use super::Registry;
-use super::hosts::host_names;
-use super::transition::{Freshness, Transition, read};
+use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use tenure_proto::tenure::v1::InstanceRecord;
+
+use super::instance::{StoredInstance, add_failures};
+use super::keys::InstanceKey;
+use super::transition::Transition;
+use super::{Attempts, Registry};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
-use crate::problems::LOSS_RETENTION_S;
+use crate::reads::{Freshness, Reads};
 
-/// Number of losses that a service remembers.
-const LOSSES_MAX: usize = 16;
-/// The services whose latest losses fall into one such period share a lease.
+/// Time for which a departure is remembered, in seconds.
+const RETENTION_S: i64 = 7 * 86_400;
+/// The departures of one such period share a lease.
 const PERIOD_S: i64 = 3_600;
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Departure {
-    Failed,
-    Stopped,
-}
-
-pub(super) fn decode(kv: &KeyValue) -> ServiceLosses {
-    ServiceLosses::decode(kv.value.clone()).unwrap_or_default()
-}
-
-/// Adds the write of a service's losses, or the key's deletion if none is left.
-pub(super) fn store(transition: Transition, kv: &KeyValue, value: &ServiceLosses) -> Transition {
-    if value.losses.is_empty() {
-        transition.delete(&kv.key)
-    } else {
-        transition.put(&kv.key, value, kv.lease)
-    }
-}
-
-/// Returns the number of the period of a service's latest loss.
-fn period(value: &ServiceLosses) -> i64 {
-    value.losses.last().map_or(0, |loss| loss.unix_ms / (PERIOD_S * 1_000))
-}
+/// Number of departures that a service keeps. One transaction can read as many keys.
+const PER_SERVICE_MAX: usize = 100;
+/// Number of departures of all services, beyond which no further ones are remembered.
+pub const DEPARTURES_MAX: usize = 10_000;
 
 impl<P: Primitives> Registry<P> {
-    /// Adds the departure of `records`, which the caller has just read, to a transition. If that
-    /// fails with [`Failure::LeaseUnknown`], the caller must retry.
+    /// Adds the departures of `records` to a transition. A record that has `failed` gives the time
+    /// of its failure in `health_since_unix_ms`. After [`Failure::LeaseUnknown`], the caller must
+    /// retry.
     pub(super) async fn record_departures(
         &self,
-        transition: Transition,
+        mut transition: Transition,
         service: &str,
-        records: &[&InstanceRecord],
-        departure: Departure,
+        records: Vec<InstanceRecord>,
     ) -> Result<Transition, Failure> {
-        if !self.primitives.remembers_losses() {
-            return Ok(transition);
-        }
-        let key = self.keys.losses(service);
-        let found = read(&self.primitives, std::slice::from_ref(&key), Freshness::Serializable).await?;
-        let stored = found.kvs.into_iter().flatten().next();
-        let before = stored.as_ref().map(decode).unwrap_or_default();
+        let key_of = |record: &InstanceRecord| {
+            self.keys.departure(service, record.registration.as_ref().map_or("", |own| &own.id))
+        };
+        let reads = records.iter().map(key_of).fold(Reads::default(), Reads::key);
+        let reads = reads.count(self.keys.departures(service)).count(self.keys.all_departures(""));
+        let mut found = reads.run(&self.primitives, Freshness::Serializable).await?;
+        let [.., of_service, of_all] = found.counts[..] else { return Ok(transition) };
 
-        let mut value = ServiceLosses { stopped: !records.is_empty() || before.stopped, ..before.clone() };
-        for record in records {
-            let Some(registration) = &record.registration else { continue };
-            let hosts = host_names(registration);
-            value.losses.retain(|loss| loss.id != registration.id);
-            if departure == Departure::Failed && record.drain.is_none() && !record.maintenance {
-                value.losses.push(Loss { id: registration.id.clone(), hosts, unix_ms: self.now_unix_ms() });
-                value.stopped = false;
-            } else if departure == Departure::Stopped {
-                // The host has returned since its losses, or an operator knows of them.
-                value.losses.retain(|loss| loss.hosts.first() != hosts.first());
+        let mut lease = None;
+        for mut record in records {
+            let earlier = found.take_one().and_then(StoredInstance::decode);
+            let is_needed = (record.failed || of_service > 0) && of_all < DEPARTURES_MAX;
+            if let Some(earlier) = &earlier {
+                record = succeed(&record, &earlier.record);
+            } else if !is_needed {
+                continue;
             }
-        }
-        value.losses.drain(..value.losses.len().saturating_sub(LOSSES_MAX));
 
-        match stored {
-            None if value.losses.is_empty() => Ok(transition),
-            Some(_) if value == before => Ok(transition),
-            // Only a new loss extends the retention.
-            Some(kv) if value.stopped || period(&value) == period(&before) => {
-                Ok(store(transition, &kv, &value))
-            }
-            _ => Ok(transition.put(&key, &value, self.lease_for_losses(period(&value)).await?)),
+            let id = match lease {
+                Some(id) => id,
+                None => *lease.insert(self.lease_for_departures().await?),
+            };
+            transition = transition.put(&key_of(&record), &record, id);
         }
+        Ok(transition.delete(&self.keys.losses(service)))
     }
 
-    /// Returns the lease of a period, which outlasts the retention of all its losses.
-    async fn lease_for_losses(&self, period: i64) -> Result<i64, Failure> {
-        let (prefix, _) = self.keys.all_losses();
+    /// Returns the lease of the current period, which outlasts the retention of all its departures.
+    async fn lease_for_departures(&self) -> Result<i64, Failure> {
+        let (prefix, _) = self.keys.all_departures("");
+        let period = self.now_unix_ms() / (PERIOD_S * 1_000);
         let parts: [&[u8]; 2] = [&prefix, &period.to_be_bytes()];
 
-        match grant_timer_lease(&self.primitives, &parts, LOSS_RETENTION_S + PERIOD_S).await {
+        match grant_timer_lease(&self.primitives, &parts, RETENTION_S + PERIOD_S).await {
             (lease, Ok(_) | Err(Failure::LeaseExists)) => Ok(lease),
             (_, Err(failure)) => Err(failure),
         }
     }
+
+    /// Deletes a service's departures that have a successor, or that it need not or cannot keep.
+    pub(super) async fn settle_departures(&self, service: &str) -> Result<(), Failure> {
+        let mut attempts = Attempts::default();
+        while let Some(transition) = self.next_settlement(service).await? {
+            if transition.commit(&self.primitives).await?.is_none() {
+                attempts.record_conflict()?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn next_settlement(&self, service: &str) -> Result<Option<Transition>, Failure> {
+        let read = async |reads: Reads| {
+            let found = reads.run(&self.primitives, Freshness::Linearizable).await?;
+            Ok::<Vec<_>, Failure>(found.into_kvs().filter_map(StoredInstance::decode).collect())
+        };
+        let unchanged = |transition: Transition, stored: &StoredInstance| {
+            transition.if_unchanged(&stored.kv.key, Some(&stored.kv))
+        };
+        let delete =
+            |transition, stored: &StoredInstance| unchanged(transition, stored).delete(&stored.kv.key);
+
+        // The latest failures come first: they are kept longest, and have the fewest candidates.
+        let mut departures =
+            read(Reads::default().range(self.keys.departures(service), 2 * PER_SERVICE_MAX as i64)).await?;
+        departures.sort_by_key(|stored| Reverse((stored.record.failed, stored.record.health_since_unix_ms)));
+        let Some(first) = departures.first() else { return Ok(None) };
+        let kept = if first.record.failed { PER_SERVICE_MAX } else { 0 };
+
+        if departures.len() <= PER_SERVICE_MAX {
+            let newest = RangeRequest {
+                sort_target: SortTarget::Create.into(),
+                sort_order: SortOrder::Descend.into(),
+                limit: PER_SERVICE_MAX as i64,
+                ..RangeRequest::default()
+            };
+            let ids = departures.iter().map(|stored| &stored.registration().id);
+            let keys = ids.map(|id| self.keys.instance_key(InstanceKey::Instance, service, id));
+            let reads =
+                keys.fold(Reads::default(), Reads::key).range_with(self.keys.instances(service), newest);
+            let instances = read(reads).await?;
+
+            if let Some((departure, successor)) = find_successor(&departures, &instances) {
+                let record = succeed(&successor.record, &departure.record);
+                let transition = unchanged(delete(Transition::default(), departure), successor);
+                return Ok(Some(transition.put(&successor.kv.key, &record, successor.kv.lease)));
+            }
+        }
+
+        let needless = departures.get(kept..).filter(|needless| !needless.is_empty());
+        Ok(needless.map(|needless| needless.iter().take(PER_SERVICE_MAX).fold(Transition::default(), delete)))
+    }
+}
+
+/// Returns a departure with the instance that takes its place: the same id, or else a newcomer since
+/// the failure. A newcomer that has failed too counts, so that repeated attempts leave one failure.
+fn find_successor<'a>(
+    departures: &'a [StoredInstance],
+    instances: &'a [StoredInstance],
+) -> Option<(&'a StoredInstance, &'a StoredInstance)> {
+    let started = || instances.iter().filter(|stored| !stored.record.lost && !stored.record.never_passed);
+    let failures = || departures.iter().filter(|stored| stored.record.failed);
+    let is_same =
+        |one: &StoredInstance, other: &StoredInstance| one.registration().id == other.registration().id;
+
+    let returned = departures
+        .iter()
+        .find_map(|departure| Some((departure, started().find(|stored| is_same(stored, departure))?)));
+    returned.or_else(|| {
+        failures().find_map(|failure| {
+            let InstanceRecord { joined_unix_ms, health_since_unix_ms: failed_unix_ms, .. } = failure.record;
+            let is_newcomer = |stored: &&StoredInstance| {
+                // After the clock was set back, only the order of the keys tells.
+                let is_order_known = failed_unix_ms >= joined_unix_ms
+                    || !stored.record.failed && stored.kv.create_revision > failure.kv.create_revision;
+                !is_same(stored, failure) && is_order_known && stored.record.joined_unix_ms > failed_unix_ms
+            };
+            Some((failure, started().chain(failures()).find(is_newcomer)?))
+        })
+    })
+}
+
+/// Returns the record of an instance that has taken the place of `departed`.
+fn succeed(record: &InstanceRecord, departed: &InstanceRecord) -> InstanceRecord {
+    let mut record = InstanceRecord { joined_unix_ms: 0, ..record.clone() };
+    if departed.failed {
+        add_failures(&mut record, &departed.failures_unix_ms);
+    }
+    record
 }

@@ -6,7 +6,6 @@ use tenure_proto::tenure::v1::drain::End;
 use tenure_proto::tenure::v1::{Drain, Tombstone};
 
 use super::Registry;
-use super::departures::Departure;
 use super::instance::StoredInstance;
 use super::keys::InstanceKey;
 use super::transition::{Transition, read_keys};
@@ -68,10 +67,8 @@ impl<P: Primitives> Registry<P> {
         let transition = match drain.end() {
             End::Deregister => {
                 let lease = self.lease_for_tombstone(&stored, alive.is_some()).await?;
-                let tombstone = Tombstone { incarnation: stored.incarnation() };
+                let tombstone = Tombstone { incarnation: stored.incarnation(), by_operator: false };
                 let removal = self.remove_transition(&stored, &tombstone, lease);
-                let removal =
-                    self.record_departures(removal, service, &[&record], Departure::Stopped).await?;
                 if_expired(self.forget(removal, service, id))
             }
             end @ (End::StayOut | End::Return) => {

@@ -8,9 +8,9 @@ use futures::{StreamExt, stream};
 use tenure_proto::tenure::v1::heartbeat_result::Outcome;
 use tenure_proto::tenure::v1::{Health, Heartbeat, HeartbeatResult, InstanceRecord};
 
-use super::instance::{StoredInstance, admitted_health};
+use super::instance::{StoredInstance, add_failures, admitted_health, is_routable};
 use super::keys::InstanceKey;
-use super::policy::Policy;
+use super::policy::{self, Policy};
 use super::transition::{Freshness, Read, Transition, read, read_keys};
 use super::validate;
 use super::{Attempts, Registry};
@@ -178,6 +178,9 @@ impl<P: Primitives> Registry<P> {
             *store_health = Some(self.count_report(beat, stored, policy));
         }
         if health_changed && *store_health == Some(true) {
+            if beat.health() == Health::Critical && is_routable(&record) {
+                add_failures(&mut record, &[self.now_unix_ms()]);
+            }
             record.health = beat.health;
             record.never_passed &= beat.health() != Health::Passing;
             record.note.clone_from(&beat.note);
@@ -213,7 +216,11 @@ impl<P: Primitives> Registry<P> {
             Some(_) | None => return Ok(Attempt::Done(not_registered())),
         };
 
-        let policy = Policy::from_stored(policy_kv.as_ref());
+        let mut policy = policy::decode(policy_kv.as_ref());
+        if beat.confirmed {
+            policy.down = policy.down.max(1);
+        }
+        let policy = Policy::from_message(&policy);
         let mut record = self.apply_reported_health(beat, &stored, &policy, store_health);
 
         // The `alive` key disappears with the lease, so a silent instance needs a new grant.
@@ -230,6 +237,7 @@ impl<P: Primitives> Registry<P> {
 
         if record.lost {
             record.lost = false;
+            record.failed = false;
             record.health_since_unix_ms = self.now_unix_ms();
         }
 

@@ -1,5 +1,4 @@
 //! The host of an instance. Hosts are not stored: they follow from the registrations.
-//! server/console/lib/hosts.js has the same rules.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;

@@ -6,6 +6,8 @@ use tenure_proto::tenure::v1::{Health, Instance, InstanceRecord, Registration};
 
 /// Default weight.
 const DEFAULT_WEIGHT: u32 = 100;
+/// Number of failures whose times a record keeps.
+pub const FAILURES_KEPT: usize = 3;
 
 /// A stored record with its key's revisions and lease.
 #[derive(Clone, Debug, PartialEq)]
@@ -65,6 +67,8 @@ pub fn from_record(
         mod_revision,
         lease: record.lease,
         health_since_unix_ms: record.health_since_unix_ms,
+        absent: false,
+        hosts: Vec::new(),
     }
 }
 
@@ -78,6 +82,20 @@ pub fn is_routable(record: &InstanceRecord) -> bool {
 pub fn is_in_service(record: &InstanceRecord) -> bool {
     let is_healthy = matches!(record.health(), Health::Passing | Health::Warning);
     is_healthy && record.drain.is_none() && !record.maintenance
+}
+
+/// Returns whether the instance is still starting, even if its check has failed so far.
+pub fn is_starting(record: &InstanceRecord) -> bool {
+    record.health() == Health::Starting || record.began_starting && record.never_passed
+}
+
+/// Adds times of failures to a record, which keeps the latest.
+pub fn add_failures(record: &mut InstanceRecord, times_unix_ms: &[i64]) {
+    let times = &mut record.failures_unix_ms;
+    times.extend(times_unix_ms);
+    times.sort_unstable();
+    times.dedup();
+    times.drain(..times.len().saturating_sub(FAILURES_KEPT));
 }
 
 /// Returns the health to store for a report. Many checks exit with the code of a warning when their

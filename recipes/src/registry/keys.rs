@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! services/<service>                       policy; exists while the service has a policy or instances
-//! losses/<service>                         ServiceLosses, on a lease: instances that left by failure
+//! departures/<service>/<id>                InstanceRecord, on a lease: an instance that has left
 //! registry/<service>/instance/<id>         InstanceRecord; once lost, on the lease that removes it
 //! registry/<service>/alive/<id>            empty, on the lease that heartbeats renew
 //! registry/<service>/tombstone/<id>        Tombstone, on a lease of one TTL
@@ -19,6 +19,7 @@
 
 use crate::key::Root;
 
+const DEPARTURES: &str = "departures";
 const LOSSES: &str = "losses";
 const REGISTRY: &str = "registry";
 const SERVICES: &str = "services";
@@ -99,6 +100,24 @@ pub enum ParsedKey {
     Service { service: String, kind: ServiceKey },
 }
 
+impl ParsedKey {
+    /// Parses the segments after the service's name.
+    pub(crate) fn parse(service: &str, role: &[&str]) -> Option<ParsedKey> {
+        let service = service.to_owned();
+        match *role {
+            [segment, id] => {
+                let kind = InstanceKey::ALL.into_iter().find(|kind| kind.segment() == segment)?;
+                Some(ParsedKey::Instance { service, kind, id: id.to_owned() })
+            }
+            [segment] => {
+                let kind = ServiceKey::ALL.into_iter().find(|kind| kind.segment() == segment)?;
+                Some(ParsedKey::Service { service, kind })
+            }
+            _ => None,
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct Keys(Root);
 
@@ -123,15 +142,25 @@ impl Keys {
         self.0.key(&[SERVICES, service])
     }
 
+    /// Returns the key in which version 0.4.0 remembers failed instances.
     pub fn losses(&self, service: &str) -> Vec<u8> {
         self.0.key(&[LOSSES, service])
     }
 
-    pub fn all_losses(&self) -> Range {
-        self.0.below(&[LOSSES])
+    pub fn departure(&self, service: &str, id: &str) -> Vec<u8> {
+        self.0.key(&[DEPARTURES, service, id])
     }
 
-    /// Returns the range of all of a service's keys except its policy and its losses.
+    pub fn departures(&self, service: &str) -> Range {
+        self.0.below(&[DEPARTURES, service])
+    }
+
+    /// Returns the range of the departures from services whose names start with `prefix`.
+    pub fn all_departures(&self, prefix: &str) -> Range {
+        self.0.starting(&[DEPARTURES], prefix)
+    }
+
+    /// Returns the range of all of a service's keys except its policy and its departures.
     pub fn service(&self, service: &str) -> Range {
         self.0.below(&[REGISTRY, service])
     }
@@ -163,28 +192,10 @@ impl Keys {
 
     /// Parses a key; `None` if it is not one of the registry's.
     pub fn parse(&self, key: &[u8]) -> Option<ParsedKey> {
-        let mut segments = self.0.segments(key)?.into_iter();
-        if segments.next()? != REGISTRY {
-            return None;
-        }
-
-        let service = segments.next()?;
-        let segment = segments.next()?;
-        let id = segments.next();
-        if segments.next().is_some() {
-            return None;
-        }
-
-        match id {
-            Some(id) => {
-                let kind = InstanceKey::ALL.into_iter().find(|kind| kind.segment() == segment)?;
-                Some(ParsedKey::Instance { service, kind, id })
-            }
-            None => {
-                let kind = ServiceKey::ALL.into_iter().find(|kind| kind.segment() == segment)?;
-                Some(ParsedKey::Service { service, kind })
-            }
-        }
+        let segments = self.0.segments(key)?;
+        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+        let [REGISTRY, service, ref role @ ..] = segments[..] else { return None };
+        ParsedKey::parse(service, role)
     }
 }
 

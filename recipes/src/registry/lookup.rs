@@ -8,6 +8,8 @@ use tenure_proto::tenure::v1::{
     LookupResponse, ProtectedService, Service, ServiceRange,
 };
 
+use super::hosts::{HostIndex, host_names};
+use super::instance::StoredInstance;
 use super::keys::Range;
 use super::mirror::Mirror;
 use super::policy;
@@ -45,12 +47,17 @@ impl<P: Primitives> Registry<P> {
         let after = request.after.unwrap_or_default();
         let (mirror, revision) = self.load(&range, after.revision, freshness).await?;
 
+        let instances: Box<dyn Iterator<Item = Instance> + Send> = if request.detail {
+            Box::new(self.detail(request.services.as_ref(), &mirror, revision).await?.into_iter())
+        } else {
+            Box::new(mirror.instances())
+        };
+
         let limit = if request.limit == 0 { INSTANCES_MAX } else { request.limit } as usize;
         let selector = request.selector.unwrap_or_default();
         let cursor = (after.service.as_str(), after.id.as_str());
         // One extra instance shows whether there is another page.
-        let mut selected = mirror
-            .instances()
+        let mut selected = instances
             .filter(|instance| sort_key(instance) > cursor && selects(&selector, instance))
             .take(limit + 1)
             .collect::<Vec<Instance>>();
@@ -70,6 +77,42 @@ impl<P: Primitives> Registry<P> {
         };
         let protections = services.into_iter().filter_map(protection_of).collect();
         Ok(LookupResponse { header: response_header(revision), instances: selected, next, protections })
+    }
+
+    /// Returns the instances of `mirror` and the absent ones that have failed, with their hosts.
+    async fn detail(
+        &self,
+        services: Option<&ServiceRange>,
+        mirror: &Mirror,
+        revision: i64,
+    ) -> Result<Vec<Instance>, Failure> {
+        let range = match services.and_then(|services| services.which.as_ref()) {
+            Some(Which::Service(service)) => self.keys.departures(service),
+            Some(Which::Prefix(prefix)) => self.keys.all_departures(prefix),
+            None => self.keys.all_departures(""),
+        };
+        let mut instances: Vec<Instance> = mirror.instances().collect();
+        let add_absent = |kv| {
+            let Some(stored) = StoredInstance::decode(kv).filter(|stored| stored.record.failed) else {
+                return;
+            };
+            if mirror.instance(&stored.registration().service, &stored.registration().id).is_none() {
+                instances.push(Instance { absent: true, stale: false, ..stored.instance(false) });
+            }
+        };
+        self.scan(&range, revision, Freshness::Serializable, Scan::WithValues, add_absent).await?;
+        instances.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
+
+        let mut index = HostIndex::default();
+        for instance in &mut instances {
+            instance.hosts = instance.registration.as_ref().map(host_names).unwrap_or_default();
+            index.add(&instance.hosts);
+        }
+        for Instance { hosts, .. } in &mut instances {
+            let owner = index.host_of(hosts).filter(|owner| *owner != hosts[0]).map(str::to_owned);
+            hosts.splice(..0, owner);
+        }
+        Ok(instances)
     }
 
     /// Returns the routable instances of a service, from this member's state.

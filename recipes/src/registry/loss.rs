@@ -81,6 +81,15 @@ impl<'a> Evidence<'a> {
     }
 }
 
+/// Estimates the last heartbeat of an instance whose loss was noticed at the given time. Returns
+/// that time if the lease was a session's, or has been revoked early.
+pub fn last_heard_unix_ms(stored: &StoredInstance, noticed_unix_ms: i64) -> i64 {
+    let written_unix_ms = stored.record.health_since_unix_ms;
+    let renewed_unix_ms = noticed_unix_ms.saturating_sub(stored.record.ttl_s.saturating_mul(1_000));
+    let has_expired = stored.has_own_lease() && renewed_unix_ms + NOTICE_DELAY_MS >= written_unix_ms;
+    if has_expired { renewed_unix_ms.max(written_unix_ms) } else { noticed_unix_ms }
+}
+
 /// Returns how many of `instances` remain after the largest loss that the policy accepts.
 pub fn needed_of(instances: usize, policy: &Policy) -> u32 {
     let remaining_percent = u64::from(100_u32.saturating_sub(policy.max_loss_percent));

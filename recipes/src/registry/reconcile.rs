@@ -6,11 +6,10 @@ use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{InstanceRecord, Protection};
 
-use super::departures::Departure;
-use super::instance::StoredInstance;
+use super::instance::{StoredInstance, add_failures, is_routable};
 use super::keys::{InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
-use super::loss::{ServiceCounts, is_mass_loss, needed_of};
+use super::loss::{ServiceCounts, is_mass_loss, last_heard_unix_ms, needed_of};
 use super::policy::Policy;
 use super::projection::PROJECTIONS_MAX;
 use super::survey::Survey;
@@ -18,9 +17,9 @@ use super::transition::{Freshness, Read, Transition, read, read_keys};
 use super::{ATTEMPTS_MAX, Registry};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 
-/// Number of instances per transaction: each needs two compares, three writes and one write per
+/// Number of instances per transaction: each needs two compares, four writes and one write per
 /// projection, and etcd allows 128 operations.
-const INSTANCES_PER_TXN: usize = 120 / (3 + PROJECTIONS_MAX);
+const INSTANCES_PER_TXN: usize = 120 / (4 + PROJECTIONS_MAX);
 
 /// Number of instances per lease that removes them, to limit the size of one revision.
 const INSTANCES_PER_LEASE: usize = 15 * INSTANCES_PER_TXN;
@@ -30,8 +29,8 @@ const INSTANCES_PER_LEASE: usize = 15 * INSTANCES_PER_TXN;
 enum Rewrite {
     /// Mark as lost, and remember it for a window.
     Lost,
-    /// Mark as lost at the end of the protection.
-    LostAfterProtection,
+    /// Mark as lost at the end of the protection that began at this time.
+    LostAfterProtection(i64),
     /// Restore: too many were lost at once.
     Restore,
 }
@@ -48,6 +47,7 @@ impl<P: Primitives> Registry<P> {
     pub async fn reconcile(&self, service: &str) -> Result<(), Failure> {
         let all_ids = None;
         self.reconcile_instances(service, all_ids).await?;
+        self.settle_departures(service).await?;
         self.project_standby(service).await
     }
 
@@ -174,7 +174,8 @@ impl<P: Primitives> Registry<P> {
 
         // Enough instances are alive or the timer has expired, so the silent ones are lost.
         if !silent.is_empty() {
-            self.rewrite(service, &silent, Rewrite::LostAfterProtection, &policy).await?;
+            self.rewrite(service, &silent, Rewrite::LostAfterProtection(stored.since_unix_ms), &policy)
+                .await?;
             return Ok(true);
         }
 
@@ -240,7 +241,7 @@ impl<P: Primitives> Registry<P> {
                     let (window, _) = self.grant_lease(policy.window_s).await?;
                     Leases { retention, window }
                 }
-                Rewrite::LostAfterProtection => {
+                Rewrite::LostAfterProtection(_) => {
                     let (retention, _) = self.grant_lease(policy.deregister_after_s).await?;
                     Leases { retention, window: NO_LEASE }
                 }
@@ -272,23 +273,31 @@ impl<P: Primitives> Registry<P> {
         let protection = self.keys.service_key(ServiceKey::Protection, service);
         let mut transition = match action {
             Rewrite::Lost => Transition::default().if_absent(&protection),
-            Rewrite::LostAfterProtection | Rewrite::Restore => Transition::default().if_present(&protection),
+            Rewrite::LostAfterProtection(_) | Rewrite::Restore => {
+                Transition::default().if_present(&protection)
+            }
         };
         let instances: Vec<_> = kvs.into_iter().flatten().filter_map(StoredInstance::decode).collect();
         let mut new_leases = Vec::new();
-        if action != Rewrite::Restore {
-            let records: Vec<_> = instances.iter().map(|stored| &stored.record).collect();
-            transition = self.record_departures(transition, service, &records, Departure::Failed).await?;
-        }
+        let mut departures = Vec::new();
         for stored in &instances {
-            transition = self.add_rewrite(transition, stored, action, leases);
+            let record = self.rewritten(&stored.record, action);
+            transition = self.add_rewrite(transition, stored, &record, action, leases);
+
+            let noticed_unix_ms = match action {
+                Rewrite::Lost => record.health_since_unix_ms,
+                Rewrite::LostAfterProtection(since_unix_ms) => since_unix_ms,
+                Rewrite::Restore => continue,
+            };
+            let health_since_unix_ms = last_heard_unix_ms(stored, noticed_unix_ms);
+            departures.push(InstanceRecord { health_since_unix_ms, ..record });
+
             // The record of a lost instance expires, but the operator's settings must outlast it.
-            if action != Rewrite::Restore {
-                let (extended, lease) = self.save_overrides(transition, &stored.record).await?;
-                transition = extended;
-                new_leases.push(lease);
-            }
+            let (extended, lease) = self.save_overrides(transition, &stored.record).await?;
+            transition = extended;
+            new_leases.push(lease);
         }
+        transition = self.record_departures(transition, service, departures).await?;
 
         let committed = transition.commit(&self.primitives).await?;
         if committed.is_none() {
@@ -299,12 +308,26 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
+    /// Returns the record of an instance that is marked as lost or restored now.
+    fn rewritten(&self, before: &InstanceRecord, action: Rewrite) -> InstanceRecord {
+        let lost = action != Rewrite::Restore;
+        let failed = lost && before.drain.is_none() && !before.maintenance;
+        let now_unix_ms = self.now_unix_ms();
+
+        let mut record = InstanceRecord { lost, failed, health_since_unix_ms: now_unix_ms, ..before.clone() };
+        if is_routable(before) {
+            add_failures(&mut record, &[now_unix_ms]);
+        }
+        record
+    }
+
     /// Adds the writes that mark one instance as lost or restore it. They require that the record
     /// is unchanged and that the instance has no `alive` key.
     fn add_rewrite(
         &self,
         transition: Transition,
         stored: &StoredInstance,
+        record: &InstanceRecord,
         action: Rewrite,
         leases: Leases,
     ) -> Transition {
@@ -314,20 +337,15 @@ impl<P: Primitives> Registry<P> {
         let alive_key = key(InstanceKey::Alive);
         let loss_key = key(InstanceKey::Loss);
 
-        let record = InstanceRecord {
-            lost: action != Rewrite::Restore,
-            health_since_unix_ms: self.now_unix_ms(),
-            ..stored.record.clone()
-        };
         let transition = transition
             .if_unchanged(&instance_key, Some(&stored.kv))
             .if_absent(&alive_key)
-            .put(&instance_key, &record, leases.retention)
-            .project(Some(&stored.record), Some(&record));
+            .put(&instance_key, record, leases.retention)
+            .project(Some(&stored.record), Some(record));
 
         match action {
             Rewrite::Lost => transition.put_empty(&loss_key, leases.window),
-            Rewrite::LostAfterProtection => transition,
+            Rewrite::LostAfterProtection(_) => transition,
             Rewrite::Restore => transition.delete(&loss_key),
         }
     }

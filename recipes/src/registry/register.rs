@@ -9,7 +9,6 @@ use tenure_proto::tenure::v1::{
     RegisterRequest, RegisterResponse, Registration, ServicePolicy, Tombstone, deregister_response,
 };
 
-use super::departures::Departure;
 use super::instance::{self, StoredInstance};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
@@ -209,11 +208,12 @@ impl<P: Primitives> Registry<P> {
         };
         let never_passed = matches!(health, Health::Starting | Health::Critical)
             && continued.is_none_or(|stored| stored.record.never_passed);
+        let now_unix_ms = self.now_unix_ms();
         let health_since_unix_ms = match continued {
             Some(stored) if stored.record.health() == health && !stored.record.lost => {
                 stored.record.health_since_unix_ms
             }
-            _ => self.now_unix_ms(),
+            _ => now_unix_ms,
         };
 
         let reports_nothing = request.health() == Health::Unspecified && request.note.is_empty();
@@ -226,7 +226,8 @@ impl<P: Primitives> Registry<P> {
         // A drain that is not persistent ends with the process.
         let own_drain = continued.map_or(drain, |stored| stored.record.drain.clone());
         let kept_drains = state.host_drains.iter().filter_map(|(_, kv)| kv.as_ref());
-        InstanceRecord {
+        let previous = state.stored.as_ref().map(|stored| &stored.record);
+        let mut record = InstanceRecord {
             registration: Some(registration.clone()),
             health: health.into(),
             note: note.clone(),
@@ -239,7 +240,20 @@ impl<P: Primitives> Registry<P> {
             health_since_unix_ms,
             projections: policy::decode(state.policy.as_ref()).projections,
             never_passed,
+            // Failed checks arrive as heartbeats, so a critical registration reports a failed start.
+            began_starting: request.health() != Health::Critical
+                && continued.map_or(health == Health::Starting, |stored| stored.record.began_starting),
+            joined_unix_ms: previous.map_or(now_unix_ms, |previous| previous.joined_unix_ms),
+            failures_unix_ms: previous.map(|previous| previous.failures_unix_ms.clone()).unwrap_or_default(),
+            failed: false,
+        };
+
+        // A process that is taken over has not deregistered, so it has probably crashed.
+        let is_takeover = continued.is_none() && !registration.remote;
+        if previous.is_some_and(instance::is_routable) && (is_takeover || health == Health::Critical) {
+            instance::add_failures(&mut record, &[now_unix_ms]);
         }
+        record
     }
 
     /// Builds the transition that stores the record, provided that `state` is still current.
@@ -340,18 +354,19 @@ impl<P: Primitives> Registry<P> {
         let tombstone_incarnation = incarnation_of(state.tombstone.as_ref());
         let incarnation = stored.incarnation().max(request.incarnation).max(tombstone_incarnation);
         let lease = self.lease_for_tombstone(stored, state.alive.is_some()).await?;
-        let transition = self.remove_transition(stored, &Tombstone { incarnation }, lease);
-
-        let has_failed = !is_operator && stored.record.health() == Health::Critical;
-        let departure = if has_failed { Departure::Failed } else { Departure::Stopped };
-        let transition =
-            self.record_departures(transition, &request.service, &[&stored.record], departure).await?;
+        let tombstone = Tombstone { incarnation, by_operator: is_operator };
+        let transition = self.remove_transition(stored, &tombstone, lease);
 
         // An operator removes the id with its settings. A process that leaves may return.
         let (transition, overrides_lease) = if is_operator {
             (self.forget(transition, &request.service, &request.id), None)
         } else {
-            self.save_overrides(transition, &stored.record).await?
+            let record = &stored.record;
+            let is_intended = instance::is_starting(record) || record.drain.is_some() || record.maintenance;
+            let failed = record.health() == Health::Critical && !is_intended;
+            let departure = InstanceRecord { failed, ..record.clone() };
+            let transition = self.record_departures(transition, &request.service, vec![departure]).await?;
+            self.save_overrides(transition, record).await?
         };
         let Some(revision) = transition.commit(&self.primitives).await? else {
             self.discard_lease(overrides_lease).await;
@@ -369,19 +384,17 @@ impl<P: Primitives> Registry<P> {
         let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
         let if_absent = Transition::default().if_absent(&instance_key);
 
-        // An operator, who passes the incarnation 0, also removes the saved overrides.
-        if request.incarnation == 0
-            && let Some(saved) = &state.saved_overrides
-        {
+        // An operator, who passes the incarnation 0, also removes the saved overrides and a departure.
+        if request.incarnation == 0 {
             let transition = self.forget(if_absent, &request.service, &request.id);
             let committed = transition.commit(&self.primitives).await?;
             if committed.is_some() {
-                self.discard_lease(Some(saved.lease)).await;
+                self.discard_lease(state.saved_overrides.as_ref().map(|saved| saved.lease)).await;
             }
             return Ok(committed);
         }
-        // Nothing to write: a tombstone covers this incarnation, or the request names none. A full
-        // store refuses a delayed registration without a tombstone.
+        // Nothing to write: a tombstone covers this incarnation. A full store refuses a delayed
+        // registration without a tombstone.
         let is_covered = incarnation_of(state.tombstone.as_ref()) >= request.incarnation;
         if is_covered || !has_space(&self.primitives).await? {
             return Ok(Some(state.revision));
@@ -393,7 +406,7 @@ impl<P: Primitives> Registry<P> {
         let tombstone = self.keys.instance_key(InstanceKey::Tombstone, &request.service, &request.id);
         let transition = if_absent.if_unchanged(&tombstone, state.tombstone.as_ref()).put(
             &tombstone,
-            &Tombstone { incarnation: request.incarnation },
+            &Tombstone { incarnation: request.incarnation, by_operator: false },
             lease,
         );
         transition.commit(&self.primitives).await
@@ -404,6 +417,8 @@ impl<P: Primitives> Registry<P> {
         transition
             .delete(&self.keys.instance_key(InstanceKey::Overrides, service, id))
             .delete(&self.keys.instance_key(InstanceKey::DrainTimer, service, id))
+            .delete(&self.keys.departure(service, id))
+            .delete(&self.keys.losses(service))
     }
 
     /// Returns a lease for the tombstone. The instance's own lease can be reused, as no one renews

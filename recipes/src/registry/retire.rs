@@ -1,9 +1,11 @@
 //! Deletes what remains of a service or host that will not return.
 
+use std::collections::BTreeSet;
+
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
-use tenure_proto::tenure::v1::HostDrain;
 use tenure_proto::tenure::v1::retire_response::Outcome;
+use tenure_proto::tenure::v1::{HostDrain, InstanceRecord, Registration};
 
 use super::host_drains::host_drain_range;
 use super::hosts::{HostIndex, host_names, normalize_host};
@@ -11,7 +13,7 @@ use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ParsedKey, Range};
 use super::lookup::{LATEST, Scan};
 use super::transition::{Freshness, Transition, read_keys};
-use super::{Attempts, Registry, departures, validate};
+use super::{Attempts, Registry, validate};
 use crate::check;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::refusal::Error;
@@ -23,6 +25,7 @@ impl<P: Primitives> Registry<P> {
         let range = self.keys.service(service);
         let policy = self.keys.policy(service);
         let losses = self.keys.losses(service);
+        let departures = self.keys.departures(service);
 
         let mut attempts = Attempts::default();
         loop {
@@ -35,13 +38,14 @@ impl<P: Primitives> Registry<P> {
                 is_in_use |= self.is_record(&kv) && kv.lease == NO_LEASE;
             };
             self.visit(&range, visit).await?;
+            self.visit(&departures, |_| exists = true).await?;
             if is_in_use {
                 return Ok(Outcome::InUse);
             }
 
             let unchanged = Transition::default().if_unchanged_since(&range, revision);
-            let deletion = unchanged.delete_range(range.clone()).delete(&policy).delete(&losses);
-            if deletion.commit(&self.primitives).await?.is_some() {
+            let deletion = unchanged.delete_range(range.clone()).delete_range(departures.clone());
+            if deletion.delete(&policy).delete(&losses).commit(&self.primitives).await?.is_some() {
                 exists |= self.delete_host_drains(|drain| drain.service == service).await?;
                 return Ok(if exists { Outcome::Retired } else { Outcome::NotFound });
             }
@@ -49,7 +53,7 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Deletes a host's lost instances and kept drains, unless it has an instance that is not lost.
+    /// Deletes a host's failed instances and kept drains, unless it has an instance that is not lost.
     /// Takes a transaction for each; a retry completes the rest.
     pub async fn retire_host(&self, host: &str) -> Result<Outcome, Error> {
         check::name("host", host)?;
@@ -76,35 +80,40 @@ impl<P: Primitives> Registry<P> {
     async fn plan_host_removal(&self, host: &str) -> Result<Option<Vec<Transition>>, Failure> {
         let mut index = HostIndex::default();
         let mut instances = Vec::new();
-        let visit = |kv: KeyValue| {
-            let Some(stored) = Some(kv).filter(|kv| self.is_record(kv)).and_then(StoredInstance::decode)
-            else {
-                return;
+        for (range, is_departure) in [(self.keys.services(""), false), (self.keys.all_departures(""), true)] {
+            let visit = |kv: KeyValue| {
+                let kv = Some(kv).filter(|kv| is_departure || self.is_record(kv));
+                let Some(stored) = kv.and_then(StoredInstance::decode) else { return };
+                let names = host_names(stored.registration());
+                index.add(&names);
+                instances.push((names, stored, is_departure));
             };
-            let names = host_names(stored.registration());
-            index.add(&names);
-            instances.push((names, stored.record.lost.then(|| Box::new(stored))));
-        };
-        self.visit(&self.keys.services(""), visit).await?;
+            self.visit(&range, visit).await?;
+        }
 
-        let mut services = Vec::new();
-        self.visit(&self.keys.all_losses(), |kv| services.push((departures::decode(&kv), kv))).await?;
-        services.iter().flat_map(|(value, _)| &value.losses).for_each(|loss| index.add(&loss.hosts));
-        let is_on_host =
-            |names: &[String]| names.iter().any(|name| name == host) || index.host_of(names) == Some(host);
-        let unchanged = |kv: &KeyValue| Transition::default().if_unchanged(&kv.key, Some(kv));
+        let (on_host, elsewhere): (Vec<_>, Vec<_>) = instances.iter().partition(|(names, ..)| {
+            names.iter().any(|name| name == host) || index.host_of(names) == Some(host)
+        });
+        let mut remaining: BTreeSet<_> =
+            elsewhere.iter().map(|(_, stored, _)| &stored.registration().service).collect();
 
         let mut removals = Vec::new();
-        for (_, lost) in instances.iter().filter(|(names, _)| is_on_host(names)) {
-            let Some(lost) = lost else { return Ok(None) };
-            removals.push(unchanged(&lost.kv).delete(&lost.kv.key));
-        }
-        for (mut value, kv) in services {
-            // The losses stay without their host, because a service that ran only there is still down.
-            let mut on_host = value.losses.iter_mut().filter(|loss| is_on_host(&loss.hosts)).peekable();
-            if on_host.peek().is_some() {
-                on_host.for_each(|loss| loss.hosts.clear());
-                removals.push(departures::store(unchanged(&kv), &kv, &value));
+        for (_, stored, is_departure) in on_host {
+            if !is_departure && !stored.record.lost {
+                return Ok(None);
+            }
+            let StoredInstance { kv, record } = stored;
+            let Registration { service, id, .. } = stored.registration();
+            let unchanged = Transition::default().if_unchanged(&kv.key, Some(kv));
+
+            // A service that ran only there is still down, so one failure stays without its host.
+            if *is_departure && record.failed && remaining.insert(service) {
+                let hostless =
+                    Registration { service: service.clone(), id: id.clone(), ..Default::default() };
+                let record = InstanceRecord { registration: Some(hostless), ..record.clone() };
+                removals.push(unchanged.put(&kv.key, &record, kv.lease));
+            } else {
+                removals.push(unchanged.delete(&kv.key));
             }
         }
         Ok(Some(removals))

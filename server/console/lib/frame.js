@@ -1,9 +1,10 @@
 /** What surrounds every page: navigation, search, the state of the cluster, and the user. */
 
 import { h } from "./dom.js";
-import { memberKind, quorumOf } from "./health.js";
+import { quorumOf } from "./health.js";
 import { state } from "./parts.js";
-import { hex } from "./text.js";
+import { currentReport } from "./problems.js";
+import { count, hex } from "./text.js";
 
 /** @typedef {import("./dom.js").Child} Child */
 /** @typedef {import("./health.js").Health} Health */
@@ -15,6 +16,7 @@ const ICONS = {
   hosts: "M2 2.5h12v8H2zM8 10.5v3M5 13.5h6",
   elections: "M3.5 14.5v-12h9l-2 3 2 3h-9",
   locks: "M3 7h10v7H3zM5 7V5a3 3 0 0 1 6 0v2",
+  jobs: "M2 3.5h12V14H2zM2 7h12M5 2v3M11 2v3",
   sessions: "M8 2a6 6 0 1 0 0 12A6 6 0 0 0 8 2zM8 5v3l2 2",
   keys: "M5 8a3 3 0 1 0 0 6 3 3 0 0 0 0-6zM7.2 8.8 13.5 2.5M11 5l2 2",
   members: "M2 2.5h12v4.5H2zM2 9h12v4.5H2zM4.5 4.75h1M4.5 11.25h1",
@@ -46,7 +48,7 @@ export function frame({ pages, current, health, isSilent, user, logout, search }
       "header",
       {},
       search,
-      condition && h("a", { class: "pill", href: "#/members" }, condition),
+      condition && h("a", { class: "pill", href: "#/" }, condition),
       user && h("span", { class: "account" }, h("span", {}, user), h("button", { type: "button", onclick: logout }, "Log out")),
     ),
     h("nav", { class: "pages", "aria-label": "Pages" }, links, h("p", {}, source?.map((line) => h("span", {}, line)))),
@@ -61,8 +63,10 @@ export function frame({ pages, current, health, isSilent, user, logout, search }
 function clusterState(health) {
   const { voters, reachable, needed } = quorumOf(health);
   if (!health.isLed) return state("bad", reachable < needed ? "No quorum" : "No leader");
-  if (health.alarms.length > 0) return state("bad", "Alarm");
-  if (reachable < voters) return state("doubtful", `${reachable} of ${voters} members up`);
-  const isUp = !health.status.problem && health.members.every((member) => memberKind(member) === "good");
-  return isUp ? state("good", "All members up") : state("doubtful", "Check the members");
+
+  const report = currentReport();
+  if (!report) return state(reachable < voters ? "doubtful" : "idle", `${reachable} of ${voters} members up`);
+  const { problems, incomplete } = report;
+  if (problems.length > 0) return state(problems[0].severity === "error" ? "bad" : "doubtful", count(problems.length, "problem"));
+  return incomplete.length > 0 ? state("doubtful", "Check incomplete") : state("good", "No problems");
 }

@@ -2,14 +2,10 @@
 
 import { h } from "./dom.js";
 import { state, time } from "./parts.js";
-import { byName, count, hex } from "./text.js";
+import { conditionOf, problemsOf } from "./problems.js";
+import { byName, hex } from "./text.js";
 
 /** @typedef {import("./dom.js").Child} Child */
-
-/** Entries that a member may lack without being called behind. */
-const BEHIND = 10_000;
-/** Share of the quota from which the size of the data needs attention. */
-const QUOTA_SHARE = 0.8;
 
 /**
  * @typedef {object} Member
@@ -19,7 +15,7 @@ const QUOTA_SHARE = 0.8;
  * @property {boolean} isLeader
  * @property {boolean} isLearner
  * @property {boolean} isReachable whether it responds to the asked member
- * @property {number} behind entries that another member has applied and this one has not
+ * @property {boolean} hasStarted
  */
 
 /**
@@ -36,7 +32,6 @@ const QUOTA_SHARE = 0.8;
  * @returns {Health}
  */
 export function healthOf(status) {
-  const newest = Math.max(...status.members.map((/** @type {any} */ { applied }) => applied ?? 0));
   /** @type {Member[]} */
   const members = status.members.map((/** @type {any} */ { id, name, client_urls, learner, applied }) => ({
     id,
@@ -45,7 +40,7 @@ export function healthOf(status) {
     isLeader: id === status.leader,
     isLearner: learner,
     isReachable: applied !== null,
-    behind: applied === null ? 0 : newest - applied,
+    hasStarted: Boolean(name),
   }));
   members.sort((one, other) => byName(one.name, other.name));
 
@@ -68,8 +63,9 @@ export function nameOf(members, id) {
  * @param {Member} member
  * @returns {import("./parts.js").Kind}
  */
-export function memberKind({ isReachable, behind }) {
-  return !isReachable ? "bad" : behind > BEHIND ? "doubtful" : "good";
+export function memberKind({ name, isReachable }) {
+  const [problem] = problemsOf("member", name);
+  return problem ? conditionOf(problem).kind : isReachable ? "good" : "bad";
 }
 
 /**
@@ -77,10 +73,10 @@ export function memberKind({ isReachable, behind }) {
  * @returns {Child}
  */
 export function memberState(member) {
-  const { isLeader, isLearner, isReachable, behind } = member;
+  const { name, isLeader, isLearner, isReachable, hasStarted } = member;
   const role = isLeader ? "leader" : isLearner ? "learner" : "follower";
-  const lag = behind > BEHIND ? `, ${count(behind, "entry", "entries")} behind` : "";
-  return state(memberKind(member), isReachable ? role + lag : "unreachable");
+  const problems = new Set(problemsOf("member", name).map((problem) => conditionOf(problem).text));
+  return state(memberKind(member), isReachable ? [role, ...problems].join(", ") : hasStarted ? "unreachable" : "unstarted");
 }
 
 /**
@@ -90,18 +86,19 @@ export function memberState(member) {
  * @returns {Child}
  */
 export function quotaBar(share) {
-  const kind = share >= 1 ? "bad" : share > QUOTA_SHARE ? "doubtful" : "good";
+  const problem = problemsOf("cluster", "").find(({ code }) => code === "no-space" || code === "low-space");
+  const kind = problem ? conditionOf(problem).kind : "good";
   const fill = h("span", { class: kind, style: `width: ${Math.min(100, share * 100).toFixed(1)}%` });
   return h("span", { class: "bar", role: "img", "aria-label": `${Math.round(share * 100)}% of the quota` }, fill);
 }
 
 /**
- * Counts the voting members.
+ * Counts the voting members. An added one votes only after its start, but those of a new cluster count at once.
  *
  * @param {Health} health
  */
-export function quorumOf({ members }) {
-  const voters = members.filter(({ isLearner }) => !isLearner);
+export function quorumOf({ members, isLed }) {
+  const voters = members.filter(({ isLearner, hasStarted }) => !isLearner && (hasStarted || !isLed));
   const missing = voters.filter(({ isReachable }) => !isReachable).map(({ name }) => name);
   return { voters: voters.length, missing, reachable: voters.length - missing.length, needed: Math.floor(voters.length / 2) + 1 };
 }

@@ -1,6 +1,7 @@
-/** Groups instances, locks and terms by their host, and judges each host. */
+/** Groups instances, locks and terms by their host. */
 
-import { countsOf, isSilent } from "./registry.js";
+import { condition } from "./problems.js";
+import { countsOf } from "./registry.js";
 
 /**
  * @typedef {object} Host
@@ -31,60 +32,31 @@ export function normalizeHost(host) {
 }
 
 /**
- * Returns the names of the host of a registration, holder or candidate, the most reliable first, as
- * recipes/src/registry/hosts.rs does.
- *
- * @param {any} [subject]
- * @returns {string[]}
- */
-export function hostNames({ id, labels, machine, endpoints } = {}) {
-  const portSuffix = `:${endpoints?.[0]?.port}`;
-  const nameInId = labels?.host === undefined && id?.endsWith(portSuffix) ? id.slice(0, -portSuffix.length) : "";
-  return [...new Set([labels?.host, machine, nameInId, endpoints?.[0]?.host].map((name) => normalizeHost(name ?? "")))].filter(Boolean);
-}
-
-/**
- * Returns the host of each further name and address, or "" if it may belong to several.
- *
- * @param {any[]} instances
- * @returns {Map<string, string>}
- */
-function ownersOfAliases(instances) {
-  const owners = new Map();
-  for (const [name, ...aliases] of instances.map(({ registration }) => hostNames(registration))) {
-    for (const alias of aliases) {
-      const isShared = /^(?:localhost|127\.[\d.]+|::1)$/u.test(alias) || (owners.get(alias) ?? name) !== name;
-      owners.set(alias, isShared ? "" : name);
-    }
-  }
-  return owners;
-}
-
-/**
  * @param {{services?: import("./registry.js").Service[], locks?: any[], elections?: any[], drains?: any[]}} inventory
  * @returns {Host[]}
  */
 export function hostsOf({ services = [], locks = [], elections = [], drains = [] }) {
-  const instances = services.flatMap((service) => service.instances);
-  const owners = ownersOfAliases(instances);
   /** @type {Map<string, Host>} */
   const hosts = new Map();
-  const locate = (/** @type {any} */ subject) => {
-    const names = hostNames(subject);
-    const owner = names.length === 1 && owners.get(names[0] ?? "");
-    return (owner ? [owner, ...names] : names).map((name, index) => {
-      const host = hosts.get(name) ?? { name, isAlias: true, instances: [], drains: [], locks: [], terms: [], lostTerms: [] };
-      host.isAlias &&= index > 0;
-      hosts.set(name, host);
-      return host;
-    });
+  const named = (/** @type {string} */ name, isAlias = false) => {
+    const host = hosts.get(name) ?? { name, isAlias, instances: [], drains: [], locks: [], terms: [], lostTerms: [] };
+    host.isAlias &&= isAlias;
+    hosts.set(name, host);
+    return host;
   };
-
-  for (const instance of instances) {
-    for (const host of locate(instance.registration)) host.instances.push(instance);
+  for (const instance of services.flatMap((service) => service.instances)) {
+    for (const [index, name] of (instance.hosts ?? []).entries()) named(name, index > 0).instances.push(instance);
   }
+
+  /** @type {(subject: any) => Host[]} the listed hosts that have the subject's name, and then that alias */
+  const locate = (subject) => {
+    const name = normalizeHost(subject?.labels?.host ?? "");
+    const alias = hosts.get(name);
+    if (alias?.isAlias) return [...new Set(alias.instances.map((one) => named(one.hosts[0]))), alias];
+    return name ? [named(name)] : [];
+  };
   for (const drain of drains) {
-    for (const host of locate({ machine: drain.host })) host.drains.push(drain);
+    for (const host of locate({ labels: drain })) host.drains.push(drain);
   }
   for (const { name, holders = [] } of locks) {
     for (const holder of holders) locate(holder)[0]?.locks.push({ name, holder });
@@ -99,18 +71,14 @@ export function hostsOf({ services = [], locks = [], elections = [], drains = []
 
 /**
  * @param {Host} host
- * @returns {{kind: import("./parts.js").Kind, text: string}}
+ * @returns {import("./problems.js").Condition}
  */
-export function hostCondition({ instances, lostTerms, drains }) {
-  if (instances.length === 0 && drains.length > 0) return { kind: "idle", text: "drained" };
-  if (instances.length === 0) return lostTerms.length > 0 ? { kind: "doubtful", text: "lost a term" } : { kind: "good", text: "active" };
-
-  const { doubtful, bad, idle } = countsOf(instances);
-  if (idle === instances.length) return { kind: "idle", text: instances.every(({ drain }) => drain) ? "drained" : "out of rotation" };
-  if (instances.every(isSilent)) return { kind: "bad", text: "down" };
-  if (instances.every((one) => isSilent(one) || one.health === "HEALTH_CRITICAL")) return { kind: "bad", text: "failing" };
-  if (bad > 0) return { kind: "doubtful", text: "degraded" };
-  return doubtful > 0 ? { kind: "doubtful", text: "warning" } : { kind: "good", text: "healthy" };
+export function hostCondition({ name, instances, lostTerms, drains }) {
+  const { good, doubtful, bad, idle } = countsOf(instances);
+  if (bad > 0) return condition("host", name, { kind: good + doubtful > 0 ? "doubtful" : "bad", text: `${bad} failing` });
+  if (good + doubtful > 0) return condition("host", name, { kind: "good", text: "serving" });
+  if (idle + drains.length > 0) return condition("host", name, { kind: "idle", text: instances.every(({ drain }) => drain) ? "drained" : "out of rotation" });
+  return lostTerms.length > 0 ? { kind: "doubtful", text: "lost a term" } : { kind: "good", text: "active" };
 }
 
 /**

@@ -19,7 +19,7 @@ const REQUEST = { kinds: ["ELECTION", "JOB", "SERVICE"], limit: 50 };
 const PAUSE = 2_500;
 
 /** @type {Record<string, string>} */
-const PAGES = { ELECTION: "elections", JOB: "locks", SERVICE: "services" };
+const PAGES = { ELECTION: "elections", JOB: "jobs", SERVICE: "services" };
 /** @type {Record<string, string>} */
 const TERM_VERBS = { LEADING: "elected", LOST: "lost leader", REVOKED: "deposed leader" };
 

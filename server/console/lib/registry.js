@@ -1,9 +1,10 @@
-/** Loads services with their instances, and judges their health. */
+/** Loads services with their instances, and describes them. */
 
 import { bar } from "./charts.js";
-import { below, bytes, text } from "./keys.js";
+import { below } from "./keys.js";
 import { loadPages } from "./lists.js";
 import { labelTexts, time } from "./parts.js";
+import { condition } from "./problems.js";
 import { word } from "./text.js";
 
 /** @typedef {import("../main.js").Context} Context */
@@ -48,7 +49,7 @@ export async function loadServices({ cluster, permissions }, signal, scopes = pe
   let isCut = false;
 
   for (const { name, isPrefix } of scopes) {
-    const request = { services: isPrefix ? { prefix: name } : { service: name }, limit: PAGE, serializable: cluster.isLeaderless, after: undefined };
+    const request = { services: isPrefix ? { prefix: name } : { service: name }, limit: PAGE, detail: true, serializable: cluster.isLeaderless, after: undefined };
     let found = /** @type {any[]} */ ([]);
     for (let page = 0; page === 0 || (request.after && page < PAGES_MAX); page++) {
       const told = await cluster.call("/v1/registry/lookup", request, signal);
@@ -69,29 +70,8 @@ export async function loadServices({ cluster, permissions }, signal, scopes = pe
     for (const service of list.items) if (isPrefix || service.name === name) listed.set(service.name, service);
   }
 
-  // Without the policies, the instances are still worth showing.
-  const stored = cluster.isLeaderless && permissions.isRoot ? await loadStoredPolicies(cluster, signal).catch(() => []) : [];
-  for (const { service, policy } of stored) {
-    const isWanted = scopes.some(({ name, isPrefix }) => (isPrefix ? service.startsWith(name) : service === name));
-    if (isWanted) listed.set(service, { ...listed.get(service), policy });
-  }
-
   const names = new Set([...listed.keys(), ...instances.keys()]);
   return { items: [...names].map((name) => serviceOf(name, instances.get(name) ?? [], listed.get(name), isCut)), isCut };
-}
-
-/**
- * Reads the first policies from their keys, which needs no quorum.
- *
- * @param {Context["cluster"]} cluster
- * @param {AbortSignal} signal
- * @returns {Promise<{service: string, policy: any}[]>}
- */
-async function loadStoredPolicies(cluster, signal) {
-  const { kvs = [] } = await cluster.call("/v3/kv/range", { ...below("services"), limit: PAGE, serializable: true }, signal);
-  const { records } = await cluster.call("/ui/decode", { records: kvs }, signal);
-  const nameOf = (/** @type {any} */ { key }) => decodeURIComponent(text(bytes(key))?.split("/").at(-1) ?? "");
-  return records.map((/** @type {any} */ { value }, /** @type {number} */ index) => ({ service: nameOf(kvs[index]), policy: value }));
 }
 
 /**
@@ -151,16 +131,6 @@ export function instanceKind({ routable, share, health, stale, drain, maintenanc
 }
 
 /**
- * Returns whether an instance's heartbeats have stopped.
- *
- * @param {any} instance
- * @returns {boolean}
- */
-export function isSilent({ health, stale = false }) {
-  return stale || health === "HEALTH_LOST";
-}
-
-/**
  * Formats an instance's share of its service's traffic.
  *
  * @param {any} instance
@@ -179,19 +149,9 @@ export function protectionEnd({ protection, policy }) {
   return time(protection.until_unix_ms ?? Number(protection.since_unix_ms) + Number(policy?.max_protect_s ?? PROTECT_SECONDS) * 1_000);
 }
 
-/**
- * Judges a service, and names its condition.
- *
- * @param {Service} service
- * @returns {{kind: Kind, text: string}}
- */
-export function serviceCondition({ counts, total, routable, policy, protection }) {
-  if (total === 0 && !policy?.min_available) return { kind: "idle", text: "empty" };
-  if (routable === 0) return { kind: "bad", text: "down" };
-  if (protection) return { kind: "bad", text: "protected" };
-  if (counts.bad >= routable || routable < (policy?.min_available ?? 0)) return { kind: "bad", text: "degraded" };
-  if (counts.bad > 0) return { kind: "doubtful", text: "degraded" };
-  return counts.doubtful > 0 ? { kind: "doubtful", text: "warning" } : { kind: "good", text: "healthy" };
+/** @param {Service} service */
+export function serviceCondition({ name, total, serving }) {
+  return condition("service", name, serving > 0 ? { kind: "good", text: "healthy" } : { kind: "idle", text: total > 0 ? "no traffic" : "empty" });
 }
 
 /**
@@ -214,7 +174,8 @@ export function healthBar(counts) {
  * @param {any} instance
  * @returns {string[]}
  */
-export function instanceStates({ health, drain, maintenance, stale, routable, share }) {
+export function instanceStates({ health, drain, maintenance, stale, routable, share, absent }) {
+  if (absent) return ["failed and gone"];
   const drained = drain && (drain.over ? "drained" : "draining");
   const reported = `${stale ? "last reported " : ""}${word(health, "HEALTH_")}`;
   return [reported, drained, maintenance && "in maintenance", stale && "stale", routable && share === 0 && "weight 0"].filter(Boolean);
@@ -237,5 +198,5 @@ export function hostAndPort({ host = "", port }) {
 export function instanceText(instance) {
   const { id, zone, version, endpoints = [], labels } = instance.registration;
   const [, kindName] = KIND_NAMES.find(([kind]) => kind === instanceKind(instance)) ?? [];
-  return [id, zone, version, ...endpoints.map(hostAndPort), ...labelTexts(labels), ...instanceStates(instance), kindName, instance.note].join(" ");
+  return [id, ...(instance.hosts ?? []), zone, version, ...endpoints.map(hostAndPort), ...labelTexts(labels), ...instanceStates(instance), kindName, instance.note].join(" ");
 }

@@ -8,7 +8,7 @@ import { matches } from "./text.js";
 /** @typedef {{kind: string, name: string, href: string, detail?: Child, text?: string}} Result `text`: searched instead of the name */
 
 /** Kinds of results, in the order in which they are listed. */
-export const KINDS = ["service", "host", "election", "lock", "instance", "key"];
+export const KINDS = ["service", "host", "election", "lock", "job", "instance", "key"];
 const SUGGESTIONS_MAX = 8;
 
 export class SearchField {

@@ -8,6 +8,7 @@ import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
 import { loadElections } from "../lib/lists.js";
 import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, section, state, time } from "../lib/parts.js";
+import { problemsOf } from "../lib/problems.js";
 import { Table } from "../lib/table.js";
 import { ago, clock, hex, now, span, successorWait, word } from "../lib/text.js";
 
@@ -20,8 +21,6 @@ import { ago, clock, hex, now, span, successorWait, word } from "../lib/text.js"
 /** Terms in the table, and the latest of them that are in the timeline. */
 const TERMS = 100;
 const TIMELINE_TERMS = 12;
-/** Time after which an election that its last leader left on purpose counts as unused, in milliseconds. */
-const UNUSED_AFTER = 86_400_000;
 
 /**
  * @param {Context} context
@@ -69,15 +68,12 @@ export function elections(context) {
 }
 
 /**
- * Judges an election of the list. A vacancy is critical unless the last leader left on purpose and nobody waits.
- *
  * @param {any} election
  * @returns {Kind}
  */
-export function electionKind({ term, vacant, candidates }) {
+export function electionKind({ name, vacant }) {
   if (!vacant) return "good";
-  if (candidates || (term && isLost(term))) return "bad";
-  return !term || now() - Number(term.end_unix_ms ?? now()) > UNUSED_AFTER ? "idle" : "doubtful";
+  return problemsOf("election", name).length > 0 ? "bad" : "idle";
 }
 
 /**
@@ -160,7 +156,7 @@ export function election(context, name) {
     view() {
       const { term, vacant, handover, candidates = [], policy = {} } = told;
       const leader = vacant ? undefined : term?.leader;
-      const kind = electionKind({ term, vacant, candidates: candidates.length });
+      const kind = electionKind({ name, vacant });
       return [
         h("p", { class: "summary" }, state(kind, vacant ? "vacant" : "elected"), " ", leads(name, told)),
         facts([
@@ -225,14 +221,12 @@ function candidateTable(context, name, told) {
 }
 
 /**
- * Judges a term. A leader that resigns with a note, such as an exit code, has usually failed.
- *
  * @param {any} term
  * @returns {Kind}
  */
-function termKind({ end, note }) {
+function termKind({ end, failed }) {
   if (!end) return "good";
-  return end === "RESIGNED" && note ? "doubtful" : "idle";
+  return failed ? "doubtful" : "idle";
 }
 
 /**

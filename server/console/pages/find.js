@@ -3,7 +3,6 @@
 import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { hostsOf } from "../lib/hosts.js";
-import { jobResult, loadJobs } from "../lib/jobs.js";
 import { INTERNAL, after, encode, legible, shown } from "../lib/keys.js";
 import { loadElections, loadKeys, loadLocks } from "../lib/lists.js";
 import { address, empty, state, unbroken } from "../lib/parts.js";
@@ -13,6 +12,7 @@ import { Table } from "../lib/table.js";
 import { count, matches } from "../lib/text.js";
 import { leaderState } from "./elections.js";
 import { hostState } from "./hosts.js";
+import { jobResult, loadJobs } from "./jobs.js";
 import { lockState } from "./locks.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
@@ -92,7 +92,7 @@ function searching(context, words, prefersExact) {
     view: () => [
       results.length > 0
         ? [h("p", { class: "summary" }, `${count(results.length, "match", "matches")}.`), table.view(results)]
-        : words && empty("No service, host, instance, election, lock or key matches. Free locks without a job and the values of keys are not searched."),
+        : words && empty("No service, host, instance, election, lock, job or key matches. Free locks and the values of keys are not searched."),
       isCut && h("p", { class: "quiet" }, "There are too many names to search all. A complete name is always found."),
       context.cluster.isLeaderless && h("p", { class: "quiet" }, "Locks and elections cannot be searched without a leader."),
     ],
@@ -124,17 +124,17 @@ export async function loadResults(context, signal, name) {
   ]);
 
   const [services, elections, locks, keys] = lists;
-  const jobs = isLed ? await loadJobs(context, signal, locks.items, name) : none;
-  const lockNames = new Set(locks.items.map((one) => one.name));
-  const freeJobs = jobs.items.filter((job) => !lockNames.has(job.name));
+  const jobs = isLed ? await loadJobs(context, signal, name) : none;
+  const jobNames = new Set(jobs.items.map((one) => one.name));
+  const plainLocks = locks.items.filter((one) => !jobNames.has(one.name));
   const hosts = name ? [] : hostsOf({ services: services.items, elections: elections.items, locks: locks.items });
 
   const results = [
     ...hosts.map((one) => ({ kind: "host", name: one.name, href: address("hosts", one.name), detail: hostState(one) })),
     ...services.items.flatMap(serviceResults),
     ...elections.items.map((one) => ({ kind: "election", name: one.name, href: address("elections", one.name), detail: leaderState(one) })),
-    ...locks.items.map((one) => ({ kind: "lock", name: one.name, href: address("locks", one.name), detail: lockState(one) })),
-    ...freeJobs.map((job) => ({ kind: "lock", name: job.name, href: address("locks", job.name), detail: ["last run ", jobResult(job)] })),
+    ...plainLocks.map((one) => ({ kind: "lock", name: one.name, href: address("locks", one.name), detail: lockState(one) })),
+    ...jobs.items.map((one) => ({ kind: "job", name: one.name, href: address("jobs", one.name), detail: jobResult(one) })),
     ...keys.items.map((key) => ({ kind: "key", name: legible(key), href: address("keys", shown(key)) })),
   ];
   return { results, isCut: [...lists, jobs].some(({ isCut }) => isCut) };

@@ -7,7 +7,8 @@ import { reload } from "../lib/follow.js";
 import { hostCondition, hostsOf, normalizeHost, serviceNames } from "../lib/hosts.js";
 import { loadInventory } from "../lib/inventory.js";
 import { below } from "../lib/keys.js";
-import { URGENCY, asCommand, chips, empty, link, section, state, time, unbroken } from "../lib/parts.js";
+import { URGENCY, asCommand, chips, empty, link, section, time, unbroken } from "../lib/parts.js";
+import { conditionState } from "../lib/problems.js";
 import { countsOf, instanceText } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { ago, count, who } from "../lib/text.js";
@@ -159,8 +160,7 @@ async function loadDrains({ cluster, permissions }, { services }, signal) {
 
 /** @param {Host} host */
 export function hostState(host) {
-  const { kind, text } = hostCondition(host);
-  return state(kind, text);
+  return conditionState(hostCondition(host));
 }
 
 /**
@@ -173,7 +173,7 @@ function hostActions({ cluster, permissions }, { name, instances, drains }, { se
   if (cluster.isLeaderless || isCut) return [];
 
   // A drain that is not persistent ends with the process, so it is replaced.
-  const writable = instances.filter(({ registration }) => permissions.allow("WRITE", below("registry", { name: registration.service })));
+  const writable = instances.filter(({ registration, absent }) => !absent && permissions.allow("WRITE", below("registry", { name: registration.service })));
   const undrained = new Set(writable.filter(({ drain }) => !drain?.persistent));
   const drained = writable.filter(({ drain }) => drain);
   const kept = drains.filter(({ service }) => (service ? permissions.allow("WRITE", below("registry", { name: service })) : permissions.isRoot));

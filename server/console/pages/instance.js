@@ -3,7 +3,6 @@
 import { REASON } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
-import { hostNames } from "../lib/hosts.js";
 import { below } from "../lib/keys.js";
 import { asCommand, chips, empty, facts, labelTexts, link, section, state, time, unbroken } from "../lib/parts.js";
 import { hostAndPort, instanceKind, instanceStates, loadServices, protectionEnd, trafficShare } from "../lib/registry.js";
@@ -57,7 +56,7 @@ export function instancePage(context, service, id) {
       if (!instance) return empty(`${id} is not registered in ${service}.`);
       const { registration, share, stale, weight = 0, note, drain, health_since_unix_ms } = instance;
       const { endpoints = [], zone, version, labels, session, remote } = registration;
-      const [host] = hostNames(registration);
+      const [host] = instance.hosts ?? [];
       return [
         h("p", { class: "summary" }, state(instanceKind(instance), instanceStates(instance).join(", ")), share > 0 ? ` Receives ${trafficShare(instance)} of the traffic.` : " Receives no traffic."),
         facts([
@@ -136,7 +135,7 @@ export function instanceState(instance) {
  * @param {any} instance
  * @returns {Action[]}
  */
-export function instanceActions({ cluster, permissions }, { registration, health, mod_revision, drain, maintenance }) {
+export function instanceActions({ cluster, permissions }, { registration, health, mod_revision, drain, maintenance, absent }) {
   const { service, id, remote } = registration;
   const isPermitted = !cluster.isLeaderless && permissions.allow("WRITE", below("registry", { name: service }));
   /** @type {(change: object, result: string) => Promise<string>} */
@@ -167,7 +166,7 @@ export function instanceActions({ cluster, permissions }, { registration, health
 
   // A process that still sends heartbeats would register again.
   const isDead = health === "HEALTH_LOST" || (remote && ["HEALTH_CRITICAL", "HEALTH_STARTING"].includes(health));
-  return [draining, maintaining, ...(isDead ? [removal(cluster, registration, health)] : [])].map((action) => ({ ...action, isPermitted }));
+  return [...(absent ? [] : [draining, maintaining]), ...(isDead || absent ? [removal(cluster, registration, health)] : [])].map((action) => ({ ...action, isPermitted }));
 }
 
 /**
@@ -191,12 +190,12 @@ function removal(cluster, { service, id, incarnation }, health) {
     isDestructive: true,
     says: `Removes ${id} from ${service}. It returns only if it is registered again.`,
     run: async () => {
-      // The server compares only the incarnation, so check first that the instance has not recovered.
-      const { instances = [] } = await cluster.call("/v1/registry/lookup", { services: { service }, selector: { healths: [health] } });
-      const isUnchanged = instances.some((/** @type {any} */ one) => one.registration.id === id);
-      const { outcome } = isUnchanged ? await cluster.call("/v1/registry/deregister", { service, id, incarnation }) : { outcome: "CHANGED" };
+      // An operator's removal is unconditional, so check first that the instance has not recovered or restarted.
+      const { instances = [] } = await cluster.call("/v1/registry/lookup", { services: { service }, selector: { healths: [health] }, detail: true });
+      const isUnchanged = instances.some((/** @type {any} */ one) => one.registration.id === id && one.registration.incarnation === incarnation);
+      if (!isUnchanged) throw new Error(`${id} was modified concurrently. No changes were made.`);
 
-      if (outcome !== "DEREGISTERED") throw new Error(`${id} was modified concurrently. No changes were made.`);
+      await cluster.call("/v1/registry/deregister", { service, id });
       return `${id} was removed.`;
     },
   };

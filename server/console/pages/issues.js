@@ -1,63 +1,74 @@
-/** The overview's list of problems. The server decides what they are. */
+/** Shows problems with their remedies, and retires their subjects. */
 
-import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { link, state, time } from "../lib/parts.js";
 import { count } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {{problems?: any[], incomplete?: string[], checked_unix_ms?: string, restricted?: boolean}} Report */
+/** @typedef {import("../main.js").Context} Context */
 
-/** @type {Record<string, string>} the page of each kind of subject */
-const PAGES = { service: "services", host: "hosts", election: "elections", lock: "locks", job: "locks" };
-
-/**
- * @param {import("../lib/cluster.js").Cluster} cluster
- * @param {AbortSignal} signal
- * @returns {Promise<Report>}
- */
-export function loadProblems(cluster, signal) {
-  return cluster.call("/v1/problems/list", {}, signal).catch((error) => {
-    // A member of an earlier version lacks the call.
-    if (error instanceof Failure && error.kind === "refused") return { incomplete: [`this member does not list problems (${error.message})`] };
-    throw error;
-  });
-}
+/** The problems that stay until a subject that is gone for good is retired, with what that deletes. */
+const RETIRABLE = new Map([
+  ["service-down", "its policy, its failed instances and their settings"],
+  ["host-down", "its failed instances and kept drains"],
+  ["election-vacant", "its policy and its terms"],
+  ["job-overdue", "the record of its latest run, so the current slot can run again"],
+]);
 
 /**
  * Says how many problems there are, and what was not checked.
  *
- * @param {Report} report
- * @param {string} member the one that was asked
+ * @param {import("../lib/problems.js").Report} report
  * @returns {Child}
  */
-export function verdict({ problems = [], incomplete = [], checked_unix_ms: checked, restricted }, member) {
+export function verdict({ problems, incomplete, checked_unix_ms: checked, restricted }) {
   return [
     problems.length > 0 && `${count(problems.length, "problem needs", "problems need")} attention. `,
     incomplete.length > 0 ? `The check is incomplete: ${incomplete.join("; ")}. ` : problems.length === 0 && "No problems found. ",
     restricted && "Only what you may read is included. ",
-    checked && h("small", { class: "quiet" }, "As of ", time(checked), `; disks and certificates only of ${member}.`),
+    checked && h("small", { class: "quiet" }, "As of ", time(checked), "."),
   ];
 }
 
 /**
+ * @param {Context} context
  * @param {any} problem
  * @returns {Child}
  */
-export function problemRow({ code, severity, kind, name, message, remedy, since_unix_ms: since }) {
+export function problemRow(context, problem) {
+  const { code, severity, kind, name, message, remedy, since_unix_ms: since } = problem;
   const subject = `${kind} ${name}`;
-  const page = PAGES[kind];
-  const anchor = page ? link(page, name) : h("a", { href: "#/members" }, name);
+  const anchor = kind === "member" ? h("a", { href: "#/members" }, name) : link(`${kind}s`, name);
   const text = message.startsWith(subject) ? [`${capitalize(kind)} `, anchor, message.slice(subject.length)] : capitalize(message);
   const advice = capitalize(remedy).split("`").map((part, index) => (index % 2 === 1 ? h("code", {}, part) : part));
 
   return h(
     "li",
-    { title: code },
+    { key: `${code} ${message}`, title: code },
     severity === "error" ? state("bad", "Critical") : state("doubtful", "Warning"),
     " ",
-    h("span", {}, text, ". ", since && ["Since ", time(since), ". "], h("small", { class: "quiet" }, advice, ".")),
+    h("div", {}, text, ". ", since && ["Since ", time(since), ". "], h("small", { class: "quiet" }, advice, "."), context.actions.form(`${code} ${name}`)),
+    RETIRABLE.has(code) && context.actions.button(`${code} ${name}`, retiring(context, problem)),
   );
+}
+
+/**
+ * @param {Context} context
+ * @param {any} problem
+ * @returns {import("../lib/actions.js").Action}
+ */
+function retiring({ cluster, permissions }, { code, kind, name }) {
+  return {
+    label: "Retire",
+    isPermitted: permissions.isRoot && !cluster.isLeaderless,
+    isDestructive: true,
+    says: `Use this if the ${kind} ${name} is gone for good. It deletes ${RETIRABLE.get(code)}.`,
+    run: async () => {
+      const { outcome, deleted } = await (kind === "election" ? cluster.call("/v1/elections/delete", { name }) : cluster.call("/v1/problems/retire", { [kind]: name }));
+      if (kind === "election" ? !deleted : outcome === "IN_USE") throw new Error(`The ${kind} ${name} is still in use. No changes were made.`);
+      return `The ${kind} ${name} was retired.`;
+    },
+  };
 }
 
 /** @param {string} text */

@@ -1,18 +1,17 @@
-/** The lists of locks and jobs, and one lock with its holders, its queue and its job's latest run. */
+/** The list of locks, and one lock with its holders, its queue and its job's latest run. */
 
 import { REASON } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { History } from "../lib/history.js";
-import { isOverdue, jobKind, jobResult, loadJobs } from "../lib/jobs.js";
 import { below } from "../lib/keys.js";
 import { loadLocks } from "../lib/lists.js";
-import { URGENCY, asCommand, empty, facts, link, section, state, time } from "../lib/parts.js";
+import { asCommand, empty, facts, link, section, state } from "../lib/parts.js";
 import { Table } from "../lib/table.js";
 import { ago, count, hex, span, successorWait, who } from "../lib/text.js";
+import { jobResult, lastRun, loadJobs } from "./jobs.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
-/** @typedef {import("../lib/jobs.js").Job} Job */
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
 
@@ -25,9 +24,6 @@ export function locks(context) {
   /** @type {any[]} */
   let known = [];
   let isCut = false;
-  /** @type {import("../lib/lists.js").List<Job>} */
-  let jobs = { items: [], isCut: false };
-  const jobList = jobTable(context);
   const holderNames = (/** @type {any} */ { holders = [] }) => holders.map((/** @type {any} */ { labels, owner_id }) => who(labels, owner_id)).join(" ");
   /** @type {Table<any>} */
   const table = new Table(redraw, {
@@ -47,10 +43,7 @@ export function locks(context) {
     title: "Locks",
     follow: (signal) =>
       reload(cluster, signal, permissions.scopes("lock").map((scope) => below("lock", scope)), async () => {
-        const list = await loadLocks(context, signal);
-        jobs = await loadJobs(context, signal, list.items);
-        known = list.items;
-        isCut = list.isCut;
+        ({ items: known, isCut } = await loadLocks(context, signal));
         changed();
       }),
     view() {
@@ -60,51 +53,10 @@ export function locks(context) {
       return [
         known.length > 0 ? table.view(known) : none,
         isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls locks" to list all.`),
-        jobs.items.length > 0 && section("Scheduled jobs", jobList.view(jobs.items)),
-        jobs.isCut && h("p", { class: "quiet" }, 'Not all jobs are shown. Run "tenure ls jobs" to list all.'),
         asCommand(cluster.address, ["ls", "locks"], "/v1/locks/list"),
       ];
     },
   };
-}
-
-/**
- * @param {Context} context
- * @returns {Table<Job>}
- */
-function jobTable({ redraw }) {
-  return new Table(redraw, {
-    name: "Scheduled jobs",
-    key: ({ name }) => name,
-    sortBy: "Result",
-    filter: { prefix: "jobs-", label: "Filter by job, host or result", text: (job) => `${job.name} ${job.process} ${job.state} ${isOverdue(job) ? "overdue" : ""}` },
-    columns: [
-      { title: "Job", class: "name", cell: ({ name }) => link("locks", name), order: ({ name }) => name },
-      { title: "Last started", class: "tight", cell: ({ started }) => time(started), order: ({ started }) => started, isDescending: true },
-      { title: "Process", cell: ({ process }) => process, order: ({ process }) => process },
-      { title: "Result", class: "wide", cell: jobResult, order: (job) => URGENCY[jobKind(job)] },
-    ],
-  });
-}
-
-/**
- * @param {Job} job
- * @returns {Child}
- */
-function lastRun(job) {
-  return facts([
-    ["Result", jobResult(job)],
-    ["Process", job.process],
-    ["Started", time(job.started)],
-    ["Finished", job.finished > 0 && [time(job.finished), ` after ${span(Math.max(0, job.finished - job.started) / 1_000)}`]],
-    ["Last success", time(job.lastSuccess, "none recorded")],
-    [isOverdue(job) ? "Overdue since" : "Next run before", job.overdue > 0 && time(job.overdue)],
-    ["Slot", time(job.slot)],
-    ["Period", job.period > 0 && span(job.period)],
-    ["Time zone", job.timeZone],
-    ["Attempt", job.attempt > 1 && String(job.attempt)],
-    ["Token", String(job.token)],
-  ]);
 }
 
 /**
@@ -134,7 +86,7 @@ export function lock(context, name) {
   /** @type {any} */
   let told = {};
   let since = 0;
-  /** @type {Job | undefined} */
+  /** @type {any} */
   let job;
   const body = { name, limit: 1_000 };
   const passed = () => (Date.now() - since) / 1_000;
@@ -147,17 +99,17 @@ export function lock(context, name) {
       reload(cluster, signal, [below("lock", { name })], async () => {
         told = await cluster.call("/v1/locks/inspect", body, signal);
         since = Date.now();
-        [job] = (await loadJobs(context, signal, [{ name, holders: told.holders }], name)).items;
+        [job] = (await loadJobs(context, signal, name)).items;
         await history.load(signal);
         changed();
       }),
     view() {
       const { lock, holders = [], waiters = [], policy = {} } = told;
       return [
-        h("p", { class: "summary" }, why(name, told, passed())),
+        job && [h("p", { key: "job", class: "summary" }, "Last run: ", jobResult(job)), lastRun(job)],
+        (!job || holders.length > 0 || lock?.delay || lock?.revoked) && h("p", { key: "lock", class: "summary" }, why(name, told, passed())),
         holders.length > 0 && section("Held by", holderList.view(holders)),
         waiters.length > 0 && section(`Queue: ${count(lock?.waiter_count, "waiter")}`, queue.view(waiters)),
-        job && section("Last run", lastRun(job)),
         facts([
           ["Lock delay", Number(policy.delay_s ?? 0) > 0 ? span(Number(policy.delay_s)) : undefined],
           ["Permits", policy.capacity],

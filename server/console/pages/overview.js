@@ -6,11 +6,12 @@ import { WATCH_PAUSE, reload, repeat } from "../lib/follow.js";
 import { memberKind, memberState, nameOf, quotaBar } from "../lib/health.js";
 import { loadInventory } from "../lib/inventory.js";
 import { asCommand, empty, link, section, state, time } from "../lib/parts.js";
+import { currentReport } from "../lib/problems.js";
 import { recent } from "../lib/recent.js";
 import { countsOf, shares } from "../lib/registry.js";
 import { count, now, size } from "../lib/text.js";
 import { electionKind } from "./elections.js";
-import { loadProblems, problemRow, verdict } from "./issues.js";
+import { problemRow, verdict } from "./issues.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/health.js").Health} Health */
@@ -32,8 +33,6 @@ export function overview(context) {
   const { cluster, redraw, changed } = context;
   /** @type {import("../lib/inventory.js").Inventory} */
   let known = {};
-  /** @type {import("./issues.js").Report} */
-  let report = { incomplete: ["the member has not responded yet"] };
   /** @type {{samples: any[], leaders: any[]} | undefined} */
   let activity;
   /** @type {Happening[]} */
@@ -43,7 +42,7 @@ export function overview(context) {
 
   /** @param {AbortSignal} signal */
   const load = async (signal) => {
-    [known, activity, report] = await Promise.all([loadInventory(context, signal), cluster.document("activity", signal), loadProblems(cluster, signal)]);
+    [known, activity] = await Promise.all([loadInventory(context, signal), cluster.document("activity", signal)]);
     changed();
   };
 
@@ -70,11 +69,12 @@ export function overview(context) {
     },
     view() {
       const health = context.health();
+      const report = currentReport();
       const events = eventRows(happenings, health, activity?.leaders ?? []);
 
       return [
-        h("p", { class: "summary" }, verdict(report, health?.asked?.name ?? "this member")),
-        report.problems && shortened("problems", report.problems.map(problemRow), PROBLEMS, "issues"),
+        report && h("p", { class: "summary" }, verdict(report)),
+        report?.problems[0] && shortened("problems", report.problems.map((problem) => problemRow(context, problem)), PROBLEMS, "issues"),
         h("div", { key: "cards", class: "cards" }, cards(known, health)),
         health && activity && section(`Load of ${health.asked?.name ?? "this member"}`, h("div", { class: "charts" }, charts(activity.samples, health))),
         h(
@@ -103,9 +103,9 @@ function cards({ services, elections, locks }, health) {
   const total = (services ?? []).reduce((sum, service) => sum + service.total, 0);
 
   return [
-    card("members", "member", health?.members, tally(health?.members ?? [], memberKind, { good: "up", doubtful: "behind", bad: "unreachable" })),
+    card("members", "member", health?.members, tally(health?.members ?? [], memberKind, { good: "up", doubtful: "with a warning", bad: "failing" })),
     card("services", "service", services, shares(instances), count(total, "instance")),
-    card("elections", "election", elections, tally(elections ?? [], electionKind, { good: "with a leader", bad: "leaderless", doubtful: "vacated", idle: "unused" })),
+    card("elections", "election", elections, tally(elections ?? [], electionKind, { good: "with a leader", bad: "leaderless", idle: "vacated" })),
     card("locks", "lock", locks, tally(locks ?? [], (lock) => (lock.waiter_count ? "idle" : "good"), { good: "without waiters", idle: "with waiters" })),
   ];
 }

@@ -5,6 +5,7 @@ import { reload } from "../lib/follow.js";
 import { History } from "../lib/history.js";
 import { below } from "../lib/keys.js";
 import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, listed, state, time, unbroken } from "../lib/parts.js";
+import { conditionState } from "../lib/problems.js";
 import { countsOf, healthBar, hostAndPort, instanceKind, instanceText, loadServices, protectionEnd, serviceCondition, serviceOf, shares, trafficShare } from "../lib/registry.js";
 import { Table } from "../lib/table.js";
 import { byName, count, span } from "../lib/text.js";
@@ -65,8 +66,7 @@ export function services(context) {
 
 /** @param {Service} service */
 function serviceState(service) {
-  const { kind, text } = serviceCondition(service);
-  return state(kind, text);
+  return conditionState(serviceCondition(service));
 }
 
 /**
@@ -201,13 +201,9 @@ function zones({ instances, counts }) {
 export function instanceTable(context, owner, checkOf) {
   const { actions, redraw } = context;
   const key = (/** @type {any} */ { registration }) => JSON.stringify([registration.service, registration.id]);
-  const ownerOf = (/** @type {any} */ { registration }) => (owner === "Host" ? (registration.labels?.host ?? "") : registration.service);
-  const addresses = (/** @type {any} */ { registration: { endpoints = [], labels } }) =>
-    endpoints.map((/** @type {any} */ one, /** @type {number} */ index) => {
-      const text = h("code", {}, unbroken(hostAndPort(one)));
-      const namesHost = owner === "Host" && index === 0 && one.host && !labels?.host;
-      return h("div", {}, namesHost ? link("hosts", one.host, text) : text, endpoints.length > 1 && h("span", { class: "quiet" }, ` ${one.name ?? ""}`));
-    });
+  const ownerOf = (/** @type {any} */ { registration, hosts }) => (owner === "Host" ? (hosts?.[0] ?? "") : registration.service);
+  const addresses = (/** @type {any} */ { registration: { endpoints = [] } }) =>
+    endpoints.map((/** @type {any} */ one) => h("div", {}, h("code", {}, unbroken(hostAndPort(one))), endpoints.length > 1 && h("span", { class: "quiet" }, ` ${one.name ?? ""}`)));
   const buttons = (/** @type {any} */ one) => instanceActions(context, one).map((action) => actions.button(key(one), action));
   /** @type {<T>(cells: T[]) => T[] | undefined} */
   const ifAny = (cells) => (cells.some(Boolean) ? cells : undefined);

@@ -382,7 +382,14 @@ impl Schedule {
         instance.reported = Some(new_health);
         let health = result.health;
         let note = result.reason;
-        Next::Report(Heartbeat { service, id, incarnation: check.incarnation, health, note })
+        Next::Report(Heartbeat {
+            service,
+            id,
+            incarnation: check.incarnation,
+            health,
+            note,
+            confirmed: false,
+        })
     }
 
     /// Returns the latest check results of the instances in `ids`. If `ids` is empty, covers the

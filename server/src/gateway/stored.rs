@@ -1,38 +1,46 @@
 //! The types of the values below `/_tenure/`, as docs/key-layout.md lists them.
 
 use tenure_recipes::Root;
+use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey};
 
 /// Returns the name of the message type stored under a reserved key. Returns `None` for other keys,
 /// and for reserved keys whose value is not a message.
 pub fn type_of(key: &[u8]) -> Option<&'static str> {
-    let segments = Root::server().segments(key)?;
-    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    Some(match segments[..] {
-        ["session" | "opened", _] => "tenure.v1.Session",
-        ["ended", _] => "tenure.v1.Ended",
-        ["revoked", ..] => "tenure.v1.RevocationRecord",
-        ["lock", _, "revoked", ..] => "tenure.v1.LockHolder",
-        ["lock", _, "state"] => "tenure.v1.LockRecord",
-        ["lock", _, "holder" | "upgraded", ..] => "tenure.v1.LockHolding",
-        ["lock", _, "mark", ..] | ["lock", _, "delay"] => "tenure.v1.LockMark",
-        ["lock", _, "queue", ..] => "tenure.v1.LockQueued",
-        ["lock", _, "place", ..] => "tenure.v1.LockPlace",
-        ["lock", _, "ended", ..] => "tenure.v1.LockBroken",
-        ["lock", _, "policy"] => "tenure.v1.LockPolicy",
-        ["elections", _] => "tenure.v1.ElectionPolicy",
-        ["election", _, "candidate", ..] | ["election", _, "term", "leader", _] => "tenure.v1.Candidate",
-        ["election", _, "term", "now"] | ["election", _, "term", "past", _] => "tenure.v1.ElectionTerm",
-        ["election", _, "deposed", ..] => "tenure.v1.ElectionTerm",
-        ["election", _, "handover"] => "tenure.v1.Handover",
-        ["election", _, "transfer", _] => "tenure.v1.EndedTransfer",
-        ["services", _] => "tenure.v1.ServicePolicy",
-        ["hosts", ..] => "tenure.v1.HostDrain",
-        ["losses", _] => "tenure.v1.ServiceLosses",
-        ["registry", _, "instance", _] => "tenure.v1.InstanceRecord",
-        ["registry", _, "tombstone", _] => "tenure.v1.Tombstone",
-        ["registry", _, "overrides", _] => "tenure.v1.InstanceOverrides",
-        ["registry", _, "protection"] => "tenure.v1.Protection",
-        _ => return None,
+    Some(match InternalKey::parse(&Root::server(), key)? {
+        InternalKey::Session | InternalKey::Opened => "tenure.v1.Session",
+        InternalKey::Ended => "tenure.v1.Ended",
+        InternalKey::Revocation => "tenure.v1.RevocationRecord",
+        InternalKey::Lock(_, role) => match role {
+            LockKey::Revoked(_) => "tenure.v1.LockHolder",
+            LockKey::State => "tenure.v1.LockRecord",
+            LockKey::Holder { .. } => "tenure.v1.LockHolding",
+            LockKey::Mark(_) | LockKey::Delay => "tenure.v1.LockMark",
+            LockKey::Queued { .. } => "tenure.v1.LockQueued",
+            LockKey::Place(_) => "tenure.v1.LockPlace",
+            LockKey::Broken(_) => "tenure.v1.LockBroken",
+            LockKey::Policy => "tenure.v1.LockPolicy",
+        },
+        InternalKey::ElectionPolicy(_) => "tenure.v1.ElectionPolicy",
+        InternalKey::Election(_, role) => match role {
+            ElectionKey::Candidate { .. } | ElectionKey::Leader(_) => "tenure.v1.Candidate",
+            ElectionKey::LatestTerm | ElectionKey::PastTerm(_) | ElectionKey::Deposed => {
+                "tenure.v1.ElectionTerm"
+            }
+            ElectionKey::Handover => "tenure.v1.Handover",
+            ElectionKey::Transfer(_) => "tenure.v1.EndedTransfer",
+            ElectionKey::Timer(_) | ElectionKey::Settling => return None,
+        },
+        InternalKey::ServicePolicy(_) => "tenure.v1.ServicePolicy",
+        InternalKey::HostDrain => "tenure.v1.HostDrain",
+        InternalKey::Losses(_) => "tenure.v1.ServiceLosses",
+        InternalKey::Departure(..) => "tenure.v1.InstanceRecord",
+        InternalKey::Registry(role) => match role {
+            RegistryKey::Instance { kind: InstanceKey::Instance, .. } => "tenure.v1.InstanceRecord",
+            RegistryKey::Instance { kind: InstanceKey::Tombstone, .. } => "tenure.v1.Tombstone",
+            RegistryKey::Instance { kind: InstanceKey::Overrides, .. } => "tenure.v1.InstanceOverrides",
+            RegistryKey::Service { kind: ServiceKey::Protection, .. } => "tenure.v1.Protection",
+            _ => return None,
+        },
     })
 }
 
@@ -64,6 +72,7 @@ mod tests {
                 None if key.starts_with("/_tenure/") => key.to_owned(),
                 None => format!("{parent}{key}"),
             };
+            let key = key.replace("<session>", "1").replace("<epoch>", "1");
             assert_eq!(type_of(key.as_bytes()), Some(message.full_name()), "{key}");
             checked += 1;
         }

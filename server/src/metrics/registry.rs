@@ -105,8 +105,13 @@ impl Registry {
     /// Renders all metrics in the Prometheus text format, sorted by name. This takes milliseconds,
     /// so call it on a blocking thread.
     pub fn render(&self) -> String {
+        self.render_selected(|_| true)
+    }
+
+    /// Renders the metrics whose names are selected.
+    pub fn render_selected(&self, is_selected: impl Fn(&str) -> bool) -> String {
         let mut page = String::new();
-        for (name, family) in self.families.lock().iter() {
+        for (name, family) in self.families.lock().iter().filter(|(name, _)| is_selected(name)) {
             write_help_line(&mut page, name, None, None, family.help);
             let kind = family.series.values().next().map_or("untyped", |series| series.value.kind());
             write_type_line(&mut page, name, None, None, kind);

@@ -219,10 +219,6 @@ impl Primitives for LocalStore {
         is_users.then(|| self.next_lease_id())
     }
 
-    fn remembers_losses(&self) -> bool {
-        self.has_level(level::SERVICE_LOSSES)
-    }
-
     fn keeps_overrides(&self) -> bool {
         self.has_level(level::INSTANCE_OVERRIDES)
     }

@@ -18,11 +18,12 @@ pub const RECIPE: Recipe = Recipe { kind: "registry", items_for_events, item_for
 
 /// Characters for the kinds of check. An item for the reconciler is one of them, followed by the
 /// service's name.
-const CHECK_TAGS: [(char, ServiceCheck); 4] = [
+const CHECK_TAGS: [(char, ServiceCheck); 5] = [
     ('-', ServiceCheck::Emptied),
     ('+', ServiceCheck::Recovered),
     ('!', ServiceCheck::Ended),
     ('0', ServiceCheck::Standby),
+    ('>', ServiceCheck::Departed),
 ];
 
 /// Returns the registry on this member's store.

@@ -12,6 +12,8 @@ pub struct Health {
     pub problem: Option<Problem>,
     /// A disk that has been stalled for so long that it is not merely slow.
     pub hung_disk: Option<Disk>,
+    /// This member has lacked a committed entry for several seconds.
+    pub is_lagging: bool,
     /// The leader is silent. On the leader: no quorum responds.
     pub(super) silent: bool,
     /// The cluster continues without this member, although its leader is not silent.

@@ -48,6 +48,8 @@ const CONNECT_ROUND_TRIPS: u64 = 8;
 const UNREACHABLE_TICKS: u64 = 20;
 /// Pause after a handover for network reasons that produced no other leader.
 const RETRY_TICKS: u64 = 600;
+/// Time after which a member that has not applied a committed entry lags.
+const LAG_MS: u64 = 5_000;
 /// A stall is long after this multiple of the disk's limit.
 const LONG_STALL_FACTOR: u64 = 3;
 
@@ -75,6 +77,8 @@ struct Monitor {
     logged_unlinked: BTreeSet<u64>,
     /// Ticks until the next handover for network reasons is allowed.
     retry_ticks: u64,
+    /// A committed index that this member has not applied, and the time since it learned of it.
+    awaited: (u64, u64),
 }
 
 /// Spawns the monitor task, which runs until Raft stops. Returns a receiver for health updates.
@@ -93,6 +97,7 @@ pub fn start(parts: Parts, wal: Inspector, view: Weak<View>) -> watch::Receiver<
         stalled: None,
         logged_unlinked: BTreeSet::new(),
         retry_ticks: 0,
+        awaited: (0, 0),
     };
 
     tokio::spawn(async move {
@@ -175,6 +180,9 @@ impl Monitor {
             table.snapshot_error = None;
         }
 
+        let (awaited, waited_ms) = self.awaited;
+        self.awaited = if awaited > applied { (awaited, waited_ms + self.tick_ms) } else { (committed, 0) };
+
         let snapshot_problem = table.snapshot_error.as_ref().map(|_| Problem::SnapshotFailed);
         let cluster_problem = cluster_problem.or(snapshot_problem);
         let health = self.assess_health(&table, cluster_problem, is_behind);
@@ -203,6 +211,7 @@ impl Monitor {
         Health {
             problem: disk_problem.or(leader_problem).or(cluster_problem),
             hung_disk,
+            is_lagging: self.awaited.1 >= LAG_MS,
             silent,
             left_behind: is_leader_unreachable || (hung_disk.is_some() && is_behind),
             unsaved_leader: is_log_stalled.then_some(table.leader),

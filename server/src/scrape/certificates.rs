@@ -6,7 +6,6 @@ use crate::metrics::Registry;
 use crate::transport::net::PeerTls;
 use crate::transport::tls::{Acceptor, Expiry};
 
-#[derive(Clone)]
 pub struct CertificateMetrics {
     pub registry: Arc<Registry>,
     pub clients: Option<Arc<Acceptor>>,
@@ -16,7 +15,7 @@ pub struct CertificateMetrics {
 impl CertificateMetrics {
     /// Returns the usage and the expiry, in Unix seconds, of each kind of certificate that is
     /// configured. Reads renewed files first.
-    pub fn expiries(&self) -> impl Iterator<Item = (&'static str, i64)> {
+    fn expiries(&self) -> impl Iterator<Item = (&'static str, i64)> {
         let mut expiries = Vec::new();
         if let Some(clients) = &self.clients {
             let Expiry { certificate, ca } = clients.expiry();

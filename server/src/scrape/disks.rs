@@ -18,7 +18,7 @@ pub struct DiskMetrics {
 }
 
 /// Selects the data directory, and the log directory if it is on another file system. Both must exist.
-pub fn directories(config: &Config) -> Vec<(&'static str, PathBuf)> {
+fn directories(config: &Config) -> Vec<(&'static str, PathBuf)> {
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     let separate_log = config.wal_dir.clone().filter(|path| device(path) != device(&config.data_dir));
 
@@ -28,7 +28,7 @@ pub fn directories(config: &Config) -> Vec<(&'static str, PathBuf)> {
 }
 
 /// Returns the available and the total bytes of a directory's file system.
-pub fn space(directory: &Path) -> Option<(u64, u64)> {
+fn space(directory: &Path) -> Option<(u64, u64)> {
     let stats = rustix::fs::statvfs(directory).ok()?;
     Some((stats.f_bavail.saturating_mul(stats.f_frsize), stats.f_blocks.saturating_mul(stats.f_frsize)))
 }

@@ -1,5 +1,5 @@
 //! Metrics of the cluster's origin, of calls from other clusters, and of flags that no longer fit
-//! the membership. `tenure doctor` turns them into findings.
+//! the membership. The members' rules turn them into problems.
 
 use tenure_data::ids::ClusterId;
 use tenure_data::urls::Address;

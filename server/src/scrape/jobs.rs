@@ -7,11 +7,10 @@ use tenure_recipes::lock::keys::Keys;
 use tenure_recipes::{Root, check};
 use tenure_state::{Interval, prefix_end};
 
-use super::scan::{self, Pace};
+use super::scan;
 use crate::config::{Config, Trust};
 use crate::metrics::Registry;
 use crate::node::{Node, View};
-use crate::runtime::clock::Clock;
 
 /// Bounds of one scan, because applications may keep any amount of their own data below `once/`.
 const KEYS_MAX: usize = 100_000;
@@ -28,22 +27,20 @@ const PER_JOB: [(&str, &str); 5] = [
 
 pub struct JobMetrics {
     view: Arc<View>,
-    clock: Arc<dyn Clock>,
     pub names_max: usize,
     shows_protected_names: bool,
     /// Clients need a certificate, which the listeners for metrics may not require.
     requires_certificates: bool,
-    pace: Pace,
-    survey: Survey,
 }
 
 #[derive(Default)]
-struct Survey {
+pub struct Jobs {
     total: u32,
     overdue: u32,
     failed: u32,
-    /// The jobs with series of their own. Overdue and failed ones take precedence.
-    named: Vec<Job>,
+    /// Candidates for series of their own. Overdue and failed jobs take precedence.
+    troubled: Vec<Job>,
+    healthy: Vec<Job>,
 }
 
 struct Job {
@@ -55,7 +52,6 @@ impl JobMetrics {
     pub fn new(node: &Node, config: &Config) -> JobMetrics {
         JobMetrics {
             view: node.view.clone(),
-            clock: node.clock.clone(),
             names_max: config.job_metrics.metrics_max_jobs,
             shows_protected_names: config.job_metrics.metrics_protected_names,
             requires_certificates: config
@@ -63,8 +59,6 @@ impl JobMetrics {
                 .client_tls
                 .as_ref()
                 .is_some_and(|tls| tls.trust != Trust::Anyone),
-            pace: Pace::default(),
-            survey: Survey::default(),
         }
     }
 
@@ -74,22 +68,19 @@ impl JobMetrics {
     }
 
     /// Renders these metrics with a registry of their own, so that a job's series end with it.
-    pub fn render(&mut self) -> String {
-        let now_unix_ms = i64::try_from(self.clock.unix_ms()).unwrap_or(i64::MAX);
-        self.pace.run(|| self.survey = Survey::take(&self.view, now_unix_ms, self.names_max));
-
+    pub fn render(&self, jobs: &Jobs) -> String {
         let registry = Registry::default();
         let count = |name, help, value: u32| registry.gauge((name, help), &[]).set(value);
-        count("tenure_jobs", "Scheduled jobs that have a recorded run.", self.survey.total);
-        count("tenure_jobs_overdue", "Jobs that have not started in time.", self.survey.overdue);
-        count(
-            "tenure_jobs_failed",
-            "Jobs without a success since a failed or interrupted run.",
-            self.survey.failed,
-        );
+        count("tenure_jobs", "Scheduled jobs that have a recorded run.", jobs.total);
+        count("tenure_jobs_overdue", "Jobs that have not started in time.", jobs.overdue);
+        count("tenure_jobs_failed", "Jobs without a success since a failed or interrupted run.", jobs.failed);
 
         if self.shows_names() {
-            self.survey.named.iter().for_each(|job| job.register(&registry));
+            jobs.troubled
+                .iter()
+                .chain(&jobs.healthy)
+                .take(self.names_max)
+                .for_each(|job| job.register(&registry));
         }
         registry.render()
     }
@@ -125,27 +116,25 @@ pub fn label_value(name: &str) -> String {
     name.replace('\\', r"\\")
 }
 
-impl Survey {
-    fn take(view: &View, now_unix_ms: i64, names_max: usize) -> Survey {
-        let mut survey = Survey::default();
-        let mut healthy = Vec::new();
+impl Jobs {
+    pub fn add(
+        &mut self,
+        name: &str,
+        run: &Record,
+        is_interrupted: bool,
+        now_unix_ms: i64,
+        names_max: usize,
+    ) {
+        let is_failing = run.is_failing(is_interrupted);
+        let is_overdue = run.is_overdue(now_unix_ms);
+        self.total += 1;
+        self.failed += u32::from(is_failing);
+        self.overdue += u32::from(is_overdue);
 
-        visit(view, |name, run, is_interrupted| {
-            let is_failing = run.is_failing(is_interrupted);
-            let is_overdue = run.is_overdue(now_unix_ms);
-            survey.total += 1;
-            survey.failed += u32::from(is_failing);
-            survey.overdue += u32::from(is_overdue);
-
-            let list = if is_failing || is_overdue { &mut survey.named } else { &mut healthy };
-            if list.len() < names_max {
-                list.push(Job::new(name, run, is_overdue, is_failing));
-            }
-        });
-
-        survey.named.extend(healthy);
-        survey.named.truncate(names_max);
-        survey
+        let list = if is_failing || is_overdue { &mut self.troubled } else { &mut self.healthy };
+        if list.len() < names_max {
+            list.push(Job::new(name, run, is_overdue, is_failing));
+        }
     }
 }
 

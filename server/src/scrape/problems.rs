@@ -1,53 +1,53 @@
-//! Keeps this member's list of problems, for the API and the metrics. The keys are examined on
-//! request, and all requests share the result until the pace allows another scan.
+//! Keeps this member's list of problems, for the API and the metrics. One scan of the keys finds
+//! them, and counts everything else that the metrics report about keys. It runs on request, and all
+//! requests share the result until the pace allows another.
 
 mod members;
-mod resources;
+mod observer;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use tenure_grpc::internal::facts_server::FactsServer;
 use tenure_recipes::Root;
-use tenure_recipes::problems::{Code, Kind, Problem, Survey};
-use tenure_state::{Interval, level};
+use tenure_recipes::census::Census;
+use tenure_recipes::problems::{Code, Kind, Problem, Severity, Survey};
+use tenure_state::Interval;
 use tokio::sync::Mutex;
 
-use super::certificates::CertificateMetrics;
-use super::jobs::{self, JobMetrics};
+use super::FactMetrics;
+use super::jobs::{self, JobMetrics, Jobs};
 use super::scan::{self, Pace};
 use crate::config::Config;
 use crate::metrics::Registry;
 use crate::node::{Node, View};
+use crate::raft::Consensus;
 use crate::runtime::clock::Clock;
 use crate::runtime::simulation;
-use members::MemberChecks;
-use resources::Resources;
+use crate::transport::ServiceEntry;
+use members::{Findings, MemberChecks};
+use observer::Observer;
 
-/// The scans use at most one part in this many of a core.
-const PACE: u32 = 64;
 /// Number of problems that are kept from a scan.
 const PROBLEMS_MAX: usize = 10_000;
 /// Number of problems that the metrics name.
 const NAMED_MAX: usize = 200;
 /// Age from which the result of a scan no longer describes the present.
 const OUTDATED_MS: u64 = 120_000;
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 
 pub struct Problems {
     view: Arc<View>,
     clock: Arc<dyn Clock>,
+    consensus: Consensus,
     members: Arc<MemberChecks>,
-    state: Arc<Mutex<State>>,
-}
-
-struct State {
-    resources: Resources,
-    pace: Pace,
-    scan: Arc<Scan>,
+    job_names_max: usize,
+    latest: Arc<Mutex<(Pace, Arc<Scan>)>>,
 }
 
 #[derive(Default)]
-struct Scan {
+pub(super) struct Scan {
+    pub census: Census,
+    pub jobs: Jobs,
     problems: Vec<Problem>,
     incomplete: Vec<&'static str>,
     unix_ms: u64,
@@ -56,93 +56,116 @@ struct Scan {
 /// All problems, whoever may read them.
 pub struct Report {
     of_members: Vec<Problem>,
-    scan: Arc<Scan>,
+    pub(super) scan: Arc<Scan>,
     /// Reasons why problems may be missing.
     pub incomplete: Vec<&'static str>,
+    pub is_own_check_complete: bool,
 }
 
 impl Problems {
-    pub fn new(node: &Node, config: &Config, certificates: CertificateMetrics) -> Arc<Problems> {
-        let resources = Resources::new(node, config, certificates);
-        Arc::new(Problems {
+    pub(super) fn new(
+        node: &Node,
+        config: &Config,
+        registry: Arc<Registry>,
+        metrics: FactMetrics,
+    ) -> Problems {
+        Problems {
             view: node.view.clone(),
             clock: node.clock.clone(),
-            members: Arc::new(MemberChecks::new(node, config)),
-            state: Arc::new(Mutex::new(State { resources, pace: Pace::new(PACE), scan: Arc::default() })),
-        })
+            consensus: node.consensus.clone(),
+            members: Arc::new(MemberChecks::new(node, Observer::new(node, &config.name, registry, metrics))),
+            job_names_max: config.job_metrics.metrics_max_jobs,
+            latest: Arc::default(),
+        }
     }
 
-    /// Feeds the forecasts until `stop` completes, so that they do not depend on requests.
+    /// Returns the peer service, which sends this member's facts to the others.
+    pub fn service(&self) -> ServiceEntry {
+        ServiceEntry::new(FactsServer::from_arc(self.members.clone()))
+    }
+
+    /// Observes this member and its links until `stop` completes.
     pub async fn sample_until(self: Arc<Self>, stop: impl Future<Output = ()>) {
-        let sample = async {
-            loop {
-                tokio::time::sleep(SAMPLE_INTERVAL).await;
-                let mut state = self.state.clone().lock_owned().await;
-                let _ = simulation::blocking(move || state.resources.examine()).await;
-            }
-        };
         tokio::select! {
             () = stop => {}
-            () = sample => {}
+            () = self.members.observer.clone().sample() => {}
         }
+    }
+
+    /// Returns the ID and the applied index of each member that responds to this one.
+    pub async fn responding_members(&self) -> Vec<(u64, u64)> {
+        self.members.observer.probe.get(Duration::MAX).await.unwrap_or_default()
     }
 
     /// Returns the current problems, or `None` during shutdown. If other members do not respond
     /// within `patience`, their previous state is reported.
     pub async fn report(self: &Arc<Self>, patience: Duration) -> Option<Report> {
-        let (mut of_members, mut incomplete) = self.members.examine(patience).await;
+        let Findings { problems, is_own_check_complete, lacks_facts } =
+            self.members.examine(patience).await?;
 
         // An owned guard, because the blocking task keeps running if the request is cancelled.
-        let mut state = self.state.clone().lock_owned().await;
+        let mut latest = self.latest.clone().lock_owned().await;
         let this = self.clone();
-        let examine = move || {
-            let State { resources, pace, scan } = &mut *state;
-            pace.run(|| *scan = Arc::new(Scan::take(&this.view, this.clock.unix_ms())));
-            incomplete.extend(&scan.incomplete);
-            if this.clock.unix_ms().saturating_sub(scan.unix_ms) > OUTDATED_MS {
-                incomplete.push("the keys were last examined over two minutes ago");
-            }
-
-            let (problems, gap) = resources.examine();
-            of_members.extend(problems);
-            incomplete.extend(gap);
-            Report { of_members, scan: scan.clone(), incomplete }
+        let refresh = move || {
+            let (pace, scan) = &mut *latest;
+            pace.run(|| *scan = Arc::new(this.scan()));
+            scan.clone()
         };
-        simulation::blocking(examine).await.ok()
+        let scan = simulation::blocking(refresh).await.ok()?;
+
+        let health = *self.consensus.health().borrow();
+        let is_current =
+            health.problem.is_none() && !health.is_lagging && !self.consensus.leadership().borrow().lost;
+        let mut incomplete = unmet([
+            (is_current, "this member is cut off or behind, so its data may be outdated"),
+            (is_own_check_complete, "this member has not checked its disk or its links yet"),
+            (!lacks_facts, "another member has not sent its state"),
+            (
+                self.clock.unix_ms().saturating_sub(scan.unix_ms) <= OUTDATED_MS,
+                "the keys were last examined over two minutes ago",
+            ),
+        ]);
+        incomplete.extend(&scan.incomplete);
+        Some(Report { of_members: problems, scan, incomplete, is_own_check_complete })
+    }
+
+    fn scan(&self) -> Scan {
+        let view = &self.view;
+        let unix_ms = self.clock.unix_ms();
+        let (start, end) = Root::server().below(&[]);
+        let mut survey = Survey::new(Root::server(), unix_ms.cast_signed());
+        let mut has_all_values = true;
+        for entry in scan::keys(view, Interval::new(&start, &end)) {
+            survey.add_key(&entry.key, || {
+                let kv = entry.load(view);
+                has_all_values &= kv.is_some();
+                Some(kv?.value)
+            });
+        }
+
+        let mut jobs = Jobs::default();
+        let has_all_jobs = jobs::visit(view, |name, run, is_interrupted| {
+            survey.add_job(name, run, is_interrupted);
+            jobs.add(name, run, is_interrupted, unix_ms.cast_signed(), self.job_names_max);
+        });
+
+        let census = survey.census();
+        let has_room = survey.has_room_for_failures();
+        let mut problems = survey.finish();
+        let incomplete = unmet([
+            (has_all_values, "some keys could not be read"),
+            (has_all_jobs, "there is too much data below once/ to examine all jobs"),
+            (has_room, "too many instances have failed to remember further ones"),
+            (problems.len() <= PROBLEMS_MAX, "there are too many problems to keep them all"),
+        ]);
+        problems.truncate(PROBLEMS_MAX);
+        Scan { census, jobs, problems, incomplete, unix_ms }
     }
 }
 
-impl Scan {
-    fn take(view: &View, unix_ms: u64) -> Scan {
-        let root = Root::server();
-        let mut survey = Survey::new(root.clone(), unix_ms.cast_signed());
-        let mut has_all_values = true;
-        for (start, end) in Survey::SECTIONS.map(|section| root.below(&[section])) {
-            for entry in scan::keys(view, Interval::new(&start, &end)) {
-                survey.add_key(&entry.key, || {
-                    let kv = entry.load(view);
-                    has_all_values &= kv.is_some();
-                    Some(kv?.value)
-                });
-            }
-        }
-        let has_all_jobs =
-            jobs::visit(view, |name, run, is_interrupted| survey.add_job(name, run, is_interrupted));
-
-        let mut problems = survey.finish();
-        let conditions = [
-            (has_all_values, "some keys could not be read"),
-            (has_all_jobs, "there is too much data below once/ to examine all jobs"),
-            (problems.len() <= PROBLEMS_MAX, "there are too many problems to keep them all"),
-            (
-                view.machine().level() >= level::SERVICE_LOSSES,
-                "services that have lost all instances are forgotten until the upgrade is finished",
-            ),
-        ];
-        problems.truncate(PROBLEMS_MAX);
-        let incomplete = conditions.into_iter().filter(|(is_met, _)| !is_met).map(|(_, gap)| gap).collect();
-        Scan { problems, incomplete, unix_ms }
-    }
+/// Returns the reasons beside the conditions that are false.
+fn unmet(conditions: [(bool, &'static str); 4]) -> Vec<&'static str> {
+    conditions.into_iter().filter(|(is_met, _)| !is_met).map(|(_, reason)| reason).collect()
 }
 
 impl Report {
@@ -165,11 +188,14 @@ impl Report {
 
         let mut problems = self.problems();
         problems.retain(|problem| !problem.is_explained);
-        let labels = |code: Code| [("code", code.as_str()), ("severity", code.severity().as_str())];
-        for &code in Code::ALL {
-            let count = problems.iter().filter(|problem| problem.code == code).count();
-            registry.gauge(("tenure_problems", "Current problems."), &labels(code)).set(count as f64);
-        }
+        let labels =
+            |code: Code, severity: Severity| [("code", code.as_str()), ("severity", severity.as_str())];
+        let count = |code, severity| {
+            registry.gauge(("tenure_problems", "Current problems."), &labels(code, severity))
+        };
+        Code::ALL.iter().for_each(|&code| count(code, code.severity()).set(0.0));
+        count(Code::SlowDisk, Severity::Error).set(0.0);
+        problems.iter().for_each(|problem| count(problem.code, problem.severity).increment(1.0));
 
         let mut job_names = 0..jobs.names_max;
         let may_name = |problem: &&Problem| match problem.code.kind() {
@@ -179,7 +205,7 @@ impl Report {
         };
         let named = ("tenure_problem", "1 for each of the 200 most urgent problems.");
         for problem in problems.into_iter().filter(may_name).take(NAMED_MAX) {
-            let [code, severity] = labels(problem.code);
+            let [code, severity] = labels(problem.code, problem.severity);
             registry.gauge(named, &[code, severity, ("name", &jobs::label_value(&problem.name))]).set(1.0);
         }
         registry.render()

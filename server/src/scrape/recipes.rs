@@ -1,22 +1,10 @@
-//! Counts sessions, locks, elections and instances by reading their keys.
+//! Reports the numbers of sessions, locks, elections and instances.
 
-use std::sync::Arc;
+use tenure_recipes::census::{Census, State};
 
-use tenure_recipes::Root;
-use tenure_recipes::census::{Census, CensusBuilder, State};
-use tenure_state::Interval;
-
-use super::scan::{self, Pace};
 use crate::metrics::{Gauge, Registry};
-use crate::node::{Node, View};
 
 pub struct RecipeMetrics {
-    view: Arc<View>,
-    pace: Pace,
-    gauges: Gauges,
-}
-
-struct Gauges {
     sessions: Gauge,
     locks: Gauge,
     lock_holders: Gauge,
@@ -33,31 +21,7 @@ struct Gauges {
 }
 
 impl RecipeMetrics {
-    pub fn new(node: &Node, registry: &Registry) -> RecipeMetrics {
-        RecipeMetrics { view: node.view.clone(), pace: Pace::default(), gauges: Gauges::new(registry) }
-    }
-
-    /// Counts the keys again, unless the last count is still valid.
-    pub fn update(&mut self) {
-        self.pace.run(|| self.gauges.set(&count_keys(&self.view)));
-    }
-}
-
-/// Counts sessions, locks, elections and service instances by scanning their keys in batches.
-fn count_keys(view: &View) -> Census {
-    let root = Root::server();
-    let (start, end) = root.below(&[]);
-    let interval = Interval::new(&start, &end);
-
-    let mut builder = CensusBuilder::new(root);
-    for entry in scan::keys(view, interval) {
-        builder.add_key(&entry.key, || Some(entry.load(view)?.value));
-    }
-    builder.finish()
-}
-
-impl Gauges {
-    fn new(registry: &Registry) -> Gauges {
+    pub fn new(registry: &Registry) -> RecipeMetrics {
         let gauge = |name, help| registry.gauge((name, help), &[]);
         let state = |state: State| {
             let help = "Registered instances by state: lost, stale, maintenance or draining (in that order \
@@ -65,7 +29,7 @@ impl Gauges {
             registry.gauge(("tenure_registry_instances", help), &[("state", state.as_str())])
         };
 
-        Gauges {
+        RecipeMetrics {
             sessions: gauge("tenure_sessions", "Open sessions."),
             locks: gauge("tenure_locks", "Locks that have holders or waiters, or are in their lock delay."),
             lock_holders: gauge(
@@ -87,7 +51,7 @@ impl Gauges {
         }
     }
 
-    fn set(&self, census: &Census) {
+    pub fn set(&self, census: &Census) {
         let Census { sessions, locks, elections, registry } = census;
         self.sessions.set(*sessions as f64);
 

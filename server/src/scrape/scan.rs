@@ -14,30 +14,21 @@ use crate::runtime::clock::thread_cpu_time;
 
 /// Number of keys to read while holding the lock.
 const KEYS_PER_STEP: usize = 512;
+/// The scans use at most one part in this many of a core.
+const PACE: u32 = 32;
 
 /// Limits a repeated scan to a share of a core. It counts CPU time, so that a pause of the process
 /// during a scan does not keep an old result for many times as long.
+#[derive(Default)]
 pub struct Pace {
-    factor: u32,
     /// The start and the cost of the latest scan.
     latest: Option<(Stopwatch, Duration)>,
 }
 
-impl Default for Pace {
-    fn default() -> Pace {
-        Pace::new(30)
-    }
-}
-
 impl Pace {
-    /// Returns a pace at which a result stays valid for `factor` times its cost.
-    pub fn new(factor: u32) -> Pace {
-        Pace { factor, latest: None }
-    }
-
     /// Runs `scan`, unless the latest result is still valid.
     pub fn run(&mut self, scan: impl FnOnce()) {
-        if self.latest.is_some_and(|(age, cost)| age.elapsed() < cost * self.factor) {
+        if self.latest.is_some_and(|(age, cost)| age.elapsed() < cost * PACE) {
             return;
         }
 

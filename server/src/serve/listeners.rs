@@ -114,9 +114,10 @@ pub fn open_services(
 
     let Frontend { pages, grpc, audit, checks, problems, .. } = frontend;
     servers.spawn(problems.clone().sample_until(stopped(stopping.clone())));
+    let monitor = Arc::new(Monitor::new(node, grpc.clone(), problems.clone()));
     let parts = api::Parts {
         budget,
-        metrics: grpc.clone(),
+        metrics: grpc,
         audit,
         credentials,
         checks,
@@ -125,7 +126,6 @@ pub fn open_services(
     };
     let api = api::Api::new(config, node, identity, parts);
 
-    let monitor = Arc::new(Monitor::new(node, grpc));
     if config.http.has_console() {
         servers.spawn(monitor.clone().record_until(stopped(stopping.clone())));
     }

@@ -88,10 +88,6 @@ pub const OWNER_RIGHTS: u32 = 6;
 /// keep the latest events of the v2 tree.
 pub const RETENTION: u32 = 7;
 
-/// Minimum level at which a service remembers its lost instances. Earlier versions would not record
-/// that it was stopped on purpose afterwards.
-pub const SERVICE_LOSSES: u32 = 7;
-
 /// Minimum level at which the drain of a host can be kept. Earlier versions would register its
 /// instances without the drain.
 pub const HOST_DRAINS: u32 = 7;

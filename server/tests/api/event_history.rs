@@ -124,7 +124,7 @@ fn runs_and_instances_are_recorded_in_a_full_store_and_shown_by_permission() {
     assert_eq!(story(&caller, json!({"kinds": ["JOB"]})), runs);
     assert_eq!(
         story(&caller, json!({"name": "web"})),
-        ["web PASSING registered", "web CRITICAL no pool", "web DEREGISTERED"]
+        ["web PASSING registered", "web CRITICAL no pool", "web DEREGISTERED removed by an operator"]
     );
     let states = caller.call(LIST, &json!({"name": "web"}))["entries"].take();
     assert_eq!(states[2]["end_unix_ms"], states[1]["start_unix_ms"]);

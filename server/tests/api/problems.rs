@@ -1,4 +1,4 @@
-//! Tests who sees which problems. .ci/steps/problems.py stages every code.
+//! Tests who sees which problems. server/tests/problems/day.py stages the codes.
 
 use serde_json::json;
 use tenure_harness::{Server, eventually, get};

@@ -91,7 +91,7 @@ test("breaking a lock by keyboard grants it to the next waiter", async () => {
   }
   await open("");
   // This machine's disk may really be low on space.
-  await appears(/No problems found|MiB left on its data disk/u);
+  await appears(/No problems found|left on its data disk/u);
   await open("locks");
   await page.getByRole("link", { name: "jobs/nightly" }).click();
   await appears("Queue: 3 waiters");
@@ -133,7 +133,7 @@ test("every page renders without errors", async () => {
     keys: "config/",
     "keys/config%2F": "colour",
     "keys/config%2Fcolour": '"door": "blue"',
-    members: /● leader/u,
+    members: /[●▲] leader/u,
     access: "Every client has full access.",
   };
   for (const [path, text] of Object.entries(pages)) {
@@ -174,7 +174,7 @@ test("a job's latest run is shown and found, also while its lock is free", async
   await put("once/cron/other-data", "null");
   const running = job("cron/long", "sleep", "600");
 
-  await open("locks");
+  await open("jobs");
   const row = (name) => page.locator("tr", { has: page.getByRole("link", { name }) });
   await row("cron/long").getByText("running").waitFor();
   await row("cron/report").getByText("failed: exit code 3").waitFor();
@@ -186,8 +186,8 @@ test("a job's latest run is shown and found, also while its lock is free", async
   await examine("jobs");
 
   await open("find/cron%2Flibrary");
-  await appears("cron/library is free.");
   await appears(`failed: ${markup}`);
+  assert.equal(await page.getByText("is free").count(), 0);
   await examine("job");
 
   await open("locks/cron%2Flong");
@@ -196,6 +196,12 @@ test("a job's latest run is shown and found, also while its lock is free", async
   running.kill("SIGKILL");
   await call("/v3/lease/revoke", { ID: holders[0].session_id });
   await appears("interrupted: result unknown");
+
+  await open("jobs/cron%2Fstopped");
+  await press("Retire");
+  await page.keyboard.press("Enter");
+  await appears("The job cron/stopped was retired.");
+  assert.equal(await stored("once/cron/stopped"), undefined);
   await call("/v3/kv/deleterange", { key: base64("once/"), range_end: base64("once0") });
 });
 
@@ -337,7 +343,14 @@ test("a dead host is one issue, after the service that it took down", async () =
   await open("hosts?filter=node-");
   await appears("shard/5");
   assert.deepEqual(await rowNames(), [3, 1, 2, 4, 5, 6, 7, 8].map((number) => `node-${number}`));
+  await page.locator("tr", { hasText: "node-3" }).locator(".state.bad", { hasText: "down" }).waitFor();
   await examine("hosts");
+
+  await open("services");
+  await page.locator("tr", { hasText: "thumbnails" }).locator(".state.bad", { hasText: "down" }).waitFor();
+  await page.locator("tr", { hasText: "cart" }).getByText("7 of 8 receive traffic").waitFor();
+  const { problems } = await call("/v1/problems/list", {});
+  await page.locator(".pill", { hasText: `${problems.length} problems` }).waitFor();
 });
 
 test("a machine is one host, whose kept drain is shown and ended", async () => {
@@ -384,12 +397,27 @@ test("a service without instances is an issue, unless it was drained first", asy
   assert.equal(code, 1, "the command was registered and has run");
 
   await open("");
-  await appears("crashed has lost its last instance");
+  await appears("crashed has no instance");
   assert.equal(await issues("Service crashed").locator("code").last().innerText(), "tenure retire service crashed");
   assert.match(await issues().first().innerText(), /absent has no instance/u);
   assert.equal(await issues("retired").count(), 0);
+
+  await open("services/crashed");
+  await page.getByRole("row", { name: "failed and gone" }).locator('[data-title="Host"] a').waitFor();
+  await examine("failed service");
   await register("crashed", "replacement");
   await issues("Service crashed").waitFor({ state: "detached" });
+});
+
+test("a failed instance that is gone can be removed", async () => {
+  await register("pair", "survivor");
+  await once(tenure("register", "pair", "--host", "127.0.0.1", "--port", "1", "--endpoints", TENURE_ENDPOINTS, "--", "false"), "exit");
+
+  await open("services/pair");
+  await appears("1 of 2 instances receive traffic.");
+  await press("Remove");
+  await page.keyboard.press("Enter");
+  await page.locator(".summary", { hasText: "healthy 1 of 1 instance" }).waitFor();
 });
 
 test("an incomplete check does not say that there are no problems", async (context) => {
@@ -399,6 +427,8 @@ test("an incomplete check does not say that there are no problems", async (conte
   await open("");
   await appears("The check is incomplete: some keys could not be read.");
   assert.equal(await page.getByText("No problems").count(), 0);
+  await open("services/accounts");
+  await appears("unchecked");
 });
 
 test("a protection is shown with its instances and its end, and can be ended", async () => {
@@ -603,7 +633,7 @@ test("the console works below the path prefix of a proxy that holds streams back
   other.on("request", (sent) => sent.url().startsWith(base) || outside.push(sent.url()));
   try {
     await other.goto(`${base}ui`);
-    await other.getByText("disks and certificates only of m0").waitFor();
+    await other.getByText("problems need attention").waitFor();
     await other.getByRole("link", { name: "Members", exact: true }).click();
     await other.getByText("3 of 3 voting members up").waitFor();
     await other.goto(`${base}ui/#/services/payments`);

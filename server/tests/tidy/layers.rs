@@ -35,6 +35,7 @@ const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
             "server/src/node/members",
             "server/src/peers.rs",
             "server/src/peers/port.rs",
+            "server/src/scrape/problems/members.rs",
             "server/src/raft/network",
             "server/src/retry.rs",
             "server/src/serve",

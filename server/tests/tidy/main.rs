@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod alerts;
 mod calls;
 mod ci;
 mod documents;
@@ -267,6 +268,11 @@ fn flags_page_is_up_to_date() {
 #[test]
 fn permissions_page_is_up_to_date() {
     check_generated("docs/permissions.md", &permissions_page::page());
+}
+
+#[test]
+fn alerts_for_problems_are_up_to_date() {
+    check_generated("grafana/rules.yml", &alerts::rules());
 }
 
 fn check_generated(path: &str, page: &str) {

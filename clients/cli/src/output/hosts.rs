@@ -20,26 +20,35 @@ pub struct Placed {
     pub registration: Registration,
     pub drain: Option<Drain>,
     pub is_routable: bool,
+    /// It has failed, and is no longer registered.
+    pub is_absent: bool,
     /// The names that the instance itself gives for its host.
     pub names: Vec<String>,
     /// The host under which it is listed; empty if it has neither a name nor an endpoint.
     pub host: String,
 }
 
-/// Returns the instances of one service or of all.
+/// Returns the instances of one service or of all, with the failed ones.
 pub async fn place_instances(client: &Client, service: Option<String>) -> Result<Vec<Placed>, Error> {
     let services = Some(ServiceRange { which: service.map(Which::Service) });
-    let mut request = LookupRequest { services, ..LookupRequest::default() };
+    let mut request = LookupRequest { services, detail: true, ..LookupRequest::default() };
     let mut index = HostIndex::default();
     let mut placed = Vec::new();
 
     loop {
         let page = client.admin().lookup(request.clone()).await?;
-        for Instance { registration, drain, routable, .. } in page.instances {
+        for Instance { registration, drain, routable, absent, .. } in page.instances {
             let registration = registration.unwrap_or_default();
             let names = host_names(&registration);
             index.add(&names);
-            placed.push(Placed { registration, drain, is_routable: routable, names, host: String::new() });
+            placed.push(Placed {
+                registration,
+                drain,
+                is_routable: routable,
+                is_absent: absent,
+                names,
+                host: String::new(),
+            });
         }
         request.after = page.next;
         if request.after.is_none() {
@@ -76,7 +85,7 @@ pub async fn list(client: &Client, prefix: &str) -> Result<(Vec<Vec<String>>, Ve
     for instance in place_instances(client, None).await? {
         let host = hosts.entry(instance.host.clone()).or_default();
         host.aliases.extend(instance.names.into_iter().filter(|name| *name != instance.host));
-        host.instances += 1;
+        host.instances += usize::from(!instance.is_absent);
         host.routable += usize::from(instance.is_routable);
     }
 

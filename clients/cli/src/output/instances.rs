@@ -27,17 +27,18 @@ const EXPLAINED_MAX: usize = 5;
 type Cell = fn(&Instance) -> String;
 
 /// Columns that `show` adds if any instance has a value for them.
-const OPTIONAL_COLUMNS: [(&str, Cell); 3] = [("VERSION", version), ("LABELS", labels), ("NOTE", note)];
+const OPTIONAL_COLUMNS: [(&str, Cell); 4] =
+    [("HOST", host), ("VERSION", version), ("LABELS", labels), ("NOTE", note)];
 
-/// Returns all instances of a service.
+/// Returns the registered instances of a service.
 pub async fn list(client: &Client, service: &str) -> Result<Vec<Instance>, Error> {
-    Ok(lookup(client, service).await?.0)
+    Ok(lookup(client, service).await?.0.into_iter().filter(|instance| !instance.absent).collect())
 }
 
-/// Returns all instances of a service, and its mass-loss protection if that is active.
+/// Returns a service's instances with the failed ones, and its mass-loss protection if that is active.
 pub async fn lookup(client: &Client, service: &str) -> Result<(Vec<Instance>, Option<Protection>), Error> {
     let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
-    let mut request = LookupRequest { services, ..LookupRequest::default() };
+    let mut request = LookupRequest { services, detail: true, ..LookupRequest::default() };
     let mut instances = Vec::new();
     loop {
         let page = client.admin().lookup(request.clone()).await?;
@@ -49,18 +50,17 @@ pub async fn lookup(client: &Client, service: &str) -> Result<(Vec<Instance>, Op
     }
 }
 
-/// Returns whether an ID is registered or has saved overrides. Returns true if the user may not
-/// read the service.
+/// Returns whether an ID is registered, has failed or has saved overrides. Returns true if the user
+/// may not read the service.
 pub async fn may_exist(client: &Client, service: &str, id: &str) -> Result<bool, Error> {
-    for kind in ["instance", "overrides"] {
-        let key = Root::server().key(&["registry", service, kind, id]);
-        match client.kv().get(key).await {
-            Ok(response) if response.pairs.is_empty() => {}
-            Ok(_) | Err(Error::Refused { code: Code::PermissionDenied, .. }) => return Ok(true),
-            Err(error) => return Err(error),
-        }
+    match client.kv().get(Root::server().key(&["registry", service, "overrides", id])).await {
+        Ok(response) if response.pairs.is_empty() => {}
+        Ok(_) | Err(Error::Refused { code: Code::PermissionDenied, .. }) => return Ok(true),
+        Err(error) => return Err(error),
     }
-    Ok(false)
+
+    let (instances, _) = lookup(client, service).await?;
+    Ok(instances.iter().flat_map(|instance| &instance.registration).any(|registration| registration.id == id))
 }
 
 /// Returns the IDs that are not among `instances` but will be drained or in maintenance when they
@@ -122,7 +122,12 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
     }
 
     let protection = protection.as_ref().map(protection_json);
-    Ok(Some((text, json!({ "instances": objects, "absent": absent_objects, "protection": protection }))))
+    let (failed, registered): (Vec<_>, Vec<_>) =
+        instances.iter().zip(objects).partition(|(one, _)| one.absent);
+    let [failed, registered] =
+        [failed, registered].map(|list| Value::from_iter(list.into_iter().map(|(_, json)| json)));
+    let json = json!({ "instances": registered, "failed": failed, "absent": absent_objects, "protection": protection });
+    Ok(Some((text, json)))
 }
 
 /// Appends each of [`OPTIONAL_COLUMNS`] for which any instance has a value. `rows` has one row per
@@ -139,6 +144,10 @@ fn add_optional_columns(header: &mut Vec<&'static str>, rows: &mut [Vec<String>]
             row.push(if cell.is_empty() { "-".into() } else { cell });
         }
     }
+}
+
+fn host(instance: &Instance) -> String {
+    instance.hosts.first().cloned().unwrap_or_default()
 }
 
 fn version(instance: &Instance) -> String {
@@ -293,6 +302,7 @@ pub fn row(instance: &Instance) -> Vec<String> {
         name + &tenure_health::format_authority(&endpoint.host, endpoint.port)
     });
     let state = match &instance.drain {
+        _ if instance.absent => "absent",
         Some(drain) if drain.over => "drained",
         Some(_) => "draining",
         None if instance.maintenance => "maintenance",

@@ -72,16 +72,12 @@ impl LastRun {
         Ok(LastRun { name: name.to_owned(), run: run.into(), is_interrupted })
     }
 
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-
     /// Returns whether the job is overdue by this machine's clock.
-    pub fn is_overdue(&self) -> bool {
+    fn is_overdue(&self) -> bool {
         self.run.is_overdue(duration::now_unix_ms())
     }
 
-    pub fn is_failing(&self) -> bool {
+    fn is_failing(&self) -> bool {
         self.run.is_failing(self.is_interrupted)
     }
 

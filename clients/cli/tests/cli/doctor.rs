@@ -106,7 +106,11 @@ async fn doctor_finds_a_member_that_is_cut_off_and_behind() {
         });
     }
 
-    expect_findings(&endpoint, &["--max-lag", "3"], &["no-leader", "member-lagging", "stale-peer-urls"]);
+    expect_findings(
+        &endpoint,
+        &["--max-lag", "3"],
+        &["no-leader", "member-unreachable", "member-lagging", "stale-peer-urls"],
+    );
 }
 
 #[test]
@@ -193,7 +197,7 @@ async fn doctor_finds_low_space_and_alarms() {
     let alarm =
         AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: AlarmType::Corrupt.into() };
     Client::connect(endpoint.trim_start_matches("http://")).maintenance.alarm(alarm).await.unwrap();
-    let findings = expect_findings(&endpoint, &[], &["no-space", "corrupt", "low-space"]);
+    let findings = expect_findings(&endpoint, &[], &["corrupt", "no-space", "low-space"]);
     assert!(findings.contains("tenure member replace m0"), "{findings}");
 
     // Tables name the member in hexadecimal, like `member ls`. JSON keeps etcd's text.
@@ -243,7 +247,7 @@ fn doctor_finds_expiring_certificates() {
 
     expect_findings(&plain, &[], &[]);
     let findings = expect_findings(&plain, &["--min-validity", "9000h"], &["certificate-expiry"]);
-    assert!(findings.contains("client certificate of member m0 expires in 36"), "{findings}");
+    assert!(findings.contains("m0 has a client certificate that expires in about 36"), "{findings}");
 }
 
 #[test]

@@ -211,7 +211,9 @@ export class Acquisition implements Tracked {
     const { cluster, timeline } = this.session;
     const isLock = this.claim.kind === "lock";
     const path = isLock ? "/v1/locks/acquire" : "/v1/elections/stand";
-    const waiting = isLock ? { wait_ms: queues ? 1 : 0, keep_place: queues, notify: queues } : {};
+    const waiting = isLock
+      ? { wait_ms: queues ? 1 : 0, keep_place: queues, notify: queues, has_deadline: giveUp < Infinity }
+      : {};
     const request = { ...this.claim.fields, ...this.#identity, ...waiting };
 
     for (;;) {

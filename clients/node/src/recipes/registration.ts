@@ -214,7 +214,7 @@ export class Registration implements AsyncDisposable {
 
   async #beat(giveUp: number): Promise<void> {
     const stops = [this.#ended];
-    const request = { heartbeats: [{ ...this.#identity, ...this.#status }] };
+    const request = { heartbeats: [{ ...this.#identity, ...this.#status, confirmed: true }] };
     const limits = { giveUp, timeoutMs: Infinity, stops };
     let [result] = (await this.#cluster.attempt<{ results: [Result] }>("/v1/registry/beat", request, limits))
       .results;

@@ -329,6 +329,7 @@ impl Lock {
             labels: with_process_labels(self.labels.clone()),
             acquisition_id: acquisition.wire_id(),
             notify: false,
+            has_deadline: deadline < Moment::now().after(Duration::MAX),
         }
     }
 }

@@ -426,7 +426,9 @@ impl Desired {
         let incarnation = self.registration.incarnation;
         let health = self.health.into();
         let note = self.note.clone();
-        HeartbeatRequest { heartbeats: vec![Heartbeat { service, id, incarnation, health, note }] }
+        HeartbeatRequest {
+            heartbeats: vec![Heartbeat { service, id, incarnation, health, note, confirmed: true }],
+        }
     }
 }
 

@@ -401,7 +401,8 @@ fn dead_instance_is_marked_lost_and_then_removed() {
     assert_eq!(fixture.lookup().len(), 1);
     assert_eq!(consumer.view().removals, [("1".to_owned(), Reason::Expired)]);
 
-    // The last instance takes the service's other keys with it.
+    // The last instance takes the service's other keys with it, once the failure is dealt with.
+    deregister(&mut fixture, "1", 0);
     deregister(&mut fixture, "0", 0);
     assert_eq!(protected(&fixture), None);
     fixture.advance(TTL + 1);

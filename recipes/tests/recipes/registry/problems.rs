@@ -4,7 +4,9 @@ use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::retire_response::Outcome;
 use tenure_proto::tenure::v1::set_instance_request::Change;
-use tenure_proto::tenure::v1::{DeregisterRequest, Drain, Registration, ServicePolicy};
+use tenure_proto::tenure::v1::{
+    DeregisterRequest, Drain, Health, RegisterRequest, Registration, ServicePolicy,
+};
 use tenure_recipes::problems::{Code, Survey};
 use tenure_recipes::{Primitives, Root};
 
@@ -27,7 +29,7 @@ fn codes(fixture: &Fixture) -> Vec<Code> {
     for kv in all_keys(fixture) {
         survey.add_key(&kv.key, || Some(kv.value));
     }
-    survey.finish().iter().map(|problem| problem.code).collect()
+    survey.finish().iter().filter(|problem| !problem.is_explained).map(|problem| problem.code).collect()
 }
 
 fn start(fixture: &mut Fixture, id: &str, host: &str) {
@@ -124,24 +126,49 @@ fn dead_host_outlasts_its_records_and_restarts_elsewhere_until_it_returns() {
     assert_eq!(codes(&fixture), [Code::HostDown]);
 
     start(&mut fixture, "4", "b");
+    assert_eq!(codes(&fixture), [Code::ServiceDegraded], "one newcomer replaces one failure");
+    start(&mut fixture, "5", "b");
     assert_eq!(codes(&fixture), []);
     stop(&fixture, "4");
     assert_eq!(codes(&fixture), []);
 }
 
 #[test]
-fn draining_a_dead_instance_excuses_it_but_not_an_outage() {
+fn draining_a_dead_instance_does_not_hide_it() {
     for (survivors, min_available, expected) in [
         (0, 0, vec![Code::ServiceDown]),
         (0, 1, vec![Code::ServiceDown]),
         (1, 2, vec![Code::ServiceBelowMinimum]),
-        (1, 1, vec![]),
+        (1, 1, vec![Code::ServiceDegraded]),
     ] {
         let mut fixture = Fixture::with_policy(ServicePolicy { min_available, ..ServicePolicy::default() });
         fixture.populate(survivors + 1);
         fixture.advance_with_heartbeats(0..survivors, 20);
         fixture.set(&survivors.to_string(), Change::Drain(Drain::default()), false);
 
+        assert_eq!(codes(&fixture), expected);
+    }
+}
+
+#[test]
+fn stop_during_a_start_is_a_failure_only_if_the_instance_says_so() {
+    for (reports_failure, expected) in [(false, vec![]), (true, vec![Code::ServiceDown])] {
+        let mut fixture = Fixture::with_reconciler();
+        let request = |sequence: i64, health: Health| RegisterRequest {
+            registration: Some(Registration { sequence, ..instance("0", 1) }),
+            health: health.into(),
+            ..RegisterRequest::default()
+        };
+        fixture.register_as(request(0, Health::Starting));
+        for _ in 0..2 {
+            fixture.heartbeat(["0".to_owned()], Health::Critical);
+        }
+        assert_eq!((fixture.healths()["0"].0, codes(&fixture)), (Health::Critical, vec![]));
+
+        if reports_failure {
+            fixture.register_as(request(1, Health::Critical));
+        }
+        stop(&fixture, "0");
         assert_eq!(codes(&fixture), expected);
     }
 }

@@ -276,6 +276,7 @@ impl LocksService {
             unix_ms: self.store.unix_ms(),
             acquisition_id: request.acquisition_id,
             notify: request.notify,
+            has_deadline: if keep_place { request.has_deadline } else { wait.is_some() },
         };
         let request = request.checked().map_err(reason::from_refusal)?;
         drop(charge);

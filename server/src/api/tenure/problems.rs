@@ -6,7 +6,9 @@ use std::time::Duration;
 use tenure_grpc::tenure_v1::problems_server;
 use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::retire_request::Subject;
-use tenure_proto::tenure::v1::{ListProblemsRequest, ListProblemsResponse, RetireRequest, RetireResponse};
+use tenure_proto::tenure::v1::{
+    self, ListProblemsRequest, ListProblemsResponse, RetireRequest, RetireResponse,
+};
 use tenure_recipes::problems::{Kind, Problem};
 use tenure_recipes::{Reason, Refusal, Root, job};
 use tonic::{Request, Response, Status};
@@ -55,8 +57,10 @@ impl problems_server::Problems for ProblemsService {
         }
 
         let view = self.view.clone();
-        let mut response =
-            bulk::run(move || select(&report, &view, &author)).await.map_err(|_| status::stopped())?;
+        let has_explained = request.get_ref().include_explained;
+        let mut response = bulk::run(move || select(&report, &view, &author, has_explained))
+            .await
+            .map_err(|_| status::stopped())?;
         response.header = Some(self.headers.at(self.store.revision()));
         Ok(Response::new(response))
     }
@@ -81,7 +85,7 @@ impl problems_server::Problems for ProblemsService {
 }
 
 /// Builds a response from the problems whose subjects `author` may read.
-fn select(report: &Report, view: &View, author: &Author) -> ListProblemsResponse {
+fn select(report: &Report, view: &View, author: &Author, has_explained: bool) -> ListProblemsResponse {
     let has = |claims: Claims| {
         let machine = view.machine();
         machine.access(Some(author)).and_then(|access| access.check_claims(&claims, machine.leases())).is_ok()
@@ -91,7 +95,7 @@ fn select(report: &Report, view: &View, author: &Author) -> ListProblemsResponse
     let is_shown = |Problem { code, name, is_explained, .. }: &&Problem| match code.kind() {
         Kind::Cluster | Kind::Member => true,
         Kind::Host => sees_hosts,
-        Kind::Service if sees_hosts => !is_explained,
+        Kind::Service if sees_hosts => has_explained || !is_explained,
         Kind::Service => has(claims::to_read(SERVICE, name)),
         Kind::Election => has(claims::to_read(ELECTION, name)),
         Kind::Lock => has(claims::to_read(LOCK, name)),
@@ -99,13 +103,18 @@ fn select(report: &Report, view: &View, author: &Author) -> ListProblemsResponse
     };
 
     let mut shown = report.problems().into_iter().filter(is_shown);
-    let problems = shown.by_ref().take(LISTED_MAX).map(Problem::to_message).collect();
+    let problems = shown
+        .by_ref()
+        .take(LISTED_MAX)
+        .map(|problem| v1::Problem { explained: sees_hosts && problem.is_explained, ..problem.to_message() })
+        .collect();
     let cut = shown.next().map(|_| format!("only the {LISTED_MAX} most urgent problems are listed"));
     ListProblemsResponse {
         header: None,
         problems,
         incomplete: report.incomplete.iter().map(|gap| (*gap).to_owned()).chain(cut).collect(),
         checked_unix_ms: report.checked_unix_ms().cast_signed(),
+        member_unchecked: !report.is_own_check_complete,
         restricted: !(sees_hosts && has(claims::to_list(ELECTION, "")) && has(claims::to_list_jobs())),
     }
 }

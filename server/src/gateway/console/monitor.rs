@@ -15,6 +15,7 @@ use crate::node::{DatabaseSize, Members, Node};
 use crate::peers::Peers;
 use crate::raft::{Consensus, Problem, View};
 use crate::runtime::clock::Clock;
+use crate::scrape::Problems;
 
 /// Precision of the times of revisions.
 const TICK: Duration = Duration::from_secs(1);
@@ -23,8 +24,6 @@ const SAMPLE_INTERVAL_MS: u64 = 5_000;
 const TICK_GAP_MAX_MS: u64 = 3_000;
 /// Time in which a member that was cut off or paused may still apply old revisions.
 const CATCH_UP_MS: u64 = 2_000;
-/// Time for which all requests share one probe of the other members.
-const PROBE_CACHE_MS: u64 = 1_000;
 
 pub struct Monitor {
     view: Arc<View>,
@@ -36,18 +35,11 @@ pub struct Monitor {
     quota_bytes: Option<u64>,
     compacts_when_full: bool,
     activity: Mutex<Activity>,
-    probe: tokio::sync::Mutex<Probe>,
-}
-
-#[derive(Default)]
-struct Probe {
-    /// Id and applied index of each member that responded.
-    applied: Vec<(u64, u64)>,
-    valid_until_ms: u64,
+    problems: Arc<Problems>,
 }
 
 impl Monitor {
-    pub fn new(node: &Node, grpc: Arc<Grpc>) -> Monitor {
+    pub fn new(node: &Node, grpc: Arc<Grpc>, problems: Arc<Problems>) -> Monitor {
         Monitor {
             view: node.view.clone(),
             consensus: node.consensus.clone(),
@@ -58,7 +50,7 @@ impl Monitor {
             quota_bytes: node.quota.bytes_max(),
             compacts_when_full: node.quota.compacts_when_full(),
             activity: Mutex::default(),
-            probe: tokio::sync::Mutex::default(),
+            problems,
         }
     }
 
@@ -137,7 +129,7 @@ impl Monitor {
 
     /// Builds the body of `/ui/status`. Takes an election timeout if a member does not respond.
     pub(super) async fn status(&self) -> Value {
-        let applied_indexes = self.probe().await;
+        let applied_indexes = self.problems.responding_members().await;
         let members = self.members.list().into_iter().map(|member| {
             json!({
                 "id": member.id.to_string(),
@@ -175,17 +167,5 @@ impl Monitor {
             "compactable_bytes": if self.compacts_when_full { size.total - size.live } else { 0 },
             "quota_bytes": self.quota_bytes,
         })
-    }
-
-    /// Probes the members, unless a recent result exists. The lock limits the calls that anonymous
-    /// requests can cause to one per member at a time. Returns the ID and the applied index of each
-    /// member that responded.
-    async fn probe(&self) -> Vec<(u64, u64)> {
-        let mut probe = self.probe.lock().await;
-        if self.clock.now_ms() >= probe.valid_until_ms {
-            probe.applied = self.members.probe().await;
-            probe.valid_until_ms = self.clock.now_ms() + PROBE_CACHE_MS;
-        }
-        probe.applied.clone()
     }
 }

@@ -1,5 +1,4 @@
-//! Checks which members respond to this one, for the web console. A browser often cannot reach
-//! them itself.
+//! Checks which members respond to this one, for the list of problems and the web console.
 
 use futures::future::join_all;
 use tenure_grpc::internal::joining_client::JoiningClient;

@@ -287,6 +287,8 @@ fn classify(event: &Event) -> Option<(Class, &[u8])> {
         (role.starts_with(b"/holder/") || role.starts_with(b"/upgraded/")).then_some((Class::Grants, name))
     } else if !is_deletion && let Some((name, role)) = split(key, b"election/") {
         role.starts_with(b"/term/past/").then_some((Class::Terms, name))
+    } else if is_deletion && let Some((name, _)) = split(key, b"departures/") {
+        Some((Class::Instances, name))
     } else {
         let (name, role) = split(key, b"registry/")?;
         role.starts_with(b"/instance/").then_some((Class::Instances, name))

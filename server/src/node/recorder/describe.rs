@@ -11,8 +11,11 @@ use tenure_proto::tenure::v1::ended::How;
 use tenure_proto::tenure::v1::history_entry::{Kind, State};
 use tenure_proto::tenure::v1::{
     ElectionTerm, Ended, Health, HistoryEntry, InstanceRecord, LockBroken, LockHolding, RevocationRecord,
+    Tombstone,
 };
 use tenure_recipes::job::{Record, RunState};
+use tenure_recipes::key::hexadecimal;
+use tenure_recipes::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey};
 use tenure_recipes::{Root, check};
 use tenure_state::{Previous, Records, Revision};
 
@@ -32,33 +35,42 @@ pub fn change(view: &View, change: &Selected) -> Vec<HistoryEntry> {
     };
     let previous = previous.and_then(|record| KeyValue::decode(record).ok()).unwrap_or_default();
 
-    let entries = match &Root::server().segments(&event.key).unwrap_or_default()[..] {
-        [] => Vec::from_iter(finished_run(change, &previous)),
-        [_, name, _, id] => Vec::from_iter(reader.instance_change(name, id, change, &previous)),
-        [kind, name, _, session, id] if kind == "lock" => {
-            reader.ended_grant(grant(name, id, &previous), session, change)
+    let entries = match &InternalKey::parse(&Root::server(), &event.key) {
+        None => Vec::from_iter(finished_run(change, &previous)),
+        Some(InternalKey::Registry(RegistryKey::Instance { service, id, .. })) => {
+            Vec::from_iter(reader.instance_change(service, id, change, &previous))
         }
-        [_, name, ..] => vec![term(name, &event.key_value())],
-        [_] => Vec::new(),
+        Some(InternalKey::Departure(service, id)) => {
+            Vec::from_iter(reader.ended_failure(service, id, change, &previous))
+        }
+        Some(InternalKey::Lock(name, LockKey::Holder { owner, .. })) => {
+            reader.ended_grant(grant(name, &owner.id, &previous), &hexadecimal(owner.session), change)
+        }
+        Some(InternalKey::Election(name, ElectionKey::PastTerm(_))) => vec![term(name, &event.key_value())],
+        Some(_) => Vec::new(),
     };
     entries.into_iter().map(|entry| bounded(HistoryEntry { revision: reader.revision.0, ..entry })).collect()
 }
 
-/// Returns what is in progress for a holder key, an election's policy key or an instance's record.
+/// Returns what is in progress for a holder key, an election's policy key, or an instance's record or
+/// departure.
 pub fn current(view: &View, key: &[u8]) -> Option<Vec<HistoryEntry>> {
     let reader = Reader { view, revision: view.machine().revision() };
-    let segments = Root::server().segments(key)?;
-
-    let entries = match segments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["lock", name, "holder" | "upgraded", _, id] => {
-            let grant = grant(name, id, &reader.get(key)?);
+    let entries = match &InternalKey::parse(&Root::server(), key)? {
+        InternalKey::Lock(name, LockKey::Holder { owner, .. }) => {
+            let grant = grant(name, &owner.id, &reader.get(key)?);
             reader.unfinished_run(&grant).into_iter().chain([grant]).collect()
         }
-        ["elections", name] => {
+        InternalKey::ElectionPolicy(name) => {
             let latest = term(name, &reader.get_internal(&["election", name, "term", "now"])?);
             Vec::from_iter((latest.state() == State::Leading).then_some(latest))
         }
-        ["registry", name, "instance", id] => vec![instance(name, id, &reader.get(key)?)],
+        InternalKey::Registry(RegistryKey::Instance { service, kind: InstanceKey::Instance, id }) => {
+            vec![instance(service, id, &reader.get(key)?)]
+        }
+        InternalKey::Departure(service, id) => {
+            vec![instance(service, id, &reader.open_failure(service, id)?)]
+        }
         _ => return None,
     };
     Some(entries.into_iter().map(bounded).collect())
@@ -124,6 +136,45 @@ impl Reader<'_> {
         (run.state() == State::Running && run.token == grant.token).then_some(run)
     }
 
+    fn open_failure(&self, name: &str, id: &str) -> Option<KeyValue> {
+        self.get_internal(&["departures", name, id]).filter(|kv| decode::<InstanceRecord>(kv).failed)
+    }
+
+    /// Returns the end of a failed instance's outage, unless the instance has returned.
+    fn ended_failure(
+        &self,
+        name: &str,
+        id: &str,
+        change: &Selected,
+        previous: &KeyValue,
+    ) -> Option<HistoryEntry> {
+        let record = self.get_internal(&["registry", name, "instance", id]);
+        let has_returned = record.is_some_and(|kv| !decode::<InstanceRecord>(&kv).lost);
+        (decode::<InstanceRecord>(previous).failed && !has_returned)
+            .then(|| self.removal(name, id, change, previous))
+    }
+
+    fn removal(&self, name: &str, id: &str, change: &Selected, previous: &KeyValue) -> HistoryEntry {
+        let before = instance(name, id, previous);
+        let tombstone = self.get_internal(&["registry", name, "tombstone", id]);
+        let reason = if tombstone.is_some_and(|kv| decode::<Tombstone>(&kv).by_operator) {
+            "removed by an operator"
+        } else if before.state() == State::Lost || decode::<InstanceRecord>(previous).failed {
+            "it did not return"
+        } else {
+            ""
+        };
+
+        HistoryEntry {
+            state: State::Deregistered.into(),
+            previous_state: before.state,
+            reason: reason.to_owned(),
+            start_unix_ms: change.unix_ms,
+            approximate: change.is_late,
+            ..before
+        }
+    }
+
     /// Returns `None` for a change that leaves the state and the process as they were.
     fn instance_change(
         &self,
@@ -132,19 +183,20 @@ impl Reader<'_> {
         change: &Selected,
         previous: &KeyValue,
     ) -> Option<HistoryEntry> {
-        let before = instance(name, id, previous);
-        let previous_state = before.state();
+        if change.event.record_id.tombstone {
+            // The outage of a failed instance ends with its departure, not with its record.
+            let has_failed =
+                decode::<InstanceRecord>(previous).failed || self.open_failure(name, id).is_some();
+            return (!has_failed).then(|| self.removal(name, id, change, previous));
+        }
+
+        let previous_state = instance(name, id, previous).state();
         let kv = change.event.key_value();
         let incarnation = |kv| decode::<InstanceRecord>(kv).registration.map(|own| own.incarnation);
 
         let mut entry = instance(name, id, &kv);
         let mut default_reason = "";
-        if change.event.record_id.tombstone {
-            entry = HistoryEntry { state: State::Deregistered.into(), reason: String::new(), ..before };
-            if previous_state == State::Lost {
-                default_reason = "it did not return";
-            }
-        } else if incarnation(&kv) != incarnation(previous) {
+        if incarnation(&kv) != incarnation(previous) {
             default_reason = if kv.version == 1 { "registered" } else { "registered again" };
         } else if entry.state() == previous_state {
             return None;

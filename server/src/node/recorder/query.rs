@@ -151,6 +151,7 @@ impl Query<'_> {
                 (holders, below(&["lock", name, "holder"])),
                 (holders, below(&["lock", name, "upgraded"])),
                 (&[Kind::Election], Interval::new(&Root::server().key(&["elections", name]), &[])),
+                (&[Kind::Service], below(&["departures", name])),
                 (&[Kind::Service], below(&["registry", name, "instance"])),
             ],
         };

@@ -1,109 +1,127 @@
-//! Finds the problems of the members, as this one sees them. Needs no quorum.
+//! Exchanges facts with the other members, and applies the members' rules to them. Needs no quorum.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use futures::future::join_all;
+use tenure_grpc::internal::facts_client::FactsClient;
+use tenure_grpc::internal::facts_server::Facts;
 use tenure_proto::etcdserverpb::AlarmType;
-use tenure_recipes::problems::{Code, Problem};
+use tenure_proto::internal::{FactsRequest, MemberFacts, Observation};
+use tenure_recipes::problems::members::{self, Member, Thresholds};
+use tenure_recipes::problems::{Code, Metrics, Problem};
+use tonic::{Request, Response, Status};
 
-use crate::config::Config;
+use super::observer::Observer;
 use crate::node::{Members, Node, View};
-use crate::raft::Consensus;
+use crate::peers::{Lane, Peers};
 use crate::runtime::clock::Clock;
+use crate::scrape::cached::Cached;
 
-/// Number of log entries by which a member may lag.
-const LAG_MAX: u64 = 10_000;
-/// Time for which all requests share one probe of the other members.
-const PROBE_CACHE_MS: u64 = 1_000;
+/// Time that another member has for its facts. It waits half as long for its own probe.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct MemberChecks {
-    name: String,
+    pub observer: Arc<Observer>,
     view: Arc<View>,
-    consensus: Consensus,
     members: Members,
+    peers: Peers,
     clock: Arc<dyn Clock>,
-    /// The time from which another probe is due. Locked during a probe.
-    next_probe_ms: Arc<tokio::sync::Mutex<u64>>,
-    probed: Mutex<Option<Vec<Problem>>>,
+    others: Cached<BTreeMap<u64, MemberFacts>>,
+}
+
+/// The problems of the members and the cluster, and what could not be checked.
+pub struct Findings {
+    pub problems: Vec<Problem>,
+    pub is_own_check_complete: bool,
+    /// A member responds to this one, but has not sent its facts.
+    pub lacks_facts: bool,
 }
 
 impl MemberChecks {
-    pub fn new(node: &Node, config: &Config) -> MemberChecks {
+    pub fn new(node: &Node, observer: Observer) -> MemberChecks {
+        let members = node.members.clone();
+        let peers = node.peers.clone();
         MemberChecks {
-            name: config.name.clone(),
+            observer: Arc::new(observer),
             view: node.view.clone(),
-            consensus: node.consensus.clone(),
-            members: node.members.clone(),
+            members: members.clone(),
+            peers: peers.clone(),
             clock: node.clock.clone(),
-            next_probe_ms: Arc::default(),
-            probed: Mutex::default(),
+            others: Cached::new(node.clock.clone(), move || {
+                Box::pin(fetch_others(members.list(), peers.clone()))
+            }),
         }
     }
 
-    /// Returns the problems, and the reasons why some may be missing.
-    pub async fn examine(self: &Arc<Self>, patience: Duration) -> (Vec<Problem>, Vec<&'static str>) {
-        let _ = tokio::time::timeout(patience, self.clone().refresh()).await;
-        let probed = self.probed.lock().clone();
-        let mut incomplete =
-            Vec::from_iter(probed.is_none().then_some("some members have not responded yet"));
-        let mut problems = probed.unwrap_or_default();
+    /// Returns `None` during shutdown.
+    pub async fn examine(&self, patience: Duration) -> Option<Findings> {
+        let (own, others, responding) = tokio::join!(
+            self.observer.facts(patience),
+            self.others.get(patience),
+            self.observer.probe.get(patience)
+        );
+        let (own, is_own_check_complete) = own?;
+        let mut facts = others.unwrap_or_default();
+        facts.insert(self.peers.local_id().0, own);
+        let lacks_facts = responding.iter().flatten().any(|(id, _)| !facts.contains_key(id));
 
-        let trouble = self.consensus.health().borrow().problem;
-        if let Some(trouble) = trouble {
-            problems.push(Problem::new(Code::MemberUnhealthy, &self.name, format!("reports: {trouble}")));
-        }
-        if problems.iter().any(|problem| problem.name == self.name)
-            || self.consensus.leadership().borrow().lost
-        {
-            incomplete.push("this member is cut off or behind, so its data may be outdated");
-        }
+        let mut listed = Vec::new();
+        let mut problems = Vec::new();
+        for tenure_state::Member { id, name, peer_urls, is_learner, .. } in self.members.list() {
+            let MemberFacts { metrics, observations } = facts.remove(&id).unwrap_or_default();
+            problems.extend(observations.into_iter().filter_map(|Observation { code, name, predicate }| {
+                Some(Problem::new(Code::parse(&code)?, &name, predicate))
+            }));
 
-        // Member 0 is a wildcard.
-        let alarms = self.view.machine().alarms().list(0, AlarmType::Corrupt);
-        for alarm in alarms {
-            let predicate = "has data that differs from that of the others (alarm CORRUPT)";
-            problems.push(Problem::new(Code::Corrupt, &self.name_of(alarm.member_id), predicate));
+            let metrics = Metrics(metrics);
+            let lag = metrics.value("tenure_apply_behind_entries").unwrap_or(0.0) as u64;
+            listed.push(Member { id, name, peer_urls, is_learner, lag, metrics });
         }
-        (problems, incomplete)
+        listed.sort_by(|one, other| one.name.cmp(&other.name));
+
+        // Several members may observe the same problem.
+        problems.sort();
+        problems.dedup_by(|one, other| (one.code, &one.name) == (other.code, &other.name));
+
+        // Member 0 and type `None` are wildcards.
+        let alarms = self.view.machine().alarms().list(0, AlarmType::None);
+        let now_s = self.clock.unix_ms() as f64 / 1e3;
+        problems.extend(members::examine(&listed, &alarms, &Thresholds::DEFAULT, now_s));
+        if problems.iter().any(|problem| problem.code == Code::NoSpace) {
+            problems.retain(|problem| problem.code != Code::QuotaFilling);
+        }
+        Some(Findings { problems, is_own_check_complete, lacks_facts })
     }
+}
 
-    /// Probes the members if that is due. A probe that has begun outlasts a cancellation.
-    async fn refresh(self: Arc<Self>) {
-        let mut next_probe_ms = self.next_probe_ms.clone().lock_owned().await;
-        if self.clock.now_ms() < *next_probe_ms {
-            return;
+async fn fetch_others(members: Vec<tenure_state::Member>, peers: Peers) -> BTreeMap<u64, MemberFacts> {
+    let fetch = async |id: u64| {
+        let mut client = FactsClient::new(peers.channel(id, Lane::Forwarding)?);
+        let call = client.get(peers.request_to(id, FactsRequest {}));
+        match tokio::time::timeout(CALL_TIMEOUT, call).await.ok()? {
+            Ok(response) => Some((id, response.into_inner())),
+            // Such a member lists its own problems.
+            Err(status) if status.code() == tonic::Code::Unimplemented => {
+                let metrics = Metrics::parse(r#"tenure_build_info{version="0.4.0 or earlier"} 1"#).0;
+                Some((id, MemberFacts { metrics, observations: Vec::new() }))
+            }
+            Err(_) => None,
         }
+    };
 
-        let probe = async move {
-            let problems = self.probe().await;
-            *self.probed.lock() = Some(problems);
-            *next_probe_ms = self.clock.now_ms() + PROBE_CACHE_MS;
-        };
-        let _ = tokio::spawn(probe).await;
-    }
+    let others = members.iter().map(|member| member.id).filter(|id| *id != peers.local_id().0);
+    join_all(others.map(fetch)).await.into_iter().flatten().collect()
+}
 
-    async fn probe(&self) -> Vec<Problem> {
-        let members = self.members.list();
-        let applied = self.members.probe().await;
-        let newest = applied.iter().map(|(_, index)| *index).max().unwrap_or(0);
-
-        let problems = members.iter().filter_map(|member| {
-            let lag = applied.iter().find(|(id, _)| *id == member.id).map(|(_, index)| newest - index);
-            let (code, predicate) = match lag {
-                None => (Code::MemberUnreachable, format!("does not respond to {}", self.name)),
-                Some(lag) if lag > LAG_MAX => (Code::MemberUnhealthy, format!("is {lag} log entries behind")),
-                Some(_) => return None,
-            };
-            Some(Problem::new(code, &self.name_of(member.id), predicate))
-        });
-        problems.collect()
-    }
-
-    /// Returns a member's name, or its ID if it has never started or was removed.
-    fn name_of(&self, id: u64) -> String {
-        let member =
-            self.members.list().into_iter().find(|member| member.id == id && !member.name.is_empty());
-        member.map_or_else(|| format!("{id:x}"), |member| member.name)
+#[tonic::async_trait]
+impl Facts for MemberChecks {
+    async fn get(&self, request: Request<FactsRequest>) -> Result<Response<MemberFacts>, Status> {
+        self.peers.caller(request.metadata())?;
+        let facts = self.observer.facts(CALL_TIMEOUT / 2).await;
+        facts
+            .map(|(facts, _)| Response::new(facts))
+            .ok_or_else(|| Status::unavailable("tenure: the member is stopping"))
     }
 }

@@ -2,10 +2,6 @@
 
 mod checks;
 mod endpoints;
-mod files;
-mod identity;
-mod jobs;
-mod metrics;
 mod problems;
 mod report;
 mod splits;
@@ -17,6 +13,8 @@ use std::time::Duration;
 use clap::Args;
 use futures::future::join_all;
 use serde_json::{Value, json};
+use tenure_proto::tenure::v1::Problem;
+use tenure_recipes::problems::{Code, members};
 
 use self::checks::{Finding, Thresholds};
 use self::problems::Listed;
@@ -24,8 +22,8 @@ use self::report::Report;
 use self::summary::Summary;
 use self::survey::{Member, Overview};
 use crate::connection::Endpoints;
-use crate::duration::format_age;
 use crate::failure::Failure;
+use crate::output::problems::with_age;
 use crate::output::{self, Format, escape};
 
 const HELP: &str = "\
@@ -35,8 +33,8 @@ Overdue and failed jobs are findings too, with their names if the user may read 
 Shows the origin and the number of keys of each cluster that it finds, and judges each by itself.
 
 Exits with 0 if there are no findings, with 1 if there are, and with 3 if no member is reachable.
-Also prints the problems that the members list, such as a service that is down, with their names.
-Those change the exit code only with --strict.
+Every error of the cluster is a finding, and so is a member that could not be checked. The problems
+of applications, such as a service that is down, change the exit code only with --strict.
 
 Examples:
   tenure doctor
@@ -78,14 +76,14 @@ impl Doctor {
     /// Examines the cluster and prints the findings. Fails if there is any, even a warning.
     pub async fn run(self) -> Result<(), Failure> {
         let overview = Overview::collect(&self.endpoints).await?;
-        let (findings, mut listed) =
-            tokio::join!(self.examine(&overview), Listed::collect(&self.endpoints, &overview));
+        let mut listed = Listed::collect(&self.endpoints, &overview).await;
         listed.problems.retain(|problem| !(self.ignore_jobs && problem.kind == "job"));
+        let (findings, others) = self.examine(&overview, &listed);
         let clusters = overview.clusters.iter().filter(|survey| !survey.members.is_empty());
 
         match self.output {
             Format::Table => {
-                output::print_line(&format_report(&overview, &findings, &listed))?;
+                output::print_line(&format_report(&overview, &findings, &others, &listed.incomplete))?;
                 if listed.is_restricted {
                     output::print_line("only what this user may read was examined")?;
                 }
@@ -101,7 +99,7 @@ impl Doctor {
                     "clusters": clusters.map(|survey| Summary::new(survey).to_json()).collect::<Value>(),
                     "members": members.collect::<Value>(),
                     "findings": findings.iter().map(finding_json).collect::<Value>(),
-                    "problems": listed.problems.iter().map(problems::to_json).collect::<Value>(),
+                    "problems": listed.problems.iter().map(output::problems::to_json).collect::<Value>(),
                     "incomplete": listed.incomplete,
                     "restricted": listed.is_restricted,
                 }))?;
@@ -109,7 +107,7 @@ impl Doctor {
         }
 
         let counts_all = self.strict || !findings.is_empty();
-        match findings.len() + if counts_all { listed.beyond(&findings).len() } else { 0 } {
+        match findings.len() + if counts_all { others.len() } else { 0 } {
             0 if self.strict && !listed.incomplete.is_empty() => {
                 Err(Failure::failed("the check is incomplete"))
             }
@@ -119,24 +117,24 @@ impl Doctor {
         }
     }
 
-    /// Returns all findings, errors first. Among several clusters, each finding names its own.
-    async fn examine(&self, overview: &Overview) -> Vec<Finding> {
+    /// Returns all findings, errors first, and the other problems. Among several clusters, each
+    /// finding names its own.
+    fn examine<'a>(&self, overview: &Overview, listed: &'a Listed) -> (Vec<Finding>, Vec<&'a Problem>) {
         let is_one_cluster = overview.clusters.len() == 1;
         let mut all = endpoints::examine(overview);
+        let mut others = Vec::new();
 
         for survey in &overview.clusters {
-            let mut findings = checks::run(survey, &self.thresholds);
-            findings.extend(identity::examine(survey));
-            findings.extend(files::examine(survey));
-            if !self.ignore_jobs {
-                findings.extend(jobs::examine(is_one_cluster.then_some(&self.endpoints), survey).await);
-            }
+            let mut findings = checks::run(survey, &self.thresholds.limits());
+            let (derived, remaining) = listed.split(survey, &findings, self.ignore_jobs);
+            findings.extend(derived);
+            others.extend(remaining);
 
             for mut finding in findings {
                 if !is_one_cluster {
                     finding.problem = format!("in cluster {:x}, {}", survey.cluster_id, finding.problem);
                 }
-                if !overview.splits.is_empty() && MEMBERSHIP_FINDINGS.contains(&finding.code) {
+                if !overview.splits.is_empty() && MEMBERSHIP_FINDINGS.contains(&&*finding.code) {
                     finding.remedy =
                         "first resolve the split; until then, start or change no member".to_owned();
                 }
@@ -146,7 +144,7 @@ impl Doctor {
 
         // The loss of the quorum explains why members wait, so it comes before them.
         all.sort_by_key(|finding| (finding.severity, finding.code == "member-waiting"));
-        all
+        (all, others)
     }
 }
 
@@ -158,8 +156,12 @@ pub async fn find_stale_addresses(endpoints: &Endpoints) -> Vec<String> {
         return Vec::new();
     };
 
-    let findings = overview.clusters.iter().flat_map(identity::stale_addresses);
-    findings.map(|finding| escape(&format!("{}; {}", finding.problem, finding.remedy))).collect()
+    let findings = overview
+        .clusters
+        .iter()
+        .flat_map(|survey| checks::apply_member_rules(survey, &members::Thresholds::DEFAULT));
+    let stale = findings.filter(|finding| finding.code == Code::StalePeerUrls.as_str());
+    stale.map(|finding| escape(&format!("{}; {}", finding.problem, finding.remedy))).collect()
 }
 
 /// Describes each sign that the members at `addresses` do not form one cluster.
@@ -169,25 +171,31 @@ pub async fn find_splits(endpoints: &Endpoints, addresses: &[String]) -> Vec<Str
     splits.into_iter().map(|split| split.problem).collect()
 }
 
-fn format_report(overview: &Overview, findings: &[Finding], listed: &Listed) -> String {
+fn format_report(
+    overview: &Overview,
+    findings: &[Finding],
+    others: &[&Problem],
+    incomplete: &[String],
+) -> String {
     let describe = |severity: &str, code: &str, problem: &str, remedy: &str| {
         format!("{}\n  remedy: {}", escape(&format!("{severity} [{code}]: {problem}")), escape(remedy))
     };
-    let own = findings.iter().map(|one| describe(one.severity.name(), one.code, &one.problem, &one.remedy));
-    let others = listed.beyond(findings).into_iter().map(|one| {
-        let age = if one.since_unix_ms > 0 {
-            format!(" ({} ago)", format_age(one.since_unix_ms))
-        } else {
-            String::new()
-        };
-        describe(&one.severity, &one.code, &format!("{}{age}", one.message), &one.remedy)
-    });
-    let gaps = listed.incomplete.iter().map(|reason| format!("incomplete: {}", escape(reason)));
-    let paragraphs: Vec<String> = own.chain(others).chain(gaps).collect();
+    let describe_other = |one: &&Problem| describe(&one.severity, &one.code, &with_age(one), &one.remedy);
+    let (of_cluster, of_applications): (Vec<_>, Vec<_>) =
+        others.iter().partition(|one| problems::is_of_cluster(one));
+
+    let own =
+        findings.iter().map(|one| describe(one.severity.as_str(), &one.code, &one.problem, &one.remedy));
+    let mut paragraphs: Vec<String> = own.chain(of_cluster.iter().map(describe_other)).collect();
+    paragraphs.extend(incomplete.iter().map(|reason| format!("incomplete: {}", escape(reason))));
+    if !of_applications.is_empty() {
+        paragraphs.push("Problems of applications (these fail only with --strict):".to_owned());
+        paragraphs.extend(of_applications.iter().map(describe_other));
+    }
 
     if let ([survey], []) = (&overview.clusters[..], &paragraphs[..]) {
         let tolerated = survey.tolerated_failures();
-        let disk_use = files::describe_largest(survey).map(|line| format!("\n{line}")).unwrap_or_default();
+        let disk_use = summary::describe_disk_use(survey).map(|line| format!("\n{line}")).unwrap_or_default();
         return format!(
             "no problems found (members: {}, failures tolerated: {tolerated}){disk_use}",
             survey.members.len()
@@ -200,7 +208,7 @@ fn format_report(overview: &Overview, findings: &[Finding], listed: &Listed) -> 
 fn finding_json(finding: &Finding) -> Value {
     json!({
         "code": finding.code,
-        "severity": finding.severity.name(),
+        "severity": finding.severity.as_str(),
         "problem": finding.problem,
         "remedy": finding.remedy,
     })
@@ -212,9 +220,9 @@ fn member_json(member: &Member, cluster_id: u64) -> Value {
         "id": format!("{:x}", member.id),
         "cluster": format!("{cluster_id:x}"),
         "name": member.name,
-        "voter": member.is_voter,
+        "voter": !member.is_learner,
         "endpoint": report.map(|report| &report.address),
         "error": member.report.as_ref().err(),
-        "metrics": report.and_then(|report| report.metrics.as_ref().ok()).map(metrics::Metrics::to_json),
+        "metrics": report.and_then(|report| report.metrics.as_ref().ok()).map(|metrics| &metrics.0),
     })
 }

@@ -110,9 +110,11 @@ impl Elect {
                     Ok(code) => Some(format!("the command exited with code {code}")),
                     Err(failure) => failure.ending_note().map(str::to_owned),
                 };
+                // A command that SIGHUP, SIGINT or SIGTERM has ended was stopped on purpose.
+                let failed = !matches!(result, Ok(129 | 130 | 143));
                 progress.exit_code.set(Some(result));
                 if let Some(note) = note {
-                    self.resign(&client, token, note).await;
+                    self.resign(&client, token, note, failed).await;
                 }
             });
             let mut campaign = std::pin::pin!(campaign);
@@ -151,8 +153,9 @@ impl Elect {
     }
 
     /// Resigns with a note for the history. If that fails, the library resigns without one.
-    async fn resign(&self, client: &Client, token: i64, note: String) {
-        let request = ElectionResignRequest { name: self.name.clone(), token, note, ..Default::default() };
+    async fn resign(&self, client: &Client, token: i64, note: String, failed: bool) {
+        let request =
+            ElectionResignRequest { name: self.name.clone(), token, note, failed, ..Default::default() };
         let _ = tokio::time::timeout(NOTE_TIMEOUT, client.admin().resign(request)).await;
     }
 

@@ -1,5 +1,7 @@
 //! The subcommand `ls`, which lists locks, jobs, elections, services and sessions.
 
+use std::collections::BTreeMap;
+
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use tenure_client::Client;
@@ -11,7 +13,7 @@ use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::instances::{format_protection_end, protection_json};
 use crate::output::jobs::{self, LastRun};
-use crate::output::{self, Format, print_json, print_line, warn};
+use crate::output::{self, Format, print_json, print_line, problems, warn};
 use crate::{duration, labels};
 
 const EXAMPLES: &str = "\
@@ -57,9 +59,29 @@ pub struct Ls {
 /// All items of one kind, as table rows and as JSON.
 struct Listing {
     name: &'static str,
-    header: &'static [&'static str],
+    header: Vec<&'static str>,
     rows: Vec<Vec<String>>,
     json: Vec<Value>,
+}
+
+impl Listing {
+    /// Adds the codes of each item's problems, and a column for them if there are any.
+    fn add_problems(&mut self, all: &[Problem]) {
+        let codes_of = |json: &Value| -> Vec<&str> {
+            let is_own = |problem: &&Problem| {
+                self.name.strip_suffix('s') == Some(&problem.kind) && json["name"] == problem.name
+            };
+            all.iter().filter(is_own).map(|problem| &*problem.code).collect()
+        };
+        let codes: Vec<_> = self.json.iter().map(codes_of).collect();
+        let has_column = codes.iter().any(|codes| !codes.is_empty());
+        self.header.extend(has_column.then_some("PROBLEMS"));
+
+        for ((row, json), codes) in self.rows.iter_mut().zip(&mut self.json).zip(codes) {
+            row.extend(has_column.then(|| if codes.is_empty() { "-".to_owned() } else { codes.join(",") }));
+            json["problems"] = codes.into();
+        }
+    }
 }
 
 impl Ls {
@@ -70,7 +92,9 @@ impl Ls {
         }
 
         let client = self.endpoints.client()?;
-        let mut listings = self.list_permitted(&client).await?;
+        let problems = problems::list(&client).await?;
+        let mut listings = self.list_permitted(&client, &problems).await?;
+        listings.iter_mut().for_each(|listing| listing.add_problems(&problems));
 
         if self.output == Format::Json {
             let object: serde_json::Map<String, Value> =
@@ -81,13 +105,13 @@ impl Ls {
         // An empty table is printed only if it is the only one.
         let is_single_kind = listings.len() == 1;
         listings.retain(|listing| is_single_kind || !listing.rows.is_empty());
-        let tables = listings.into_iter().map(|listing| output::format_table(listing.header, listing.rows));
+        let tables = listings.into_iter().map(|listing| output::format_table(&listing.header, listing.rows));
         print_line(&tables.collect::<Vec<_>>().join("\n\n"))
     }
 
     /// Lists the requested kind, or else the default kinds. Warns about those that the user may not
     /// read, and fails if that applies to all of them.
-    async fn list_permitted(&self, client: &Client) -> Result<Vec<Listing>, Failure> {
+    async fn list_permitted(&self, client: &Client, problems: &[Problem]) -> Result<Vec<Listing>, Failure> {
         let kinds = match self.kind {
             Some(kind) => vec![kind],
             None => vec![Kind::Locks, Kind::Elections, Kind::Services],
@@ -100,7 +124,9 @@ impl Ls {
                 Kind::Locks => denials.permit("locks", list_locks(client, &self.prefix).await)?,
                 Kind::Jobs => denials.permit("jobs", list_jobs(client, &self.prefix).await)?,
                 Kind::Elections => denials.permit("elections", list_elections(client, &self.prefix).await)?,
-                Kind::Services => denials.permit("services", list_services(client, &self.prefix).await)?,
+                Kind::Services => {
+                    denials.permit("services", list_services(client, &self.prefix, problems).await)?
+                }
                 Kind::Hosts => Some(list_hosts(client, &self.prefix).await?),
                 Kind::Sessions => Some(list_sessions(client).await?),
             };
@@ -127,7 +153,8 @@ pub const LOCK_HEADER: &[&str] =
     &["LOCK", "MODE", "HOLDER", "TOKEN", "HELD", "LEASE-LEFT", "WAITING", "STATE"];
 
 async fn list_locks(client: &Client, prefix: &str) -> Result<Listing, Failure> {
-    let mut listing = Listing { name: "locks", header: LOCK_HEADER, rows: Vec::new(), json: Vec::new() };
+    let mut listing =
+        Listing { name: "locks", header: LOCK_HEADER.to_vec(), rows: Vec::new(), json: Vec::new() };
     let mut request =
         ListLocksRequest { prefix: prefix.to_owned(), limit: PAGE_SIZE, ..ListLocksRequest::default() };
 
@@ -224,12 +251,13 @@ async fn list_jobs(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     let last_runs = LastRun::list(client, prefix).await?;
     let rows = last_runs.iter().map(LastRun::row).collect();
     let json = last_runs.iter().map(LastRun::json).collect();
-    Ok(Listing { name: "jobs", header: jobs::HEADER, rows, json })
+    Ok(Listing { name: "jobs", header: jobs::HEADER.to_vec(), rows, json })
 }
 
 async fn list_elections(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     const HEADER: &[&str] = &["ELECTION", "EPOCH", "LEADER", "TOKEN", "VALUE", "CANDIDATES"];
-    let mut listing = Listing { name: "elections", header: HEADER, rows: Vec::new(), json: Vec::new() };
+    let mut listing =
+        Listing { name: "elections", header: HEADER.to_vec(), rows: Vec::new(), json: Vec::new() };
     let mut request = ListElectionsRequest { prefix: prefix.to_owned(), ..ListElectionsRequest::default() };
 
     loop {
@@ -292,54 +320,65 @@ pub fn term_json(term: &ElectionTerm) -> Value {
     })
 }
 
-async fn list_services(client: &Client, prefix: &str) -> Result<Listing, Failure> {
+/// Lists the services, also those of which only a problem is left.
+async fn list_services(client: &Client, prefix: &str, problems: &[Problem]) -> Result<Listing, Failure> {
     const HEADER: &[&str] = &["SERVICE", "INSTANCES", "ROUTABLE", "LOST", "STATE"];
-    let mut listing = Listing { name: "services", header: HEADER, rows: Vec::new(), json: Vec::new() };
+    let mut listing =
+        Listing { name: "services", header: HEADER.to_vec(), rows: Vec::new(), json: Vec::new() };
     let mut request =
         ListServicesRequest { prefix: prefix.to_owned(), limit: 1_000, ..ListServicesRequest::default() };
 
+    let mut services = BTreeMap::new();
+    for Problem { name, .. } in
+        problems.iter().filter(|one| one.kind == "service" && one.name.starts_with(prefix))
+    {
+        services.insert(name.clone(), Service { name: name.clone(), ..Service::default() });
+    }
     loop {
         let page = client.admin().list_services(request.clone()).await?;
-        for service in &page.services {
-            let state = match &service.protection {
-                Some(protection) => format!(
-                    "mass-loss protection keeps {} silent {}",
-                    service.stale,
-                    format_protection_end(protection)
-                ),
-                None => "-".to_owned(),
-            };
-            let counts = [service.instances, service.routable, service.lost].map(|count| count.to_string());
-            let mut row = vec![service.name.clone()];
-            row.extend(counts);
-            row.push(state);
-            listing.rows.push(row);
-            listing.json.push(json!({
-                "name": service.name,
-                "instances": service.instances,
-                "routable": service.routable,
-                "lost": service.lost,
-                "stale": service.stale,
-                "protected": service.protection.is_some(),
-                "protection": service.protection.as_ref().map(protection_json),
-            }));
-        }
-
-        match page.services.last() {
-            Some(last) if page.more => request.after = last.name.clone(),
-            _ => return Ok(listing),
+        request.after = page.services.last().map(|last| last.name.clone()).unwrap_or_default();
+        services.extend(page.services.into_iter().map(|service| (service.name.clone(), service)));
+        if !page.more || request.after.is_empty() {
+            break;
         }
     }
+
+    for service in services.values() {
+        let state = match &service.protection {
+            Some(protection) => format!(
+                "mass-loss protection keeps {} silent {}",
+                service.stale,
+                format_protection_end(protection)
+            ),
+            None => "-".to_owned(),
+        };
+        let counts = [service.instances, service.routable, service.lost].map(|count| count.to_string());
+        let mut row = vec![service.name.clone()];
+        row.extend(counts);
+        row.push(state);
+        listing.rows.push(row);
+        listing.json.push(json!({
+            "name": service.name,
+            "instances": service.instances,
+            "routable": service.routable,
+            "lost": service.lost,
+            "stale": service.stale,
+            "protected": service.protection.is_some(),
+            "protection": service.protection.as_ref().map(protection_json),
+        }));
+    }
+    Ok(listing)
 }
 
 async fn list_hosts(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     let (rows, json) = output::hosts::list(client, prefix).await?;
-    Ok(Listing { name: "hosts", header: output::hosts::HEADER, rows, json })
+    Ok(Listing { name: "hosts", header: output::hosts::HEADER.to_vec(), rows, json })
 }
 
 async fn list_sessions(client: &Client) -> Result<Listing, Failure> {
     const HEADER: &[&str] = &["SESSION", "CLIENT", "TTL", "OPENED", "COMMAND"];
-    let mut listing = Listing { name: "sessions", header: HEADER, rows: Vec::new(), json: Vec::new() };
+    let mut listing =
+        Listing { name: "sessions", header: HEADER.to_vec(), rows: Vec::new(), json: Vec::new() };
     let mut request = ListSessionsRequest { limit: PAGE_SIZE, after: 0 };
 
     loop {

@@ -11,7 +11,7 @@ use super::why;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::jobs::LastRun;
-use crate::output::{self, Format, escape, instances, print_json, print_line};
+use crate::output::{self, Format, escape, instances, print_json, print_line, problems};
 use crate::{duration, labels};
 
 const SHOW: &str = "\
@@ -62,6 +62,12 @@ impl Show {
         }
 
         let denied_kinds = denials.finish()?;
+        let problems = problems::of_name(&client, &self.name).await?;
+        if !problems.is_empty() {
+            let lines: Vec<_> = problems.iter().map(|problem| escape(&problems::describe(problem))).collect();
+            let json = problems.iter().map(problems::to_json).collect();
+            sections.push(Section { kind: "problems", text: lines.join("\n"), json });
+        }
         if sections.is_empty() {
             let note = match denied_kinds {
                 Some(kinds) => format!(" is visible; this user may not read the {kinds} of that name"),

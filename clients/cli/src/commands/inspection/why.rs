@@ -13,7 +13,7 @@ use super::show::{inspect_election, inspect_lock, leader_process};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::jobs::LastRun;
-use crate::output::{escape, events, instances, print_line};
+use crate::output::{escape, events, instances, print_line, problems};
 use crate::{duration, labels, moment};
 
 const EXAMPLES: &str = "\
@@ -65,11 +65,14 @@ impl Why {
             paragraphs.push(instances::explain(&self.name, &found, protection.as_ref()));
         }
         let job = if lock.is_some() { LastRun::read(&client, &self.name).await? } else { None };
-        // If the name is that of an election or a service, a free lock is not mentioned.
-        if let Some(lock) = lock.filter(|lock| paragraphs.is_empty() || is_in_use(lock)) {
+        let problems = problems::of_name(&client, &self.name).await?;
+        // If the name is that of something else, a free lock is not mentioned.
+        let is_other = !paragraphs.is_empty() || problems.iter().any(|problem| problem.kind != "job");
+        if let Some(lock) = lock.filter(|lock| !is_other || is_in_use(lock)) {
             paragraphs.push(explain_lock(&self.name, &lock));
         }
         paragraphs.extend(job.as_ref().map(LastRun::explain));
+        paragraphs.extend(problems.iter().map(problems::describe));
         paragraphs.extend(events::explain_past(&client, &self.name).await?);
         print_paragraphs(&paragraphs)
     }

@@ -49,8 +49,8 @@ pub struct Checks {
     /// Timeout of a health check [default: 2s]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "check")]
     check_timeout: Option<Duration>,
-    /// Number of consecutive failed checks after which the instance is reported as critical; the
-    /// policy's `--down` applies to those reports [default: 3]
+    /// Number of consecutive failed checks after which the instance is critical; a policy with
+    /// `--down` adds further heartbeats [default: 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "check", conflicts_with = "remote")]
     check_failures: Option<u32>,
     #[command(flatten)]

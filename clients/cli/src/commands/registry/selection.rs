@@ -125,7 +125,9 @@ impl Selection {
 
     /// Returns the instances on `host`, and all others.
     async fn find(&self, client: &Client, host: &str) -> Result<(Vec<Placed>, Vec<Placed>), Failure> {
-        let all = place_instances(client, self.service.clone()).await.map_err(|error| self.explain(error))?;
+        let mut all =
+            place_instances(client, self.service.clone()).await.map_err(|error| self.explain(error))?;
+        all.retain(|placed| !placed.is_absent);
 
         // Remote instances and those of earlier clients may have only an address. A label does not
         // show that an address is the host's own: it may be that of a load balancer.

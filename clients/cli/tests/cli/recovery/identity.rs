@@ -196,7 +196,11 @@ fn rehearsal_is_reported_and_leaves_production_running() {
     members[1..].iter_mut().for_each(Server::kill);
     assert!(continue_alone(&mut members[0], &[]).contains(&format!("--replaces {old_id}")));
 
-    start_all(&mut members[1..]);
+    // One former member alone is a leftover, and not a cluster that must be recovered.
+    members[1].spawn();
+    expect_findings(&members[1].endpoint(), &[], &["different-clusters", "no-leader", "foreign-cluster"]);
+
+    start_all(&mut members[2..]);
     expect_findings(&members[0].endpoint(), &[], &["foreign-cluster"]);
     token(&members[1]);
 

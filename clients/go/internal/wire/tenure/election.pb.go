@@ -854,8 +854,10 @@ type ElectionTerm struct {
 	TransferId string `protobuf:"bytes,9,opt,name=transfer_id,json=transferId,proto3" json:"transfer_id,omitempty"`
 	// Times at which the start and the end were recorded, as Unix milliseconds of a member's clock.
 	// For display only. 0 if unknown: the term has not ended, or not all members stored times yet.
-	StartUnixMs   int64 `protobuf:"varint,10,opt,name=start_unix_ms,json=startUnixMs,proto3" json:"start_unix_ms,omitempty"`
-	EndUnixMs     int64 `protobuf:"varint,11,opt,name=end_unix_ms,json=endUnixMs,proto3" json:"end_unix_ms,omitempty"`
+	StartUnixMs int64 `protobuf:"varint,10,opt,name=start_unix_ms,json=startUnixMs,proto3" json:"start_unix_ms,omitempty"`
+	EndUnixMs   int64 `protobuf:"varint,11,opt,name=end_unix_ms,json=endUnixMs,proto3" json:"end_unix_ms,omitempty"`
+	// The leader resigned because its work failed.
+	Failed        bool `protobuf:"varint,12,opt,name=failed,proto3" json:"failed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -965,6 +967,13 @@ func (x *ElectionTerm) GetEndUnixMs() int64 {
 		return x.EndUnixMs
 	}
 	return 0
+}
+
+func (x *ElectionTerm) GetFailed() bool {
+	if x != nil {
+		return x.Failed
+	}
+	return false
 }
 
 // A planned switchover in progress. Also the stored value of its key.
@@ -1749,7 +1758,9 @@ type ElectionResignRequest struct {
 	StandAgain bool   `protobuf:"varint,5,opt,name=stand_again,json=standAgain,proto3" json:"stand_again,omitempty"`
 	Note       string `protobuf:"bytes,6,opt,name=note,proto3" json:"note,omitempty"`
 	// Record the end as CLOSED: the leader is closing its session.
-	Closing       bool `protobuf:"varint,7,opt,name=closing,proto3" json:"closing,omitempty"`
+	Closing bool `protobuf:"varint,7,opt,name=closing,proto3" json:"closing,omitempty"`
+	// The leader's work has failed, so a vacancy after it is a problem.
+	Failed        bool `protobuf:"varint,8,opt,name=failed,proto3" json:"failed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1829,6 +1840,13 @@ func (x *ElectionResignRequest) GetNote() string {
 func (x *ElectionResignRequest) GetClosing() bool {
 	if x != nil {
 		return x.Closing
+	}
+	return false
+}
+
+func (x *ElectionResignRequest) GetFailed() bool {
+	if x != nil {
+		return x.Failed
 	}
 	return false
 }
@@ -3877,7 +3895,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	" \x01(\x03R\racquisitionId\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd8\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf0\x03\n" +
 	"\fElectionTerm\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x03R\x05token\x12:\n" +
@@ -3891,7 +3909,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"transferId\x12\"\n" +
 	"\rstart_unix_ms\x18\n" +
 	" \x01(\x03R\vstartUnixMs\x12\x1e\n" +
-	"\vend_unix_ms\x18\v \x01(\x03R\tendUnixMs\"_\n" +
+	"\vend_unix_ms\x18\v \x01(\x03R\tendUnixMs\x12\x16\n" +
+	"\x06failed\x18\f \x01(\bR\x06failed\"_\n" +
 	"\x03End\x12\v\n" +
 	"\aRUNNING\x10\x00\x12\f\n" +
 	"\bRESIGNED\x10\x01\x12\x0f\n" +
@@ -4023,7 +4042,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"PROCLAIMED\x10\x01\x12\x0e\n" +
 	"\n" +
 	"SUPERSEDED\x10\x02\x12\x0f\n" +
-	"\vNOT_CURRENT\x10\x03\"\xe5\x01\n" +
+	"\vNOT_CURRENT\x10\x03\"\xfd\x01\n" +
 	"\x15ElectionResignRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x03R\x05token\x12!\n" +
@@ -4032,7 +4051,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vstand_again\x18\x05 \x01(\bR\n" +
 	"standAgain\x12\x12\n" +
 	"\x04note\x18\x06 \x01(\tR\x04note\x12\x18\n" +
-	"\aclosing\x18\a \x01(\bR\aclosing\"\xbc\x02\n" +
+	"\aclosing\x18\a \x01(\bR\aclosing\x12\x16\n" +
+	"\x06failed\x18\b \x01(\bR\x06failed\"\xbc\x02\n" +
 	"\x16ElectionResignResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12Q\n" +
 	"\aoutcome\x18\x02 \x01(\x0e27.tenure.client.tenure.v1.ElectionResignResponse.OutcomeR\aoutcome\x129\n" +

@@ -399,7 +399,10 @@ type AcquireLockRequest struct {
 	AcquisitionId int64 `protobuf:"varint,8,opt,name=acquisition_id,json=acquisitionId,proto3" json:"acquisition_id,omitempty"`
 	// Tracked only: announce a grant from the queue through Sessions.Follow, so that no call has to
 	// stay open. Only the request that joins the queue decides.
-	Notify        bool `protobuf:"varint,9,opt,name=notify,proto3" json:"notify,omitempty"`
+	Notify bool `protobuf:"varint,9,opt,name=notify,proto3" json:"notify,omitempty"`
+	// With `keep_place`: the caller will give up at some time. Only such a waiter, or one with
+	// `wait_ms` alone, raises the problem `lock-long-wait`; the others are taken for standbys.
+	HasDeadline   bool `protobuf:"varint,10,opt,name=has_deadline,json=hasDeadline,proto3" json:"has_deadline,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -493,6 +496,13 @@ func (x *AcquireLockRequest) GetAcquisitionId() int64 {
 func (x *AcquireLockRequest) GetNotify() bool {
 	if x != nil {
 		return x.Notify
+	}
+	return false
+}
+
+func (x *AcquireLockRequest) GetHasDeadline() bool {
+	if x != nil {
+		return x.HasDeadline
 	}
 	return false
 }
@@ -2909,7 +2919,7 @@ const file_tenure_v1_lock_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x04mode\x18\x02 \x01(\x0e2!.tenure.client.tenure.v1.LockModeR\x04mode\x12\x18\n" +
 	"\apermits\x18\x03 \x01(\rR\apermits\x12\x1a\n" +
-	"\bcapacity\x18\x04 \x01(\rR\bcapacity\"\xc5\x03\n" +
+	"\bcapacity\x18\x04 \x01(\rR\bcapacity\"\xe8\x03\n" +
 	"\x12AcquireLockRequest\x127\n" +
 	"\x05locks\x18\x01 \x03(\v2!.tenure.client.tenure.v1.LockSpecR\x05locks\x12\x1d\n" +
 	"\n" +
@@ -2921,7 +2931,9 @@ const file_tenure_v1_lock_proto_rawDesc = "" +
 	"keep_place\x18\x06 \x01(\bR\tkeepPlace\x12O\n" +
 	"\x06labels\x18\a \x03(\v27.tenure.client.tenure.v1.AcquireLockRequest.LabelsEntryR\x06labels\x12%\n" +
 	"\x0eacquisition_id\x18\b \x01(\x03R\racquisitionId\x12\x16\n" +
-	"\x06notify\x18\t \x01(\bR\x06notify\x1a9\n" +
+	"\x06notify\x18\t \x01(\bR\x06notify\x12!\n" +
+	"\fhas_deadline\x18\n" +
+	" \x01(\bR\vhasDeadline\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\n" +

@@ -718,8 +718,12 @@ type Instance struct {
 	Lease int64 `protobuf:"varint,11,opt,name=lease,proto3" json:"lease,omitempty"`
 	// Time of the last change of `health`, as Unix milliseconds of a member's clock.
 	HealthSinceUnixMs int64 `protobuf:"varint,12,opt,name=health_since_unix_ms,json=healthSinceUnixMs,proto3" json:"health_since_unix_ms,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Only with `detail`: the instance has failed and is no longer registered.
+	Absent bool `protobuf:"varint,13,opt,name=absent,proto3" json:"absent,omitempty"`
+	// Only with `detail`: the normalized names of its host. The first is the one to list it under.
+	Hosts         []string `protobuf:"bytes,14,rep,name=hosts,proto3" json:"hosts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Instance) Reset() {
@@ -834,6 +838,20 @@ func (x *Instance) GetHealthSinceUnixMs() int64 {
 		return x.HealthSinceUnixMs
 	}
 	return 0
+}
+
+func (x *Instance) GetAbsent() bool {
+	if x != nil {
+		return x.Absent
+	}
+	return false
+}
+
+func (x *Instance) GetHosts() []string {
+	if x != nil {
+		return x.Hosts
+	}
+	return nil
 }
 
 type Drain struct {
@@ -1087,7 +1105,9 @@ type Heartbeat struct {
 	Health Health `protobuf:"varint,4,opt,name=health,proto3,enum=tenure.client.tenure.v1.Health" json:"health,omitempty"`
 	// Stored together with a change of health. While the health stays other than PASSING, a changed
 	// note is stored at most every 30 seconds.
-	Note          string `protobuf:"bytes,5,opt,name=note,proto3" json:"note,omitempty"`
+	Note string `protobuf:"bytes,5,opt,name=note,proto3" json:"note,omitempty"`
+	// The sender has repeated a failed check itself, so the policy's `down` defaults to 1.
+	Confirmed     bool `protobuf:"varint,6,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1155,6 +1175,13 @@ func (x *Heartbeat) GetNote() string {
 		return x.Note
 	}
 	return ""
+}
+
+func (x *Heartbeat) GetConfirmed() bool {
+	if x != nil {
+		return x.Confirmed
+	}
+	return false
 }
 
 // At most 10,000 heartbeats.
@@ -2111,7 +2138,9 @@ type LookupRequest struct {
 	// `next` of the previous page: continue after it, at the same revision.
 	After *InstancePlace `protobuf:"bytes,4,opt,name=after,proto3" json:"after,omitempty"`
 	// Read from this member's state without a quorum. The result may be outdated.
-	Serializable  bool `protobuf:"varint,5,opt,name=serializable,proto3" json:"serializable,omitempty"`
+	Serializable bool `protobuf:"varint,5,opt,name=serializable,proto3" json:"serializable,omitempty"`
+	// For displays: add the failed instances that have not returned or been replaced, and the hosts.
+	Detail        bool `protobuf:"varint,6,opt,name=detail,proto3" json:"detail,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2177,6 +2206,13 @@ func (x *LookupRequest) GetAfter() *InstancePlace {
 func (x *LookupRequest) GetSerializable() bool {
 	if x != nil {
 		return x.Serializable
+	}
+	return false
+}
+
+func (x *LookupRequest) GetDetail() bool {
+	if x != nil {
+		return x.Detail
 	}
 	return false
 }
@@ -2583,7 +2619,7 @@ type ServicePolicy struct {
 	// TTL of instances that do not specify one, 1 to 86,400 seconds; 0: 15.
 	TtlS int64 `protobuf:"varint,1,opt,name=ttl_s,json=ttlS,proto3" json:"ttl_s,omitempty"`
 	// Number of equal consecutive reports before a better (`up`) or worse (`down`) health is stored,
-	// at most 100. 0: 1 for better, 2 for worse.
+	// at most 100. 0: 1 for better, 2 for worse; but see `Heartbeat.confirmed`.
 	Up   uint32 `protobuf:"varint,2,opt,name=up,proto3" json:"up,omitempty"`
 	Down uint32 `protobuf:"varint,3,opt,name=down,proto3" json:"down,omitempty"`
 	// Time that an instance stays LOST before it is removed, 1 to 2,592,000 seconds; 0: ten times
@@ -3730,7 +3766,7 @@ func (x *EndProtectionResponse) GetEnded() bool {
 	return false
 }
 
-// Stored value of an instance's key.
+// Stored value of an instance's key, and of the key that remembers its departure.
 type InstanceRecord struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Registration *Registration          `protobuf:"bytes,1,opt,name=registration,proto3" json:"registration,omitempty"`
@@ -3752,7 +3788,15 @@ type InstanceRecord struct {
 	Projections []*Projection `protobuf:"bytes,11,rep,name=projections,proto3" json:"projections,omitempty"`
 	// The instance has been only STARTING or CRITICAL so far. Version 0.2.0 drops the field, after
 	// which a warning makes the instance routable.
-	NeverPassed   bool `protobuf:"varint,12,opt,name=never_passed,json=neverPassed,proto3" json:"never_passed,omitempty"`
+	NeverPassed bool `protobuf:"varint,12,opt,name=never_passed,json=neverPassed,proto3" json:"never_passed,omitempty"`
+	// It was registered as STARTING, so its check may fail until it first passes.
+	BeganStarting bool `protobuf:"varint,13,opt,name=began_starting,json=beganStarting,proto3" json:"began_starting,omitempty"`
+	// Time at which its id joined the service. 0 once it has replaced a failed instance or returned.
+	JoinedUnixMs int64 `protobuf:"varint,14,opt,name=joined_unix_ms,json=joinedUnixMs,proto3" json:"joined_unix_ms,omitempty"`
+	// Times of the latest failures of the instance and of those that it has replaced, oldest first.
+	FailuresUnixMs []int64 `protobuf:"varint,15,rep,packed,name=failures_unix_ms,json=failuresUnixMs,proto3" json:"failures_unix_ms,omitempty"`
+	// It left by failure. While the record of a lost instance has this, the departure stands for it.
+	Failed        bool `protobuf:"varint,16,opt,name=failed,proto3" json:"failed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3871,6 +3915,34 @@ func (x *InstanceRecord) GetNeverPassed() bool {
 	return false
 }
 
+func (x *InstanceRecord) GetBeganStarting() bool {
+	if x != nil {
+		return x.BeganStarting
+	}
+	return false
+}
+
+func (x *InstanceRecord) GetJoinedUnixMs() int64 {
+	if x != nil {
+		return x.JoinedUnixMs
+	}
+	return 0
+}
+
+func (x *InstanceRecord) GetFailuresUnixMs() []int64 {
+	if x != nil {
+		return x.FailuresUnixMs
+	}
+	return nil
+}
+
+func (x *InstanceRecord) GetFailed() bool {
+	if x != nil {
+		return x.Failed
+	}
+	return false
+}
+
 // Stored value that keeps an operator's settings while an instance has no record.
 type InstanceOverrides struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3936,6 +4008,7 @@ func (x *InstanceOverrides) GetWeight() uint32 {
 type Tombstone struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Incarnation   int64                  `protobuf:"varint,1,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	ByOperator    bool                   `protobuf:"varint,2,opt,name=by_operator,json=byOperator,proto3" json:"by_operator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3975,6 +4048,13 @@ func (x *Tombstone) GetIncarnation() int64 {
 		return x.Incarnation
 	}
 	return 0
+}
+
+func (x *Tombstone) GetByOperator() bool {
+	if x != nil {
+		return x.ByOperator
+	}
+	return false
 }
 
 type WatchInstancesResponse_SnapshotPart struct {
@@ -4474,7 +4554,7 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\t\n" +
-	"\a_weight\"\xd7\x03\n" +
+	"\a_weight\"\x85\x04\n" +
 	"\bInstance\x12I\n" +
 	"\fregistration\x18\x01 \x01(\v2%.tenure.client.tenure.v1.RegistrationR\fregistration\x127\n" +
 	"\x06health\x18\x02 \x01(\x0e2\x1f.tenure.client.tenure.v1.HealthR\x06health\x12\x12\n" +
@@ -4488,7 +4568,9 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\fmod_revision\x18\n" +
 	" \x01(\x03R\vmodRevision\x12\x14\n" +
 	"\x05lease\x18\v \x01(\x03R\x05lease\x12/\n" +
-	"\x14health_since_unix_ms\x18\f \x01(\x03R\x11healthSinceUnixMs\"\x91\x02\n" +
+	"\x14health_since_unix_ms\x18\f \x01(\x03R\x11healthSinceUnixMs\x12\x16\n" +
+	"\x06absent\x18\r \x01(\bR\x06absent\x12\x14\n" +
+	"\x05hosts\x18\x0e \x03(\tR\x05hosts\"\x91\x02\n" +
 	"\x05Drain\x12\x1d\n" +
 	"\n" +
 	"deadline_s\x18\x01 \x01(\x03R\tdeadlineS\x124\n" +
@@ -4523,13 +4605,14 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x12ALREADY_REGISTERED\x10\x02\x12\x0e\n" +
 	"\n" +
 	"SUPERSEDED\x10\x03\x12\x10\n" +
-	"\fDEREGISTERED\x10\x04\"\xa4\x01\n" +
+	"\fDEREGISTERED\x10\x04\"\xc2\x01\n" +
 	"\tHeartbeat\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x03R\vincarnation\x127\n" +
 	"\x06health\x18\x04 \x01(\x0e2\x1f.tenure.client.tenure.v1.HealthR\x06health\x12\x12\n" +
-	"\x04note\x18\x05 \x01(\tR\x04note\"V\n" +
+	"\x04note\x18\x05 \x01(\tR\x04note\x12\x1c\n" +
+	"\tconfirmed\x18\x06 \x01(\bR\tconfirmed\"V\n" +
 	"\x10HeartbeatRequest\x12B\n" +
 	"\n" +
 	"heartbeats\x18\x01 \x03(\v2\".tenure.client.tenure.v1.HeartbeatR\n" +
@@ -4610,13 +4693,14 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\fServiceRange\x12\x1a\n" +
 	"\aservice\x18\x01 \x01(\tH\x00R\aservice\x12\x18\n" +
 	"\x06prefix\x18\x02 \x01(\tH\x00R\x06prefixB\a\n" +
-	"\x05which\"\x91\x02\n" +
+	"\x05which\"\xa9\x02\n" +
 	"\rLookupRequest\x12A\n" +
 	"\bservices\x18\x01 \x01(\v2%.tenure.client.tenure.v1.ServiceRangeR\bservices\x12E\n" +
 	"\bselector\x18\x02 \x01(\v2).tenure.client.tenure.v1.InstanceSelectorR\bselector\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\x12<\n" +
 	"\x05after\x18\x04 \x01(\v2&.tenure.client.tenure.v1.InstancePlaceR\x05after\x12\"\n" +
-	"\fserializable\x18\x05 \x01(\bR\fserializable\"U\n" +
+	"\fserializable\x18\x05 \x01(\bR\fserializable\x12\x16\n" +
+	"\x06detail\x18\x06 \x01(\bR\x06detail\"U\n" +
 	"\rInstancePlace\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x1a\n" +
@@ -4774,7 +4858,7 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\aservice\x18\x01 \x01(\tR\aservice\"q\n" +
 	"\x15EndProtectionResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x14\n" +
-	"\x05ended\x18\x02 \x01(\bR\x05ended\"\x82\x04\n" +
+	"\x05ended\x18\x02 \x01(\bR\x05ended\"\x91\x05\n" +
 	"\x0eInstanceRecord\x12I\n" +
 	"\fregistration\x18\x01 \x01(\v2%.tenure.client.tenure.v1.RegistrationR\fregistration\x127\n" +
 	"\x06health\x18\x02 \x01(\x0e2\x1f.tenure.client.tenure.v1.HealthR\x06health\x12\x12\n" +
@@ -4788,15 +4872,21 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x14health_since_unix_ms\x18\n" +
 	" \x01(\x03R\x11healthSinceUnixMs\x12E\n" +
 	"\vprojections\x18\v \x03(\v2#.tenure.client.tenure.v1.ProjectionR\vprojections\x12!\n" +
-	"\fnever_passed\x18\f \x01(\bR\vneverPassedB\t\n" +
+	"\fnever_passed\x18\f \x01(\bR\vneverPassed\x12%\n" +
+	"\x0ebegan_starting\x18\r \x01(\bR\rbeganStarting\x12$\n" +
+	"\x0ejoined_unix_ms\x18\x0e \x01(\x03R\fjoinedUnixMs\x12(\n" +
+	"\x10failures_unix_ms\x18\x0f \x03(\x03R\x0efailuresUnixMs\x12\x16\n" +
+	"\x06failed\x18\x10 \x01(\bR\x06failedB\t\n" +
 	"\a_weight\"\x93\x01\n" +
 	"\x11InstanceOverrides\x124\n" +
 	"\x05drain\x18\x01 \x01(\v2\x1e.tenure.client.tenure.v1.DrainR\x05drain\x12 \n" +
 	"\vmaintenance\x18\x02 \x01(\bR\vmaintenance\x12\x1b\n" +
 	"\x06weight\x18\x03 \x01(\rH\x00R\x06weight\x88\x01\x01B\t\n" +
-	"\a_weight\"-\n" +
+	"\a_weight\"N\n" +
 	"\tTombstone\x12 \n" +
-	"\vincarnation\x18\x01 \x01(\x03R\vincarnation*\x83\x01\n" +
+	"\vincarnation\x18\x01 \x01(\x03R\vincarnation\x12\x1f\n" +
+	"\vby_operator\x18\x02 \x01(\bR\n" +
+	"byOperator*\x83\x01\n" +
 	"\x06Health\x12\x16\n" +
 	"\x12HEALTH_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fHEALTH_STARTING\x10\x01\x12\x12\n" +

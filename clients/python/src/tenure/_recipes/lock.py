@@ -263,6 +263,7 @@ class _LockAcquisition(Acquisition):
             "locks": self._lock._specs,
             "labels": with_identity(self._lock._labels),
             "keep_place": queues,
+            "has_deadline": math.isfinite(give_up),
             "notify": queues and bool(self.id),
         }
         if self._lock._delay is not None:

@@ -250,6 +250,7 @@ class Registered:
                 "incarnation": self._registration["incarnation"],
                 "health": self._reported_health,
                 "note": self._note,
+                "confirmed": True,
             }
             timeout = min(max(self._ttl / 6, round_trip * 2), self._ttl / 2)
             try:

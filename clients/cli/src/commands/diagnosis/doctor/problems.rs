@@ -1,17 +1,17 @@
-//! Fetches and merges the members' lists of problems.
+//! Fetches and merges the members' lists of problems, and derives findings from them.
 
 use futures::future::join_all;
-use serde_json::{Value, json};
 use tenure_grpc::tenure_v1::problems_client::ProblemsClient;
 use tenure_proto::tenure::v1::{ListProblemsRequest, ListProblemsResponse, Problem};
+use tenure_recipes::problems::{Code, members};
 
-use super::checks::Finding;
+use super::checks::{Finding, is_cut_off, warning};
 use super::report::CALL_TIMEOUT;
 use super::survey::{Overview, Survey};
 use crate::connection::Endpoints;
 
-/// Codes that the survey judges by the limits in its flags.
-const CONFIGURABLE: [&str; 2] = ["low-disk-space", "certificate-expiry"];
+/// Maximum number of jobs that a finding names.
+const NAMES_MAX: usize = 10;
 
 #[derive(Default)]
 pub struct Listed {
@@ -20,6 +20,8 @@ pub struct Listed {
     pub incomplete: Vec<String>,
     /// The user may not read all subjects.
     pub is_restricted: bool,
+    /// The members that serve, but have not checked themselves and their links.
+    unchecked: Vec<Finding>,
 }
 
 impl Listed {
@@ -53,14 +55,23 @@ impl Listed {
             let mut list = match result {
                 Ok(list) => list,
                 Err(reason) => {
-                    self.incomplete.push(format!("member {label} has not listed its problems: {reason}"));
+                    let gap = format!("member {label} has not listed its problems: {reason}");
+                    // Other findings report a member that does not serve, or has no metrics.
+                    if !member.is_waiting && member.report.as_ref().is_ok_and(|report| report.metrics.is_ok())
+                    {
+                        self.unchecked.push(unchecked(gap.clone()));
+                    }
+                    self.incomplete.push(gap);
                     continue;
                 }
             };
+            if list.member_unchecked {
+                self.unchecked.push(unchecked(format!("member {label}: {}", list.incomplete.join("; "))));
+            }
 
             let is_new =
                 |new: &Problem| !self.problems.iter().any(|old| old.code == new.code && old.name == new.name);
-            list.problems.retain(|new| is_first || matches!(&*new.kind, "cluster" | "member") && is_new(new));
+            list.problems.retain(|new| is_first || is_of_cluster(new) && is_new(new));
             self.problems.extend(list.problems);
             self.incomplete.extend(list.incomplete.iter().map(|reason| format!("member {label}: {reason}")));
             self.is_restricted |= list.restricted;
@@ -68,39 +79,86 @@ impl Listed {
         }
     }
 
-    /// Returns the problems that the survey's own findings do not cover.
-    pub fn beyond(&self, findings: &[Finding]) -> Vec<&Problem> {
-        let is_covered = |code: &str| {
-            let covers = |finding: &Finding| match finding.code {
-                "member-unstarted" => code == "member-unreachable",
-                "no-quorum" | "no-leader" | "member-lagging" => code == "member-unhealthy",
-                own => code == own,
-            };
-            CONFIGURABLE.contains(&code) || findings.iter().any(covers)
+    /// Returns the findings that follow from the lists, and the remaining problems that no finding
+    /// covers.
+    pub fn split(
+        &self,
+        survey: &Survey,
+        found: &[Finding],
+        ignores_jobs: bool,
+    ) -> (Vec<Finding>, Vec<&Problem>) {
+        let mut findings = self.unchecked.clone();
+        // Without a leader no job can run, and other findings say why.
+        if survey.has_leader && !ignores_jobs {
+            findings.extend(self.job_finding(
+                survey,
+                Code::JobOverdue,
+                "tenure_jobs_overdue",
+                "overdue jobs",
+            ));
+            findings.extend(self.job_finding(survey, Code::JobFailed, "tenure_jobs_failed", "failed jobs"));
+        }
+
+        let is_covered = |problem: &Problem| match Code::parse(&problem.code) {
+            Some(Code::JobOverdue | Code::JobFailed) => survey.has_leader,
+            Some(code @ (Code::MemberUnreachable | Code::MemberUnhealthy)) => {
+                let member = survey.reports().find(|(member, _)| member.label() == problem.name);
+                member.is_none_or(|(member, report)| {
+                    member.is_waiting || code == Code::MemberUnhealthy && is_cut_off(report)
+                })
+            }
+            // Members can tell builds apart that report the same version.
+            Some(Code::MixedVersions) => found.iter().any(|finding| finding.code == problem.code),
+            code => code.is_some_and(|code| members::CODES.contains(&code)),
         };
-        self.problems.iter().filter(|problem| !is_covered(&problem.code)).collect()
+        let uncovered = self.problems.iter().filter(|problem| !is_covered(problem));
+        let (errors, others): (Vec<_>, _) =
+            uncovered.partition(|problem| is_of_cluster(problem) && problem.severity == "error");
+        findings.extend(errors.into_iter().cloned().map(Finding::from));
+        (findings, others)
     }
+
+    /// Names the jobs with a problem. If the user may read none of them, the metrics give their number.
+    fn job_finding(&self, survey: &Survey, code: Code, metric: &str, title: &str) -> Option<Finding> {
+        let mut names = self.problems.iter().filter(|one| one.code == code.as_str()).map(|one| &*one.name);
+        let listed = names.by_ref().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
+        let jobs = match names.count() {
+            _ if listed.is_empty() => {
+                let (_, leader) =
+                    survey.reports().find(|(member, report)| report.status.leader == member.id)?;
+                format!(
+                    "{} in all",
+                    leader.metrics.as_ref().ok()?.value(metric).filter(|count| *count > 0.0)?
+                )
+            }
+            0 => listed,
+            more => format!("{listed} and {more} more"),
+        };
+
+        let remedy = "see `tenure ls jobs`; `tenure why NAME` has the remedy for each job";
+        Some(warning(code.as_str(), format!("{title}: {jobs}"), remedy))
+    }
+}
+
+pub fn is_of_cluster(problem: &Problem) -> bool {
+    matches!(&*problem.kind, "cluster" | "member")
+}
+
+fn unchecked(problem: String) -> Finding {
+    warning(
+        "member-unchecked",
+        problem,
+        "run `tenure doctor` again; until it passes, restart no other member",
+    )
 }
 
 async fn fetch(endpoints: &Endpoints, address: &str) -> Result<ListProblemsResponse, String> {
     let channel = endpoints.connect_to(address).await.map_err(|_| "cannot connect or authenticate")?;
-    match ProblemsClient::new(channel).list(ListProblemsRequest {}).await {
+    match ProblemsClient::new(channel).list(ListProblemsRequest::default()).await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == tonic::Code::Unimplemented => {
             Err("its version is too old".to_owned())
         }
         Err(status) => Err(status.message().to_owned()),
     }
-}
-
-pub fn to_json(problem: &Problem) -> Value {
-    json!({
-        "code": problem.code,
-        "severity": problem.severity,
-        "kind": problem.kind,
-        "name": problem.name,
-        "problem": problem.message,
-        "remedy": problem.remedy,
-        "sinceUnixMs": (problem.since_unix_ms != 0).then_some(problem.since_unix_ms),
-    })
 }

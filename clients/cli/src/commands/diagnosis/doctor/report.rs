@@ -1,18 +1,26 @@
 //! Queries one member for everything that it reports about itself and its cluster.
 
+use std::future::poll_fn;
 use std::time::Duration;
 
+use http_body_util::{BodyExt, Limited};
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::{self, MemberListRequest, StatusRequest, StatusResponse};
+use tenure_recipes::problems::Metrics;
 use tonic::Code;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::Request;
+use tonic::transport::Channel;
 
-use super::metrics::Metrics;
 use crate::connection::{Endpoints, waiting_reason};
 use crate::failure::Failure;
 
 /// Time limit for each call to a member.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of the page of metrics, in bytes.
+const PAGE_BYTES_MAX: usize = 16 << 20;
 
 /// The responses at one address.
 #[derive(Clone)]
@@ -46,7 +54,7 @@ impl Report {
                 CALL_TIMEOUT,
                 cluster.member_list(MemberListRequest { linearizable: false })
             ),
-            tokio::time::timeout(CALL_TIMEOUT, Metrics::fetch(channel)),
+            tokio::time::timeout(CALL_TIMEOUT, fetch_metrics(channel)),
         );
 
         let Ok(status_result) = status else { return Err(no_response()) };
@@ -102,5 +110,23 @@ impl Report {
             metrics: Err("not read".to_owned()),
             members: listed.iter().map(|&id| etcdserverpb::Member { id, ..Default::default() }).collect(),
         }
+    }
+}
+
+/// Reads a member's `/metrics` page over its gRPC connection.
+pub async fn fetch_metrics(mut channel: Channel) -> Result<Metrics, String> {
+    let request = Request::get("/metrics").body(Body::empty()).map_err(|error| error.to_string())?;
+    poll_fn(|context| channel.poll_ready(context)).await.map_err(|error| error.to_string())?;
+    let response = channel.call(request).await.map_err(|error| error.to_string())?;
+    if !response.status().is_success() {
+        return Err(format!("HTTP status {}", response.status()));
+    }
+
+    let page = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await;
+    let page = page.map_err(|error| error.to_string())?.to_bytes();
+    let metrics = Metrics::parse(&String::from_utf8_lossy(&page));
+    match metrics.value("tenure_build_info") {
+        Some(_) => Ok(metrics),
+        None => Err("the response has no Tenure metrics".to_owned()),
     }
 }

@@ -165,7 +165,7 @@ fn join(groups: impl Iterator<Item = String>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::diagnosis::doctor::metrics::Metrics;
+    use tenure_recipes::problems::Metrics;
 
     fn codes(reports: &[Report]) -> Vec<&'static str> {
         find(reports).iter().map(|split| split.code).collect()

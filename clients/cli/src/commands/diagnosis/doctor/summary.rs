@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::survey::Survey;
 use crate::duration::{format_duration, now_unix_ms};
+use crate::output::format_bytes;
 
 const ORIGIN: &str = "tenure_cluster_origin_timestamp_seconds";
 
@@ -79,4 +80,14 @@ impl fmt::Display for Summary<'_> {
         }
         write!(f, "; {} of {} voters respond", self.survey.responding_voters(), self.survey.voters())
     }
+}
+
+/// Describes the disk use of the member whose files are largest.
+pub fn describe_disk_use(survey: &Survey) -> Option<String> {
+    let sizes = survey.metrics().filter_map(|(_, metrics)| {
+        let files = metrics.value("tenure_store_disk_bytes")? + metrics.value("tenure_log_disk_bytes")?;
+        Some((files as u64, metrics.value("etcd_mvcc_db_total_size_in_bytes")? as u64))
+    });
+    let (files, data) = sizes.max()?;
+    Some(format!("disk use per member: up to {} for {} of data", format_bytes(files), format_bytes(data)))
 }

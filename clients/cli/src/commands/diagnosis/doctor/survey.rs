@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use tenure_proto::etcdserverpb;
+use tenure_recipes::problems::{Metrics, members};
 
-use super::metrics::Metrics;
-use super::report::{CALL_TIMEOUT, Report};
+use super::report::{CALL_TIMEOUT, Report, fetch_metrics};
 use super::splits::{self, Split};
 use crate::connection::{Endpoints, waiting_reason};
 use crate::failure::Failure;
@@ -38,13 +38,16 @@ pub struct Survey {
     pub has_leader: bool,
     /// True if no members are listed, and some wait for their cluster.
     pub is_starting: bool,
+    /// True if it has no leader, and a cluster with a leader has taken over one of its addresses.
+    pub is_replaced: bool,
 }
 
 pub struct Member {
     pub id: u64,
     /// Empty until the member has started once.
     pub name: String,
-    pub is_voter: bool,
+    pub peer_urls: Vec<String>,
+    pub is_learner: bool,
     /// True if the member does not serve clients yet. It may then have no report.
     pub is_waiting: bool,
     /// The member's state, or the reason why it could not be read.
@@ -72,6 +75,13 @@ impl Overview {
         }
         if clusters.is_empty() {
             return Overview::without_member_list(endpoints, responses).await;
+        }
+
+        let serving = clusters.iter().filter(|survey| survey.has_leader).flat_map(Survey::reports);
+        let serving: Vec<String> = serving.map(|(_, report)| endpoints.url_of(&report.address)).collect();
+        for survey in clusters.iter_mut().filter(|survey| !survey.has_leader) {
+            let mut urls = survey.listed.iter().flat_map(|member| &member.client_urls);
+            survey.is_replaced = urls.any(|url| serving.contains(&endpoints.url_of(url)));
         }
 
         let mut overview = Overview::default();
@@ -146,7 +156,7 @@ impl Survey {
         // A leader ID of 0 means that the member knows no leader.
         let has_leader =
             members.iter().flat_map(|member| &member.report).any(|report| report.status.leader != 0);
-        Survey { cluster_id, members, listed, has_leader, is_starting: false }
+        Survey { cluster_id, members, listed, has_leader, ..Survey::default() }
     }
 
     /// Returns the members that responded, each with its report.
@@ -160,11 +170,11 @@ impl Survey {
     }
 
     pub fn voters(&self) -> usize {
-        self.members.iter().filter(|member| member.is_voter).count()
+        self.members.iter().filter(|member| member.is_voter()).count()
     }
 
     pub fn responding_voters(&self) -> usize {
-        self.reports().filter(|(member, _)| member.is_voter).count()
+        self.reports().filter(|(member, _)| member.is_voter()).count()
     }
 
     pub fn quorum(&self) -> usize {
@@ -184,7 +194,7 @@ async fn confirm_splits(endpoints: &Endpoints, responses: &[Response]) -> Vec<Sp
 /// Returns whether the member at `address` has a leader, or `None` if its metrics cannot be read.
 async fn has_leader(endpoints: &Endpoints, address: &str) -> Option<bool> {
     let channel = endpoints.open_channel(address).await.ok()?;
-    let metrics = tokio::time::timeout(CALL_TIMEOUT, Metrics::fetch(channel)).await.ok()?.ok()?;
+    let metrics = tokio::time::timeout(CALL_TIMEOUT, fetch_metrics(channel)).await.ok()?.ok()?;
     Some(metrics.value("etcd_server_has_leader")? > 0.0)
 }
 
@@ -255,12 +265,17 @@ impl Member {
                 Err(endpoints.tls_problem(url).await.unwrap_or_else(|| failure.to_string()))
             }
         };
-        let name = listed.name.clone();
-        Member { id: listed.id, name, is_voter: !listed.is_learner, is_waiting: reason.is_some(), report }
+        let etcdserverpb::Member { id, name, peer_urls, is_learner, .. } = listed.clone();
+        Member { id, name, peer_urls, is_learner, is_waiting: reason.is_some(), report }
+    }
+
+    /// An added member votes only once it has started and caught up.
+    fn is_voter(&self) -> bool {
+        !self.is_learner && !self.name.is_empty()
     }
 
     /// Returns the name, or the ID of a member without one.
     pub fn label(&self) -> String {
-        if self.name.is_empty() { format!("{:x}", self.id) } else { self.name.clone() }
+        members::label(self.id, &self.name)
     }
 }

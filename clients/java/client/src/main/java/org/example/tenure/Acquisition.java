@@ -78,6 +78,7 @@ final class Acquisition {
               : 0;
       request.with("owner_id", ticket.owner()).with("keep_place", queues).with("notify", queues);
       request.with("wait_ms", queues ? Math.max((long) (seconds * 1000), 1) : 0);
+      request.with("has_deadline", waitSeconds < Clock.NEVER);
     }
 
     Call call = new Call(claim.isTerm() ? "/v1/elections/stand" : "/v1/locks/acquire", request);

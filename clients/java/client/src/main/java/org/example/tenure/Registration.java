@@ -176,9 +176,8 @@ public final class Registration implements AutoCloseable {
     try {
       // Once the instance is lost, haste is useless, and a slow link needs more time.
       double seconds = Clock.now() < deadline.endAt() ? deadline.attemptSeconds() : cluster.timeout;
-      Call call =
-          new Call("/v1/registry/beat", Json.of("heartbeats", List.of(withStatus(identity.copy()))))
-              .urgent();
+      Json heartbeat = withStatus(identity.copy()).with("confirmed", true);
+      Call call = new Call("/v1/registry/beat", Json.of("heartbeats", List.of(heartbeat))).urgent();
       Json result = cluster.send(call, life.atMost(seconds)).first("results");
 
       if (result.text("outcome").equals("ALIVE") && !timeline.hasEnded()) {

@@ -1,7 +1,4 @@
-"""Stages every problem code, finds it in the API, `tenure doctor` and a real Prometheus' alerts, and
-sees it gone after its remedy.
-
-    problems.py BIN
+"""A cluster on which problems are staged, and the four views that must agree on them.
 
 Needs a mount namespace of its own, for a small disk. The members' wall clock is moved by libfaketime,
 and the alerts fire without their usual delay.
@@ -14,27 +11,25 @@ import os
 import re
 import subprocess
 import sys
-import tempfile
 import time
+import urllib.parse
 import urllib.request
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "clients/conformance"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "clients/conformance"))
 from launcher import Members, free_ports, post, url
+from relay import Relay
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 MIB = 1 << 20
 TIMEOUT_S = 60
-#: The codes with an alert other than TenureProblem.
+#: The alerts that have no label `code`.
 OWN_ALERTS = {
     "TenureMembersDown": "member-unreachable",
     "TenureNoLeader": "member-unhealthy",
-    "TenureServicesProtected": "service-protected",
-    "TenureElectionsWithoutLeader": "election-vacant",
-    "TenureDiskLowSpace": "low-disk-space",
-    "TenureCertificateExpiresSoon": "certificate-expiry",
     "TenureJobFailed": "job-failed",
     "TenureJobOverdue": "job-overdue",
 }
@@ -60,12 +55,22 @@ def wait_for(expected: object, observe: Callable[[], object]) -> None:
     raise AssertionError(f"expected {expected}, but found {found}")
 
 
+class RelayedMembers(Members):
+    """The others reach the last member through a relay."""
+
+    relay: Relay
+
+    def advertised_peer_ports(self) -> list[int]:
+        return [*self.peer_ports[:-1], self.relay.port]
+
+
 class Stage:
     """Three members on a small disk, and a Prometheus that watches them."""
 
     def __init__(self, binaries: Path, home: Path, cleanup: contextlib.ExitStack) -> None:
         self.binaries = binaries
         self.home = home
+        self.stops: Counter[tuple[str, str]] = Counter()
         self.seen: set[str] = set()
         self.disk = home / "disk"
         self.disk.mkdir()
@@ -74,13 +79,14 @@ class Stage:
 
         self.set_clock(0)
         self.issue_certificate(days=365)
-        environment = os.environ | {
+        self.environment = os.environ | {
             "LD_PRELOAD": str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))),
             "FAKETIME_TIMESTAMP_FILE": str(home / "clock"),
             "FAKETIME_CACHE_DURATION": "1",
             "DONT_FAKE_MONOTONIC": "1",
         }
-        self.members = Members(binaries / "tenured", self.disk, env=environment)
+        self.members = RelayedMembers(binaries / "tenured", self.disk, env=self.environment)
+        self.members.relay = Relay(free_ports(1)[0], self.members.peer_ports[-1])
         cleanup.callback(self.members.close)
         for number in range(3):
             self.start_member(number)
@@ -97,6 +103,13 @@ class Stage:
             key_file=self.home / "member.key",
             quota_backend_bytes=4 * MIB,
         )
+
+    def restart_member(self, number: int, binaries: Path) -> None:
+        self.members.processes[number].terminate()
+        self.members.processes[number].wait()
+        self.members.program = binaries / "tenured"
+        self.start_member(number)
+        self.members.wait()
 
     def start_prometheus(self) -> "subprocess.Popen[bytes]":
         rules = (ROOT / "grafana/rules.yml").read_text()
@@ -150,13 +163,18 @@ class Stage:
         return result.stdout
 
     def open_session(self) -> str:
-        return str(self.call("/v1/sessions/open", ttl=600)["session"]["id"])
+        return str(self.call("/v1/sessions/open", ttl=3_600)["session"]["id"])
 
     def register(self, service: str, host: str, session: str = "0", health: str = "PASSING") -> None:
-        instance = {"service": service, "id": host, "machine": host, "incarnation": 1, "ttl_s": 600}
-        self.call(
-            "/v1/registry/register", registration=instance | {"session": session}, health=f"HEALTH_{health}"
-        )
+        """Register an instance, or change its health."""
+        instance = {"service": service, "id": host, "incarnation": 1 + self.stops[service, host]}
+        registration = instance | {"machine": host, "session": session, "ttl_s": 3_600}
+        self.call("/v1/registry/register", registration=registration, health=f"HEALTH_{health}")
+        self.call("/v1/registry/beat", heartbeats=[instance | {"health": f"HEALTH_{health}", "confirmed": True}])
+
+    def stop(self, service: str, host: str) -> None:
+        self.stops[service, host] += 1
+        self.call("/v1/registry/deregister", service=service, id=host, incarnation=self.stops[service, host])
 
     def put(self, key: str, value: str) -> None:
         self.call("/v3/kv/put", key=encode(key), value=encode(value))
@@ -164,7 +182,28 @@ class Stage:
     def alerting_codes(self) -> set[str]:
         alerts = json.loads(fetch(self.prometheus, "/api/v1/alerts"))["data"]["alerts"]
         firing = [alert["labels"] for alert in alerts if alert["state"] == "firing"]
-        return {OWN_ALERTS.get(labels["alertname"], labels.get("code", "")) for labels in firing} - {""}
+        return {labels.get("code", OWN_ALERTS.get(labels["alertname"], "")) for labels in firing} - {""}
+
+    def alerts_so_far(self) -> set[str]:
+        """Return the alerts that have ever fired for a problem, once the present has been scraped."""
+
+        def query(expression: str) -> list[dict[str, Any]]:
+            path = "/api/v1/query?" + urllib.parse.urlencode({"query": expression})
+            return list(json.loads(fetch(self.prometheus, path))["data"]["result"])
+
+        now_s = time.time()
+        wait_for(True, lambda: bool(query(f"min(timestamp(up)) > {now_s + 2}")))
+        fired = query('count_over_time(ALERTS{alertstate="firing", code!=""}[1h])')
+        return {str(series["metric"]) for series in fired}
+
+    def console(self) -> dict[str, Any]:
+        command = [
+            "node",
+            "--experimental-detect-module",
+            "--no-warnings",
+            str(Path(__file__).with_name("console.mjs")),
+        ]
+        return dict(json.loads(subprocess.check_output([*command, url(self.members.ports[0])])))
 
     def expect(self, *subjects: str) -> None:
         """Wait until all views show exactly these problems. Each is a code, and a name unless a member's."""
@@ -178,131 +217,9 @@ class Stage:
         codes = {subject.split()[0] for subject in subjects}
         wait_for(set(subjects), lambda: describe(self.call("/v1/problems/list")))
         wait_for(set(subjects), lambda: describe(json.loads(self.tenure("doctor -o json", None))))
+        wait_for(set(subjects), lambda: describe(self.console()))
+        services = {subject.split()[1] for subject in subjects if subject.startswith("service-")}
+        wait_for(True, lambda: services <= set(self.console()["services"]))
         wait_for(codes, self.alerting_codes)
         self.seen |= codes
         print("found:", ", ".join(sorted(codes)) or "nothing", flush=True)
-
-
-def services_and_elections(stage: Stage) -> None:
-    doomed = stage.open_session()
-    for service in ("billing", "cart"):
-        stage.register(service, "dead", doomed)
-    for host in ("f1", "f2", "f3"):
-        stage.register("feed", host, doomed)
-    for service in ("cart", "feed", "scarce", "shaky"):
-        stage.register(service, "good")
-    stage.register("shaky", "sick", health="CRITICAL")
-    stage.tenure("policy service scarce --min-available 2")
-    stage.call("/v1/registry/set-host-drain", host="good", service="cart")
-    stage.call("/v1/elections/stand", name="primary", candidate_id="a", session_id=doomed)
-    stage.call("/v3/lease/revoke", ID=doomed)
-    stage.tenure("register crashed --host 127.0.0.1 --port 1 -- false", 1)
-
-    # These end on purpose.
-    stage.tenure("register finished --host 127.0.0.1 --port 1 -- true")
-    stage.tenure("elect task -- true")
-
-    stage.expect(
-        "service-down billing",
-        "service-down crashed",
-        "service-protected feed",
-        "service-below-minimum scarce",
-        "service-degraded shaky",
-        "host-down dead",
-        "host-drain-incomplete good",
-        "election-vacant primary",
-    )
-    assert "`tenure retire service billing`" in stage.tenure("doctor")
-    stage.tenure("doctor --strict", 1)
-    stage.tenure("retire service cart", 1)
-    stage.tenure("retire host good", 1)
-
-    stage.tenure("end-protection feed")
-    hosts = [f"host {host}" for host in ("dead", "f1", "f2", "f3")]
-    for subject in ("service billing", "service crashed", "election primary", *hosts):
-        assert stage.tenure(f"retire {subject}") == f"retired {subject}\n"
-        assert stage.tenure(f"retire {subject}").startswith("nothing to retire")
-    stage.register("scarce", "second")
-    stage.tenure("deregister shaky sick")
-    stage.call("/v1/registry/set-host-drain", host="good", service="cart", undrain=True)
-    stage.expect()
-    stage.tenure("doctor --strict")
-
-
-def passing_time(stage: Stage) -> None:
-    sessions = [stage.open_session(), stage.open_session()]
-    for session in sessions:
-        stage.call(
-            "/v1/locks/acquire",
-            locks=[{"name": "schema"}],
-            session_id=session,
-            owner_id="a",
-            wait_ms=1,
-            keep_place=True,
-        )
-    stage.tenure("lock failing --slot 1700000000 -- false", 1)
-    stage.tenure("lock forgotten --once-per 1s -- true")
-    # This daily job was due 45 minutes before the clock's last step.
-    trigger_s = int(time.time()) - 86_400 + 60 * 60
-    run = {"slot": trigger_s, "period_s": 86_400, "started_unix_ms": trigger_s * 1000, "state": "succeeded"}
-    stage.put("once/nightly", json.dumps(run))
-
-    for step in (1, 2, 3):
-        stage.put(f"data/{step}", "x" * (MIB + MIB // 4))
-        stage.leave_free(2048 - 400 * step)
-        stage.advance_to(35 * step)
-    jobs = ("job-failed failing", "job-overdue forgotten", "job-late nightly")
-    stage.expect("lock-long-wait schema", "quota-filling", "disk-filling", "low-space", *jobs)
-
-    stage.call("/v3/lease/revoke", ID=sessions[0])
-    stage.tenure("lock failing --slot 1700000000 --retry -- true")
-    stage.tenure("retire job forgotten")
-    stage.tenure("retire job nightly")
-    stage.leave_free(2048)
-    with contextlib.suppress(OSError):
-        stage.put("data/4", "x" * MIB)
-    stage.expect("no-space")
-
-    stage.tenure("del data/ --prefix")
-    stage.tenure("compact " + stage.call("/v3/maintenance/status")["header"]["revision"])
-    stage.expect()
-
-
-def failing_members(stage: Stage) -> None:
-    member = stage.call("/v3/maintenance/status")["header"]["member_id"]
-    stage.call("/v3/maintenance/alarm", action="ACTIVATE", alarm="CORRUPT", memberID=member)
-    stage.issue_certificate(days=2)
-    with (stage.disk / "backup").open("wb") as backup:
-        os.posix_fallocate(backup.fileno(), 0, 100 * MIB)
-    stage.leave_free(20)
-    stage.expect("corrupt", "certificate-expiry", "low-disk-space")
-
-    stage.leave_free(2048)
-    stage.issue_certificate(days=365)
-    stage.tenure("alarm disarm")
-    for number in (1, 2):
-        stage.members.kill(number)
-    stage.expect("member-unreachable", "member-unhealthy")
-    assert stage.call("/v1/problems/list")["incomplete"]
-
-    for number in (1, 2):
-        stage.start_member(number)
-    stage.expect()
-    wait_for(None, lambda: stage.call("/v1/problems/list").get("incomplete"))
-
-
-def main() -> None:
-    with contextlib.ExitStack() as cleanup:
-        home = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
-        stage = Stage(Path(sys.argv[1]).resolve(), home, cleanup)
-        services_and_elections(stage)
-        passing_time(stage)
-        failing_members(stage)
-
-        codes = set(re.findall(r'tenure_problems\{code="(.*?)"', fetch(stage.members.ports[0], "/metrics")))
-        assert codes == stage.seen, f"not staged: {codes - stage.seen}"
-        manual = (ROOT / "docs/monitoring.md").read_text()
-        assert all(f"`{code}`" in manual for code in codes), "docs/monitoring.md lacks a code"
-
-
-main()

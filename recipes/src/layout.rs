@@ -1,0 +1,54 @@
+//! The roles of the keys below a root, for readers that handle several recipes. docs/key-layout.md
+//! describes the keys.
+
+use crate::key::Root;
+
+pub use crate::election::keys::{KeyRole as ElectionKey, Timer};
+pub use crate::lock::keys::Part as LockKey;
+pub use crate::registry::keys::{InstanceKey, ParsedKey as RegistryKey, ServiceKey};
+
+/// A key with the name of its lock, election or service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InternalKey {
+    Session,
+    /// Finds a session by its client key.
+    Opened,
+    /// The end of a closed or killed session.
+    Ended,
+    Revocation,
+    Lock(String, LockKey),
+    Election(String, ElectionKey),
+    ElectionPolicy(String),
+    Registry(RegistryKey),
+    ServicePolicy(String),
+    /// A service, and the id of an instance that has left it.
+    Departure(String, String),
+    /// The failed instances of a service, as version 0.4.0 stores them.
+    Losses(String),
+    HostDrain,
+}
+
+impl InternalKey {
+    /// Returns `None` for other keys, and for those whose recipe is their only reader.
+    pub fn parse(root: &Root, key: &[u8]) -> Option<InternalKey> {
+        let segments = root.segments(key)?;
+        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+        Some(match segments[..] {
+            ["session", _] => InternalKey::Session,
+            ["opened", _] => InternalKey::Opened,
+            ["ended", _] => InternalKey::Ended,
+            ["revoked", ..] => InternalKey::Revocation,
+            ["lock", name, ref role @ ..] => InternalKey::Lock(name.into(), LockKey::parse(role)?),
+            ["election", name, ref role @ ..] => {
+                InternalKey::Election(name.into(), ElectionKey::parse(role)?)
+            }
+            ["elections", name] => InternalKey::ElectionPolicy(name.into()),
+            ["registry", name, ref role @ ..] => InternalKey::Registry(RegistryKey::parse(name, role)?),
+            ["services", name] => InternalKey::ServicePolicy(name.into()),
+            ["departures", name, id] => InternalKey::Departure(name.into(), id.into()),
+            ["losses", name] => InternalKey::Losses(name.into()),
+            ["hosts", ..] => InternalKey::HostDrain,
+            _ => return None,
+        })
+    }
+}

@@ -1,0 +1,392 @@
+//! The rules for the members and the cluster. The server and `tenure doctor` gather the facts, each
+//! in its own way, and both apply these rules.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tenure_proto::etcdserverpb::{AlarmMember, AlarmType};
+
+use super::{Code, Metrics, Problem, within};
+
+const QUOTA_WARNING_PERCENT: f64 = 80.0;
+const QUOTA_ERROR_PERCENT: f64 = 95.0;
+/// Share of a file system above which its free space is never reported. It is twice the share that
+/// scheduled backups leave.
+const DISK_FREE_SHARE: f64 = 0.2;
+/// Even while space is reclaimed, a store stays below this multiple of its data, plus the constant.
+const FILES_FACTOR: f64 = 3.0;
+const FILES_BYTES: f64 = (1 << 30) as f64;
+/// Minimum number of fsyncs for a meaningful average.
+const FSYNCS_MIN: f64 = 10.0;
+/// Time for which a pending write must have waited to count as stalled, in seconds.
+const STALL_S: f64 = 2.0;
+/// Remaining validity below which a certificate is an error, in seconds.
+const VALIDITY_ERROR_S: f64 = 3.0 * 86_400.0;
+
+/// The limits that flags of `tenure doctor` can change. A minimum or an age of 0 disables its rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Thresholds {
+    pub lag_max: u64,
+    pub fsync_max: Duration,
+    pub disk_bytes_min: u64,
+    pub backup_age_max: Duration,
+    pub validity_min: Duration,
+}
+
+impl Thresholds {
+    pub const DEFAULT: Thresholds = Thresholds {
+        lag_max: 5_000,
+        fsync_max: Duration::from_millis(100),
+        disk_bytes_min: 10 << 30,
+        backup_age_max: Duration::from_hours(26),
+        validity_min: Duration::from_hours(720),
+    };
+}
+
+/// The facts about one member.
+#[derive(Default)]
+pub struct Member {
+    pub id: u64,
+    /// Empty until it has started once.
+    pub name: String,
+    pub peer_urls: Vec<String>,
+    pub is_learner: bool,
+    /// Number of committed log entries that it has not applied.
+    pub lag: u64,
+    /// Empty if they could not be read.
+    pub metrics: Metrics,
+}
+
+/// The codes that [`examine`] decides.
+pub const CODES: [Code; 15] = [
+    Code::Corrupt,
+    Code::NoSpace,
+    Code::LowSpace,
+    Code::EvenVoters,
+    Code::MixedVersions,
+    Code::OldBackup,
+    Code::StaleInitialCluster,
+    Code::MemberUnstarted,
+    Code::MemberLagging,
+    Code::ForeignCluster,
+    Code::StalePeerUrls,
+    Code::SlowDisk,
+    Code::LowDiskSpace,
+    Code::UnreclaimedSpace,
+    Code::CertificateExpiry,
+];
+
+/// Returns the problems of a cluster, the most urgent first.
+pub fn examine(members: &[Member], alarms: &[AlarmMember], limits: &Thresholds, now_s: f64) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(alarms.iter().filter_map(|alarm| of_alarm(alarm, members)));
+    problems.extend(low_space(members));
+    problems.extend(even_voters(members));
+    problems.extend(mixed_versions(members));
+    problems.extend(old_backup(members, limits.backup_age_max, now_s));
+    problems.extend(stale_initial_cluster(members));
+
+    for member in members {
+        problems.extend(member.membership(limits.lag_max));
+        problems.extend(member.slow_disk(limits.fsync_max));
+        problems.extend(member.full_disks(limits.disk_bytes_min));
+        problems.extend(member.unreclaimed_space());
+        problems.extend(member.expiring_certificates(limits.validity_min, now_s));
+    }
+    problems.sort();
+    problems.dedup();
+    problems
+}
+
+/// Returns a member's name, or its ID if it has never started.
+pub fn label(id: u64, name: &str) -> String {
+    if name.is_empty() { format!("{id:x}") } else { name.to_owned() }
+}
+
+/// Returns the bytes that count against a member's quota for good, and the quota.
+pub fn quota_use(metrics: &Metrics) -> Option<(f64, f64)> {
+    // History that the member compacts when it is full cannot exhaust the quota.
+    let live =
+        metrics.value("tenure_store_live_bytes").filter(|_| metrics.is_set("tenure_compact_when_full"));
+    let used = live.or(metrics.value("etcd_mvcc_db_total_size_in_bytes"))?;
+    Some((used, metrics.value("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0)?))
+}
+
+/// Returns the number and the total duration of a member's fsyncs since its start.
+pub fn fsyncs(metrics: &Metrics) -> [f64; 2] {
+    ["count", "sum"]
+        .map(|part| metrics.value(&format!("etcd_disk_wal_fsync_duration_seconds_{part}")).unwrap_or(0.0))
+}
+
+/// Returns the average duration of the [`fsyncs`] after `earlier`, or 0 if they are too few.
+pub fn average_fsync_s(metrics: &Metrics, [earlier_count, earlier_s]: [f64; 2]) -> f64 {
+    let [count, total_s] = fsyncs(metrics);
+    if count - earlier_count < FSYNCS_MIN { 0.0 } else { (total_s - earlier_s) / (count - earlier_count) }
+}
+
+/// Returns the usual name of the directory with this value of the label `disk`.
+pub fn directory(disk: &str) -> &'static str {
+    if disk == "wal" { "log" } else { "data" }
+}
+
+fn of_alarm(alarm: &AlarmMember, members: &[Member]) -> Option<Problem> {
+    let name = members.iter().find(|member| member.id == alarm.member_id).map_or("", |member| &member.name);
+    Some(match alarm.alarm() {
+        AlarmType::Nospace => Problem::new(Code::NoSpace, "", "refuses writes that add data (alarm NOSPACE)"),
+        AlarmType::Corrupt => Problem::new(
+            Code::Corrupt,
+            &label(alarm.member_id, name),
+            "has data that differs from that of the others (alarm CORRUPT)",
+        ),
+        AlarmType::None => return None,
+    })
+}
+
+fn low_space(members: &[Member]) -> Option<Problem> {
+    // The size is the same on all members, but their quotas can differ.
+    let uses = members.iter().filter_map(|member| Some((member, quota_use(&member.metrics)?)));
+    let (member, (used, quota)) = uses.min_by_key(|(_, (_, quota))| *quota as u64)?;
+    let percent = (100.0 * used / quota).floor();
+
+    let live = member.metrics.value("tenure_store_live_bytes");
+    let live = live.map(|bytes| format!("; current values use {}", size(bytes))).unwrap_or_default();
+    let predicate =
+        format!("uses {percent} % of the quota of member {} ({}){live}", member.label(), size(quota));
+    let problem = Problem::new(Code::LowSpace, "", predicate).error_if(percent >= QUOTA_ERROR_PERCENT);
+    (percent >= QUOTA_WARNING_PERCENT).then_some(problem)
+}
+
+/// A member that has not started is part of a change that is still in progress.
+fn even_voters(members: &[Member]) -> Option<Problem> {
+    let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
+    let odd = voters.len().checked_sub(1)?;
+    let predicate = format!("has {} voters, which tolerate no more failures than {odd} would", voters.len());
+    let is_even = odd % 2 == 1 && voters.iter().all(|voter| !voter.name.is_empty());
+    is_even.then(|| Problem::new(Code::EvenVoters, "", predicate))
+}
+
+fn mixed_versions(members: &[Member]) -> Option<Problem> {
+    // Builds with the same version number can still support different feature levels.
+    let mut names_by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for member in members {
+        let Some((version, _)) = member.metrics.by_label("tenure_build_info", "version").next() else {
+            continue;
+        };
+        let level = member.metrics.value("tenure_feature_level_supported");
+        let level = level.map(|level| format!(" (feature level {level})")).unwrap_or_default();
+        names_by_version.entry(format!("{version}{level}")).or_default().push(member.label());
+    }
+
+    let groups: Vec<_> = names_by_version
+        .iter()
+        .map(|(version, names)| format!("{version} on {}", names.join(", ")))
+        .collect();
+    let predicate = format!("runs different versions: {}", groups.join("; "));
+    (groups.len() > 1).then(|| Problem::new(Code::MixedVersions, "", predicate))
+}
+
+/// A member knows only the backups since its start, and one without metrics may have sent any.
+fn old_backup(members: &[Member], age_max: Duration, now_s: f64) -> Option<Problem> {
+    let possible_s = |Member { metrics, .. }: &Member| {
+        let start_s = metrics.value("process_start_time_seconds")?;
+        Some(metrics.value("tenure_last_backup_timestamp_seconds")?.max(start_s))
+    };
+    let all_s: Vec<f64> = members.iter().map(possible_s).collect::<Option<_>>()?;
+    let age_s = now_s - all_s.into_iter().reduce(f64::max)?;
+
+    let predicate = format!("has sent no backup for {:.0} hours", age_s / 3_600.0);
+    (!age_max.is_zero() && age_s > age_max.as_secs_f64())
+        .then(|| Problem::new(Code::OldBackup, "", predicate))
+}
+
+/// Beside stale peer URLs, the cluster's own list may be the wrong one.
+fn stale_initial_cluster(members: &[Member]) -> Option<Problem> {
+    let stale = members.iter().filter(|member| member.metrics.is_set("tenure_initial_cluster_stale"));
+    let names: Vec<String> = stale.map(Member::label).collect();
+    if names.is_empty() || members.iter().any(|member| member.metrics.is_set("tenure_peer_urls_stale")) {
+        return None;
+    }
+
+    let entries =
+        members.iter().flat_map(|one| one.peer_urls.iter().map(|url| format!("{}={url}", one.label())));
+    let predicate = format!(
+        "has the members {}, unlike the --initial-cluster of {}, so a restore or a lost disk could give an \
+         incomplete or empty cluster",
+        entries.collect::<Vec<_>>().join(","),
+        names.join(", ")
+    );
+    Some(Problem::new(Code::StaleInitialCluster, "", predicate))
+}
+
+impl Member {
+    fn label(&self) -> String {
+        label(self.id, &self.name)
+    }
+
+    fn problem(&self, code: Code, predicate: impl Into<String>) -> Problem {
+        Problem::new(code, &self.label(), predicate)
+    }
+
+    fn membership(&self, lag_max: u64) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        if self.name.is_empty() {
+            problems.push(self.problem(Code::MemberUnstarted, "was added but has never started"));
+        } else if self.lag > lag_max {
+            problems.push(self.problem(Code::MemberLagging, format!("is {} log entries behind", self.lag)));
+        }
+
+        if self.metrics.is_set("tenure_peer_urls_stale") {
+            let urls = self.peer_urls.join(",");
+            let predicate = format!("is called at {urls}, which is not its --initial-advertise-peer-urls");
+            problems.push(self.problem(Code::StalePeerUrls, predicate));
+        }
+
+        let mut callers = self.metrics.by_label("tenure_foreign_cluster_calling", "caller");
+        if let Some((caller, _)) = callers.find(|(_, is_calling)| *is_calling > 0.0) {
+            let caller = match caller {
+                "predecessor" => "the cluster from which this one was recovered",
+                _ => "another cluster",
+            };
+            let predicate = format!("has just been called by {caller}, so both may grant the same locks");
+            problems.push(self.problem(Code::ForeignCluster, predicate));
+        }
+        problems
+    }
+
+    fn slow_disk(&self, fsync_max: Duration) -> Option<Problem> {
+        let waited_s = self.metrics.value("tenure_disk_write_wait_seconds").unwrap_or(0.0);
+        if waited_s >= STALL_S {
+            let predicate = format!("has a write that has been waiting for {waited_s:.0} s");
+            return Some(self.problem(Code::SlowDisk, predicate).error_if(true));
+        }
+
+        // Versions up to 0.4.0 only have the average since their start.
+        let recent_s = self.metrics.value("tenure_disk_recent_fsync_seconds");
+        let average_s = recent_s.unwrap_or_else(|| average_fsync_s(&self.metrics, [0.0; 2]));
+        let predicate = format!("has a slow disk: an fsync takes {:.1} ms on average", average_s * 1e3);
+        (average_s > fsync_max.as_secs_f64()).then(|| self.problem(Code::SlowDisk, predicate))
+    }
+
+    /// A disk is low below both `bytes_min` and its share, and in error below a quarter of that.
+    fn full_disks(&self, bytes_min: u64) -> impl Iterator<Item = Problem> {
+        let capacities = self.metrics.by_label("tenure_disk_capacity_bytes", "disk");
+        let disks = self.metrics.by_label("tenure_disk_available_bytes", "disk").zip(capacities);
+
+        disks.filter_map(move |((disk, free), (_, capacity))| {
+            let limit = (capacity * DISK_FREE_SHARE).min(bytes_min as f64);
+            let predicate =
+                format!("has {} of {} left on its {} disk", size(free), size(capacity), directory(disk));
+            (free < limit).then(|| self.problem(Code::LowDiskSpace, predicate).error_if(free < limit / 4.0))
+        })
+    }
+
+    fn unreclaimed_space(&self) -> Option<Problem> {
+        let files = self.metrics.value("tenure_store_disk_bytes")?;
+        let data = self.metrics.value("etcd_mvcc_db_total_size_in_bytes")?;
+        let is_failing = self.metrics.is_set("tenure_store_reclaim_failing");
+
+        let cause = if is_failing { ", and needs room for a copy to reclaim the rest" } else { "" };
+        let predicate = format!("uses {} of disk for {} of data{cause}", size(files), size(data));
+        (is_failing || files > data * FILES_FACTOR + FILES_BYTES)
+            .then(|| self.problem(Code::UnreclaimedSpace, predicate))
+    }
+
+    fn expiring_certificates(&self, validity_min: Duration, now_s: f64) -> impl Iterator<Item = Problem> {
+        let expiries = self.metrics.by_label("tenure_certificate_expiry_timestamp_seconds", "usage");
+        expiries.filter_map(move |(usage, expiry_s)| {
+            let remaining_s = expiry_s - now_s;
+            let state = match remaining_s {
+                ..0.0 => "has expired".to_owned(),
+                _ => format!("expires {}", within(remaining_s as u64 / 3_600)),
+            };
+            let predicate = format!("has a {} certificate that {state}", usage.replace("_ca", " CA"));
+            let problem =
+                self.problem(Code::CertificateExpiry, predicate).error_if(remaining_s < VALIDITY_ERROR_S);
+            (remaining_s < validity_min.as_secs_f64()).then_some(problem)
+        })
+    }
+}
+
+fn size(bytes: f64) -> String {
+    let kib = bytes / 1_024.0;
+    if kib < 1_024.0 { format!("{kib:.1} KiB") } else { format!("{:.0} MiB", kib / 1_024.0) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Severity;
+    use super::*;
+
+    fn severities(page: &str) -> Vec<Severity> {
+        let member = Member { name: "m1".to_owned(), metrics: Metrics::parse(page), ..Member::default() };
+        let problems = examine(&[member], &[], &Thresholds::DEFAULT, 0.0);
+        assert!(problems.iter().all(|problem| CODES.contains(&problem.code)));
+        problems.iter().map(|problem| problem.severity).collect()
+    }
+
+    #[test]
+    fn disk_is_reported_only_if_both_share_and_size_are_low() {
+        let severity = |available_mib: u64, capacity_mib: u64| {
+            severities(&format!(
+                "tenure_disk_available_bytes{{disk=\"wal\"}} {}\ntenure_disk_capacity_bytes{{disk=\"wal\"}} {}",
+                available_mib << 20,
+                capacity_mib << 20
+            ))
+            .pop()
+        };
+
+        let expected = [None, Some(Severity::Warning), Some(Severity::Error)];
+        assert_eq!([40, 39, 9].map(|mib| severity(mib, 200)), expected);
+        assert_eq!([50_000, 10_000, 2_000].map(|mib| severity(mib, 500_000)), expected);
+    }
+
+    #[test]
+    fn history_does_not_count_if_the_member_compacts_when_full() {
+        let count = |live_bytes: u32, compacts: u8| {
+            severities(&format!(
+                "etcd_mvcc_db_total_size_in_bytes 88\netcd_server_quota_backend_bytes 100\n\
+                 tenure_store_live_bytes {live_bytes}\ntenure_compact_when_full {compacts}"
+            ))
+            .len()
+        };
+        assert_eq!([count(10, 0), count(10, 1), count(85, 1)], [1, 0, 1]);
+    }
+
+    #[test]
+    fn files_are_reported_beyond_the_peak_or_if_reclaiming_fails() {
+        let count = |files_gib: u64, is_failing: u8| {
+            severities(&format!(
+                "etcd_mvcc_db_total_size_in_bytes 1073741824\ntenure_store_disk_bytes {}\n\
+                 tenure_store_reclaim_failing {is_failing}",
+                files_gib << 30
+            ))
+            .len()
+        };
+        assert_eq!([count(4, 0), count(5, 0), count(2, 1)], [0, 1, 1]);
+    }
+
+    #[test]
+    fn recent_fsyncs_outweigh_the_average_since_the_start() {
+        let count = |total_s: f64, recent: &str| {
+            severities(&format!(
+                "etcd_disk_wal_fsync_duration_seconds_count 100\n\
+                 etcd_disk_wal_fsync_duration_seconds_sum {total_s}\n{recent}"
+            ))
+            .len()
+        };
+        assert_eq!([count(1.0, ""), count(50.0, "")], [0, 1]);
+        assert_eq!(count(1.0, "tenure_disk_recent_fsync_seconds 0.2"), 1);
+        assert_eq!(count(50.0, "tenure_disk_recent_fsync_seconds 0.01"), 0);
+    }
+
+    #[test]
+    fn added_member_does_not_make_the_number_of_voters_even() {
+        let codes = |names: [&str; 4]| {
+            let members = names.map(|name| Member { name: name.to_owned(), ..Member::default() });
+            Vec::from_iter(
+                examine(&members, &[], &Thresholds::DEFAULT, 0.0).iter().map(|problem| problem.code),
+            )
+        };
+        assert_eq!(codes(["a", "b", "c", ""]), [Code::MemberUnstarted]);
+        assert_eq!(codes(["a", "b", "c", "d"]), [Code::EvenVoters]);
+    }
+}

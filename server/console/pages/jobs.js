@@ -1,0 +1,154 @@
+/** The list of jobs, and a job's latest run. The runs are recorded in the keys `once/<lock name>`. */
+
+import { Failure } from "../lib/cluster.js";
+import { h } from "../lib/dom.js";
+import { reload } from "../lib/follow.js";
+import { bytes, encode, starting, text } from "../lib/keys.js";
+import { URGENCY, asCommand, empty, facts, link, state, time } from "../lib/parts.js";
+import { condition, conditionOf, conditionState, problemsOf } from "../lib/problems.js";
+import { Table } from "../lib/table.js";
+import { span, who, word } from "../lib/text.js";
+
+/** @typedef {import("../lib/dom.js").Child} Child */
+/** @typedef {import("../main.js").Context} Context */
+
+const PREFIX = "once/";
+/** Records that one list loads at most, for each readable range. */
+const JOBS_MAX = 2_000;
+
+/**
+ * @param {Context} context
+ * @returns {import("../main.js").Page}
+ */
+export function jobs(context) {
+  const { cluster, redraw, changed } = context;
+  /** @type {import("../lib/lists.js").List<any>} */
+  let known = { items: [], isCut: false };
+  const conditionOfJob = (/** @type {any} */ { name }) => condition("job", name, { kind: "good", text: "" });
+  /** @type {Table<any>} */
+  const table = new Table(redraw, {
+    name: "Jobs",
+    key: ({ name }) => name,
+    sortBy: "Result",
+    filter: { label: "Filter by job, host or result", text: (job) => `${job.name} ${processOf(job)} ${job.state} ${conditionOfJob(job).text}` },
+    columns: [
+      { title: "Job", class: "name", cell: ({ name }) => link("jobs", name), order: ({ name }) => name },
+      { title: "Last started", class: "tight", cell: (job) => time(job.started_unix_ms), order: (job) => Number(job.started_unix_ms ?? 0), isDescending: true },
+      { title: "Process", cell: processOf, order: processOf },
+      { title: "Result", class: "wide", cell: jobResult, order: (job) => URGENCY[conditionOfJob(job).kind] },
+    ],
+  });
+  return {
+    title: "Jobs",
+    follow: (signal) =>
+      reload(cluster, signal, [], async () => {
+        known = await loadJobs(context, signal);
+        changed();
+      }, 2_500),
+    view: () => [
+      known.items.length > 0 ? table.view(known.items) : empty("No job that you may read has run. ", h("code", {}, "tenure lock NAME --once-per 1h -- COMMAND"), " runs one."),
+      known.isCut && h("p", { class: "quiet" }, 'Not all jobs are shown. Run "tenure ls jobs" to list all.'),
+      asCommand(cluster.address, ["ls", "jobs"], "/v3/kv/range", starting(new TextEncoder().encode(PREFIX))),
+    ],
+  };
+}
+
+/**
+ * Loads the latest runs of the jobs that the user may read, or of the one with this name.
+ *
+ * @param {Context} context
+ * @param {AbortSignal} signal
+ * @param {string} [name]
+ * @returns {Promise<import("../lib/lists.js").List<any>>}
+ */
+export async function loadJobs({ cluster, permissions }, signal, name) {
+  const whole = name === undefined ? starting(new TextEncoder().encode(PREFIX)) : { key: encode(PREFIX + name) };
+
+  const items = [];
+  let isCut = false;
+  for (const range of permissions.readable(whole)) {
+    const { kvs = [], more = false } = await cluster.call("/v3/kv/range", { ...range, limit: JOBS_MAX }, signal).catch(unlessRefused);
+    for (const job of kvs.flatMap(decode)) {
+      // Only the server knows whether a started run still holds its lock, and when a job is overdue.
+      const needsServer = job.state === "STARTED" || name !== undefined;
+      const { run } = needsServer ? await cluster.call("/v1/jobs/inspect", { name: job.name }, signal).catch(unlessRefused) : { run: job };
+      items.push({ ...job, ...run });
+    }
+    isCut ||= more;
+  }
+  return { items, isCut };
+}
+
+/**
+ * Ignores a missing permission or an invalid name.
+ *
+ * @param {unknown} error
+ */
+function unlessRefused(error) {
+  if (error instanceof Failure && (error.kind === "denied" || error.kind === "refused")) return {};
+  throw error;
+}
+
+/**
+ * Returns the listed fields of the run in a key, or nothing if the key holds other data.
+ *
+ * @param {{key: string, value?: string}} pair
+ * @returns {any[]}
+ */
+function decode({ key, value }) {
+  const name = text(bytes(key))?.slice(PREFIX.length);
+  let run;
+  try {
+    run = JSON.parse(new TextDecoder().decode(bytes(value)));
+  } catch {
+    return [];
+  }
+  if (!name || !Number.isInteger(run?.slot) || !["started", "succeeded", "failed"].includes(run.state)) return [];
+
+  // Any client may have written the record, so its fields may have any type.
+  const number = (/** @type {string} */ field) => [field, Number.isInteger(run[field]) ? run[field] : 0];
+  const string = (/** @type {string} */ field) => [field, typeof run[field] === "string" ? run[field] : ""];
+  const fields = [...["pid", "exit_code", "started_unix_ms"].map(number), ...["host", "error"].map(string)];
+  return [{ name, state: run.state.toUpperCase(), ...Object.fromEntries(fields) }];
+}
+
+/** @param {any} job */
+function processOf({ host, pid = 0 }) {
+  return who({ host: host || "?", pid: String(pid) }, "");
+}
+
+/**
+ * Returns the state of a job's latest run, with the cause of a failure and a mark if the next is late.
+ *
+ * @param {any} job
+ * @returns {Child}
+ */
+export function jobResult({ name, state: result, error, exit_code }) {
+  const problems = problemsOf("job", name);
+  const delays = problems.filter(({ code }) => code !== "job-failed");
+  const detail = result === "INTERRUPTED" ? "result unknown" : error || (Number(exit_code) ? `exit code ${exit_code}` : "");
+
+  const isRecovering = result === "RUNNING" && delays.length < problems.length;
+  const shown = isRecovering ? state("doubtful", "running after a failure") : state(["FAILED", "INTERRUPTED"].includes(result) ? "bad" : "good", word(result));
+  return [delays.map((problem) => [conditionState(conditionOf(problem)), " "]), shown, detail && `: ${detail}`];
+}
+
+/**
+ * @param {any} job
+ * @returns {Child}
+ */
+export function lastRun(job) {
+  const { started_unix_ms: started, finished_unix_ms: finished, overdue_unix_ms: overdue } = job;
+  return facts([
+    ["Process", processOf(job)],
+    ["Started", time(started)],
+    ["Finished", finished && [time(finished), ` after ${span(Math.max(0, finished - started) / 1_000)}`]],
+    ["Last success", time(job.last_success_unix_ms, "none recorded")],
+    ["Overdue from", overdue && time(overdue)],
+    ["Slot", time(job.slot * 1_000)],
+    ["Period", job.period_s && span(Number(job.period_s))],
+    ["Time zone", job.time_zone],
+    ["Attempt", job.attempt > 1 && job.attempt],
+    ["Token", job.token],
+  ]);
+}
