@@ -6,6 +6,8 @@
     cluster.py break LOCK REASON        ends the lock of whoever holds it
     cluster.py queued LOCK COUNT        waits until so many wait for a lock
     cluster.py stands ELECTION          waits until a candidate waits
+    cluster.py ranks ELECTION 9,4       waits until the eligible candidates have these ranks
+    cluster.py settle ELECTION SECONDS  sets the settling period
     cluster.py member PROGRAM FOLDER    runs one member for a test; see `serve_member`
 
 The command of `run` finds the members in TENURE_ENDPOINTS, and this program in TENURE_FAULTS.
@@ -84,6 +86,18 @@ class Cluster(Members):
         while not post(self.ports[0], "/v1/elections/leader", question).get("candidates"):
             time.sleep(0.01)
 
+    def ranks(self, name: str, expected: str) -> None:
+        """Wait until the eligible candidates of an election have these ranks, the best first."""
+        for _ in self._attempts(f"the ranks in {name} are not {expected}"):
+            found = post(self.ports[0], "/v1/elections/leader", {"name": name, "detail": True})
+            eligible = [one for one in found.get("candidates", []) if not one.get("ineligible")]
+            if ",".join(one.get("rank", "0") for one in eligible) == expected:
+                return
+
+    def settle(self, name: str, seconds: str) -> None:
+        """Set the settling period of an election."""
+        post(self.ports[0], "/v1/elections/policy", {"name": name, "set": {"settle_s": seconds}})
+
     def _pid(self, number: int) -> int:
         path = self.home / f"pid{number}"
         return int(path.read_text()) if path.exists() else 0
@@ -145,6 +159,8 @@ def main() -> int:
         "break": cluster.break_lock,
         "queued": cluster.queued,
         "stands": cluster.stands,
+        "ranks": cluster.ranks,
+        "settle": cluster.settle,
     }
     if verb in others:
         others[verb](*words)

@@ -313,6 +313,7 @@ fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -
         labels: request.labels.clone(),
         value: request.value.clone(),
         acquisition_id: request.acquisition_id,
+        live_rank: request.live_rank,
         ..Candidate::default()
     };
 
@@ -357,5 +358,6 @@ fn apply_update(candidate: &Candidate, request: &UpdateCandidateRequest) -> Cand
         // Not stored: readers take it from the key's creation revision.
         since_revision: 0,
         acquisition_id: candidate.acquisition_id,
+        live_rank: candidate.live_rank,
     }
 }

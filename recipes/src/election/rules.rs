@@ -91,11 +91,15 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
         Some(_) => (Some(aborted(Reason::Superseded)), String::new()),
     };
 
+    // Live ranks are final only after the leader has stopped, so they need the settling period.
+    let may_settle = designated.is_none() && state.candidates.iter().any(|one| one.value.live_rank);
+    let succession = if may_settle { fill_vacancy(state) } else { start_term(state, designated) };
+
     let transition = Transition {
         end: Some(Ending { end, note: request.note.clone(), transfer_id, failed: request.failed }),
         handover: handover_end,
         stand_again: request.stand_again && !request.closing,
-        ..start_term(state, designated)
+        ..succession
     };
     Verdict::Apply(Box::new(transition), Departure::Ended)
 }

@@ -728,6 +728,8 @@ type Candidate struct {
 	SinceRevision int64 `protobuf:"varint,9,opt,name=since_revision,json=sinceRevision,proto3" json:"since_revision,omitempty"`
 	// 0 if the acquisition is untracked.
 	AcquisitionId int64 `protobuf:"varint,10,opt,name=acquisition_id,json=acquisitionId,proto3" json:"acquisition_id,omitempty"`
+	// As in CampaignRequest.
+	LiveRank      bool `protobuf:"varint,11,opt,name=live_rank,json=liveRank,proto3" json:"live_rank,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -830,6 +832,13 @@ func (x *Candidate) GetAcquisitionId() int64 {
 		return x.AcquisitionId
 	}
 	return 0
+}
+
+func (x *Candidate) GetLiveRank() bool {
+	if x != nil {
+		return x.LiveRank
+	}
+	return false
 }
 
 // One leader's term. Also the stored value of its key, where `token` and `end_revision` are left
@@ -1105,6 +1114,9 @@ type CampaignRequest struct {
 	// Makes the acquisition a tracked one (acquisition.proto); 0: untracked. Once it has ended, the
 	// call fails with ACQUISITION_ENDED.
 	AcquisitionId int64 `protobuf:"varint,10,opt,name=acquisition_id,json=acquisitionId,proto3" json:"acquisition_id,omitempty"`
+	// The candidate updates its rank when the election becomes vacant. While such a candidate waits,
+	// the policy's settling period also follows a resignation.
+	LiveRank      bool `protobuf:"varint,11,opt,name=live_rank,json=liveRank,proto3" json:"live_rank,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1207,6 +1219,13 @@ func (x *CampaignRequest) GetAcquisitionId() int64 {
 		return x.AcquisitionId
 	}
 	return 0
+}
+
+func (x *CampaignRequest) GetLiveRank() bool {
+	if x != nil {
+		return x.LiveRank
+	}
+	return false
 }
 
 type CampaignEvent struct {
@@ -3877,7 +3896,7 @@ var File_tenure_v1_election_proto protoreflect.FileDescriptor
 
 const file_tenure_v1_election_proto_rawDesc = "" +
 	"\n" +
-	"\x18tenure/v1/election.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\x1a\x15tenure/v1/guard.proto\"\x83\x03\n" +
+	"\x18tenure/v1/election.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\x1a\x15tenure/v1/guard.proto\"\xa0\x03\n" +
 	"\tCandidate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
@@ -3892,7 +3911,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x03seq\x18\b \x01(\x03R\x03seq\x12%\n" +
 	"\x0esince_revision\x18\t \x01(\x03R\rsinceRevision\x12%\n" +
 	"\x0eacquisition_id\x18\n" +
-	" \x01(\x03R\racquisitionId\x1a9\n" +
+	" \x01(\x03R\racquisitionId\x12\x1b\n" +
+	"\tlive_rank\x18\v \x01(\bR\bliveRank\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf0\x03\n" +
@@ -3933,7 +3953,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"preemption\x18\b \x01(\bR\n" +
 	"preemption\x12\x1d\n" +
 	"\n" +
-	"skip_delay\x18\t \x01(\bR\tskipDelay\"\xb3\x03\n" +
+	"skip_delay\x18\t \x01(\bR\tskipDelay\"\xd0\x03\n" +
 	"\x0fCampaignRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -3948,7 +3968,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x05value\x18\b \x01(\tR\x05value\x124\n" +
 	"\x16withdraw_on_disconnect\x18\t \x01(\bR\x14withdrawOnDisconnect\x12%\n" +
 	"\x0eacquisition_id\x18\n" +
-	" \x01(\x03R\racquisitionId\x1a9\n" +
+	" \x01(\x03R\racquisitionId\x12\x1b\n" +
+	"\tlive_rank\x18\v \x01(\bR\bliveRank\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\b\n" +
