@@ -45,7 +45,7 @@ use transition::Transition;
 
 pub use campaign::Campaign;
 pub use observe::Observation;
-pub(crate) use state::is_eligible;
+pub use state::ineligible_reason;
 pub use transfer::TransferProgress;
 pub use validate::{CANDIDATES_MAX, VALUE_BYTES_MAX};
 

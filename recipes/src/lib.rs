@@ -18,6 +18,7 @@ pub mod key;
 pub mod layout;
 pub mod lock;
 pub mod outage;
+pub mod patroni;
 pub mod primitives;
 pub mod problems;
 mod reads;

@@ -103,7 +103,7 @@ impl Api {
         let pipeline = Arc::new(Pipeline {
             metrics: parts.metrics.clone(),
             audit: parts.audit.clone(),
-            authenticator: Authenticator::new(node, parts.credentials.clone()),
+            authenticator: Authenticator::new(node, parts.credentials.clone(), config.auth.is_legacy),
             preconditions: Preconditions { headers, view: node.view.clone() },
             limits: MessageLimits::new(limits.request_bytes_max, limits.txn_ops_max, parts.budget.clone()),
         });
@@ -137,6 +137,9 @@ fn services(
         sweeper: node.sweeper.clone(),
         txn_operations_max,
     };
+    let has_legacy_auth = config.auth.is_legacy;
+    let leases =
+        lease::LeaseService { headers: headers(), store: store(), has_legacy_auth, stopping: stopping() };
     let sessions = sessions::SessionService { headers: headers(), store: store(), stopping: stopping() };
     let locks = locks::LocksService::new(headers(), store());
     let multiplexer = multiplexer::MultiplexerService {
@@ -170,7 +173,7 @@ fn services(
     Services::new([
         entry!(KvServer, kv),
         entry!(WatchServer, watch::WatchService::new(headers(), node)),
-        entry!(LeaseServer, lease::LeaseService { headers: headers(), store: store(), stopping: stopping() }),
+        entry!(LeaseServer, leases),
         entry!(LocksServer, locks),
         entry!(SessionsServer, sessions),
         entry!(MultiplexerServer, multiplexer),

@@ -325,6 +325,8 @@ pub struct Auth {
     pub initial: Option<InitialAuth>,
     /// File with a new password for the user `root`.
     pub recover_root: Option<PathBuf>,
+    /// Listing the members and renewing a plain lease need no valid login.
+    pub is_legacy: bool,
     pub audit_log: Option<PathBuf>,
     pub audited: AuditedCalls,
 }

@@ -34,6 +34,12 @@ impl LabelOptions {
     }
 }
 
+pub fn parse_label(text: &str) -> Result<(String, String), String> {
+    let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
+    pair.map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .ok_or_else(|| "expected KEY=VALUE, such as zone=eu-1".to_owned())
+}
+
 pub fn hostname() -> String {
     truncate_label(&rustix::system::uname().nodename().to_string_lossy())
 }

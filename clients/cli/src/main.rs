@@ -103,7 +103,7 @@ enum PublicCommand {
     Queue(queue::Queue),
     /// List past grants, terms, job runs and changes of instances
     History(history::History),
-    /// Revoke a lock from its holder
+    /// Revoke a lock from its holder, or depose a leader
     Break(break_lock::Break),
     /// Transfer the leadership of an election to another candidate
     Transfer(transfer::Transfer),

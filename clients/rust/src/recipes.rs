@@ -2,7 +2,7 @@
 //! `tenure_recipes` and run on the server.
 //!
 //! ```text
-//! lock  election  observer             code that runs while a lock or a term is held
+//! lock  election  observer  rank       code that runs while a lock or a term is held
 //! deadlock                             nested acquisitions that would wait for their caller
 //! once                                 jobs that start at most once per period
 //! registry  check  resolver  balance   service registration, health checks and discovery
@@ -17,5 +17,6 @@ pub(crate) mod lock;
 mod machine;
 pub(crate) mod observer;
 pub(crate) mod once;
+mod rank;
 pub(crate) mod registry;
 pub(crate) mod resolver;

@@ -359,5 +359,6 @@ fn apply_update(candidate: &Candidate, request: &UpdateCandidateRequest) -> Cand
         since_revision: 0,
         acquisition_id: candidate.acquisition_id,
         live_rank: candidate.live_rank,
+        ineligible_reason: String::new(),
     }
 }

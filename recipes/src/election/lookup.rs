@@ -51,6 +51,10 @@ impl<P: Primitives> Elections<P> {
         }
         if request.detail {
             response.candidates = state.candidates.into_iter().map(|candidate| candidate.value).collect();
+            for candidate in &mut response.candidates {
+                let reason = state::ineligible_reason(candidate, &state.policy.required_labels);
+                candidate.ineligible_reason = reason.unwrap_or_default();
+            }
             response.handover = state.handover.map(|handover| handover.value);
             response.policy = Some(state.policy.to_message());
         }

@@ -91,9 +91,8 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
         Some(_) => (Some(aborted(Reason::Superseded)), String::new()),
     };
 
-    // Live ranks are final only after the leader has stopped, so they need the settling period.
-    let may_settle = designated.is_none() && state.candidates.iter().any(|one| one.value.live_rank);
-    let succession = if may_settle { fill_vacancy(state) } else { start_term(state, designated) };
+    let succession =
+        if designated.is_some() { start_term(state, designated) } else { succeed_at_once(state) };
 
     let transition = Transition {
         end: Some(Ending { end, note: request.note.clone(), transfer_id, failed: request.failed }),
@@ -112,7 +111,7 @@ pub(super) fn depose(state: &State, token: i64, note: &str, skip_delay: bool) ->
         let mut stopped_timers = vec![Timer::Revocation, Timer::DelayPending];
         stopped_timers.retain(|timer| state.is_running(*timer));
         return Verdict::Apply(
-            Box::new(Transition { stopped_timers, ..elect_successor(state) }),
+            Box::new(Transition { stopped_timers, ..succeed_at_once(state) }),
             Departure::Ended,
         );
     }
@@ -308,7 +307,7 @@ fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> T
     let delay_s = state.policy.lock_delay_s;
     let has_delay = delay_s != 0;
     let next = if skip_delay {
-        elect_successor(state)
+        succeed_at_once(state)
     } else if tracked {
         let open_timers =
             if has_delay { vec![Timer::Revocation, Timer::DelayPending] } else { vec![Timer::Revocation] };
@@ -316,9 +315,16 @@ fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> T
     } else if has_delay {
         Transition { timers: vec![(Timer::Delay, delay_s)], ..Transition::default() }
     } else {
-        elect_successor(state)
+        succeed_at_once(state)
     };
     Transition { end: Some(ending), revocation, ..next }
+}
+
+/// Elects a successor without a delay, except that live ranks get the settling period. They are
+/// final only after the leader has stopped.
+fn succeed_at_once(state: &State) -> Transition {
+    let has_live_ranks = state.candidates.iter().any(|candidate| candidate.value.live_rank);
+    if has_live_ranks { fill_vacancy(state) } else { elect_successor(state) }
 }
 
 /// Elects the target of the switchover in progress, or else the best candidate.

@@ -288,16 +288,24 @@ impl Policy {
 
     /// Returns whether the candidate is eligible.
     pub(super) fn is_eligible(&self, candidate: &Candidate) -> bool {
-        is_eligible(candidate, &self.required_labels)
+        ineligible_reason(candidate, &self.required_labels).is_none()
     }
 }
 
-pub(crate) fn is_eligible<'a>(
+/// Returns why a candidate cannot be elected, as the rest of a sentence that starts with it.
+pub fn ineligible_reason<'a>(
     candidate: &Candidate,
     required_labels: impl IntoIterator<Item = (&'a String, &'a String)>,
-) -> bool {
-    !candidate.ineligible
-        && required_labels.into_iter().all(|(name, value)| candidate.labels.get(name) == Some(value))
+) -> Option<String> {
+    let mut required_labels = required_labels.into_iter();
+    match required_labels.find(|(name, value)| candidate.labels.get(*name) != Some(*value)) {
+        Some((name, value)) => Some(format!("lacks the required label {name}={value}")),
+        None if !candidate.ineligible => None,
+        None if candidate.live_rank => {
+            Some("has no rank: its application declines, fails or hangs".to_owned())
+        }
+        None => Some("has declared itself ineligible".to_owned()),
+    }
 }
 
 /// Sorts by greater priority, then greater rank, then age.

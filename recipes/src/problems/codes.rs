@@ -125,6 +125,9 @@ codes! {
         "find the files that grow, such as backups or logs, or enlarge the disk";
     CertificateExpiry "certificate-expiry" Warning Member
         "replace the file with a renewed certificate; the member reloads it without a restart";
+    LegacyLogin "legacy-login" Warning Member
+        "start all members with --legacy-etcd-auth, give Patroni a client certificate instead of a password, \
+         or upgrade it to 4.1.1";
     OldBackup "old-backup" Warning Cluster
         "run `tenure snapshot save DIR --keep N` on a schedule, as tenure-backup.timer does";
     JobFailed "job-failed" Warning Job

@@ -6,7 +6,7 @@ use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, LockQueued};
 
 use super::{Code, PATIENCE_MS, Problem};
-use crate::election::is_eligible;
+use crate::election::ineligible_reason;
 
 #[derive(Default)]
 pub(super) struct Grants {
@@ -79,7 +79,7 @@ impl Grants {
 
 impl Election {
     fn problem(&self, name: &str) -> Option<Problem> {
-        let can_lead = |candidate| is_eligible(candidate, &self.policy.required_labels);
+        let can_lead = |candidate| ineligible_reason(candidate, &self.policy.required_labels).is_none();
         let predicate = match self.candidates.len() {
             _ if self.has_leader => return None,
             0 => format!("has no leader and no candidates: {}", self.failure.as_ref()?),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tenure_proto::etcdserverpb::{AlarmMember, AlarmType};
 
-use super::{Code, Metrics, Problem, within};
+use super::{Code, Metrics, Problem, REPEAT_WINDOW_MS, within};
 
 const QUOTA_WARNING_PERCENT: f64 = 80.0;
 const QUOTA_ERROR_PERCENT: f64 = 95.0;
@@ -58,7 +58,7 @@ pub struct Member {
 }
 
 /// The codes that [`examine`] decides.
-pub const CODES: [Code; 15] = [
+pub const CODES: [Code; 16] = [
     Code::Corrupt,
     Code::NoSpace,
     Code::LowSpace,
@@ -74,6 +74,7 @@ pub const CODES: [Code; 15] = [
     Code::LowDiskSpace,
     Code::UnreclaimedSpace,
     Code::CertificateExpiry,
+    Code::LegacyLogin,
 ];
 
 /// Returns the problems of a cluster, the most urgent first.
@@ -91,6 +92,7 @@ pub fn examine(members: &[Member], alarms: &[AlarmMember], limits: &Thresholds, 
         problems.extend(member.full_disks(limits.disk_bytes_min));
         problems.extend(member.unreclaimed_space());
         problems.extend(member.expiring_certificates(limits.validity_min, now_s));
+        problems.extend(member.legacy_login(now_s));
     }
     problems.sort();
     problems.dedup();
@@ -290,6 +292,14 @@ impl Member {
             .then(|| self.problem(Code::UnreclaimedSpace, predicate))
     }
 
+    fn legacy_login(&self, now_s: f64) -> Option<Problem> {
+        let refusal_s = self.metrics.value("tenure_legacy_login_refused_timestamp_seconds")?;
+        let predicate = "has refused a Patroni before 4.1.1, which lists members and renews its lease without \
+                         a valid login, so that it cannot start or loses its primary";
+        let is_recent = refusal_s > 0.0 && (now_s - refusal_s) * 1e3 < REPEAT_WINDOW_MS as f64;
+        is_recent.then(|| self.problem(Code::LegacyLogin, predicate))
+    }
+
     fn expiring_certificates(&self, validity_min: Duration, now_s: f64) -> impl Iterator<Item = Problem> {
         let expiries = self.metrics.by_label("tenure_certificate_expiry_timestamp_seconds", "usage");
         expiries.filter_map(move |(usage, expiry_s)| {
@@ -376,6 +386,13 @@ mod tests {
         assert_eq!([count(1.0, ""), count(50.0, "")], [0, 1]);
         assert_eq!(count(1.0, "tenure_disk_recent_fsync_seconds 0.2"), 1);
         assert_eq!(count(50.0, "tenure_disk_recent_fsync_seconds 0.01"), 0);
+    }
+
+    #[test]
+    fn refusal_of_an_older_patroni_is_reported_for_15_minutes() {
+        let metrics = Metrics::parse("tenure_legacy_login_refused_timestamp_seconds 1000");
+        let member = Member { metrics, ..Member::default() };
+        assert_eq!([1_899.0, 1_900.0].map(|now_s| member.legacy_login(now_s).is_some()), [true, false]);
     }
 
     #[test]

@@ -189,7 +189,9 @@ export function election(context, name) {
  * @returns {string}
  */
 function leads(name, { term, vacant, pause = "NONE", candidates = [] }) {
-  const others = candidates.length === 0 ? "No other candidates." : `The next candidate is ${candidates[0].id}.`;
+  const next = candidates.find((/** @type {any} */ one) => !one.ineligible_reason);
+  const none = candidates.length === 0 ? "No other candidates." : "No other candidate can be elected.";
+  const others = next ? `The next candidate is ${next.id}.` : none;
   if (vacant || !term) return `${name} has no leader. ${said(PAUSES, pause)}`;
   return `${term.leader?.id ?? "?"} is the leader of ${name}. ${others}`;
 }
@@ -210,12 +212,13 @@ function candidateTable(context, name, told) {
     below: (one, columns) => actions.row(key(one), columns),
     columns: [
       { title: "Candidate", class: "name", cell: ({ session_id, id }) => link("sessions", hex(session_id), id) },
-      { title: "State", class: "bare", cell: ({ ineligible }) => (ineligible ? state("idle", "ineligible") : state("good", "eligible")) },
+      { title: "State", class: "bare", cell: (one) => (one.ineligible_reason ? state("idle", "ineligible") : state("good", "eligible")) },
+      { title: "Reason", cell: ({ ineligible_reason }) => ineligible_reason },
       { title: "Priority", class: "number", cell: ({ priority = 0 }) => String(priority) },
       { title: "Rank", class: "number", cell: ({ rank = "0" }) => rank },
       { title: "Value", class: "preview", cell: ({ value }) => value && h("code", {}, value) },
       { title: "Labels", class: "bare", cell: ({ labels }) => chips(labelTexts(labels), 3) },
-      { title: "Actions", class: "actions", cell: (one) => !one.ineligible && actions.button(key(one), transferring(context, name, one, told())) },
+      { title: "Actions", class: "actions", cell: (one) => !one.ineligible_reason && actions.button(key(one), transferring(context, name, one, told())) },
     ],
   });
 }

@@ -81,6 +81,21 @@ impl ClientStore {
         Ok((&self.0.store, &self.0.leases))
     }
 
+    /// Like [`Self::open_to_renew`], for etcd's request, which `--legacy-etcd-auth` can also allow.
+    pub async fn open_to_keep_alive(
+        &self,
+        author: &Author,
+        ids: &[LeaseId],
+        has_legacy_auth: bool,
+    ) -> Result<&Leases, Error> {
+        match self.0.store.authorize_renewal(author, ids).await {
+            // A refusal follows a catch-up with the leader, so the leases' keys are current.
+            Err(Error::Refused(_)) if has_legacy_auth && self.0.store.is_legacy_renewal(author, ids) => {}
+            result => result?,
+        }
+        Ok(&self.0.leases)
+    }
+
     /// Returns the registry on a store that was opened for a caller.
     pub fn registry(&self, store: &LocalStore) -> Registry<LocalStore> {
         self.0.registry.on(store.clone())

@@ -34,6 +34,7 @@ pub(super) fn parse_auth_flags(flags: &SecurityFlags, warnings: &mut Vec<String>
         bcrypt_cost: flags.bcrypt_cost,
         initial: flags.initial_auth,
         recover_root: path(&flags.recover_root),
+        is_legacy: flags.legacy_etcd_auth,
         audit_log: path(&flags.audit_log),
         audited: flags.audit_log_calls,
     };

@@ -420,6 +420,11 @@ pub(super) struct SecurityFlags {
     /// the password is set. Not in etcd.
     #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub recover_root: Option<String>,
+    /// Serve two requests without a valid login, as etcd did up to 3.6.8, because Patroni before
+    /// 4.1.1 needs that with a password. Anyone who can connect can then list the members and their
+    /// URLs, and keep alive a lease whose ID they know, except Tenure's sessions. Not in etcd.
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
+    pub legacy_etcd_auth: bool,
     /// Audit log file. Records denied requests, authentication attempts, and administrative changes
     /// to users, members and locks. SIGHUP reopens it. Not in etcd.
     #[arg(long, value_name = "FILE", value_parser = parse_string)]

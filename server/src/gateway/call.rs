@@ -30,8 +30,9 @@ use crate::transport::{Paced, RequestOrigin};
 
 /// HTTP headers that become metadata under the same name. Other metadata needs the prefix
 /// [`METADATA_PREFIX`].
-const FORWARDED_HEADERS: [HeaderName; 4] = [
+const FORWARDED_HEADERS: [HeaderName; 5] = [
     AUTHORIZATION,
+    HeaderName::from_static("user-agent"),
     HeaderName::from_static("grpc-timeout"),
     HeaderName::from_static("tenure-cluster-id"),
     HeaderName::from_static("tenure-guard"),

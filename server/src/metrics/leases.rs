@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure_state::Effect;
 
-use super::{Counter, Histogram, Registry};
+use super::{Counter, Gauge, Histogram, Registry};
 
 pub const TTL: &str = "etcd_debugging_lease_ttl_total";
 pub const LATENESS: &str = "tenure_lease_expiry_lateness_seconds";
@@ -17,6 +17,7 @@ pub struct Leases {
     renewal_rounds: Counter,
     expired: Counter,
     lateness: Histogram,
+    pub last_legacy_refusal: Gauge,
 }
 
 impl Leases {
@@ -39,6 +40,13 @@ impl Leases {
                 (
                     LATENESS,
                     "Time from lease expiry to removal, measured on the leader. Includes a grace period of 0.2 s.",
+                ),
+                &[],
+            ),
+            last_legacy_refusal: registry.gauge(
+                (
+                    "tenure_legacy_login_refused_timestamp_seconds",
+                    "Unix time at which this member last refused a renewal or the list of members to a Patroni before 4.1.1 without a valid login; 0 if never since its start.",
                 ),
                 &[],
             ),

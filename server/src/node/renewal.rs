@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use tenure_proto::internal::Author;
 use tenure_recipes::{Root, acquisitions};
-use tenure_state::{Access, LeaseId, Machine};
+use tenure_state::{Access, Lease, LeaseId, Machine};
 
 use super::error::Error;
 use super::primitives::LocalStore;
@@ -46,6 +46,14 @@ impl LocalStore {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether `author` has no valid login, and none of the leases serves Tenure's own
+    /// services. A user with a valid login gets no more than its permissions.
+    pub fn is_legacy_renewal(&self, author: &Author, leases: &[LeaseId]) -> bool {
+        let machine = self.node.view.machine();
+        let has_login = machine.access(Some(author)).and_then(Access::require_user).is_ok();
+        !has_login && !leases.iter().filter_map(|id| machine.leases().get(*id)).any(Lease::is_internal)
     }
 
     /// Starts a task if the lease has forfeited keys and no task yet.

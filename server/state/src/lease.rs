@@ -48,6 +48,11 @@ impl Lease {
         self.has_key_below(internal::SESSION_KEYS)
     }
 
+    /// Returns whether the server's own services hold the lease, or have keys on it.
+    pub fn is_internal(&self) -> bool {
+        self.owner == LeaseOwner::Internal || self.has_key_below(internal::PREFIX)
+    }
+
     pub(crate) fn has_key_below(&self, prefix: &[u8]) -> bool {
         self.keys
             .range::<[u8], _>((Included(prefix), Unbounded))

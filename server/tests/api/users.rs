@@ -7,6 +7,7 @@ mod callers;
 mod enabling;
 mod etcd_regressions;
 mod guessing;
+mod legacy;
 mod multiplexer;
 mod ownership;
 mod records;
@@ -68,6 +69,9 @@ async fn watch_is_cancelled_before_first_unauthorized_event() {
     let ended = next(&mut anonymous).await;
     let reason = "rpc error: code = InvalidArgument desc = etcdserver: user name is empty";
     assert_eq!((ended.canceled, &*ended.cancel_reason), (true, reason), "it has no user");
+    drop(anonymous_requests);
+    let end = tokio::time::timeout(TIMEOUT, anonymous.message()).await;
+    assert_eq!(end.unwrap().unwrap(), None, "a stream that can get no watcher ends");
 
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;

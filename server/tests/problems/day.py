@@ -20,6 +20,7 @@ from stage import MIB, ROOT, Stage, fetch, post, wait_for
 STAGED_ELSEWHERE = {
     "even-voters",
     "foreign-cluster",
+    "legacy-login",
     "member-lagging",
     "member-unstarted",
     "old-backup",

@@ -208,6 +208,16 @@ fn parse_stat(pid: i32, stat: &[u8]) -> Option<Process> {
     running.then_some(Process { pid: Pid::from_raw(pid)?, name: name.to_owned(), parent })
 }
 
+/// A script's process group, which is killed when this value is dropped.
+pub struct ProcessGroupGuard(pub Pid);
+
+impl Drop for ProcessGroupGuard {
+    fn drop(&mut self) {
+        // Normally fails, because the group has already exited.
+        let _ = kill_process_group(self.0, Signal::KILL);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

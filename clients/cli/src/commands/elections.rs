@@ -1,4 +1,5 @@
 //! Subcommands for elections.
 
 pub mod elect;
+mod rank_command;
 pub mod transfer;

@@ -61,6 +61,10 @@ impl Deadline {
         *self = Deadline { ttl, sent, round_trip: received.since(sent).max(decayed) };
     }
 
+    pub fn ttl(&self) -> Duration {
+        self.ttl
+    }
+
     /// Returns the time for the next renewal: a third of the TTL after the last one, up to a tenth
     /// earlier or later depending on `jitter` (0 to 1). The variation keeps many sessions from
     /// renewing in step.

@@ -2,7 +2,8 @@
 //! leads. The server decides on the leader. A leader resigns only after its code has ended.
 
 use std::collections::BTreeMap;
-use std::future::Future;
+use std::fmt::Display;
+use std::future::{Future, pending};
 use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use tenure_proto::tenure::v1::{
 
 use super::deadlock::EnclosingHolders;
 use super::observer::Observer;
+use super::rank::LiveRank;
 use crate::api::stubs::elections;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::{Client, Retry};
@@ -35,6 +37,8 @@ use crate::holder::waiter::{ReplaceableSession, SessionSource, Wait};
 const HISTORY_MAX: i64 = 1_000;
 /// Length below which terms make the pause before the next one grow, because each one costs writes.
 const BRIEF_TERM: Duration = Duration::from_secs(1);
+/// Time that the first reading of a rank gets even if the wait is shorter.
+const FIRST_READING_MIN: Duration = Duration::from_secs(1);
 
 /// A named election.
 ///
@@ -78,6 +82,7 @@ impl Election {
         Candidate {
             client: self.client.clone(),
             request,
+            live_rank: None,
             ttl: Duration::from_secs(15),
             session: SessionSource::Own,
             outer_sessions: Vec::new(),
@@ -118,6 +123,7 @@ impl Election {
 pub struct Candidate {
     client: Client,
     request: CampaignRequest,
+    live_rank: Option<Arc<LiveRank>>,
     ttl: Duration,
     session: SessionSource,
     outer_sessions: Vec<i64>,
@@ -134,6 +140,28 @@ impl Candidate {
     /// quantity, such as a replica's replication position.
     pub fn rank(mut self, rank: i64) -> Candidate {
         self.request.rank = rank;
+        self.live_rank = None;
+        self
+    }
+
+    /// Takes the rank from `function` while the candidate waits: every third of the TTL, and twice
+    /// per second during a vacancy. The candidate is ineligible while the function returns `None`,
+    /// fails, or takes longer than a third of the TTL. With a settling period in the election's
+    /// policy, the ranks after the previous leader has stopped decide.
+    ///
+    /// ```no_run
+    /// # async fn replayed_position() -> std::io::Result<i64> { Ok(0) }
+    /// # fn example(client: tenure_client::Client) {
+    /// let candidate = client.election("db/main").candidate("n1");
+    /// let candidate = candidate.rank_with(|| async { replayed_position().await.map(Some) });
+    /// # }
+    /// ```
+    pub fn rank_with<A, E>(mut self, function: impl Fn() -> A + Send + Sync + 'static) -> Candidate
+    where
+        A: Future<Output = Result<Option<i64>, E>> + Send + 'static,
+        E: Display,
+    {
+        self.live_rank = Some(LiveRank::new(function));
         self
     }
 
@@ -314,6 +342,7 @@ impl Candidate {
     async fn campaign(&self, identity: &Identity, wait: Wait) -> Result<Option<Leadership>, Error> {
         let deadline = wait.deadline;
         let owns_session = self.session.is_own();
+        let rank_period = identity.session.core().deadline().ttl() / 3;
         let mut backoff = Backoff::default();
 
         loop {
@@ -323,19 +352,41 @@ impl Candidate {
                 () = sleep_until(deadline) => return Ok(None),
             };
             let session_id = identity.session.id();
-            let request = CampaignRequest {
+            let mut request = CampaignRequest {
                 session_id,
                 acquisition_id: acquisition.wire_id(),
                 labels: with_process_labels(self.request.labels.clone()),
                 ..self.request.clone()
             };
 
+            if let Some(rank) = &self.live_rank {
+                let limit = deadline.since(Moment::now()).max(FIRST_READING_MIN).min(rank_period);
+                let reading = rank.read(limit).await;
+                request.rank = reading.unwrap_or_default();
+                request.ineligible = reading.is_none();
+                request.live_rank = true;
+            }
+            let client = identity.session.restrict(&self.client)?;
+            let follow_rank = async {
+                match &self.live_rank {
+                    Some(rank) => Box::pin(rank.follow(&client, &request, rank_period)).await,
+                    None => pending().await,
+                }
+            };
+
             // Session reports do not list an untracked candidacy, so it needs its own stream.
             let mut stream =
                 (!acquisition.is_tracked()).then(|| Campaign::new(&identity.session, request.clone()));
-            let elected = match &mut stream {
-                Some(stream) => stream.elected(deadline).await?,
-                None => self.stand(&acquisition, request, wait).await?,
+            let election = async {
+                match &mut stream {
+                    Some(stream) => stream.elected(deadline).await,
+                    None => self.stand(&acquisition, request.clone(), wait).await,
+                }
+            };
+            let elected = tokio::select! {
+                biased;
+                elected = election => elected?,
+                never = follow_rank => match never {},
             };
 
             // `accept` fails if the term has ended before the response arrived.

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tenure_client::proto::tenure::v1::{BreakLockRequest, Guard};
+use tenure_client::proto::tenure::v1::{BreakLockRequest, ElectionPolicy, ElectionPolicyRequest, Guard};
 use tenure_client::{CheckTimes, Client, Error, Held, Kv, Lock, Locked, Registered, Resolver, Session, Term};
 use tenure_harness::Cluster;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -33,6 +33,8 @@ struct CaseRunner {
     waiting: HashMap<String, JoinHandle<Result<Locked, Error>>>,
     tokens: HashMap<String, i64>,
     candidates: HashMap<String, RunningCandidate>,
+    /// What each client's rank function does.
+    ranks: HashMap<String, watch::Sender<Value>>,
     instances: HashMap<String, Registered>,
     resolvers: HashMap<String, Resolver>,
     /// Result of the instances' health checks.
@@ -80,6 +82,7 @@ impl CaseRunner {
             waiting: HashMap::new(),
             tokens: HashMap::new(),
             candidates: HashMap::new(),
+            ranks: HashMap::new(),
             instances: HashMap::new(),
             resolvers: HashMap::new(),
             is_passing: Arc::default(),
@@ -122,6 +125,7 @@ impl CaseRunner {
             "release" => self.locks.remove(&name).unwrap().release().await.unwrap(),
             "fault" => self.inject_fault(step).await,
             "lead" | "begin to stand" => self.start_candidate(name, step).await,
+            "set rank" => drop(self.ranks[&name].send_replace(step["rank"].clone())),
             "elected" => {
                 let elected = self.candidates.get_mut(&name).unwrap().elected.take().unwrap();
                 timeout(time_limit(step), elected).await.unwrap().unwrap();
@@ -227,7 +231,18 @@ impl CaseRunner {
     async fn start_candidate(&mut self, client: String, step: &Value) {
         let election = self.clients[&client].0.election(self.scoped_name(text(step, "election")));
         let session = &self.clients[&client].1;
-        let candidate = election.candidate(&client).value(text(step, "value")).session(session);
+        let mut candidate = election.candidate(&client).value(text(step, "value")).session(session);
+        if !step["rank"].is_null() {
+            let (sender, rank) = watch::channel(step["rank"].clone());
+            self.ranks.insert(client.clone(), sender);
+            candidate = candidate.rank_with(move || {
+                let mut rank = rank.clone();
+                async move {
+                    let rank = rank.wait_for(|rank| rank != "hangs").await.unwrap().clone();
+                    if rank == "fails" { Err("no database") } else { Ok(rank.as_i64()) }
+                }
+            });
+        }
 
         let (elected_sender, elected) = oneshot::channel();
         let (resign, resigned) = oneshot::channel();
@@ -271,8 +286,12 @@ impl CaseRunner {
         self.last_fault_at = Instant::now();
 
         let [action, target, ..] = arguments[..] else { panic!("{arguments:?}") };
-        if action == "break" {
-            return self.break_lock(target.trim_start_matches('$'), arguments[2]).await;
+        let name = target.trim_start_matches('$');
+        match action {
+            "break" => return self.break_lock(name, arguments[2]).await,
+            "ranks" => return self.wait_for_ranks(name, arguments[2]).await,
+            "settle" => return self.set_settling_period(name, arguments[2]).await,
+            _ => {}
         }
 
         let indexes = match target {
@@ -298,6 +317,27 @@ impl CaseRunner {
                 other => panic!("unknown fault {other}"),
             }
         }
+    }
+
+    async fn wait_for_ranks(&self, name: &str, expected: &str) {
+        let election = self.clients["a"].0.election(self.scoped_name(name));
+        let deadline = Instant::now() + Duration::from_secs(30);
+        loop {
+            let candidates = election.leader().await.unwrap().candidates;
+            let eligible = candidates.iter().filter(|candidate| !candidate.ineligible);
+            if eligible.map(|candidate| candidate.rank.to_string()).collect::<Vec<_>>().join(",") == expected
+            {
+                return;
+            }
+            assert!(Instant::now() < deadline, "expected {expected}: {candidates:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    async fn set_settling_period(&self, name: &str, seconds: &str) {
+        let set = Some(ElectionPolicy { settle_s: seconds.parse().unwrap(), ..ElectionPolicy::default() });
+        let request = ElectionPolicyRequest { name: self.scoped_name(name), set };
+        self.clients["a"].0.admin().election_policy(request).await.unwrap();
     }
 
     async fn break_lock(&self, name: &str, reason: &str) {

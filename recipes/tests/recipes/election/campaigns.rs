@@ -418,6 +418,7 @@ fn only_candidates_with_required_labels_are_elected() {
 
     fixture.stand_as(CampaignRequest { labels: labels("west"), ..campaign("far", 1) });
     assert_eq!((fixture.current_leader(), fixture.leader().pause()), (None, Pause::NoCandidate));
+    assert!(fixture.leader().candidates[0].ineligible_reason.ends_with("=east"));
 
     fixture.stand_as(CampaignRequest { labels: labels("east"), ..campaign("near", 2) });
     assert_eq!(fixture.current_leader(), Some((1, "near".into())));
@@ -446,6 +447,28 @@ fn wait_for_better_candidates_starts_with_first_candidate() {
     // notice.
     fixture.resign(fixture.token());
     assert_eq!(fixture.current_leader(), Some((2, "boots first".into())));
+}
+
+#[test]
+fn live_ranks_settle_however_the_term_ends() {
+    let resign = |fixture: &Fixture| drop(fixture.resign(fixture.token()));
+    let depose = |fixture: &Fixture| drop(fixture.depose(fixture.token()));
+
+    for end_term in [resign, depose] {
+        let fixture = Fixture::with([1, 2, 3]);
+        fixture.stand("primary", 1);
+        fixture.set_policy(ElectionPolicy { settle_s: 2, ..Default::default() });
+        fixture.stand_as(CampaignRequest { rank: 100, live_rank: true, ..campaign("advanced", 2) });
+        fixture.stand_as(CampaignRequest { rank: 120, live_rank: true, ..campaign("stalled", 3) });
+
+        end_term(&fixture);
+        assert_eq!((fixture.current_leader(), fixture.leader().pause()), (None, Pause::Settle));
+
+        fixture.set_rank("advanced", 2, 1, 9_000);
+        fixture.advance(3, &[1, 2, 3]);
+        fixture.reconcile();
+        assert_eq!(fixture.current_leader(), Some((2, "advanced".into())));
+    }
 }
 
 #[test]

@@ -23,6 +23,7 @@ const DELAYED_RENEWALS_MAX: usize = 64;
 pub struct LeaseService {
     pub headers: Headers,
     pub store: ClientStore,
+    pub has_legacy_auth: bool,
     pub stopping: watch::Receiver<bool>,
 }
 
@@ -65,12 +66,16 @@ impl Lease for LeaseService {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let requires_leader = preconditions::requires_leader(request.metadata());
-        let author = authentication::author(&request)?;
+        let author = match authentication::author(&request) {
+            Err(_) if self.has_legacy_auth => authentication::invalid_token_author(),
+            author => author?,
+        };
 
         let state = KeepAliveStream {
             requests: Some(request.into_inner().ready_chunks(RENEWAL_BATCH_MAX)),
             delayed: FuturesUnordered::new(),
             author,
+            has_legacy_auth: self.has_legacy_auth,
             store: self.store.clone(),
             headers: self.headers.clone(),
         };
@@ -128,6 +133,7 @@ struct KeepAliveStream {
     requests: Option<ReadyChunks<Streaming<LeaseKeepAliveRequest>>>,
     delayed: FuturesUnordered<BoxFuture<'static, Responses>>,
     author: Author,
+    has_legacy_auth: bool,
     store: ClientStore,
     headers: Headers,
 }
@@ -179,8 +185,8 @@ impl KeepAliveStream {
         }
 
         // A denial keeps its status code. Other errors become `Unavailable`, so that clients retry.
-        let leases = match self.store.open_to_renew(&self.author, &ids).await {
-            Ok((_, leases)) => leases,
+        let leases = match self.store.open_to_keep_alive(&self.author, &ids, self.has_legacy_auth).await {
+            Ok(leases) => leases,
             Err(error @ Error::Refused(_)) => return vec![Err(status::from_error(error))],
             Err(error) => return vec![Err(status::from_renewal_error(error))],
         };

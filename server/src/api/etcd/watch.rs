@@ -65,11 +65,12 @@ impl Watch for WatchService {
             delivered: self.delivered.clone(),
             view: self.view.clone(),
             audit,
+            has_denied: false,
         };
 
         let responses = stream::unfold(Some(state), |state| async move {
             let mut state = state?;
-            let response = state.next().await;
+            let response = state.next().await?;
             let next_state = response.is_ok().then_some(state);
             Some((response, next_state))
         });
@@ -90,16 +91,21 @@ struct StreamState {
     view: Arc<View>,
     delivered: Counter,
     audit: Option<Arc<AuditedCall>>,
+    has_denied: bool,
 }
 
 impl StreamState {
-    /// Returns the next response. An error ends the stream.
-    async fn next(&mut self) -> Result<Item<WatchResponse>, Status> {
+    /// Returns the next response. An error or `None` ends the stream.
+    async fn next(&mut self) -> Option<Result<Item<WatchResponse>, Status>> {
         loop {
             // Yield periodically, so that a busy stream cannot starve other tasks.
             self.stream.pace().await;
             if !self.unsent.is_empty() {
-                return self.send_events();
+                return Some(self.send_events());
+            }
+            // Patroni 3 ignores the cancellation of its watcher, and would keep its stale cache.
+            if self.has_denied && self.requests.is_none() && self.stream.is_empty() {
+                return None;
             }
 
             let next_request = async {
@@ -112,20 +118,20 @@ impl StreamState {
                 biased;
                 request = next_request => match request {
                     Some(Ok(request)) => if let Some(response) = self.handle_request(request) {
-                        return Ok(Item::Ready(response));
+                        return Some(Ok(Item::Ready(response)));
                     },
                     // The client disconnected, or its message cannot be decoded.
-                    Some(Err(status)) => return Err(status),
+                    Some(Err(status)) => return Some(Err(status)),
                     None => self.requests = None,
                 },
-                next = self.stream.next() => return self.respond(next),
+                next = self.stream.next() => return Some(self.respond(next)),
                 // The async block avoids creating a timer for streams without heartbeats.
                 () = async { tokio::time::sleep(HEARTBEAT_INTERVAL).await }, if self.wants_heartbeats => {
                     // A progress request may go unanswered, so send a separate heartbeat as well.
                     // The heartbeat carries no revision, because events may still be pending.
                     self.stream.request_progress();
                     let heartbeat = WatchResponse { watch_id: WatchId::ALL.0, ..WatchResponse::default() };
-                    return Ok(Item::Ready(heartbeat));
+                    return Some(Ok(Item::Ready(heartbeat)));
                 }
             }
         }
@@ -173,18 +179,19 @@ impl StreamState {
     }
 
     /// Returns the cancel reason for a watcher that was not created, and audits a denial.
-    fn report_failure(&self, request: &WatchCreateRequest, error: CreateError) -> String {
+    fn report_failure(&mut self, request: &WatchCreateRequest, error: CreateError) -> String {
         let CreateError::Denied(refusal) = error else { return error.to_string() };
 
         let status = status::denied(refusal);
         let key = String::from_utf8_lossy(&request.key);
         let range_end = String::from_utf8_lossy(&request.range_end);
         let range = || json!({ "key": key, "range_end": range_end });
-        self.log_denial(range, &status);
+        self.record_denial(range, &status);
         status::to_go_string(&status)
     }
 
-    fn log_denial(&self, request: impl FnOnce() -> serde_json::Value, status: &Status) {
+    fn record_denial(&mut self, request: impl FnOnce() -> serde_json::Value, status: &Status) {
+        self.has_denied = true;
         if let Some(audit) = &self.audit {
             audit.log_stream_denial(|| Some(request()), status);
         }
@@ -230,7 +237,7 @@ impl StreamState {
             })),
             Next::Denied { watch_id, refusal } => {
                 let status = status::denied(refusal);
-                self.log_denial(|| json!({ "watch_id": watch_id.0 }), &status);
+                self.record_denial(|| json!({ "watch_id": watch_id.0 }), &status);
                 Ok(Item::Ready(WatchResponse {
                     header: Some(self.headers.at(self.stream.watches().current())),
                     watch_id: watch_id.0,

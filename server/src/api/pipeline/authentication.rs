@@ -1,6 +1,7 @@
 //! Identifies the caller by token, password or client certificate, and checks the method's access.
 //! Services find the caller in the request's extensions.
 
+mod legacy;
 pub mod login;
 mod token_leases;
 
@@ -23,7 +24,8 @@ use super::audit::AuditedCall;
 use crate::api::{claims, status};
 use crate::credentials::{LastUse, Token};
 use crate::methods::{Access, Method};
-use crate::node::{Authorizer, Error, Node};
+use crate::metrics::Gauge;
+use crate::node::{Authorizer, Error, LocalStore, Node};
 use crate::raft::Unavailable;
 use crate::transport::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
 
@@ -59,6 +61,9 @@ pub struct Authenticator {
     credentials: Credentials,
     token_leases: TokenLeases,
     applied: watch::Receiver<u64>,
+    has_legacy_auth: bool,
+    last_legacy_refusal: Gauge,
+    store: LocalStore,
 }
 
 /// Returns the token that a request carries.
@@ -67,13 +72,16 @@ fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
 }
 
 impl Authenticator {
-    pub fn new(node: &Node, credentials: Credentials) -> Authenticator {
+    pub fn new(node: &Node, credentials: Credentials, has_legacy_auth: bool) -> Authenticator {
         let token_leases = TokenLeases::new(node);
         Authenticator {
             authorizer: node.authorizer(),
             credentials,
             token_leases,
             applied: node.consensus.applied(),
+            has_legacy_auth,
+            last_legacy_refusal: node.meters.leases.last_legacy_refusal.clone(),
+            store: node.local_store(),
         }
     }
 
@@ -101,6 +109,16 @@ impl Authenticator {
             audit.set_caller(&caller);
         }
 
+        if legacy::is_legacy_request(method.rpc) {
+            // The handler of a renewal still decides by the lease.
+            if self.has_legacy_auth {
+                return Ok(caller);
+            }
+            if legacy::is_from_older_patroni(headers) {
+                Box::pin(self.record_missing_login(&caller)).await;
+            }
+        }
+
         let claims = match method.access {
             Access::Anyone | Access::Permission(_) => return Ok(caller),
             Access::User => Claims::default(),
@@ -109,6 +127,22 @@ impl Authenticator {
         let author = caller.author().map_err(status::denied)?;
         Box::pin(self.authorizer.check_claims(author, &claims)).await.map_err(status::from_error)?;
         Ok(caller)
+    }
+
+    /// Records the time for the problem `legacy-login`, unless the caller has a valid login.
+    async fn record_missing_login(&self, caller: &Caller) {
+        let is_missing = match caller.author() {
+            Ok(author) => {
+                matches!(
+                    self.authorizer.check_claims(author, &Claims::default()).await,
+                    Err(Error::Refused(_))
+                )
+            }
+            Err(_) => true,
+        };
+        if is_missing {
+            self.last_legacy_refusal.set((self.store.unix_ms() / 1_000) as f64);
+        }
     }
 
     /// Identifies the caller by password or token. Caches a valid token on the connection. A wrong

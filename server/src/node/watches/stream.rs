@@ -131,6 +131,12 @@ impl WatchStream {
         self.watches.hub.lock().watchers.cancel(self.id, id)
     }
 
+    /// Returns whether the stream has no watcher, and no denial left to report.
+    pub fn is_empty(&self) -> bool {
+        let has_denials = !self.state.lock().denied.is_empty();
+        !has_denials && self.watches.hub.lock().watchers.intervals(self.id, None).next().is_none()
+    }
+
     /// Requests a progress report, which is sent once all watchers of the stream have caught up.
     pub fn request_progress(&self) {
         self.watches.hub.lock().watchers.progress_request(self.id);

@@ -191,6 +191,9 @@ impl Migrate {
         let mut target_is_empty = interruptible(&mut signals, self.check_target(&migration)).await?;
         let cluster_wide = interruptible(&mut signals, self.copy_cluster_wide(&migration)).await?;
 
+        let has_auth = self.access.from_user.is_some()
+            || self.login.user()?.is_some()
+            || cluster_wide.as_ref().is_some_and(ClusterWide::has_auth);
         let replaces_all = self.prefix.is_empty() && !self.keep_others;
         let revisions = Revisions::new(&migration, replaces_all, !self.no_raise);
         let mut revisions = interruptible(&mut signals, revisions).await?;
@@ -198,7 +201,8 @@ impl Migrate {
         // Copy, then follow the changes until the cutover. Start again if following misses any.
         let revision = loop {
             interruptible(&mut signals, revisions.raise(&migration, &v2_keys)).await?;
-            let copied_revision = interruptible(&mut signals, self.copy(&migration, target_is_empty)).await?;
+            let copy = self.copy(&migration, target_is_empty, has_auth);
+            let copied_revision = interruptible(&mut signals, copy).await?;
             if self.once || matches!(migration.source, Source::File(_)) {
                 break copied_revision;
             }
@@ -279,7 +283,12 @@ impl Migrate {
 
     /// Copies the source at its latest revision and returns that revision. Restarts the copy if the
     /// revision is compacted before the copy is complete.
-    async fn copy(&self, migration: &Migration, mut target_is_empty: bool) -> Result<i64, Failure> {
+    async fn copy(
+        &self,
+        migration: &Migration,
+        mut target_is_empty: bool,
+        checks_patroni: bool,
+    ) -> Result<i64, Failure> {
         let started = Instant::now();
         for _ in 0..PASSES_MAX {
             let revision = migration.source.revision().await?;
@@ -302,6 +311,14 @@ impl Migrate {
                     "skipped {} keys with the reserved prefix /_tenure/; sessions, grants and registered \
                      instances are not copied",
                     copied.reserved
+                ));
+            }
+            if checks_patroni && !copied.older_patronis.is_empty() {
+                warn(&format!(
+                    "Patroni {} works with a password only if all members of Tenure run with \
+                     --legacy-etcd-auth; before the cutover, set that flag, give Patroni a client certificate, \
+                     or upgrade it to 4.1.1",
+                    Vec::from_iter(copied.older_patronis).join(", ")
                 ));
             }
 
@@ -373,7 +390,8 @@ impl Migrate {
                 None => warn(&format!("{}; copying the differences", comparison.describe_differences())),
             }
             let target_is_empty = false;
-            revision = self.copy(migration, target_is_empty).await?;
+            let checks_patroni = false;
+            revision = self.copy(migration, target_is_empty, checks_patroni).await?;
             repairs += 1;
         };
 

@@ -1,13 +1,16 @@
 //! The subcommand `elect`, which runs a command while this process is the leader.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::ffi::OsString;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use tenure_client::proto::tenure::v1::ElectionResignRequest;
 use tenure_client::{Client, Held, Term};
 
+use super::rank_command::RankCommand;
 use crate::child::options::StopOptions;
 use crate::child::{Job, Running, environment, outer_sessions, wait_for_loss};
 use crate::commands::locks::lock::{acquire_failure, close_session, open_session};
@@ -22,6 +25,11 @@ Campaigns in the election and runs the command once elected. The command receive
 the environment variables listed in `tenure lock --help`. It receives SIGTERM when the leadership is
 lost or an operator runs `tenure transfer`. The leadership is handed over after the command exits.
 
+Among equal priorities, the candidate with the greatest rank wins. --rank-command runs while the
+candidate waits: every third of --ttl, and twice per second during a vacancy. If it fails, prints no
+integer, or takes more than a quarter of --ttl, the candidate is ineligible until it succeeds again.
+Set `tenure policy election NAME --settle 2s`, so that the ranks after the leader's end decide.
+
 Exit codes: that of the command; 75 --wait expired or a signal arrived before the election; 76 the
 leadership was lost while the command ran; 77 the cluster is unreachable, has no leader or rejected
 the request; 124 --timeout expired; 126 the command is not executable; 127 it was not found. With
@@ -29,6 +37,7 @@ the request; 124 --timeout expired; 126 the command is not executable; 127 it wa
 
 Examples:
   tenure elect db/main --value 10.0.0.1:5432 --kill-mode mixed -- ./serve.sh
+  tenure elect db/main --rank-command ./replayed-position.sh --label zone=eu-1 -- ./serve.sh
   tenure elect worker --kill-mode mixed --stop-timeout 20s --ttl 60s -- celery -A tasks worker
   while sleep 1; do tenure elect db/main --id $(hostname) --priority 5 -- ./serve.sh; done";
 
@@ -49,6 +58,12 @@ pub struct Elect {
     /// Candidate priority; higher values are preferred
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     priority: i32,
+    /// Shell command that prints the candidate's rank, for example its replication position
+    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    rank_command: Option<String>,
+    /// Label of the candidate, which the election's policy may require; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = labels::parse_label)]
+    label: Vec<(String, String)>,
     /// Maximum time to wait to be elected [default: unlimited]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
@@ -81,8 +96,9 @@ impl Elect {
         self.stop.check_ttl(self.ttl)?;
 
         let client = self.endpoints.client().map_err(Failure::before_command)?;
-        let labels = self.labels.labels(&self.command);
+        let mut labels = self.labels.labels(&self.command);
         let session = open_session(&client, self.ttl, labels.clone(), &self.name, &mut self.wait).await?;
+        labels.extend(self.label.clone());
 
         let id = self.id.clone().unwrap_or_else(labels::hostname);
         let candidate = client
@@ -90,7 +106,14 @@ impl Elect {
             .candidate(id)
             .replaceable_session(&session)
             .nested_in(outer_sessions());
-        let candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
+        let mut candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
+        if let Some(script) = self.rank_command.clone() {
+            let command = Arc::new(RankCommand::new(script, self.ttl));
+            candidate = candidate.rank_with(move || {
+                let command = command.clone();
+                async move { Ok::<_, Infallible>(command.read().await) }
+            });
+        }
 
         let mut signals = Signals::listen().map_err(Failure::before_command)?;
         // Scripts wait for the start of this line.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use tenure_client::proto::tenure::v1::transfer_event::{Phase, Reason};
-use tenure_client::proto::tenure::v1::{ElectionTerm, TransferRequest};
+use tenure_client::proto::tenure::v1::{Candidate, ElectionTerm, TransferRequest};
 use tenure_client::whole_seconds;
 
 use crate::commands::inspection::show;
@@ -52,8 +52,8 @@ impl Transfer {
 
         // The transfer ID must be unique, so it combines the host name, the process ID and the
         // current leader's fencing token.
-        let ElectionTerm { token, leader, .. } =
-            show::inspect_election(&client, &self.name).await?.term.unwrap_or_default();
+        let state = show::inspect_election(&client, &self.name).await?;
+        let ElectionTerm { token, leader, .. } = state.term.unwrap_or_default();
         let request = TransferRequest {
             name: self.name.clone(),
             transfer_id: format!("{}:{}:{token}", labels::hostname(), std::process::id()),
@@ -87,19 +87,25 @@ impl Transfer {
                         self.to, event.epoch
                     ));
                 }
-                Phase::Aborted => return Err(Failure::failed(abort_message(event.reason(), &self.to))),
+                Phase::Aborted => {
+                    return Err(Failure::failed(abort_message(event.reason(), &self.to, &state.candidates)));
+                }
                 Phase::Progress | Phase::Unspecified => {}
             }
         }
     }
 }
 
-fn abort_message(reason: Reason, to: &str) -> String {
+fn abort_message(reason: Reason, to: &str, candidates: &[Candidate]) -> String {
     match reason {
         Reason::Deadline => {
             "the leader did not hand over before the deadline; use --force to depose it".to_owned()
         }
-        Reason::TargetGone => format!("{to} is not an eligible candidate"),
+        Reason::TargetGone => {
+            let target = candidates.iter().find(|one| one.id == to && !one.ineligible_reason.is_empty());
+            let cause = target.map(|target| format!("; it {}", target.ineligible_reason)).unwrap_or_default();
+            format!("{to} is not an eligible candidate{cause}")
+        }
         Reason::Superseded => "another candidate was elected during the transfer".to_owned(),
         Reason::Busy => "another transfer is in progress".to_owned(),
         Reason::NoLeader => "the election has no leader".to_owned(),

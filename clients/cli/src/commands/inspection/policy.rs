@@ -15,6 +15,7 @@ use crate::commands::registry::health_check::{self, RequestFlags};
 use crate::connection::Endpoints;
 use crate::duration;
 use crate::failure::Failure;
+use crate::labels::parse_label;
 use crate::output::{self, Field, Format};
 
 const LOCK: &str = "\
@@ -31,7 +32,7 @@ Without flags, prints the current policy.
 Examples:
   tenure policy election db/main
   tenure policy election db/main --settle 5s --preemption graceful
-  tenure policy election db/main --required-label zone=eu-1";
+  tenure policy election db/main --required-label zone=eu-1    # for `tenure elect --label zone=eu-1`";
 
 const SERVICE: &str = "\
 Without flags, prints the current policy. `tenure project` sets the keys under which other systems find the instances.
@@ -81,7 +82,7 @@ pub struct Lock {
 pub struct Election {
     /// Name of the election
     name: String,
-    /// Time to wait for higher-priority candidates after the first one joins
+    /// Time for which a vacant election waits for better candidates and their final ranks
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     settle: Option<Duration>,
     /// Delay before the next election after a leader is lost
@@ -99,8 +100,8 @@ pub struct Election {
     /// Number of terms to keep in the history; 0 means 1,000
     #[arg(long, value_name = "N")]
     history_terms: Option<u32>,
-    /// Elect only candidates with this label; may be repeated, and replaces the current required
-    /// labels
+    /// Elect only candidates with this label, as set by `tenure elect --label`; may be repeated, and
+    /// replaces the current required labels
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     required_label: Vec<(String, String)>,
     /// Remove all required labels
@@ -476,10 +477,4 @@ fn set_if_some<T>(setting: &mut T, value: Option<T>) {
     if let Some(value) = value {
         *setting = value;
     }
-}
-
-fn parse_label(text: &str) -> Result<(String, String), String> {
-    let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
-    pair.map(|(key, value)| (key.to_owned(), value.to_owned()))
-        .ok_or_else(|| "expected KEY=VALUE, such as zone=eu-1".to_owned())
 }

@@ -4,6 +4,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use tenure_client::Client;
 use tenure_client::proto::tenure::v1::*;
+use tenure_recipes::election::ineligible_reason;
 
 use super::denials::Denials;
 use super::ls::{holder_json, leader_id, leader_value, lock_json, term_json};
@@ -202,11 +203,14 @@ async fn describe_election(client: &Client, name: &str) -> Result<Option<(String
         text.push_str(&candidate_table(&state.candidates));
     }
 
+    let ineligible = state.candidates.iter().filter(|candidate| !candidate.ineligible_reason.is_empty());
+    let ineligible = ineligible.map(|one| json!({ "id": one.id, "reason": one.ineligible_reason }));
     let json = json!({
         "vacant": state.vacant,
         "pause": state.pause().as_str_name(),
         "term": state.term.as_ref().map(term_json),
         "candidates": state.candidates.iter().map(|candidate| candidate.id.clone()).collect::<Vec<_>>(),
+        "ineligible": ineligible.collect::<Vec<_>>(),
         "handoverTo": state.handover.as_ref().map(|handover| handover.to_candidate_id.clone()),
     });
     Ok(Some((text, json)))
@@ -238,12 +242,13 @@ fn leadership_text(name: &str, state: &ElectionLeaderResponse) -> String {
 /// Formats the waiting candidates as a table.
 fn candidate_table(candidates: &[Candidate]) -> String {
     let rows = candidates.iter().map(|candidate| {
-        let eligible = if candidate.ineligible { "no" } else { "yes" };
+        let reason = &candidate.ineligible_reason;
+        let eligible = if reason.is_empty() { "yes".to_owned() } else { format!("no ({reason})") };
         vec![
             candidate.id.clone(),
             candidate.priority.to_string(),
             candidate.rank.to_string(),
-            eligible.into(),
+            eligible,
             candidate.value.clone(),
         ]
     });
@@ -251,7 +256,15 @@ fn candidate_table(candidates: &[Candidate]) -> String {
 }
 
 pub async fn inspect_election(client: &Client, name: &str) -> Result<ElectionLeaderResponse, Failure> {
-    Ok(client.admin().election(ElectionLeaderRequest { name: name.to_owned(), detail: true }).await?)
+    let request = ElectionLeaderRequest { name: name.to_owned(), detail: true };
+    let mut state = client.admin().election(request).await?;
+
+    // Members up to version 0.4.0 do not give the reasons.
+    for candidate in &mut state.candidates {
+        let required_labels = state.policy.iter().flat_map(|policy| &policy.required_labels);
+        candidate.ineligible_reason = ineligible_reason(candidate, required_labels).unwrap_or_default();
+    }
+    Ok(state)
 }
 
 /// Returns the leader's `host:pid`, if its labels provide them. A revoked leader counts for as long

@@ -16,6 +16,9 @@ use crate::output::jobs::LastRun;
 use crate::output::{escape, events, instances, print_line, problems};
 use crate::{duration, labels, moment};
 
+/// Number of candidates for which the text says why they cannot be elected. `show` lists all.
+const INELIGIBLE_NAMED_MAX: usize = 5;
+
 const EXAMPLES: &str = "\
 Examples:
   tenure why jobs/nightly
@@ -207,12 +210,18 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
         text.push_str(&format!(" A handover to {} has been requested.", handover.to_candidate_id));
     }
 
-    match state.candidates.first() {
+    let count = state.candidates.len();
+    let (eligible, ineligible): (Vec<_>, Vec<_>) =
+        state.candidates.iter().partition(|candidate| candidate.ineligible_reason.is_empty());
+    match eligible.first() {
         Some(first) => {
-            let count = state.candidates.len();
             text.push_str(&format!(" Waiting candidates: {count}; the first in the queue is {}.", first.id));
         }
-        None => text.push_str(" There are no other candidates."),
+        None if count == 0 => text.push_str(" There are no other candidates."),
+        None => text.push_str(&format!(" Waiting candidates: {count}; none can be elected.")),
+    }
+    for candidate in ineligible.iter().take(INELIGIBLE_NAMED_MAX) {
+        text.push_str(&format!(" The candidate {} {}.", candidate.id, candidate.ineligible_reason));
     }
     text
 }
@@ -225,7 +234,7 @@ fn describe_pause(pause: Pause) -> &'static str {
             "the last term was revoked; the successor waits until the deposed leader has stopped, \
              for at most one session TTL"
         }
-        Pause::Settle => "waiting for higher-priority candidates during the settling period",
+        Pause::Settle => "waiting for better candidates and final ranks during the settling period",
         Pause::NoCandidate => "there is no eligible candidate",
         Pause::None => "the next leader is being elected",
     }

@@ -1,8 +1,11 @@
-//! The subcommand `break`, which revokes one grant of a lock.
+//! The subcommand `break`, which revokes one grant of a lock, or one term of an election.
 
 use clap::Args;
-use tenure_client::proto::tenure::v1::BreakLockRequest;
+use tenure_client::Client;
+use tenure_client::proto::tenure::v1::depose_response::Outcome;
+use tenure_client::proto::tenure::v1::{BreakLockRequest, DeposeRequest};
 
+use crate::commands::inspection::show::inspect_election;
 use crate::commands::revocation::announce_wait;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
@@ -16,15 +19,18 @@ holder waits for the revoked holder to stop, for at most one session TTL. There 
 the revoked holder uses an older client. If the holder is known to be dead, pass --skip-delay,
 which also works in a second call.
 
+With the token of a term, it deposes the leader of an election in the same way.
+
 Examples:
-  tenure break jobs/nightly --token 812 --reason 'the host is dead'";
+  tenure break jobs/nightly --token 812 --reason 'the host is dead'
+  tenure break db/main --token 907 --reason 'the primary hangs'";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Break {
-    /// Name of the lock
+    /// Name of the lock or election
     name: String,
-    /// Fencing token of the grant to revoke
+    /// Fencing token of the grant or term to revoke
     #[arg(long, value_name = "TOKEN")]
     token: i64,
     /// Reason to report to the holder and to observers
@@ -44,25 +50,51 @@ pub struct Break {
 }
 
 impl Break {
-    /// Revokes the grant with the given fencing token. Fails if that grant has already ended.
+    /// Revokes the grant or term with the given fencing token. Fails if it has already ended.
     pub async fn run(self) -> Result<(), Failure> {
+        let client = self.endpoints.client()?;
         let request = BreakLockRequest {
             name: self.name.clone(),
             token: self.token,
-            reason: self.reason,
+            reason: self.reason.clone(),
             by: labels::operator(),
             skip_delay: self.skip_delay,
             session_id: self.session.unwrap_or_default(),
-            owner_id: self.owner.unwrap_or_default(),
+            owner_id: self.owner.clone().unwrap_or_default(),
         };
-        let response = self.endpoints.client()?.admin().break_lock(request).await?;
+        let response = client.admin().break_lock(request).await?;
 
         announce_wait(response.max_wait_s);
-        if response.broken {
-            print_line("broken")
-        } else {
-            let text = format!("lock {} is no longer held with token {}", self.name, self.token);
-            Err(Failure::failed(text))
+        if response.broken { print_line("broken") } else { self.depose(&client).await }
+    }
+
+    /// Deposes the leader, if the name is that of an election and the token that of its last term.
+    async fn depose(self, client: &Client) -> Result<(), Failure> {
+        let Break { name, token, .. } = &self;
+        let state = inspect_election(client, name).await?;
+        let Some(term) = state.term else {
+            return Err(Failure::failed(format!("lock {name} is no longer held with token {token}")));
+        };
+
+        let leader = term.leader.unwrap_or_default();
+        let is_selected = self.session.is_none_or(|session| session == leader.session_id)
+            && self.owner.as_ref().is_none_or(|owner| *owner == leader.id);
+        if term.token == *token && is_selected {
+            let by = format!("by {}", labels::operator());
+            let note = if self.reason.is_empty() { by } else { format!("{} ({by})", self.reason) };
+            let request =
+                DeposeRequest { name: name.clone(), token: *token, note, skip_delay: self.skip_delay };
+            let response = client.admin().depose(request).await?;
+
+            announce_wait(response.max_wait_s);
+            if response.outcome() == Outcome::Deposed {
+                return print_line("deposed");
+            }
         }
+
+        let holder = if is_selected { "" } else { " of this session and owner" };
+        Err(Failure::failed(format!(
+            "{name} has no running term and no grant{holder} with token {token}; see `tenure show {name}`"
+        )))
     }
 }

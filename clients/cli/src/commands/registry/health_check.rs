@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::Pid;
 use tenure_client::{CheckResult, CheckTimes, Instance, whole_seconds};
 use tenure_health::{Verdict, format_authority, strip_brackets};
 use tenure_proto::tenure::v1::{Endpoint, Health, HealthCheck};
@@ -22,6 +22,7 @@ use tokio::net::TcpStream;
 use tokio::net::unix::pipe;
 
 use super::text_file;
+use crate::child::descendants::ProcessGroupGuard;
 use crate::duration;
 use crate::output::warn;
 
@@ -350,16 +351,6 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
 
         // Keep only the tail, which contains the exit code.
         text.drain(..text.len().saturating_sub(OUTPUT_MAX));
-    }
-}
-
-/// A script's process group, which is killed when the check is over.
-struct ProcessGroupGuard(Pid);
-
-impl Drop for ProcessGroupGuard {
-    fn drop(&mut self) {
-        // Normally fails, because the group has already exited.
-        let _ = kill_process_group(self.0, Signal::KILL);
     }
 }
 

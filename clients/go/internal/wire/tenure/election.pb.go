@@ -729,9 +729,11 @@ type Candidate struct {
 	// 0 if the acquisition is untracked.
 	AcquisitionId int64 `protobuf:"varint,10,opt,name=acquisition_id,json=acquisitionId,proto3" json:"acquisition_id,omitempty"`
 	// As in CampaignRequest.
-	LiveRank      bool `protobuf:"varint,11,opt,name=live_rank,json=liveRank,proto3" json:"live_rank,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LiveRank bool `protobuf:"varint,11,opt,name=live_rank,json=liveRank,proto3" json:"live_rank,omitempty"`
+	// Set only by `Leader`: why it cannot be elected, as a phrase. Empty if it can.
+	IneligibleReason string `protobuf:"bytes,12,opt,name=ineligible_reason,json=ineligibleReason,proto3" json:"ineligible_reason,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Candidate) Reset() {
@@ -839,6 +841,13 @@ func (x *Candidate) GetLiveRank() bool {
 		return x.LiveRank
 	}
 	return false
+}
+
+func (x *Candidate) GetIneligibleReason() string {
+	if x != nil {
+		return x.IneligibleReason
+	}
+	return ""
 }
 
 // One leader's term. Also the stored value of its key, where `token` and `end_revision` are left
@@ -1115,7 +1124,7 @@ type CampaignRequest struct {
 	// call fails with ACQUISITION_ENDED.
 	AcquisitionId int64 `protobuf:"varint,10,opt,name=acquisition_id,json=acquisitionId,proto3" json:"acquisition_id,omitempty"`
 	// The candidate updates its rank when the election becomes vacant. While such a candidate waits,
-	// the policy's settling period also follows a resignation.
+	// the policy's settling period also follows a resignation and `skip_delay`.
 	LiveRank      bool `protobuf:"varint,11,opt,name=live_rank,json=liveRank,proto3" json:"live_rank,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3896,7 +3905,7 @@ var File_tenure_v1_election_proto protoreflect.FileDescriptor
 
 const file_tenure_v1_election_proto_rawDesc = "" +
 	"\n" +
-	"\x18tenure/v1/election.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\x1a\x15tenure/v1/guard.proto\"\xa0\x03\n" +
+	"\x18tenure/v1/election.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\x1a\x15tenure/v1/guard.proto\"\xcd\x03\n" +
 	"\tCandidate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
@@ -3912,7 +3921,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x0esince_revision\x18\t \x01(\x03R\rsinceRevision\x12%\n" +
 	"\x0eacquisition_id\x18\n" +
 	" \x01(\x03R\racquisitionId\x12\x1b\n" +
-	"\tlive_rank\x18\v \x01(\bR\bliveRank\x1a9\n" +
+	"\tlive_rank\x18\v \x01(\bR\bliveRank\x12+\n" +
+	"\x11ineligible_reason\x18\f \x01(\tR\x10ineligibleReason\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf0\x03\n" +

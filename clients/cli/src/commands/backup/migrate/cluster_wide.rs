@@ -43,6 +43,11 @@ impl ClusterWide {
         Ok(())
     }
 
+    /// Returns whether either side is known to have authentication enabled.
+    pub fn has_auth(&self) -> bool {
+        self.users.has_auth()
+    }
+
     /// Warns about everything that was not copied, and returns a short name for each omission.
     pub fn report(&self) -> Vec<String> {
         let mut omissions = Vec::new();

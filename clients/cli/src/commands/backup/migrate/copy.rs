@@ -2,9 +2,12 @@
 //! only compares them. A pass reads the target's current keys, so it can continue the work of an
 //! interrupted one.
 
+use std::collections::BTreeSet;
+
 use sha2::{Digest, Sha256};
 use tenure_client::Client;
 use tenure_client::proto::mvccpb::KeyValue;
+use tenure_recipes::patroni::needs_legacy_auth;
 
 use super::leases::Leases;
 use super::source::{KeyRange, MergedEntry, Scan, ScanError, Source, merge_next, with_retries};
@@ -29,6 +32,8 @@ pub struct CopyStats {
     pub written: WriteStats,
     /// Number of the source's keys that were skipped because they are internal to the server.
     pub reserved: u64,
+    /// The versions of Patroni's members that need `--legacy-etcd-auth` with a password.
+    pub older_patronis: BTreeSet<String>,
 }
 
 /// Number, size and checksum of one side's keys and values.
@@ -238,7 +243,18 @@ impl CopyStats {
     fn count(&mut self, pair: &KeyValue) {
         self.keys += 1;
         self.bytes += (pair.key.len() + pair.value.len()) as u64;
+        self.older_patronis.extend(patroni_version(pair).filter(|version| needs_legacy_auth(version)));
     }
+}
+
+/// Returns the version in a member key of Patroni, `NAMESPACE/SCOPE/members/NAME`.
+fn patroni_version(pair: &KeyValue) -> Option<String> {
+    if pair.key.rsplit(|byte| *byte == b'/').nth(1)? != b"members" {
+        return None;
+    }
+    let member: serde_json::Value = serde_json::from_slice(&pair.value).ok()?;
+    member.get("api_url")?;
+    member["version"].as_str().map(str::to_owned)
 }
 
 #[derive(Default)]

@@ -53,6 +53,10 @@ impl UserCopy {
         }
     }
 
+    pub fn has_auth(&self) -> bool {
+        self.copied.auth_enabled || self.target_has_auth
+    }
+
     /// Fails if a user or role of the source has further rights at the target, and the operator has
     /// not decided what happens to them.
     pub async fn check_target(&self) -> Result<(), CopyError> {

@@ -1,0 +1,97 @@
+//! Runs the `--rank-command` of `tenure elect`.
+
+use std::io;
+use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rustix::process::Pid;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::process::Command;
+
+use crate::child::descendants::ProcessGroupGuard;
+use crate::duration::format_duration;
+use crate::output::{escape, warn};
+
+/// Number of bytes that are kept from the start of each output stream.
+const OUTPUT_MAX: u64 = 512;
+
+pub struct RankCommand {
+    script: String,
+    /// Shorter than the library's limit, so that this module can report a command that hangs.
+    timeout: Duration,
+    is_failing: AtomicBool,
+}
+
+impl RankCommand {
+    pub fn new(script: String, ttl: Duration) -> RankCommand {
+        RankCommand { script, timeout: ttl / 4, is_failing: AtomicBool::default() }
+    }
+
+    /// Returns the rank, or `None` if the command fails. Reports each change between the two.
+    pub async fn read(&self) -> Option<i64> {
+        let result = match tokio::time::timeout(self.timeout, run(&self.script)).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(error)) => Err(format!("cannot be run: {error}")),
+            Err(_) => Err(format!("did not finish within {}", format_duration(self.timeout))),
+        };
+
+        match (&result, self.is_failing.swap(result.is_err(), Ordering::Relaxed)) {
+            (Err(reason), false) => warn(&format!("this candidate is ineligible: --rank-command {reason}")),
+            (Ok(rank), true) => warn(&format!("this candidate is eligible again, with rank {rank}")),
+            _ => {}
+        }
+        result.ok()
+    }
+}
+
+/// Returns the number that a script prints, or what it did instead. Leaves no process behind.
+async fn run(script: &str) -> io::Result<Result<i64, String>> {
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", script]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.process_group(0).spawn()?;
+    let group = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).map(ProcessGroupGuard);
+
+    let stdout = read_start(child.stdout.take());
+    let stderr = read_start(child.stderr.take());
+    let status = async {
+        // Processes in the background would keep the pipes open.
+        let _group = group;
+        child.wait().await
+    };
+    let (stdout, stderr, status) = tokio::try_join!(stdout, stderr, status)?;
+
+    let stderr = if stderr.is_empty() { stderr } else { format!(": {}", escape(&stderr)) };
+    if !status.success() {
+        return Ok(Err(format!("failed ({status}){stderr}")));
+    }
+    Ok(stdout.parse().map_err(|_| format!("printed {stdout:?} instead of a 64-bit integer{stderr}")))
+}
+
+/// Reads a stream to its end, and returns its start without surrounding whitespace.
+async fn read_start(stream: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
+    let mut start = Vec::new();
+    if let Some(mut stream) = stream {
+        (&mut stream).take(OUTPUT_MAX).read_to_end(&mut start).await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
+    }
+    Ok(String::from_utf8_lossy(&start).trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_number_from_a_successful_command_is_a_rank() {
+        let rank = async |script: &str| run(script).await.unwrap();
+        assert_eq!(rank("echo ' -42'; yes | head -c 1000000 >&2").await, Ok(-42));
+        assert_eq!(rank("sleep 600 & echo 7").await, Ok(7));
+
+        assert_eq!(rank("echo 7; echo down >&2; exit 2").await.unwrap_err(), "failed (exit status: 2): down");
+        assert_eq!(rank("echo 0/3000").await.unwrap_err(), "printed \"0/3000\" instead of a 64-bit integer");
+        assert_eq!(rank("true").await.unwrap_err(), "printed \"\" instead of a 64-bit integer");
+    }
+}

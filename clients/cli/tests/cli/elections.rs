@@ -1,0 +1,82 @@
+//! Tests the ranks and labels of `tenure elect`, and deposing with `tenure break`.
+
+use serde_json::{Value, json};
+
+use crate::fixture::running::{Running, until};
+use crate::fixture::single::Single;
+
+fn stand(member: &Single, id: &str, flags: &[&str]) -> Running {
+    let address = member.address();
+    let start = ["elect", "db", "--id", id, "--endpoints", &address];
+    Running::start(&[&start, flags, &["--", "sleep", "1000"]].concat())
+}
+
+/// Returns `Null` until the election has a candidate.
+fn election(member: &Single) -> Value {
+    let shown: Value = serde_json::from_slice(&member.run("show db -o json").stdout).unwrap_or_default();
+    shown["election"].clone()
+}
+
+fn wait_for_leader(member: &Single, id: &str) -> Value {
+    until(&format!("{id} leads"), || {
+        let election = election(member);
+        election["vacant"] == false && election["term"]["leader"] == id
+    });
+    election(member)["term"]["token"].clone()
+}
+
+#[test]
+fn rank_after_the_deposed_leader_has_stopped_decides() {
+    let member = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+    let position = home.path().join("position");
+    let primary = stand(&member, "primary", &[]);
+    let token = wait_for_leader(&member, "primary");
+    member.ok("policy election db --settle 3s");
+
+    // With this TTL, only the vacancy makes the candidates read their ranks again.
+    std::fs::write(&position, "100\n").unwrap();
+    let read_position = format!("cat {}", position.display());
+    let _advanced = stand(&member, "advanced", &["--ttl", "10m", "--rank-command", &read_position]);
+    let _stalled = stand(&member, "stalled", &["--ttl", "10m", "--rank-command", "echo 120"]);
+    until("both wait", || election(&member)["candidates"] == json!(["stalled", "advanced"]));
+    std::fs::write(&position, "9000\n").unwrap();
+
+    let (code, stderr) = member.err(&format!("break db --token {}", token.as_i64().unwrap() + 1));
+    assert!(code == 1 && stderr.contains("db has no running term"), "{code}: {stderr}");
+    assert_eq!(member.ok(&format!("break db --token {token} --reason hangs")), "deposed\n");
+
+    assert_eq!(primary.wait_exit_code(), 76);
+    until("the next term starts", || election(&member)["term"]["epoch"] == 2);
+    assert_eq!(election(&member)["term"]["leader"], "advanced");
+}
+
+#[test]
+fn eligibility_follows_the_rank_command_and_every_display_says_why() {
+    let member = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+    let script = home.path().join("rank");
+    member.ok("policy election db --required-label zone=eu-1");
+    let _primary = stand(&member, "primary", &["--label", "zone=eu-1"]);
+    wait_for_leader(&member, "primary");
+
+    std::fs::write(&script, "exit 1").unwrap();
+    let run_script = format!(". {}", script.display());
+    let _near =
+        stand(&member, "near", &["--ttl", "6s", "--label", "zone=eu-1", "--rank-command", &run_script]);
+    let _far = stand(&member, "far", &["--label", "zone=us-1"]);
+    let ineligible = || election(&member)["ineligible"].as_array().unwrap().len();
+    until("both are ineligible", || ineligible() == 2);
+
+    for (id, reason) in [("far", "lacks the required label zone=eu-1"), ("near", "has no rank")] {
+        assert!(member.ok("show db").contains(&format!("no ({reason}")));
+        assert!(member.ok("why db").contains(&format!("The candidate {id} {reason}")));
+        assert!(member.err(&format!("transfer db --to {id}")).1.contains(reason));
+    }
+
+    for (text, expected) in [("echo 5", 1), ("sleep 1000", 2), ("echo 6", 1)] {
+        std::fs::write(&script, text).unwrap();
+        until(text, || ineligible() == expected);
+    }
+    member.ok("transfer db --to near");
+}

@@ -1,0 +1,137 @@
+//! A rank that follows the application; see "Live ranks" in `docs/internals/holder-protocol.md`.
+
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::future::{Future, pending};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt, TryFutureExt};
+use tenure_proto::tenure::v1::election_event::Event;
+use tenure_proto::tenure::v1::update_candidate_response::Outcome;
+use tenure_proto::tenure::v1::{CampaignRequest, UpdateCandidateRequest};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+
+use super::observer::Observer;
+use crate::connection::client::Client;
+
+/// Time between readings while the election is vacant.
+const VACANT_PERIOD: Duration = Duration::from_millis(500);
+
+/// Numbers the updates of all candidacies, so that a delayed one cannot block those of a later one.
+static NEXT_SEQ: AtomicI64 = AtomicI64::new(1);
+
+/// A rank, or `None` for an ineligible candidate.
+type Reading = Option<i64>;
+
+/// The application's function for its rank.
+pub(super) struct LiveRank {
+    function: Box<dyn Fn() -> BoxFuture<'static, Result<Reading, String>> + Send + Sync>,
+    /// Held during a call. One that blocks its thread cannot be cancelled, and must not be repeated.
+    running: Mutex<()>,
+    is_failing: AtomicBool,
+}
+
+impl LiveRank {
+    pub fn new<A, E>(function: impl Fn() -> A + Send + Sync + 'static) -> Arc<LiveRank>
+    where
+        A: Future<Output = Result<Reading, E>> + Send + 'static,
+        E: Display,
+    {
+        Arc::new(LiveRank {
+            function: Box::new(move || function().map_err(|error| error.to_string()).boxed()),
+            running: Mutex::default(),
+            is_failing: AtomicBool::default(),
+        })
+    }
+
+    /// Calls the function in a task of its own, which is cancelled after `limit`.
+    pub async fn read(self: &Arc<Self>, limit: Duration) -> Reading {
+        let rank = self.clone();
+        let mut call = JoinSet::new();
+        call.spawn(async move {
+            let _running = rank.running.lock().await;
+            (rank.function)().await
+        });
+
+        let result = match tokio::time::timeout(limit, call.join_next()).await {
+            Ok(Some(Ok(result))) => result,
+            Ok(_) => Err("it panicked".to_owned()),
+            Err(_) => Err(format!("it did not return within {limit:?}")),
+        };
+
+        let was_failing = self.is_failing.swap(result.is_err(), Ordering::Relaxed);
+        if let Err(error) = &result
+            && !was_failing
+        {
+            tracing::warn!(error, "the rank function failed, so the candidate is ineligible");
+        }
+        result.ok().flatten()
+    }
+
+    /// Keeps the candidacy that `request` has entered up to date, until this future is dropped.
+    pub async fn follow(
+        self: &Arc<Self>,
+        client: &Client,
+        request: &CampaignRequest,
+        period: Duration,
+    ) -> Infallible {
+        let mut vacancies =
+            Vacancies { observer: Some(Observer::new(client.clone(), &request.name, 0)), is_vacant: false };
+        // `None` if it is unknown what the server has.
+        let mut stored: Option<Reading> = Some((!request.ineligible).then_some(request.rank));
+
+        loop {
+            let pause = if vacancies.is_vacant { VACANT_PERIOD.min(period) } else { period };
+            let _ = tokio::time::timeout(pause, vacancies.next()).await;
+
+            let reading = self.read(period).await;
+            if stored == Some(reading) {
+                continue;
+            }
+
+            let update = UpdateCandidateRequest {
+                name: request.name.clone(),
+                session_id: request.session_id,
+                candidate_id: request.candidate_id.clone(),
+                seq: NEXT_SEQ.fetch_add(1, Ordering::Relaxed),
+                rank: reading,
+                ineligible: Some(reading.is_none()),
+                ..UpdateCandidateRequest::default()
+            };
+            let response = client.admin().update_candidate(update).await;
+            stored = response.is_ok_and(|response| response.outcome() == Outcome::Updated).then_some(reading);
+        }
+    }
+}
+
+/// Follows whether an election has a leader.
+struct Vacancies {
+    /// `None` once it has failed for good.
+    observer: Option<Observer>,
+    is_vacant: bool,
+}
+
+impl Vacancies {
+    /// Waits until a vacancy begins. Cancel-safe.
+    async fn next(&mut self) {
+        while let Some(observer) = &mut self.observer {
+            match observer.next().await {
+                Ok(Event::Started(_)) => self.is_vacant = false,
+                Ok(Event::Ended(_) | Event::Vacant(_)) if !self.is_vacant => {
+                    self.is_vacant = true;
+                    return;
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "cannot observe the election, so a vacancy will not update the rank");
+                    self.observer = None;
+                    self.is_vacant = false;
+                }
+            }
+        }
+        pending().await
+    }
+}
