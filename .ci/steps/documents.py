@@ -150,6 +150,15 @@ successor.join()
 print("the leader is", db.election("db/main").leader().id)
 """
 
+PYTHON_REPLICA = """
+from tenure import Client
+db = Client()
+class replica:
+    def position(): return 9000
+    def promote(): print("promoted")
+BLOCK
+"""
+
 GO_MODULE = """
 go mod init example
 echo 'package main; import _ "example.org/tenure.git/clients/go"' > main.go
@@ -278,6 +287,7 @@ PAGES = {
                 template=PYTHON_HANDOVER,
                 trigger="target/debug/tenure transfer db/main --to n2 || true",
             ),
+            "rank=": Program("promoted", template=PYTHON_REPLICA),
             "db.register": Program("found port 8080", template=PYTHON_SERVICE),
             "db.kv.watch": Program(
                 "config/colour",

@@ -1,6 +1,7 @@
 """Replays the cases of clients/conformance."""
 
 import asyncio
+import functools
 import os
 import secrets
 import subprocess
@@ -8,7 +9,7 @@ import sys
 import time
 
 import pytest
-from support import shared
+from support import eventually, shared
 
 from tenure import Busy, Lost, Stale
 from tenure.aio import Client
@@ -25,6 +26,7 @@ class Player:
         self.clients, self.held, self.waiting, self.bodies = {}, {}, {}, {}
         self.tokens, self.resolvers, self.instances, self.blamed = {}, {}, {}, time.monotonic()
         self.is_passing = False
+        self.ranks = {}
 
     async def play(self, step):
         words = {name: value for name, value in step.items() if name not in ("do", "client")}
@@ -96,10 +98,21 @@ class Player:
         candidacy = self.clients[client].election(self._name(election)).lead(value)
         self.held[client] = await candidacy.stand()
 
-    async def begin_to_stand(self, client, election, value):
-        candidacy = self.clients[client].election(self._name(election)).lead(value)
+    async def begin_to_stand(self, client, election, value, rank=None):
+        self.ranks[client] = rank
+        function = 0 if rank is None else functools.partial(self._read_rank, client)
+        candidacy = self.clients[client].election(self._name(election)).lead(value, rank=function)
         self.waiting[client] = asyncio.ensure_future(candidacy.stand())
         await self._ask("stands", self._name(election))
+
+    async def set_rank(self, client, rank):
+        self.ranks[client] = rank
+
+    def _read_rank(self, client):
+        eventually(lambda: self.ranks[client] != "hangs")
+        if self.ranks[client] == "fails":
+            raise OSError("the rank is unknown")
+        return None if self.ranks[client] == "declines" else self.ranks[client]
 
     async def elected(self, client, within):
         self.held[client] = await asyncio.wait_for(self.waiting[client], within)

@@ -251,15 +251,7 @@ class Registered:
         `False` or takes longer than `timeout` seconds. After so many `failures` in a row, the instance is
         sent no more work. If it is not registered yet, it is sent none until a check has passed.
         """
-
-        def probe() -> Any:
-            result = function()
-            if inspect.isawaitable(result):
-                # A coroutine that blocks must not run on the loop that renews the sessions.
-                return run(asyncio.wait_for(result, to_seconds(timeout)), thread="tenure-checks")
-            return result
-
-        check = Check(probe, every, timeout, failures)
+        check = Check(_loop.to_blocking(function, to_seconds(timeout)), every, timeout, failures)
         call(lambda: self._registered._use(check))
         return self
 

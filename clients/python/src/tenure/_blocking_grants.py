@@ -14,11 +14,12 @@ from ._callbacks import threaded
 from ._clock import Duration, to_seconds
 from ._holder.acquisition import Acquisition
 from ._latch import schedule
-from ._loop import call, can_run, end_daemon_at_exit, run
+from ._loop import call, can_run, end_daemon_at_exit, run, to_blocking
 from ._recipes.election import Retry
 from ._recipes.held import Block, Holding, enclosing, find_block, innermost
 from ._recipes.once import OnceResult, check_function
 from ._recipes.once_record import Run
+from ._recipes.rank import interval_of
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Busy, Error, Lost
 
@@ -300,7 +301,7 @@ class Election:
         After `wait` seconds, the candidate withdraws and raises `Busy`. The other arguments are those
         of `tenure.aio.Election.lead`.
         """
-        return Candidacy(self._election.lead(value, wait=wait, **candidate), Term)
+        return Candidacy(self._candidacy(value, wait=wait, **candidate), Term)
 
     def run(self, lead: Callable[[Term], object], value: str = "", **candidate: Any) -> None:
         """Call `lead` for each term, until `stop` or the client's `close`. Returning from it resigns.
@@ -308,7 +309,7 @@ class Election:
         The other arguments are those of `lead`. After a lost term, an outage, or a candidacy that met a
         full quota or queue, the candidate stands again. Any other error of the function ends this.
         """
-        source = self._election.lead(value, **candidate)
+        source = self._candidacy(value, **candidate)
         candidacy = Candidacy(source, Term)
         retry = call(lambda: Retry(source))
         while retry.begin():
@@ -334,6 +335,11 @@ class Election:
         After a restore of the cluster, continue from its current term, whose epoch may be smaller.
         """
         return Feed(self._election.observe)
+
+    def _candidacy(self, value: str, **candidate: Any) -> aio.Candidacy:
+        if callable(rank := candidate.get("rank")):
+            candidate["rank"] = to_blocking(rank, interval_of(self._election._scopes.ttl))
+        return self._election.lead(value, **candidate)
 
 
 def call_to_completion(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import sys
 import threading
@@ -108,6 +109,19 @@ def run(
     if isinstance(outcome.exception(), Error):
         end_daemon_at_exit()
     return outcome.result()
+
+
+def to_blocking(function: Callable[[], Any], timeout: float) -> Callable[[], Any]:
+    """Return a function that calls `function`, and awaits its result for up to `timeout` seconds."""
+
+    def complete() -> Any:
+        result = function()
+        if inspect.isawaitable(result):
+            # A coroutine that blocks must not run on the loop that renews the sessions.
+            return run(asyncio.wait_for(result, timeout), thread="tenure-checks")
+        return result
+
+    return complete
 
 
 def end_daemon_at_exit() -> None:

@@ -148,8 +148,10 @@ class Grants(Keys):
             is_election = self._elections.get(name) is queue
             if is_election:
                 queue.waiting.sort(key=lambda place: (-place.request["priority"], -place.request["rank"]))
-            while queue.waiting and _fits(queue, queue.waiting[0]):
-                place = queue.waiting.pop(0)
+            for place in [one for one in queue.waiting if not one.request.get("ineligible")]:
+                if not _fits(queue, place):
+                    break
+                queue.waiting = [one for one in queue.waiting if one is not place]
                 queue.holders.append(place)
                 if is_election:
                     queue.epoch += 1
@@ -209,7 +211,19 @@ class Grants(Keys):
         queue = self._elections.setdefault(request["name"], _Queue())
         (place,) = self._join(request, request["candidate_id"], [(queue, {})])
         state = {"outcome": "LEADING", **_grant(place)} if place.token else {"outcome": "QUEUED"}
-        return {**state, "term": _term(queue.holders[0])}
+        return {**state, "term": _term(queue.holders[0]) if queue.holders else {}}
+
+    async def _v1_elections_update_candidate(self, request: Message) -> Message:
+        for place in self._elections[request["name"]].waiting:
+            if (place.session, place.owner) != (request["session_id"], request["candidate_id"]):
+                continue
+            if request["seq"] <= place.request.get("seq", 0):
+                return {"outcome": "SUPERSEDED"}
+
+            place.request.update(request)
+            self._serve_queues()
+            return {"outcome": "UPDATED"}
+        return {"outcome": "NOT_STANDING"}
 
     async def _v1_elections_leader(self, request: Message) -> Message:
         queue = self._elections.get(request["name"], _Queue())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
 from typing import Any, Callable
 
@@ -47,10 +46,10 @@ class Check:
     async def _ask(self) -> str:
         """Return why the check failed, or nothing if it passed."""
         if self._running is None:
-            is_async = inspect.iscoroutinefunction(self._function)
-            self._running = (
-                asyncio.ensure_future(self._function()) if is_async else _call(self._function, self._deliver)
-            )
+            if inspect.iscoroutinefunction(self._function):
+                self._running = asyncio.ensure_future(self._function())
+            else:
+                self._running = _threads.call("tenure-check", self._function, self._deliver)
         running = self._running
         try:
             done, _ = await asyncio.wait({running}, timeout=self._timeout)
@@ -75,33 +74,3 @@ class Check:
             self._running = asyncio.ensure_future(result)
             return await self._ask()
         return "the check returned False" if result is False else ""
-
-
-def _call(function: Callable[[], Any], deliver: _threads.Courier) -> asyncio.Future[Any]:
-    """Call a function that may block, in a thread that does not outlive the program."""
-    loop = asyncio.get_running_loop()
-    ended: asyncio.Future[Any] = loop.create_future()
-
-    def finish(result: Any, error: Exception | None) -> None:
-        if ended.cancelled():
-            return
-        if error is None:
-            ended.set_result(result)
-        else:
-            ended.set_exception(error)
-
-    def work() -> None:
-        result, failure = None, None
-        try:
-            result = function()
-        except Exception as error:
-            failure = error
-        # Nobody waits for it after the loop's end.
-        with contextlib.suppress(RuntimeError):
-            loop.call_soon_threadsafe(finish, result, failure)
-
-    try:
-        deliver(lambda: _threads.start("tenure-check", work))
-    except RuntimeError as error:
-        ended.set_exception(error)
-    return ended

@@ -35,9 +35,12 @@ from ..errors import (
 from .feed import Feed
 from .held import Held, Holding, enclosing
 from .observer import Event, Leader, leader_of, observe
+from .rank import LiveRank, RankFunction, fields_of, interval_of
 
 #: Seconds below which a term counts as having ended at once.
 _BRIEF_TERM = 1.0
+#: Seconds that the first reading of a rank may take even if the candidate's wait is shorter.
+_FIRST_READING_MIN = 2.0
 
 
 @dataclass(frozen=True)
@@ -49,6 +52,8 @@ class Candidate:
     priority: int
     rank: int
     labels: Mapping[str, str]
+    #: It cannot be elected for now, for example because its rank function declines.
+    ineligible: bool = False
 
 
 class Election:
@@ -80,6 +85,7 @@ class Election:
                 priority=int(one.get("priority", 0)),
                 rank=int(one.get("rank", 0)),
                 labels=one.get("labels", {}),
+                ineligible=bool(one.get("ineligible")),
             )
             for one in response.get("candidates", [])
         ]
@@ -90,7 +96,7 @@ class Election:
         *,
         id: str = "",
         priority: int = 0,
-        rank: int = 0,
+        rank: int | RankFunction = 0,
         labels: Mapping[str, str] | None = None,
         wait: Duration | None = None,
     ) -> Candidacy:
@@ -98,9 +104,14 @@ class Election:
 
         The greatest priority wins, then the greatest rank, then whoever stood first. After `wait`
         seconds, the candidate withdraws and raises `Busy`. Candidates with one ID lead in turn.
+
+        If `rank` is a function, it is called every third of the TTL while the candidate waits, and
+        twice a second during a vacancy. If it returns `None`, raises an exception or takes longer than
+        a third of the TTL, the candidate is ineligible. Unless it is a coroutine, it runs in a thread.
         """
         identity = id or f"{socket.gethostname()}-{secrets.token_hex(4)}"
-        return Candidacy(self, Candidate(identity, value, priority, rank, dict(labels or {})), wait)
+        candidate = Candidate(identity, value, priority, 0 if callable(rank) else rank, dict(labels or {}))
+        return Candidacy(self, candidate, wait, LiveRank(self.name, rank) if callable(rank) else None)
 
     async def run(self, lead: Callable[[Term], Awaitable[object]], value: str = "", **candidate: Any) -> None:
         """Call `lead` for each term, until `stop` or the client's `close`. Returning from it resigns.
@@ -226,10 +237,17 @@ class Term(Held):
 class Candidacy(Holding[Term]):
     """A candidate that stands while its `async with` waits or runs."""
 
-    def __init__(self, election: Election, candidate: Candidate, wait: Duration | None) -> None:
+    def __init__(
+        self,
+        election: Election,
+        candidate: Candidate,
+        wait: Duration | None,
+        live_rank: LiveRank | None = None,
+    ) -> None:
         super().__init__()
         self._election = election
         self._candidate = candidate
+        self._live_rank = live_rank
         self._wait = None if wait is None else _clock.to_seconds(wait)
         #: The only scope to stand in, if any.
         self._scope: Scope | None = None
@@ -248,7 +266,7 @@ class Candidacy(Holding[Term]):
                 raise Deadlock(text, name=election.name)
 
         def create(session: HolderSession) -> _Campaign:
-            return _Campaign(election, self._candidate, session)
+            return _Campaign(election, self._candidate, self._live_rank, session)
 
         scope = self._scope or scopes.open()
         campaign = await acquire(scope, create, scopes.ttl, self._wait, runner, election._stopped)
@@ -259,7 +277,9 @@ class Candidacy(Holding[Term]):
 
 
 class _Campaign(Acquisition):
-    def __init__(self, election: Election, candidate: Candidate, session: HolderSession) -> None:
+    def __init__(
+        self, election: Election, candidate: Candidate, live_rank: LiveRank | None, session: HolderSession
+    ) -> None:
         super().__init__(election._scopes, session, f"election {election.name}")
         self.name = election.name
         self._key = (election.name, candidate.id)
@@ -271,6 +291,9 @@ class _Campaign(Acquisition):
             "labels": with_identity(candidate.labels),
             "value": candidate.value,
         }
+        self._live_rank = live_rank
+        #: Set once the server has confirmed the candidacy.
+        self._entered = Latch()
         #: Untracked only: the term that the stream has announced.
         self._elected: Message = {}
 
@@ -279,10 +302,32 @@ class _Campaign(Acquisition):
 
     async def request(self, give_up: float) -> list[Message]:
         await self._take_turn(give_up)
+        if self._live_rank is None:
+            return await self._stand(give_up)
+
+        live_rank = self._live_rank
+        taken = _clock.now()
+        timeout = min(interval_of(self.session.deadline.ttl), max(give_up - taken, _FIRST_READING_MIN))
+        first = await live_rank.read(timeout)
+        self._request.update(fields_of(first), live_rank=True)
+
+        async def report() -> None:
+            # The server would ignore an update that overtakes the candidacy.
+            await self._entered.wait()
+            await live_rank.report(self, self._identity, first, taken)
+
+        reporting = self.cluster.spawn(report())
+        try:
+            return await self._stand(give_up)
+        finally:
+            reporting.cancel()
+
+    async def _stand(self, give_up: float) -> list[Message]:
         while True:
             response = await self._send("/v1/elections/stand", self._request, give_up)
             if not response:
                 continue
+            self._entered.set("entered")
 
             is_leading = response.get("outcome") == "LEADING"
             if not is_leading and _clock.now() >= give_up:

@@ -1,0 +1,155 @@
+"""Keeps the rank and eligibility of a waiting candidate equal to what a function returns.
+
+"Live ranks" in docs/internals/holder-protocol.md specifies this module.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import itertools
+import operator
+from collections.abc import Awaitable
+from typing import Any, Callable, Optional, Union
+
+from .. import _clock, _threads
+from .._callbacks import log
+from .._connection.responses import Message
+from .._holder.acquisition import Acquisition
+from .._latch import Latch, ignore_error, wait_any
+from ..errors import Error
+
+RankFunction = Callable[[], Union[int, Awaitable[Optional[int]], None]]
+
+#: Seconds between two readings while the election is vacant.
+_VACANT_INTERVAL = 0.5
+_RANKS = range(-(2**63), 2**63)
+#: Shared by all candidacies, so that a delayed update cannot block those of a later one.
+_sequence = itertools.count(1)
+
+
+def interval_of(ttl: float) -> float:
+    """Return the seconds between two readings during a term, which also limit each reading."""
+    return ttl / 3
+
+
+def fields_of(reading: int | None) -> Message:
+    """Return the fields of a request for a reading. An ineligible one leaves the rank as it is."""
+    return {"ineligible": True} if reading is None else {"ineligible": False, "rank": reading}
+
+
+class LiveRank:
+    """An application's rank function, with the state that outlasts a candidacy."""
+
+    def __init__(self, election: str, function: RankFunction) -> None:
+        self._election = election
+        self._function = function
+        self._deliver = _threads.courier()
+        #: The latest call in a thread, which cannot be cancelled.
+        self._blocking_call: asyncio.Future[Any] | None = None
+        self._is_failing = False
+        #: The latest update got no response, so it may have been applied, or may be later.
+        self._is_in_doubt = False
+
+    async def read(self, timeout: float) -> int | None:
+        """Take a reading. Return `None` if the function declines, fails or exceeds `timeout` seconds."""
+        call = asyncio.ensure_future(self._call())
+        call.add_done_callback(ignore_error)
+        try:
+            done, _ = await asyncio.wait({call}, timeout=timeout)
+        finally:
+            call.cancel()
+
+        if done and not call.cancelled() and call.exception() is None:
+            self._is_failing = False
+            return call.result()
+
+        if not self._is_failing:
+            self._is_failing = True
+            cause = f"has not returned after {timeout:.1f} s"
+            if done:
+                cause = "was cancelled" if call.cancelled() else f"failed with {call.exception()!r}"
+            log.warning("ineligible in election %s: the rank function %s", self._election, cause)
+        return None
+
+    async def report(self, campaign: Acquisition, identity: Message, first: int | None, taken: float) -> None:
+        """Send changes until cancelled. The candidate stands with the reading `first` of the time `taken`."""
+        interval = interval_of(campaign.session.deadline.ttl)
+        vacancy = _Vacancy()
+        observing = campaign.cluster.spawn(vacancy.observe(campaign, self._election))
+        sent = first
+        try:
+            while True:
+                pause = min(interval, _VACANT_INTERVAL) if vacancy.is_open else interval
+                await wait_any(vacancy.began, timeout=taken + pause - _clock.now())
+                if vacancy.began.reason:
+                    vacancy.began = Latch()
+
+                taken = _clock.now()
+                reading = await self.read(interval)
+                if reading != sent or self._is_in_doubt:
+                    await self._update(campaign, identity, reading)
+                    sent = reading
+        finally:
+            observing.cancel()
+
+    async def _call(self) -> int | None:
+        if inspect.iscoroutinefunction(self._function):
+            result = self._function()
+        else:
+            result = await self._call_in_thread()
+        if inspect.isawaitable(result):
+            result = await result
+        return None if result is None else _to_rank(result)
+
+    async def _call_in_thread(self) -> Any:
+        # A call of another loop, as before a fork, would never be reported as done.
+        earlier = self._blocking_call
+        if earlier is not None and not earlier.done() and earlier.get_loop() is asyncio.get_running_loop():
+            raise TimeoutError("its previous call has not returned")
+
+        self._blocking_call = call = _threads.call("tenure-rank", self._function, self._deliver)
+        call.add_done_callback(ignore_error)
+        # Unlike `await call`, this does not mark the call as done if the reading is cancelled.
+        await asyncio.wait({call})
+        return call.result()
+
+    async def _update(self, campaign: Acquisition, identity: Message, reading: int | None) -> None:
+        request = {**identity, **fields_of(reading), "seq": next(_sequence)}
+        self._is_in_doubt = True
+        try:
+            await campaign.call("/v1/elections/update-candidate", request)
+        except Error as error:
+            log.info("cannot update the rank in election %s: %s", self._election, error)
+        else:
+            self._is_in_doubt = False
+
+
+class _Vacancy:
+    """Whether an election is vacant, as far as its stream of events has shown."""
+
+    def __init__(self) -> None:
+        self.is_open = False
+        #: Set when a vacancy is reported. Its reader replaces it.
+        self.began = Latch()
+
+    async def observe(self, campaign: Acquisition, election: str) -> None:
+        """Follow the election until cancelled, or until the stream fails for good."""
+        try:
+            async with campaign.cluster.stream("/v1/elections/observe", {"name": election}) as events:
+                async for event in events:
+                    if "vacant" in event:
+                        self.is_open = True
+                        self.began.set("the election is vacant")
+                    elif "started" in event:
+                        self.is_open = False
+        except Error as error:
+            self.is_open = False
+            log.warning("cannot observe election %s, so ranks may be late in a vacancy: %s", election, error)
+
+
+def _to_rank(result: Any) -> int:
+    # In `is_healthy and position`, false must not count as the rank 0.
+    if isinstance(result, bool) or not hasattr(result, "__index__") or operator.index(result) not in _RANKS:
+        raise ValueError(f"a rank must be a signed 64-bit integer or None, got {result!r}")
+    return operator.index(result)
