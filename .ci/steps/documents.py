@@ -203,6 +203,20 @@ func main() {
 }
 """
 
+GO_RANK = """
+package main
+import ("context"; "fmt"; tenure "example.org/tenure.git/clients/go")
+func isRestoring() bool { return false }
+func replayedPosition(context.Context) (int64, error) { fmt.Print("ranked, "); return 9000, nil }
+func main() {
+    db, _ := tenure.Open("127.0.0.1:2379")
+    BLOCK
+    err := db.Election("db/ranked").Lead(context.Background(), replica,
+        func(context.Context, *tenure.Term) error { fmt.Println("then elected"); return nil })
+    if err != nil { panic(err) }
+}
+"""
+
 GO_HANDOVER = """
 package main
 import ("context"; "log"; "os/exec"; tenure "example.org/tenure.git/clients/go")
@@ -311,6 +325,7 @@ PAGES = {
             ),
             "db.Register": Program("found port 8080", template=GO_SERVICE),
             "term.Handover()": Program("handing over to n2", template=GO_HANDOVER),
+            "LiveRank": Program("ranked, then elected", template=GO_RANK),
             "GuardKey": Program("succeeded true", template=GO_WITH_ETCD),
         }
     ),

@@ -24,6 +24,8 @@ type step struct {
 	Within float64
 	Count  int
 	Shared bool
+	// Rank is a number, or the name of what the rank function does instead of returning one.
+	Rank any
 
 	Locks       []string
 	Permits, Of uint32
@@ -50,6 +52,7 @@ type standing struct {
 	elected chan *tenure.Term
 	resign  context.CancelFunc
 	done    chan error
+	rank    *rankSource
 }
 
 // readShared decodes a file of clients/conformance.
@@ -101,6 +104,7 @@ func (p *player) play(next step) {
 		"check": p.check, "lost": p.lost, "release": p.release, "fault": p.fault, "lead": p.lead,
 		"begin to stand": p.beginToStand, "elected": p.elected, "resign": p.resign, "leader": p.leader,
 		"register": p.register, "set check": p.setCheck, "deregister": p.deregister, "found": p.found,
+		"set rank": p.setRank,
 	}
 	steps[next.Do](next)
 }
@@ -223,17 +227,36 @@ func (p *player) ask(words ...string) {
 
 func (p *player) stand(step step) {
 	ctx, cancel := context.WithCancel(p.t.Context())
-	one := &standing{make(chan *tenure.Term, 1), cancel, make(chan error, 1)}
+	one := &standing{make(chan *tenure.Term, 1), cancel, make(chan error, 1), newRankSource(declines)}
 	p.terms[step.Client] = one
+	candidate := tenure.Candidate{Value: step.Value}
+	if step.Rank != nil {
+		p.setRank(step)
+		candidate.LiveRank = one.rank.read
+	}
+
 	election := p.clients[step.Client].Election(p.name(step.Election))
 	go func() {
-		candidate := tenure.Candidate{Value: step.Value}
 		one.done <- election.Lead(context.WithoutCancel(ctx), candidate, func(_ context.Context, term *tenure.Term) error {
 			one.elected <- term
 			<-ctx.Done()
 			return nil
 		})
 	}()
+}
+
+func (p *player) setRank(step step) {
+	source := p.terms[step.Client].rank
+	switch step.Rank {
+	case "declines":
+		source.set(declines)
+	case "fails":
+		source.set(fails)
+	case "hangs":
+		source.hang(p.t)
+	default:
+		source.set(returns(int64(step.Rank.(float64))))
+	}
 }
 
 func (p *player) lead(step step) {

@@ -32,6 +32,13 @@ type Candidate struct {
 	Priority int32
 	Rank     int64
 	Labels   map[string]string
+	// LiveRank replaces Rank. It is called before each candidacy, and while the candidate waits: every
+	// third of the TTL, and every 500 ms during a vacancy. The candidate cannot be elected while the
+	// function returns ErrIneligible or another error, panics, or takes more than a third of the TTL.
+	// Its context then ends, and it is not called again before it has returned.
+	LiveRank func(context.Context) (int64, error) `json:"-"`
+	// Ineligible is set in the results of Candidates, and ignored by Lead and Run.
+	Ineligible bool
 }
 
 // Leader is a term and who leads in it.
@@ -71,7 +78,10 @@ func (e *Election) Candidates(ctx context.Context) ([]Candidate, error) {
 
 	var candidates []Candidate
 	for _, one := range out.GetCandidates() {
-		candidates = append(candidates, Candidate{one.GetId(), one.GetValue(), one.GetPriority(), one.GetRank(), one.GetLabels()})
+		candidates = append(candidates, Candidate{
+			ID: one.GetId(), Value: one.GetValue(), Priority: one.GetPriority(), Rank: one.GetRank(),
+			Labels: one.GetLabels(), Ineligible: one.GetIneligible(),
+		})
 	}
 	return candidates, nil
 }
@@ -80,7 +90,7 @@ func (e *Election) Candidates(ctx context.Context) ([]Candidate, error) {
 // of lead ends before the server lets others lead; context.Cause then returns a LostError with the
 // reason. Concurrent calls with one candidate ID lead in turn.
 func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
-	term, err := e.win(ctx, candidate, fromNow(e.wait))
+	term, err := e.win(ctx, candidate, e.newLiveRank(candidate), fromNow(e.wait))
 	if err != nil {
 		return err
 	}
@@ -92,9 +102,10 @@ func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(cont
 // loss of the term caused that error. After a term of less than a second, it pauses for up to a second.
 func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
 	var pauses backoff
+	rank := e.newLiveRank(candidate)
 	giveUp := fromNow(e.wait)
 	for ctx.Err() == nil {
-		term, err := e.win(ctx, candidate, giveUp)
+		term, err := e.win(ctx, candidate, rank, giveUp)
 		if err != nil {
 			isTemporary := isLost(err) || isOutage(err) || isFull(err)
 			if !isTemporary || errors.Is(err, ErrClosed) || e.client.isMisconfigured(err) || giveUp.until() == 0 {
@@ -122,8 +133,8 @@ func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(conte
 	return context.Cause(ctx)
 }
 
-// win waits for a term, which the caller must run.
-func (e *Election) win(ctx context.Context, candidate Candidate, giveUp moment) (*Term, error) {
+// win waits for a term, which the caller must run. The rank is nil if it is fixed.
+func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank, giveUp moment) (*Term, error) {
 	for _, held := range e.client.enclosing(ctx) {
 		if held.acquisition.isCandidacy() && held.acquisition.name() == e.name {
 			return nil, deadlock(e.name, e.wait)
@@ -144,15 +155,17 @@ func (e *Election) win(ctx context.Context, candidate Candidate, giveUp moment) 
 			return nil, err
 		}
 
-		wait := a.stand
-		if a.id == 0 {
-			wait = a.campaign
-		}
-		elected, err := wait(ctx, &wire.CampaignRequest{
+		request := &wire.CampaignRequest{
 			Name: e.name, SessionId: session.id, CandidateId: candidate.ID, AcquisitionId: a.id,
 			Priority: candidate.Priority, Rank: candidate.Rank, Value: candidate.Value,
 			Labels: withProcessLabels(candidate.Labels),
-		}, giveUp)
+		}
+		var elected *wire.CampaignEvent_Elected
+		if rank != nil {
+			elected, err = rank.campaign(ctx, a, request, giveUp)
+		} else {
+			elected, err = a.awaitTerm(ctx, request, giveUp, func() {})
+		}
 		if err == nil {
 			err = a.accept(elected.GetToken())
 		}
@@ -194,8 +207,17 @@ func (e *Election) begin(ctx context.Context, session *Session, id string, giveU
 	}
 }
 
+// awaitTerm waits until a candidate is elected. It calls onQueued whenever the server says that the
+// candidate has to wait.
+func (a *acquisition) awaitTerm(ctx context.Context, in *wire.CampaignRequest, giveUp moment, onQueued func()) (*wire.CampaignEvent_Elected, error) {
+	if a.id == 0 {
+		return a.campaign(ctx, in, giveUp, onQueued)
+	}
+	return a.stand(ctx, in, giveUp, onQueued)
+}
+
 // stand waits until a tracked candidate is elected.
-func (a *acquisition) stand(ctx context.Context, in *wire.CampaignRequest, giveUp moment) (*wire.CampaignEvent_Elected, error) {
+func (a *acquisition) stand(ctx context.Context, in *wire.CampaignRequest, giveUp moment, onQueued func()) (*wire.CampaignEvent_Elected, error) {
 	for {
 		out := &wire.StandResponse{}
 		err := a.session.request(ctx, call{method: "/tenure.v1.Elections/Stand", in: in, out: out})
@@ -208,8 +230,11 @@ func (a *acquisition) stand(ctx context.Context, in *wire.CampaignRequest, giveU
 		case out.GetOutcome() == wire.StandResponse_LEADING:
 			term := out.GetTerm()
 			return &wire.CampaignEvent_Elected{Epoch: term.GetEpoch(), Token: term.GetToken(), Guard: out.GetGuard()}, nil
-		case !await(ctx, a.stoppedWaiting, giveUp.until()):
-			return nil, cmp.Or(context.Cause(ctx), notElected(in.GetName()))
+		default:
+			onQueued()
+			if !await(ctx, a.stoppedWaiting, giveUp.until()) {
+				return nil, cmp.Or(context.Cause(ctx), notElected(in.GetName()))
+			}
 		}
 
 		if elected := a.reportedTerm(); elected != nil {

@@ -225,6 +225,18 @@ func filterStreams(keep func(message any) bool) tenure.Option {
 	}))
 }
 
+// refuseStreams denies the streams whose method ends with a suffix.
+func refuseStreams(suffix string) tenure.Option {
+	return tenure.Dialing(grpc.WithChainStreamInterceptor(func(
+		ctx context.Context, description *grpc.StreamDesc, connection *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		if strings.HasSuffix(method, suffix) {
+			return nil, status.Error(codes.PermissionDenied, "refused by the test")
+		}
+		return open(ctx, description, connection, method, options...)
+	}))
+}
+
 var silentStreams = filterStreams(func(any) bool { return false })
 
 // untracked makes the cluster look like one below feature level 5.

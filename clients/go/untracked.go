@@ -105,7 +105,7 @@ func (a *acquisition) streamEnded(err error) {
 }
 
 // campaign waits until an untracked candidate is elected. Its stream goes on until the term ends.
-func (a *acquisition) campaign(ctx context.Context, request *wire.CampaignRequest, giveUp moment) (*wire.CampaignEvent_Elected, error) {
+func (a *acquisition) campaign(ctx context.Context, request *wire.CampaignRequest, giveUp moment, onQueued func()) (*wire.CampaignEvent_Elected, error) {
 	states := make(chan *wire.CampaignEvent_Elected, 2)
 	failure := make(chan error, 1)
 	a.streams.Go(func() {
@@ -122,6 +122,7 @@ func (a *acquisition) campaign(ctx context.Context, request *wire.CampaignReques
 			if elected != nil {
 				return elected, nil
 			}
+			onQueued()
 			limit = time.After(giveUp.until())
 		case err := <-failure:
 			return nil, cmp.Or(err, errRestart)

@@ -114,11 +114,21 @@ func (s *Server) grantNext(first *queue) bool {
 		return false
 	}
 	slices.SortStableFunc(first.waiting, func(a, b *place) int {
+		if a.campaign.GetIneligible() != b.campaign.GetIneligible() {
+			if a.campaign.GetIneligible() {
+				return 1
+			}
+			return -1
+		}
 		return cmp.Or(
 			cmp.Compare(b.campaign.GetPriority(), a.campaign.GetPriority()),
 			cmp.Compare(b.campaign.GetRank(), a.campaign.GetRank()),
 		)
 	})
+	if first.waiting[0].campaign.GetIneligible() {
+		return false
+	}
+
 	group := first.waiting[0].group
 	for q, next := range group {
 		if slices.Index(q.waiting, next) != 0 || !q.fits(next) {
@@ -300,6 +310,20 @@ func (s *Server) standOnce(in *wire.CampaignRequest) (proto.Message, error) {
 	return &wire.StandResponse{Outcome: wire.StandResponse_LEADING, Term: candidate.term(), Guard: candidate.guard()}, nil
 }
 
+func (s *Server) updateCandidate(in *wire.UpdateCandidateRequest) (proto.Message, error) {
+	defer s.serve()
+	for _, place := range s.queue(s.elections, in.GetName()).waiting {
+		if place.session == in.GetSessionId() && place.owner == in.GetCandidateId() {
+			place.campaign.Ineligible = in.GetIneligible()
+			if in.Rank != nil {
+				place.campaign.Rank = in.GetRank()
+			}
+			return &wire.UpdateCandidateResponse{Outcome: wire.UpdateCandidateResponse_UPDATED}, nil
+		}
+	}
+	return &wire.UpdateCandidateResponse{Outcome: wire.UpdateCandidateResponse_NOT_STANDING}, nil
+}
+
 func (s *Server) campaign(ctx context.Context, in *wire.CampaignRequest, send func(proto.Message) error) error {
 	s.lock.Lock()
 	candidate, err := s.candidate(in)
@@ -331,6 +355,7 @@ func (p *place) term() *wire.ElectionTerm {
 	leader := &wire.Candidate{
 		Id: p.owner, SessionId: p.session, Value: p.campaign.GetValue(),
 		Priority: p.campaign.GetPriority(), Rank: p.campaign.GetRank(), Labels: p.campaign.GetLabels(),
+		Ineligible: p.campaign.GetIneligible(),
 	}
 	term := &wire.ElectionTerm{Epoch: p.epoch, Token: p.token, Leader: leader, Value: p.value}
 	if p.hasEnded {
@@ -341,11 +366,11 @@ func (p *place) term() *wire.ElectionTerm {
 
 func (s *Server) leader(in *wire.ElectionLeaderRequest) (proto.Message, error) {
 	q := s.queue(s.elections, in.GetName())
-	if len(q.holders) == 0 {
-		return &wire.ElectionLeaderResponse{Vacant: true}, nil
+	out := &wire.ElectionLeaderResponse{Vacant: len(q.holders) == 0}
+	if !out.GetVacant() {
+		out.Term = q.holders[0].term()
 	}
 
-	out := &wire.ElectionLeaderResponse{Term: q.holders[0].term()}
 	for _, candidate := range q.waiting {
 		out.Candidates = append(out.Candidates, candidate.term().GetLeader())
 	}

@@ -1,0 +1,195 @@
+// Ranks that follow the application. docs/internals/holder-protocol.md specifies them under "Live ranks".
+
+package tenure
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
+)
+
+// vacantInterval is the time between two readings while the election is vacant.
+const vacantInterval = 500 * time.Millisecond
+
+// ErrIneligible is returned by a candidate's LiveRank function to decline. Unlike other errors, it is
+// not logged.
+var ErrIneligible = errors.New("the candidate is ineligible")
+
+// updateSequence numbers the updates of all candidacies, so that a delayed update cannot block those of
+// a later candidacy.
+var updateSequence atomic.Int64
+
+// reading is the result of one call of a rank function. The zero value is ineligible.
+type reading struct {
+	rank       int64
+	isEligible bool
+}
+
+// liveRank reads a rank function for successive candidacies. One goroutine uses it at a time.
+type liveRank struct {
+	election *Election
+	function func(context.Context) (int64, error)
+	// abandoned delivers when the last call returns, if its result was not awaited.
+	abandoned <-chan error
+	// isFailing is set from a logged failure until the function returns in time.
+	isFailing bool
+	// isUnconfirmed is set if the last update got no response. It may still be applied, also to a later
+	// candidacy.
+	isUnconfirmed bool
+}
+
+// newLiveRank returns nil if the candidate has a fixed rank.
+func (e *Election) newLiveRank(candidate Candidate) *liveRank {
+	if candidate.LiveRank == nil {
+		return nil
+	}
+	return &liveRank{election: e, function: candidate.LiveRank}
+}
+
+// campaign waits until a candidate is elected, and keeps its rank up to date meanwhile.
+func (r *liveRank) campaign(ctx context.Context, a *acquisition, request *wire.CampaignRequest, giveUp moment) (*wire.CampaignEvent_Elected, error) {
+	// A function that hangs must not use up much more than the limit of the wait.
+	first := r.read(ctx, min(a.session.deadline().ttl/3, max(giveUp.until(), overrun)))
+	request.Rank, request.Ineligible, request.LiveRank = first.rank, !first.isEligible, true
+
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
+	waiting, stop := context.WithCancel(ctx)
+	defer stop()
+
+	return a.awaitTerm(ctx, request, giveUp, sync.OnceFunc(func() {
+		vacancies := make(chan bool)
+		tasks.Go(func() { r.observe(waiting, vacancies) })
+		tasks.Go(func() { r.follow(waiting, a.session, request.GetCandidateId(), first, vacancies) })
+	}))
+}
+
+// observe sends whether the election is vacant, at each change, until the context ends.
+func (r *liveRank) observe(ctx context.Context, vacancies chan<- bool) {
+	for event, err := range r.election.Observe(ctx) {
+		if err != nil && ctx.Err() == nil {
+			r.log("cannot observe the election; the rank is not read at a vacancy", err)
+		}
+
+		if err != nil || event.Kind == Vacant || event.Kind == Started {
+			select {
+			case vacancies <- event.Kind == Vacant:
+			case <-ctx.Done():
+			}
+		}
+	}
+}
+
+// follow takes readings until the context ends, and sends those that differ from the server's.
+func (r *liveRank) follow(ctx context.Context, session *Session, id string, sent reading, vacancies <-chan bool) {
+	isVacant := false
+	lastRead := now()
+	for {
+		limit := session.deadline().ttl / 3
+		interval := limit
+		if isVacant {
+			interval = min(limit, vacantInterval)
+		}
+
+		select {
+		case <-ctx.Done():
+		case <-time.After(lastRead.after(interval).until()):
+		case isVacant = <-vacancies:
+			if !isVacant {
+				continue
+			}
+		}
+
+		lastRead = now()
+		latest := r.read(ctx, limit)
+		if ctx.Err() != nil {
+			return
+		}
+		if latest != sent || r.isUnconfirmed {
+			r.send(ctx, session, id, latest)
+			sent = latest
+		}
+	}
+}
+
+// read takes a reading, which is ineligible if the limit passes or the context ends first.
+func (r *liveRank) read(ctx context.Context, limit time.Duration) reading {
+	rank, err := r.call(ctx, limit)
+	if ctx.Err() != nil {
+		return reading{}
+	}
+
+	hasFailed := err != nil && !errors.Is(err, ErrIneligible)
+	if hasFailed && !r.isFailing {
+		r.log("the rank function failed; the candidate is ineligible", err)
+	}
+	r.isFailing = hasFailed
+
+	if err != nil {
+		return reading{}
+	}
+	return reading{rank, true}
+}
+
+// call calls the function, unless its previous call has not returned.
+func (r *liveRank) call(ctx context.Context, limit time.Duration) (int64, error) {
+	if ctx.Err() != nil {
+		return 0, context.Cause(ctx)
+	}
+	if r.abandoned != nil {
+		select {
+		case <-r.abandoned:
+			r.abandoned = nil
+		default:
+			return 0, errors.New("its previous call has not returned")
+		}
+	}
+
+	bounded, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	var rank int64
+	returned := isolated(func() (err error) {
+		rank, err = r.function(bounded)
+		return err
+	})
+
+	select {
+	case err := <-returned:
+		if bounded.Err() == nil {
+			return rank, err
+		}
+	case <-bounded.Done():
+		r.abandoned = returned
+	}
+	return 0, fmt.Errorf("no result in %v", limit)
+}
+
+// send passes a reading to the server.
+func (r *liveRank) send(ctx context.Context, session *Session, id string, latest reading) {
+	in := &wire.UpdateCandidateRequest{
+		Name: r.election.name, SessionId: session.id, CandidateId: id,
+		Seq: updateSequence.Add(1), Ineligible: proto.Bool(!latest.isEligible),
+	}
+	if latest.isEligible {
+		in.Rank = proto.Int64(latest.rank)
+	}
+
+	out := &wire.UpdateCandidateResponse{}
+	err := session.request(ctx, call{method: "/tenure.v1.Elections/UpdateCandidate", in: in, out: out})
+	if err != nil && ctx.Err() == nil && !r.isUnconfirmed {
+		r.log("cannot update the rank", err)
+	}
+	r.isUnconfirmed = err != nil
+}
+
+func (r *liveRank) log(message string, err error) {
+	r.election.client.log(slog.LevelWarn, message, "name", r.election.name, "error", err)
+}
