@@ -40,6 +40,20 @@ export function integer(name: string, value: unknown, min: number, max?: number)
   return checked;
 }
 
+/** Converts an integer of 64 bits to its text in a request. */
+export function int64(name: string, value: unknown): string {
+  if (typeof value !== "bigint" && typeof value !== "number") {
+    throw new TypeError(`${name} must be a bigint or a number, got ${inspect(value)}`);
+  }
+  if (typeof value === "number" && !Number.isSafeInteger(value)) {
+    throw new RangeError(`${name} must be a safe integer, got ${value}; use a bigint from 2^53 on`);
+  }
+  if (BigInt.asIntN(64, BigInt(value)) !== BigInt(value)) {
+    throw new RangeError(`${name} must fit into a signed integer of 64 bits, got ${value}`);
+  }
+  return String(value);
+}
+
 /** Converts an optional duration to the server's whole seconds, rounding up. */
 export function seconds(name: string, ms: unknown, minMs: number, maxMs?: number): number | undefined {
   return ms === undefined ? undefined : Math.ceil(number(name, ms, minMs, maxMs) / 1000);

@@ -1,6 +1,7 @@
 // Replays clients/conformance/cases.json.
 
 import assert from "node:assert/strict";
+import { EventEmitter, once } from "node:events";
 import { test } from "node:test";
 
 import {
@@ -19,6 +20,7 @@ type Step = Record<Texts, string> &
   Partial<Record<"permits" | "of" | "wait" | "within" | "count", number>> & {
     shared?: boolean;
     locks?: string[];
+    rank?: number | "declines" | "fails" | "hangs";
     words: string[];
   };
 
@@ -26,6 +28,8 @@ class Actor {
   held: Held | undefined;
   #registration: Registration | undefined;
   #check: string | undefined;
+  #rank: Step["rank"];
+  readonly #rankChanges = new EventEmitter();
 
   constructor(
     readonly db: Tenure,
@@ -47,6 +51,9 @@ class Actor {
       case "begin to stand":
         void this.#lead(name, step);
         return fault("stands", name);
+      case "set rank":
+        this.#rank = step.rank;
+        return void this.#rankChanges.emit("change");
       case "granted":
       case "elected":
         return until(() => this.held?.remainingMs, step.within);
@@ -101,8 +108,16 @@ class Actor {
   }
 
   async #lead(name: string, step: Step): Promise<string> {
-    this.held = await this.db.election(name).lead(step.value);
+    this.#rank = step.rank;
+    const rank = step.rank === undefined ? undefined : () => this.#readRank();
+    this.held = await this.db.election(name).lead(step.value, { rank });
     return "leading";
+  }
+
+  async #readRank(): Promise<number | null> {
+    if (this.#rank === "hangs") await once(this.#rankChanges, "change");
+    if (this.#rank === "fails") throw new Error("no database");
+    return typeof this.#rank === "number" ? this.#rank : null;
   }
 
   async #write(key: string, guard: string | undefined): Promise<string> {

@@ -6,6 +6,7 @@ import { type Message, revisionOf } from "../connection/response.js";
 import { BusyError, isOutage, isRefusal, LostError } from "../errors.js";
 import { Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { describe } from "../text.js";
+import type { LiveRank, Reading } from "./rank.js";
 import { BRIEFLY_MS, describeEnd, type Guard, type Session, type Tracked } from "./session.js";
 
 /** The response to Acquire or Stand. */
@@ -24,7 +25,7 @@ export interface HoldLimit {
 /** The parts of an acquisition that differ between locks and terms. */
 export type Claim =
   | { kind: "lock"; name: string; fields: object; limit?: HoldLimit }
-  | { kind: "term"; name: string; fields: object; candidate: string };
+  | { kind: "term"; name: string; fields: object; candidate: string; liveRank?: LiveRank };
 
 export class Acquisition implements Tracked {
   readonly subject: string;
@@ -48,6 +49,7 @@ export class Acquisition implements Tracked {
   readonly listeners = new Set<(text: string) => void>();
   readonly #id: string;
   readonly #identity: object;
+  readonly #granted = new Latch();
   /** The attempts that may have left a trace at the server. */
   #attempts = 0;
   #hasNoticedStop = false;
@@ -105,9 +107,11 @@ export class Acquisition implements Tracked {
     const stops = [...callerStops, this.loss];
     await this.#awaitPredecessors(giveUp, stops);
     const queues = now() < giveUp;
+    const liveRank = this.claim.kind === "term" ? this.claim.liveRank : undefined;
+    const reading = liveRank && (await liveRank.readFirst(this.session, giveUp, stops));
 
     for (;;) {
-      const response = await this.#send(queues, giveUp, stops);
+      const response = await this.#send(queues, reading, giveUp, stops);
       const guard = response.grants?.[0]?.guard ?? response.guard;
       if (guard && (response.outcome === "GRANTED" || response.outcome === "LEADING")) {
         return this.#accept(guard);
@@ -116,6 +120,7 @@ export class Acquisition implements Tracked {
       if (response.outcome === "BUSY") this.#attempts--;
       if (now() >= giveUp) throw new BusyError(`${this.subject} was not granted in time`);
 
+      if (reading && !this.#queued) void liveRank.follow(this.session, reading, [...stops, this.#granted]);
       this.#queued = { revision: revisionOf(response), changed: new Latch() };
       this.applyReport();
       const endWatch = this.claim.kind === "lock" ? this.session.cluster.chooser.watchQueued() : undefined;
@@ -130,6 +135,7 @@ export class Acquisition implements Tracked {
   #accept(guard: Guard): void {
     this.token = BigInt(guard.token);
     this.guard = guard.text;
+    this.#granted.set();
     this.session.observe(this.token);
     this.applyReport();
   }
@@ -207,14 +213,19 @@ export class Acquisition implements Tracked {
   }
 
   /** Sends the request, and repeats it during an outage, so that a waiter keeps its place. */
-  async #send(queues: boolean, giveUp: number, stops: Stops): Promise<Response> {
+  async #send(
+    queues: boolean,
+    reading: Reading | undefined,
+    giveUp: number,
+    stops: Stops,
+  ): Promise<Response> {
     const { cluster, timeline } = this.session;
     const isLock = this.claim.kind === "lock";
     const path = isLock ? "/v1/locks/acquire" : "/v1/elections/stand";
     const waiting = isLock
       ? { wait_ms: queues ? 1 : 0, keep_place: queues, notify: queues, has_deadline: giveUp < Infinity }
       : {};
-    const request = { ...this.claim.fields, ...this.#identity, ...waiting };
+    const request = { ...this.claim.fields, ...this.#identity, ...waiting, ...reading };
 
     for (;;) {
       try {

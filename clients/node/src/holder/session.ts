@@ -132,6 +132,10 @@ export class Session {
     return 0;
   }
 
+  get ttlMs(): number {
+    return this.#deadline.ttlMs;
+  }
+
   /** Whether the deadline has passed. Grants must then expire, so that lock delays apply. */
   get isOverdue(): boolean {
     return now() >= this.#deadline.stopAt;

@@ -3,6 +3,7 @@ import { isOutage, isRefusal, LostError, OutcomeUnknownError, UnavailableError }
 import type { Claim } from "../holder/acquisition.js";
 import type { Holder } from "../holder/holder.js";
 import { IDENTITY, withIdentity } from "../holder/identity.js";
+import { LiveRank } from "../holder/rank.js";
 import { isStopped, onAny, type Stops, stopsOf, throwIfStopped, waitAny } from "../latch.js";
 import * as validate from "../validate.js";
 import { Held, runUnder } from "./held.js";
@@ -10,13 +11,29 @@ import { type AbortOptions, stopsIn } from "./keys.js";
 
 /** After a shorter term, the pause before the next campaign grows. */
 const STABLE_TERM_MS = 1000;
-const CANDIDATE_OPTIONS = ["id", "priority", "labels", "signal"] as const;
+const CANDIDATE_OPTIONS = ["id", "priority", "rank", "labels", "signal"] as const;
+
+type Rank = bigint | number;
+
+/** Returns a candidate's current rank, or `null` or `undefined` if it must not be elected. */
+export type RankFunction = (
+  signal: AbortSignal,
+) => Rank | null | undefined | PromiseLike<Rank | null | undefined>;
 
 export interface CandidateOptions {
   /** Names the candidate, for example in a transfer. Default: the host name and process ID. */
   id?: string;
   /** The greatest wins a vacant election. Default: 0. */
   priority?: number;
+  /**
+   * Decides among equal priorities; the greatest wins. An integer of 64 bits. Default: 0.
+   *
+   * A function is called before each candidacy, and while the candidate waits: every third of the TTL, and
+   * every 500 ms during a vacancy. If it throws or takes more than a third of the TTL, the candidate is
+   * ineligible. The signal of a late call aborts, and the next call waits until it has settled.
+   */
+  rank?: Rank | RankFunction;
+  /** A policy can require labels of the leader. */
   labels?: Readonly<Record<string, string>>;
   /** Withdraws the candidate. */
   signal?: AbortSignal;
@@ -139,6 +156,15 @@ export class Election {
       priority: validate.integer("priority", options.priority ?? 0, -(2 ** 31), 2 ** 31 - 1),
       labels: withIdentity(validate.labels(options.labels)),
     };
-    return { kind: "term", name: this.name, candidate, fields };
+    const claim = { kind: "term", name: this.name, candidate } as const;
+    // A null is refused, because it means "ineligible" as the result of a function.
+    const { rank = 0 } = options;
+    if (typeof rank !== "function") {
+      return { ...claim, fields: { ...fields, rank: validate.int64("rank", rank) } };
+    }
+
+    const read = validate.callback("rank", rank);
+    const liveRank = new LiveRank(this.#holder.cluster, this.name, candidate, read);
+    return { ...claim, fields: { ...fields, live_rank: true }, liveRank };
   }
 }

@@ -1,0 +1,166 @@
+// Ranks that follow the application. docs/internals/holder-protocol.md specifies them under "Live ranks".
+
+import { now } from "../clock.js";
+import type { Cluster } from "../connection/cluster.js";
+import { isStopped, join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import * as validate from "../validate.js";
+import type { Session } from "./session.js";
+
+/** The time between two readings while the election is vacant. */
+const VACANT_INTERVAL_MS = 500;
+/** The least time that a wait limit leaves for the first reading. */
+const FIRST_READING_MIN_MS = 2000;
+/** The stream of an observer has a heartbeat every 10 s. */
+const SILENCE_MS = 13_000;
+
+/** Numbers the updates of all candidacies, so that a delayed update cannot block those of a later one. */
+let updateCount = 0;
+
+/** The result of one call of a rank function, as fields of a request. */
+export interface Reading {
+  rank?: string;
+  ineligible: boolean;
+}
+
+const INELIGIBLE: Reading = { ineligible: true };
+
+/** Reads a rank function for the successive candidacies of one candidate. */
+export class LiveRank {
+  readonly #cluster: Cluster;
+  readonly #name: string;
+  readonly #candidate: string;
+  readonly #read: (signal: AbortSignal) => unknown;
+  #isCalling = false;
+  /** A failure was reported, and the function has not returned in time since. */
+  #isFailing = false;
+  /** The last update got no response. It may still be applied, also to a later candidacy. */
+  #isUnconfirmed = false;
+
+  constructor(cluster: Cluster, name: string, candidate: string, read: (signal: AbortSignal) => unknown) {
+    this.#cluster = cluster;
+    this.#name = name;
+    this.#candidate = candidate;
+    this.#read = read;
+  }
+
+  /** Takes the reading for a new candidacy, whose wait ends at the time `giveUp`. Throws at a stop. */
+  async readFirst(session: Session, giveUp: number, stops: Stops): Promise<Reading> {
+    const limitMs = Math.min(session.ttlMs / 3, Math.max(giveUp - now(), FIRST_READING_MIN_MS));
+    const reading = await this.#takeReading(limitMs, stops);
+    throwIfStopped(stops);
+    return reading;
+  }
+
+  /** Takes readings until a stop, and sends those that differ from the server's. Never throws. */
+  async follow(session: Session, first: Reading, stops: Stops): Promise<void> {
+    let sent = first;
+    let isVacant = false;
+    let vacated = new Latch();
+    this.#observe(stops, (vacant) => {
+      isVacant = vacant;
+      if (vacant) vacated.set();
+    });
+
+    for (let lastRead = now(); ;) {
+      const limitMs = session.ttlMs / 3;
+      const intervalMs = isVacant ? Math.min(limitMs, VACANT_INTERVAL_MS) : limitMs;
+      await waitAny([vacated, ...stops], lastRead + intervalMs - now());
+      if (isStopped(stops)) return;
+
+      // A vacancy that begins during this reading needs another one.
+      vacated = new Latch();
+      lastRead = now();
+      const latest = await this.#takeReading(limitMs, stops);
+      if (isStopped(stops)) return;
+
+      // Only an ineligible reading has no rank.
+      if (latest.rank !== sent.rank || this.#isUnconfirmed) {
+        await this.#send(session, latest, stops);
+        sent = latest;
+      }
+    }
+  }
+
+  /** Reports whether the election is vacant, at each change, until a stop. */
+  #observe(stops: Stops, report: (isVacant: boolean) => void): void {
+    let isRefused = false;
+
+    void this.#cluster.follow<{ started?: object; vacant?: object }>(
+      "/v1/elections/observe",
+      { name: this.#name },
+      {
+        silenceMs: SILENCE_MS,
+        stops,
+        onMessage: ({ started, vacant }) => {
+          isRefused = false;
+          if (started || vacant) report(!started);
+        },
+        onBreak: (error) => {
+          if (!error || isRefused) return;
+          isRefused = true;
+          report(false);
+          this.#cluster.settings.warn(
+            `cannot observe ${this.#name}; the rank is not read at a vacancy`,
+            error,
+          );
+        },
+      },
+    );
+  }
+
+  async #takeReading(limitMs: number, stops: Stops): Promise<Reading> {
+    try {
+      const rank = await this.#call(limitMs, stops);
+      const declines = rank === null || rank === undefined;
+      const reading = declines ? INELIGIBLE : { rank: validate.int64("rank", rank), ineligible: false };
+      this.#isFailing = false;
+      return reading;
+    } catch (error) {
+      if (!this.#isFailing && !isStopped(stops)) {
+        this.#isFailing = true;
+        this.#cluster.settings.warn(`the rank function failed; ineligible in ${this.#name}`, error);
+      }
+      return INELIGIBLE;
+    }
+  }
+
+  /** Calls the function, unless its previous call has not settled. Throws at the limit and at a stop. */
+  async #call(limitMs: number, stops: Stops): Promise<unknown> {
+    throwIfStopped(stops);
+    if (this.#isCalling) throw new Error("its previous call has not settled");
+
+    const began = now();
+    const controller = new AbortController();
+    this.#isCalling = true;
+    const call = Promise.resolve(controller.signal)
+      .then(this.#read)
+      .finally(() => (this.#isCalling = false));
+
+    try {
+      const rank = await join(call, stops, limitMs);
+      // A function that blocks the event loop returns before any timer fires.
+      if (now() - began >= limitMs) throw new Error(`no result in ${Math.round(limitMs)} ms`);
+      return rank;
+    } finally {
+      if (this.#isCalling) controller.abort();
+    }
+  }
+
+  async #send(session: Session, reading: Reading, stops: Stops): Promise<void> {
+    const identity = { name: this.#name, session_id: session.id, candidate_id: this.#candidate };
+    const request = { ...identity, seq: ++updateCount, ...reading };
+
+    try {
+      await this.#cluster.call("/v1/elections/update-candidate", request, {
+        stops,
+        timeline: session.timeline,
+      });
+      this.#isUnconfirmed = false;
+    } catch (error) {
+      if (!this.#isUnconfirmed && !isStopped(stops)) {
+        this.#cluster.settings.warn(`cannot update the rank in ${this.#name}`, error);
+      }
+      this.#isUnconfirmed = true;
+    }
+  }
+}
