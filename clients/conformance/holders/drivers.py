@@ -184,7 +184,7 @@ class Client(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Shut the client down as an application would."""
+        """Close the client without a grace period."""
 
 
 class LibraryClient(Client):
@@ -211,6 +211,10 @@ class LibraryClient(Client):
         if self.is_open:
             self.is_open = False
             self.driver.send("close", client=self.name)
+
+    def shut_down(self, grace: float) -> None:
+        self.history.note("order", f"shutdown within {grace} s", self.name)
+        self.driver.send("shutdown", client=self.name, grace=grace)
 
 
 class CliClient(Client):

@@ -1,4 +1,4 @@
-"""Directed episodes in which an application closes its client while code runs under a grant."""
+"""Directed episodes in which an application ends while code runs under a grant."""
 
 from __future__ import annotations
 
@@ -8,10 +8,17 @@ import json
 import time
 from functools import partial
 
-from .drivers import Job
+from .drivers import Job, LibraryClient
 from .episode import LONG_TTL, Episode, Script
-from .history import assume, require
-from .waiting import until
+from .history import Request, assume, now, require
+from .waiting import attempts, until
+
+#: For each kind of work: the grace period in seconds, and the record of its job after a shutdown.
+OUTCOMES = {
+    "ends-within": (LONG_TTL, "succeeded"),
+    "obeys": (2, "failed"),
+    "ignores": (1, "failed"),
+}
 
 
 async def close_under(job: Job) -> None:
@@ -78,6 +85,88 @@ async def stopped_job(kind: str, episode: Episode) -> None:
     await require_record(episode, "failed")
 
 
+async def library_client(episode: Episode, kind: str) -> LibraryClient:
+    client = await episode.client(kind, LONG_TTL, timeout=4 * episode.attempt)
+    assert isinstance(client, LibraryClient)
+    return client
+
+
+async def has_shut_down(client: LibraryClient) -> None:
+    await until(lambda: client.history.of(client.name, "closed"), "stuck", "the shutdown never returned")
+
+
+async def job_at_shutdown(work: str, kind: str, episode: Episode) -> None:
+    """A job has the grace period to itself, keeps its lock until it returns, and has the expected record."""
+    grace, state = OUTCOMES[work]
+    resource = episode.resource("exclusive")
+    client = await library_client(episode, kind)
+    job = await episode.hold(resource, client, oblivious=work == "ignores", slot=int(time.time()))
+    successor = await episode.enqueue(resource)
+
+    # The end of a waiter shows that the shutdown has begun.
+    busy = episode.resource("exclusive", "-busy")
+    await episode.hold(busy)
+    waiter = await episode.enqueue(busy, client)
+    began = now()
+    client.shut_down(grace)
+    await waiter.reaches("done", rule="never-told")
+
+    if work == "ends-within":
+        job.order("nest")
+        await job.reaches("nested", "unsure")
+        require(job.saw("nested") and job.is_running(), "closed-early", f"{job.id} was disturbed")
+        job.order("finish")
+    elif work == "ignores":
+        await has_shut_down(client)
+        require(not successor.saw("enter"), "closed-early", f"the shutdown took the lock of {job.id} away")
+        job.order("finish")
+
+    await job.reaches("done", rule="never-told")
+    is_early = job.saw("exit")[0].time < began + grace
+    require(is_early == (work == "ends-within"), "closed-early", f"{job.id} did not get its grace period")
+    require(work != "ignores" or job.saw("wrote"), "closed-early", f"the write of {job.id} was not served")
+    await require_record(episode, state)
+    await has_shut_down(client)
+    await successor.running()
+
+
+async def wait_for_instances(episode: Episode, expected: list[bool]) -> None:
+    """Wait until the episode's service has instances that are routable, or not, as `expected` says."""
+    async for _ in attempts("never-told", f"the routable instances never became {expected}"):
+        response = await episode.cluster.call("registry/lookup", services={"service": episode.name})
+        if [one.get("routable", False) for one in response.get("instances", [])] == expected:
+            return
+
+
+async def nothing_new(kind: str, episode: Episode) -> None:
+    """A shutdown at once stops leaders, withdraws candidates and drains instances, and starts nothing."""
+    client = await library_client(episode, kind)
+    holder = await episode.hold(episode.resource("exclusive"), client)
+    leader = await episode.hold(episode.resource("term", "-led"), client)
+    election = episode.resource("term", "-sought")
+    await episode.hold(election)
+    candidate = await episode.enqueue(election, client)
+    client.driver.send("register", client=client.name, service=episode.name)
+    await wait_for_instances(episode, [True])
+
+    client.shut_down(LONG_TTL)
+    await leader.reaches("done", rule="never-told")
+    await candidate.reaches("done", rule="never-told")
+    await wait_for_instances(episode, [False])
+
+    during = client.start(Request((episode.name + "-during",)))
+    await during.reaches("enter")
+    require(holder.is_running(), "closed-early", f"{holder.id} was disturbed")
+    holder.order("finish")
+    await has_shut_down(client)
+    await wait_for_instances(episode, [])
+
+    after = client.start(Request((episode.name + "-after",)))
+    await after.reaches("enter")
+    for job in (candidate, during, after):
+        require(not job.saw("enter"), "wrong-result", f"{job.id} started after the shutdown had begun")
+
+
 def scripts(kind: str) -> dict[str, Script]:
     table: dict[str, Script] = {
         "lock": partial(outlasting_work, "exclusive", kind),
@@ -87,4 +176,6 @@ def scripts(kind: str) -> dict[str, Script]:
     # A command's exit code alone decides its result.
     if kind != "cli":
         table["stopped-job"] = partial(stopped_job, kind)
+        table["grace-nothing-new"] = partial(nothing_new, kind)
+        table.update({f"grace-{work}": partial(job_at_shutdown, work, kind) for work in OUTCOMES})
     return {f"{kind}/shutdown-{name}": script for name, script in table.items()}

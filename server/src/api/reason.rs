@@ -106,16 +106,19 @@ pub fn stale_guard() -> Status {
 }
 
 /// Returns the status of a call for cluster `expected` at a member of cluster `own`. The revision
-/// lets the client tell a recovered cluster from an outdated one.
-pub fn cluster_changed(expected: u64, own: u64, revision: Revision) -> Status {
+/// lets the client tell a recovered cluster from an outdated one, and `successor` from an unrelated one.
+pub fn cluster_changed(expected: u64, own: u64, revision: Revision, is_successor: bool) -> Status {
     let text = format!(
         "tenure: the request is for cluster {expected:x}, but this member belongs to cluster {own:x}; \
          the cluster was recovered, or the endpoint is wrong"
     );
-    let metadata = HashMap::from([
+    let mut metadata = HashMap::from([
         ("cluster_id".to_owned(), format!("{own:x}")),
         ("revision".to_owned(), revision.0.to_string()),
     ]);
+    if is_successor {
+        metadata.insert("successor".to_owned(), "true".to_owned());
+    }
     ErrorKind::NotServed.attach(with_reason(Code::FailedPrecondition, "CLUSTER_CHANGED", text, metadata))
 }
 

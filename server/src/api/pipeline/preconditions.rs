@@ -14,6 +14,7 @@ use crate::api::header::Headers;
 use crate::api::reason;
 use crate::methods::{Method, ServedBy};
 use crate::node::View;
+use crate::peers::Peers;
 use crate::retry::ErrorKind;
 
 // Static, because parsing a name costs more than looking it up.
@@ -24,6 +25,7 @@ static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 pub struct Preconditions {
     pub headers: Headers,
     pub view: Arc<View>,
+    pub peers: Peers,
 }
 
 impl Preconditions {
@@ -43,7 +45,13 @@ impl Preconditions {
                 )));
             };
             if expected != own && expected != 0 {
-                return Err(reason::cluster_changed(expected, own, self.view.machine().revision()));
+                let is_successor = self.peers.timeline().is_some_and(|timeline| {
+                    timeline.source_cluster == expected
+                        || timeline.predecessors.contains(&expected)
+                        || timeline.replaced.iter().any(|replaced| replaced.cluster == expected)
+                });
+                let revision = self.view.machine().revision();
+                return Err(reason::cluster_changed(expected, own, revision, is_successor));
             }
         }
         Ok(())
