@@ -12,6 +12,6 @@ mod slot;
 
 pub use calls::{Latest, Start, check, finish, inspect, start};
 pub use period::Zone;
-pub use record::{Record, RunState};
+pub use record::{JITTER_DIVISOR, Record, RunState};
 pub use retire::retire;
 pub use slot::{Claim, Runner, Slot};

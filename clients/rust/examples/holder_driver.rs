@@ -1,6 +1,5 @@
 //! Runs jobs under locks and terms for the end-to-end test of holders.
-//! `clients/conformance/README.md` describes the commands and events. Uses only released API, so
-//! that it also builds with earlier versions of the library.
+//! `clients/conformance/README.md` describes the commands and events.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -32,6 +31,7 @@ struct JobControl {
 /// Executes one JSON command per line of standard input, until the input is closed.
 async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let mut owners = HashMap::new();
+    let mut instances = Vec::new();
     let mut jobs: HashMap<String, JobControl> = HashMap::new();
 
     while let Some(line) = spawn_blocking(|| std::io::stdin().lines().next()).await? {
@@ -51,6 +51,18 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
                     let _ = owner.client.close().await;
                     emit(&client, "closed", json!({}));
                 });
+            }
+            ("shutdown", _) => {
+                let owner = owners[&client].clone();
+                spawn_local(async move {
+                    // If this fails, work still runs.
+                    let _ = owner.client.shutdown(seconds(&command["grace"])).await;
+                    emit(&client, "closed", json!({}));
+                });
+            }
+            ("register", _) => {
+                let instance = owners[&client].client.registry().instance(text(&command["service"]), &client);
+                instances.push(spawn_local(instance.endpoint("", "127.0.0.1", 80).register()));
             }
             ("start", _) => {
                 let (sender, operations) = mpsc::channel(16);
@@ -231,7 +243,10 @@ impl Work {
         while self.lost_at.is_none_or(|lost_at| now() < lost_at + self.job.linger) {
             self.tick(held);
             tokio::select! {
-                operation = self.job.operations.recv() => return operation.filter(|operation| operation != "finish"),
+                operation = self.job.operations.recv() => match operation {
+                    Some(operation) if operation == "nest" => self.take_inner_lock(held).await,
+                    operation => return operation.filter(|operation| operation != "finish"),
+                },
                 _ = &mut release_request, if !was_requested => {
                     was_requested = true;
                     emit(&self.job.id, "asked", json!({}));
@@ -240,6 +255,14 @@ impl Work {
             }
         }
         None
+    }
+
+    async fn take_inner_lock(&self, held: &Held) {
+        let lock = held.session().client().lock(format!("{}-inner", self.job.name));
+        match lock.run(|_| async {}).await {
+            Ok(()) => emit(&self.job.id, "nested", json!({})),
+            Err(error) => emit(&self.job.id, "unsure", json!({ "text": error.to_string() })),
+        }
     }
 
     /// Works until the next command without checking the grant, and then writes under its guard.

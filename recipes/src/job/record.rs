@@ -9,6 +9,9 @@ use crate::refusal::{Reason, Refusal};
 const ERROR_BYTES_MAX: usize = 256;
 /// Time by which a trigger may follow its usual time.
 const GRACE_S: i64 = 1_800;
+/// A regular trigger varies by less than the period divided by this. For a day, that covers
+/// daylight saving time.
+pub const JITTER_DIVISOR: i64 = 20;
 
 /// The latest run of a job. docs/scheduled-jobs.md describes the fields. Version 0.2.0 neither
 /// writes nor preserves those after `error`.
@@ -134,6 +137,28 @@ impl Record {
         let zone = Zone::named(self.time_zone.as_deref().unwrap_or("")).ok()?;
         let trigger_s = self.trigger_unix_ms.unwrap_or(self.started_unix_ms) / 1_000;
         Some(zone.one_period_after(trigger_s, self.period_s).saturating_add(GRACE_S).saturating_mul(1_000))
+    }
+
+    /// Returns the slot and the trigger of the latest run that was due after this one and has not
+    /// started. Returns `None` too if the job's schedule is not regular.
+    pub fn missed(&self, now_unix_ms: i64) -> Option<(i64, i64)> {
+        if self.period_s <= 0 || self.overdue_after_s.is_some() {
+            return None;
+        }
+        let zone = Zone::named(self.time_zone.as_deref().unwrap_or("")).ok()?;
+        let trigger_s = self.trigger_unix_ms.unwrap_or(self.started_unix_ms) / 1_000;
+
+        // The scheduler may be about to start the run. A change of the local clock can add a period.
+        let due_s = now_unix_ms / 1_000 - GRACE_S.min(self.period_s / JITTER_DIVISOR);
+        let periods = due_s.checked_sub(trigger_s)? / self.period_s + 1;
+        let later = |unix_s: i64, periods: i64| match self.period_s {
+            ..=HOUR_S => unix_s.saturating_add(periods.saturating_mul(self.period_s)),
+            _ => zone.one_period_after(unix_s, periods.saturating_mul(self.period_s)),
+        };
+        let periods = (1..=periods).rev().find(|periods| later(trigger_s, *periods) <= due_s)?;
+
+        // The slot keeps its distance from the trigger, which matters if the job names its slots.
+        Some((later(self.slot, periods), later(trigger_s, periods).saturating_mul(1_000)))
     }
 
     fn with_own_success(mut self) -> Record {

@@ -102,6 +102,24 @@ fn rerun_repeats_the_failed_slot_and_leaves_the_next_one_free() {
 }
 
 #[test]
+fn rerun_makes_up_the_latest_missed_slot() {
+    let member = Single::start(&[]);
+    for (state, age_h, missed_days) in [("succeeded", 34, 1), ("succeeded", 82, 3), ("failed", 34, 1)] {
+        let last = stage_run(&member, state, age_h * 3_600);
+        let slot = member.ok("lock job --rerun -- sh -c 'echo $TENURE_SLOT'");
+        assert_eq!(slot.trim(), (last.slot + missed_days * 86_400).to_string());
+
+        let trigger_unix_ms = last.trigger_unix_ms.map(|unix_ms| unix_ms + missed_days * 86_400_000);
+        assert_eq!(stored_run(&member).trigger_unix_ms, trigger_unix_ms);
+        assert!(member.err("lock job --rerun -- true").1.contains("no later one is due"));
+    }
+
+    let failed = stage_run(&member, "failed", 34 * 3_600);
+    member.ok(&format!("lock job --rerun --slot {} -- true", failed.slot));
+    assert_eq!(stored_run(&member).slot, failed.slot);
+}
+
+#[test]
 fn rerun_keeps_the_settings_and_needs_a_failed_run() {
     let member = Single::start(&[]);
     let refuses = |flags: &str, expected: i32, cause: &str| {
@@ -124,7 +142,7 @@ fn rerun_keeps_the_settings_and_needs_a_failed_run() {
 #[test]
 fn unscheduled_run_after_a_failure_warns_that_it_takes_a_new_slot() {
     let member = Single::start(&[]);
-    for (state, age_h, warns) in [("failed", 34, true), ("failed", 24, false), ("succeeded", 34, false)] {
+    for (state, age_h, warns) in [("failed", 34, true), ("failed", 24, false), ("succeeded", 48, false)] {
         stage_run(&member, state, age_h * 3_600);
         let output = printed(&member.run("lock job --once-per 1d -q -- echo ran"));
         assert!(

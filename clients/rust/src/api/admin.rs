@@ -15,15 +15,16 @@ use crate::connection::client::{Client, Retry};
 use crate::connection::error::Error;
 use crate::connection::feed::Feed;
 
-/// Access to the calls for operators. All of them are idempotent, and are repeated until a member
-/// responds or the timeout passes.
+/// Access to the calls for operators. They are repeated until a member responds or the timeout
+/// passes, unless a late copy could undo a later change. Such a call fails with [`Error::Unknown`] if
+/// its response is lost.
 #[derive(Clone)]
 pub struct Admin {
     client: Client,
 }
 
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident($service:ident . $method:ident: $request:ty) -> $response:ty;)*) => {
+    ($($(#[$doc:meta])* $name:ident($service:ident . $method:ident: $request:ty) -> $response:ty $(, repeatable if $is_repeatable:expr)?;)*) => {
         impl Admin {
             $(
                 $(#[$doc])*
@@ -31,7 +32,10 @@ macro_rules! calls {
                     let send = |channel, request| async move {
                         $service::new(channel).max_decoding_message_size(usize::MAX).$method(request).await
                     };
-                    self.client.call(Retry::Idempotent, request, send).await
+                    let conditions: &[fn(&$request) -> bool] = &[$($is_repeatable)?];
+                    let is_repeatable = conditions.iter().all(|condition| condition(&request));
+                    let retry = if is_repeatable { Retry::Idempotent } else { Retry::IfNotExecuted };
+                    self.client.call(retry, request, send).await
                 }
             )*
         }
@@ -47,7 +51,8 @@ calls! {
     /// Asks a holder to release its lock.
     request_release(LocksClient.request_release: RequestLockReleaseRequest) -> RequestLockReleaseResponse;
     /// Reads or replaces a lock's policy.
-    lock_policy(LocksClient.policy: LockPolicyRequest) -> LockPolicyResponse;
+    lock_policy(LocksClient.policy: LockPolicyRequest) -> LockPolicyResponse,
+        repeatable if |request| request.set.is_none();
     /// Returns whether a token belongs to a current holder.
     check_lock_token(LocksClient.check_token: CheckLockTokenRequest) -> CheckLockTokenResponse;
     list_elections(ElectionsClient.list: ListElectionsRequest) -> ListElectionsResponse;
@@ -60,9 +65,11 @@ calls! {
     /// Ends the term with this token, regardless of its leader.
     depose(ElectionsClient.depose: DeposeRequest) -> DeposeResponse;
     /// Deletes an election with its policy and history, unless it is in use.
-    delete_election(ElectionsClient.delete: DeleteElectionRequest) -> DeleteElectionResponse;
+    delete_election(ElectionsClient.delete: DeleteElectionRequest) -> DeleteElectionResponse,
+        repeatable if |_| false;
     /// Reads or replaces an election's policy.
-    election_policy(ElectionsClient.policy: ElectionPolicyRequest) -> ElectionPolicyResponse;
+    election_policy(ElectionsClient.policy: ElectionPolicyRequest) -> ElectionPolicyResponse,
+        repeatable if |request| request.set.is_none();
     /// Enters an election as a candidate, or returns the state of the existing candidacy. Most
     /// applications should use [`Candidate::run`](crate::Candidate::run) instead.
     stand(ElectionsClient.stand: CampaignRequest) -> StandResponse;
@@ -70,24 +77,30 @@ calls! {
     update_candidate(ElectionsClient.update_candidate: UpdateCandidateRequest) -> UpdateCandidateResponse;
     list_services(RegistryClient.list_services: ListServicesRequest) -> ListServicesResponse;
     lookup(RegistryClient.lookup: LookupRequest) -> LookupResponse;
-    set_service_policy(RegistryClient.set_service_policy: SetServicePolicyRequest) -> SetServicePolicyResponse;
+    set_service_policy(RegistryClient.set_service_policy: SetServicePolicyRequest) -> SetServicePolicyResponse,
+        repeatable if |request| request.if_revision != 0;
     /// Returns the results of the latest health checks of remote instances.
     inspect_checks(RegistryClient.inspect_checks: InspectChecksRequest) -> InspectChecksResponse;
     /// Confirms that the instances kept by mass-loss protection are lost.
-    end_protection(RegistryClient.end_protection: EndProtectionRequest) -> EndProtectionResponse;
+    end_protection(RegistryClient.end_protection: EndProtectionRequest) -> EndProtectionResponse,
+        repeatable if |_| false;
     /// Registers a remote instance, which the members check. [`Registry::instance`](crate::Registry::instance)
     /// registers the calling process and sends its heartbeats.
     register(RegistryClient.register: RegisterRequest) -> RegisterResponse;
-    set_instance(RegistryClient.set_instance: SetInstanceRequest) -> SetInstanceResponse;
+    set_instance(RegistryClient.set_instance: SetInstanceRequest) -> SetInstanceResponse,
+        repeatable if |request| request.if_revision != 0;
     /// Stores or deletes the kept drain of a host, which applies to instances that register there.
-    set_host_drain(RegistryClient.set_host_drain: SetHostDrainRequest) -> SetHostDrainResponse;
+    set_host_drain(RegistryClient.set_host_drain: SetHostDrainRequest) -> SetHostDrainResponse,
+        repeatable if |_| false;
     /// Lists the kept drains of hosts.
     list_host_drains(RegistryClient.list_host_drains: ListHostDrainsRequest) -> ListHostDrainsResponse;
-    deregister(RegistryClient.deregister: DeregisterRequest) -> DeregisterResponse;
+    deregister(RegistryClient.deregister: DeregisterRequest) -> DeregisterResponse,
+        repeatable if |request| request.incarnation != 0;
     /// Lists what needs attention, as one member sees it.
     list_problems(ProblemsClient.list: ListProblemsRequest) -> ListProblemsResponse;
     /// Deletes what remains of a service, host or job, unless it is in use.
-    retire(ProblemsClient.retire: RetireRequest) -> RetireResponse;
+    retire(ProblemsClient.retire: RetireRequest) -> RetireResponse,
+        repeatable if |_| false;
     list_sessions(SessionsClient.list: ListSessionsRequest) -> ListSessionsResponse;
     session(SessionsClient.get: GetSessionRequest) -> GetSessionResponse;
     kill_session(SessionsClient.kill: KillSessionRequest) -> KillSessionResponse;

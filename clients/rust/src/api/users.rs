@@ -35,8 +35,8 @@ calls! {
     /// Returns whether authentication is on.
     Idempotent status(auth_status: AuthStatusRequest) -> AuthStatusResponse;
     /// Turns authentication on. The user `root` with the role `root` must exist.
-    Idempotent enable(auth_enable: AuthEnableRequest) -> AuthEnableResponse;
-    Idempotent disable(auth_disable: AuthDisableRequest) -> AuthDisableResponse;
+    IfNotExecuted enable(auth_enable: AuthEnableRequest) -> AuthEnableResponse;
+    IfNotExecuted disable(auth_disable: AuthDisableRequest) -> AuthDisableResponse;
     IfNotExecuted add(user_add: AuthUserAddRequest) -> AuthUserAddResponse;
     /// Returns the roles of a user.
     Idempotent get(user_get: AuthUserGetRequest) -> AuthUserGetResponse;
@@ -44,7 +44,7 @@ calls! {
     IfNotExecuted remove(user_delete: AuthUserDeleteRequest) -> AuthUserDeleteResponse;
     /// Changes a password. As in etcd, a user without one still has none: see [`Users::set_password`].
     IfNotExecuted change_password(user_change_password: AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse;
-    Idempotent grant_role(user_grant_role: AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
+    IfNotExecuted grant_role(user_grant_role: AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
     IfNotExecuted revoke_role(user_revoke_role: AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse;
     IfNotExecuted add_role(role_add: AuthRoleAddRequest) -> AuthRoleAddResponse;
     /// Returns the permissions of a role.
@@ -52,7 +52,7 @@ calls! {
     Idempotent roles(role_list: AuthRoleListRequest) -> AuthRoleListResponse;
     IfNotExecuted remove_role(role_delete: AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
     /// Grants a permission to a role, replacing any existing permission for the same key range.
-    Idempotent grant_permission(role_grant_permission: AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
+    IfNotExecuted grant_permission(role_grant_permission: AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
     IfNotExecuted revoke_permission(role_revoke_permission: AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
 }
 

@@ -52,7 +52,7 @@ struct Shared {
 pub(crate) enum Retry {
     /// Always, even to a recovered cluster: the call depends on no earlier response.
     Stateless,
-    /// Always within one cluster: the call is a read or an idempotent write.
+    /// Always within one cluster: the call is a read, or a write whose late copy has no effect.
     Idempotent,
     /// Only if the previous attempt was certainly not executed.
     IfNotExecuted,
@@ -330,7 +330,7 @@ impl Client {
         self.check_cluster().map_err(Fault::Definite)?;
 
         // Box this large future, which would otherwise inflate the future of every caller.
-        let call = Box::pin(async { self.authenticated(pool.pinned_channel(route), send).await });
+        let call = Box::pin(async { self.authenticated(route, send).await });
         let response = tokio::select! {
             biased;
             _ = self.lifecycle().closed() => return Err(Fault::Definite(Error::Closed)),
@@ -365,38 +365,50 @@ impl Client {
 
     /// Sends a request, after logging in if necessary. If the auth token is rejected, logs in again
     /// and retries once.
-    async fn authenticated<T, F, A>(&self, channel: Channel, send: F) -> Result<T, Fault>
+    async fn authenticated<T, F, A>(&self, route: Route, send: F) -> Result<T, Fault>
     where
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        let generation = channel.generation();
-        // If only the login's response is lost, the request itself was certainly not executed.
-        let login_failed = |status| match self.fault(&status, generation) {
-            Fault::Lost(text) => Fault::NotExecuted(text),
-            Fault::Busy { text, .. } => Fault::Busy { text, may_be_executed: false },
-            Fault::WrongCluster { text, .. } => Fault::WrongCluster { text, was_executed: false },
-            fault => fault,
-        };
-        channel.ensure_logged_in().await.map_err(login_failed)?;
+        let channel = self.pool().pinned_channel(route);
+        if let Err(status) = channel.ensure_logged_in().await {
+            return Err(self.login_fault(&status, route).await);
+        }
 
         let token = channel.token();
         match send(channel.clone()).await {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) if self.shared.login.is_needed_after(&status) => {}
-            Err(status) => return Err(self.fault(&status, generation)),
+            Err(status) => return Err(self.fault(&status, route).await),
         }
 
-        channel.log_in(token).await.map_err(login_failed)?;
-        send(channel).await.map(Response::into_inner).map_err(|status| self.classify(&status, generation))
+        if let Err(status) = channel.log_in(token).await {
+            return Err(self.login_fault(&status, route).await);
+        }
+        let status = match send(channel).await {
+            Ok(response) => return Ok(response.into_inner()),
+            Err(status) => status,
+        };
+        Err(self.classify(&status, route).await)
     }
 
-    /// Converts the status of a call of `generation` to a [`Fault`]. A refusal by another cluster
-    /// may move the client to that cluster.
-    fn fault(&self, status: &Status, generation: Generation) -> Fault {
-        let observed =
-            refusing_cluster(status).map(|(id, revision)| self.pool().pin.observe(generation, id, revision));
-        let Some(Err(mismatch)) = observed else { return Fault::from_status(status) };
+    /// Converts the status of a login. The request itself was certainly not executed.
+    async fn login_fault(&self, status: &Status, route: Route) -> Fault {
+        match self.fault(status, route).await {
+            Fault::Lost(text) => Fault::NotExecuted(text),
+            Fault::Busy { text, .. } => Fault::Busy { text, may_be_executed: false },
+            Fault::WrongCluster { text, .. } => Fault::WrongCluster { text, was_executed: false },
+            fault => fault,
+        }
+    }
+
+    /// Converts the status of a call to a [`Fault`]. A refusal by another cluster may move the client
+    /// to that cluster.
+    async fn fault(&self, status: &Status, route: Route) -> Fault {
+        let Some(other) = refusing_cluster(status) else { return Fault::from_status(status) };
+        let Err(mismatch) = self.pool().consider(route, other).await else {
+            return Fault::from_status(status);
+        };
 
         let was_executed = false;
         Fault::from_mismatch(mismatch, was_executed)
@@ -404,13 +416,13 @@ impl Client {
 
     /// Converts a status to a [`Fault`]. If the client has credentials, an auth error is retryable
     /// and makes the next call log in again.
-    fn classify(&self, status: &Status, generation: Generation) -> Fault {
+    async fn classify(&self, status: &Status, route: Route) -> Fault {
         if self.shared.login.is_needed_after(status) {
             // A stream can open and fail only afterwards, so reopening it alone would never log in.
             self.shared.login.expire();
             Fault::NotExecuted(status.message().to_owned())
         } else {
-            self.fault(status, generation)
+            self.fault(status, route).await
         }
     }
 
@@ -428,7 +440,7 @@ impl Client {
             message = stream.message() => match message {
                 Ok(Some(message)) => return Ok(Some(message)),
                 Ok(None) => Fault::Lost("the member ended the stream".into()),
-                Err(status) => self.classify(&status, route.generation),
+                Err(status) => self.classify(&status, *route).await,
             },
             () = self.pool().abandoned(*route) => return Ok(None),
             () = tokio::time::sleep(deadline.since(Moment::now())) => Fault::Lost("the stream timed out".into()),

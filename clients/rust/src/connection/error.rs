@@ -211,11 +211,22 @@ impl Fault {
     }
 }
 
-/// Returns the cluster ID and revision of a member that refused a call for another cluster.
-pub(crate) fn refusing_cluster(status: &Status) -> Option<(u64, i64)> {
+/// The cluster of a member that has refused a call for another one.
+#[derive(Clone, Copy)]
+pub(crate) struct OtherCluster {
+    pub id: u64,
+    pub revision: i64,
+    /// It was recovered from the cluster that the call was meant for.
+    pub is_successor: bool,
+}
+
+pub(crate) fn refusing_cluster(status: &Status) -> Option<OtherCluster> {
     let info = Some(decode_info(status)).filter(|info| info.reason == CLUSTER_CHANGED)?;
-    let id = u64::from_str_radix(info.metadata.get("cluster_id")?, 16).ok()?;
-    Some((id, info.metadata.get("revision")?.parse().ok()?))
+    Some(OtherCluster {
+        id: u64::from_str_radix(info.metadata.get("cluster_id")?, 16).ok()?,
+        revision: info.metadata.get("revision")?.parse().ok()?,
+        is_successor: info.metadata.contains_key("successor"),
+    })
 }
 
 /// Returns the retry hint of an error.

@@ -2,6 +2,7 @@
 //! it holds.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -38,9 +39,10 @@ pub(crate) trait Resource: Send + Sync {
 
     /// Announces that the client is closing. Returns true if work under a grant may need the
     /// resource, which is then closed after all such work.
-    fn ask_to_stop(&self) -> bool {
-        false
-    }
+    fn ask_to_stop(&self) -> bool;
+
+    /// Announces that the client is shutting down, and will close within `grace`.
+    fn wind_down(self: Arc<Self>, _grace: Duration) {}
 }
 
 pub(crate) struct Lifecycle {
@@ -51,6 +53,9 @@ pub(crate) struct Lifecycle {
     events: broadcast::Sender<ConnectionEvent>,
     /// Has one receiver for each piece of user code that runs under a grant of any session.
     pub running: watch::Sender<()>,
+    /// Has one receiver for each grant that has not been released.
+    pub grants: watch::Sender<()>,
+    is_shutting_down: watch::Sender<bool>,
 }
 
 impl Lifecycle {
@@ -60,6 +65,8 @@ impl Lifecycle {
             closed: watch::Sender::new(None),
             events: broadcast::Sender::new(EVENTS_MAX),
             running: watch::Sender::new(()),
+            grants: watch::Sender::new(()),
+            is_shutting_down: watch::Sender::new(false),
         }
     }
 
@@ -102,6 +109,22 @@ impl Lifecycle {
 
     pub fn subscribe(&self) -> broadcast::Receiver<ConnectionEvent> {
         self.events.subscribe()
+    }
+
+    /// Marks the client as shutting down, and returns the resources that are still open.
+    pub fn begin_shutdown(&self) -> Vec<Arc<dyn Resource>> {
+        self.is_shutting_down.send_replace(true);
+        self.resources.lock().iter().flatten().filter_map(Weak::upgrade).collect()
+    }
+
+    pub fn is_shutting_down(&self) -> bool {
+        *self.is_shutting_down.borrow()
+    }
+
+    /// Waits until a shutdown has begun.
+    pub async fn shutdown_begun(&self) {
+        // Cannot fail: `self` owns the sender.
+        let _ = self.is_shutting_down.subscribe().wait_for(|has_begun| *has_begun).await;
     }
 
     /// Refuses new resources, and returns the adopted ones. Returns `None` after the first call.

@@ -5,6 +5,7 @@
 //! Each move to another cluster begins a *generation*. Sessions, watches and calls remember theirs,
 //! and end or start afresh when it is over.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +20,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::HeaderValue;
 
-use super::error::{Error, Mismatch};
+use super::error::{Error, Mismatch, OtherCluster};
 use super::login::Login;
 
 /// Size of gRPC's prefix of a message: a flag for compression, and the length.
@@ -50,6 +51,8 @@ struct State {
     revision: i64,
     /// The cluster that was last rejected, so that retries do not repeat the warning.
     rejected: u64,
+    /// Clusters that have responded while the pinned one served, and whether each is its successor.
+    rivals: BTreeMap<u64, bool>,
 }
 
 impl ClusterPin {
@@ -80,10 +83,10 @@ impl ClusterPin {
         self.state.borrow().ids.get(generation).map(|(_, metadata)| metadata.clone())
     }
 
-    /// Returns the cluster ID of `generation`, but only to the first caller after it is known.
-    pub fn begin_split_check(&self, generation: Generation) -> Option<u64> {
-        let id = self.state.borrow().ids.get(generation)?.0;
-        (self.compared.swap(id, Ordering::Relaxed) != id).then_some(id)
+    /// Returns true for the first caller after the cluster ID of `generation` is known.
+    pub fn begin_split_check(&self, generation: Generation) -> bool {
+        let id = self.id(generation);
+        id != 0 && self.compared.swap(id, Ordering::Relaxed) != id
     }
 
     /// Fails with the reason [`CLUSTER_CHANGED`](crate::CLUSTER_CHANGED) if `generation` is over.
@@ -127,6 +130,29 @@ impl ClusterPin {
         result
     }
 
+    /// Returns whether [`ClusterPin::observe`] would move to `other`.
+    pub fn would_move(&self, generation: Generation, other: OtherCluster) -> bool {
+        let state = self.state.borrow();
+        state.generation() == generation
+            && other.id != 0
+            && state.objection(other.id, other.revision).is_none()
+    }
+
+    /// Records that `other` has responded while the pinned cluster served. Returns whether that is new.
+    pub fn record_rival(&self, other: OtherCluster) -> bool {
+        let mut is_new = false;
+        self.state.send_if_modified(|state| {
+            is_new = state.rivals.insert(other.id, other.is_successor).is_none();
+            false
+        });
+        is_new
+    }
+
+    /// Returns the cluster ID of `generation`, or 0 before the first response.
+    pub fn id(&self, generation: Generation) -> u64 {
+        self.state.borrow().ids.get(generation).map_or(0, |(id, _)| *id)
+    }
+
     /// Observes the header at the `start` of an encoded response, if it has one.
     pub fn observe_response(&self, generation: Generation, start: &[u8]) -> Result<(), Mismatch> {
         if let [HEADER_TAG, field @ ..] = start
@@ -146,19 +172,26 @@ impl State {
         self.ids.len().saturating_sub(1)
     }
 
-    /// Pins the cluster `id`, unless it is behind the pinned one or was left earlier.
+    /// Returns why the client must not move to another cluster, as a relative clause.
+    fn objection(&self, id: u64, revision: i64) -> Option<String> {
+        if self.ids.iter().any(|(left, _)| *left == id) {
+            Some("which this client has left".to_owned())
+        } else if revision < self.revision {
+            Some(format!("whose revision {revision} is below {}", self.revision))
+        } else {
+            (self.rivals.get(&id) == Some(&false)).then(|| "which has served beside it".to_owned())
+        }
+    }
+
+    /// Pins the cluster `id`, unless there is an objection.
     fn observe(&mut self, id: u64, revision: i64) -> Result<(), Mismatch> {
         match self.ids.last().map(|(pinned, _)| *pinned) {
             None => self.pin(id),
             Some(pinned) if pinned == id => {}
-            Some(pinned) if self.ids.iter().any(|(left, _)| *left == id) => {
-                return Err(self.reject(id, pinned, "which this client has left"));
-            }
-            Some(pinned) if revision < self.revision => {
-                let reason = format!("whose revision {revision} is below {}", self.revision);
-                return Err(self.reject(id, pinned, &reason));
-            }
             Some(pinned) => {
+                if let Some(objection) = self.objection(id, revision) {
+                    return Err(self.reject(id, pinned, &objection));
+                }
                 tracing::warn!("cluster {pinned:x} was replaced by cluster {id:x}; all sessions are lost");
                 self.pin(id);
             }

@@ -54,6 +54,8 @@ pub(crate) struct Pool {
     served: AtomicBool,
     login: Arc<Login>,
     pub pin: Arc<ClusterPin>,
+    /// When probes last found the pinned cluster serving. Held while they run.
+    pub served_at: tokio::sync::Mutex<Option<Moment>>,
     /// The runtime in which the client was created, which drives its connections.
     runtime: tokio::runtime::Handle,
     options: Options,
@@ -217,6 +219,7 @@ impl Pool {
             served: AtomicBool::new(false),
             login: login.clone(),
             pin: Arc::new(ClusterPin::new(login.clone())),
+            served_at: tokio::sync::Mutex::default(),
             runtime: tokio::runtime::Handle::current(),
             options: options.clone(),
             secure: Mutex::new(secure),

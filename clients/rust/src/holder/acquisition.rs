@@ -7,6 +7,7 @@ use tenure_proto::tenure::v1::release_lock_response::Outcome as ReleaseOutcome;
 use tenure_proto::tenure::v1::{
     ElectionResignRequest, Guard, LeaveLockRequest, ReleaseLockRequest, WithdrawRequest,
 };
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::grant::Grant;
@@ -49,6 +50,8 @@ pub(crate) struct Acquisition {
     /// No request that could act on a later grant of the same owner id can still arrive.
     pub is_owner_reusable: bool,
     held: Option<Held>,
+    /// Makes a shutdown wait for the release of the grant.
+    unreleased: Option<watch::Receiver<()>>,
     /// The task that follows an untracked grant.
     follower: Option<JoinHandle<()>>,
     /// A drop hands the acquisition to a task that ends it.
@@ -88,6 +91,7 @@ impl Acquisition {
             is_absent_on_server: false,
             is_owner_reusable: false,
             held: None,
+            unreleased: None,
             follower: None,
             ends_on_drop: true,
         })
@@ -128,6 +132,7 @@ impl Acquisition {
         self.session().core().ledger.lock().record(self.id, &grant);
 
         let held = Held::new(self.identity.clone(), Guard { token, ..guard.unwrap_or_default() }, grant);
+        self.unreleased = Some(self.session().client().lifecycle().grants.subscribe());
         held.check()?;
 
         tracing::debug!(name = held.name(), token, "granted");
@@ -285,6 +290,7 @@ impl Drop for Acquisition {
             let cleanup = Acquisition {
                 identity: self.identity.clone(),
                 held: self.held.take(),
+                unreleased: None,
                 follower: None,
                 ends_on_drop: false,
                 ..*self

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use tenure_proto::tenure::v1::Guard;
 
-use super::acquisition::Identity;
+use super::acquisition::{Identity, Kind};
 use super::grant::Grant;
 use super::nesting;
 use super::running::CLOSE_GRACE;
 use super::session::Session;
+use super::state::Loss;
 use crate::api::kv::Kv;
 use crate::connection::clock::{Moment, sleep_until};
 use crate::connection::error::Error;
@@ -65,11 +66,18 @@ impl Held {
         &self.identity.session
     }
 
-    /// Returns an error if the grant has ended, or its session is closing. This is a cheap local
-    /// check, so call it before each step that has effects outside this process.
+    /// Returns an error if the grant has ended, or its holder is asked to stop. This is a cheap
+    /// local check, so call it before each step that has effects outside this process.
     pub fn check(&self) -> Result<(), Error> {
         self.check_valid()?;
+        if self.identity.kind == Kind::Term && self.is_shutting_down() {
+            return Err(self.session().core().error(Loss::Closed));
+        }
         self.session().check().inspect_err(|_| self.note_closing())
+    }
+
+    fn is_shutting_down(&self) -> bool {
+        self.session().client().lifecycle().is_shutting_down()
     }
 
     /// Records that the holder has been told to stop, if its session is closing.
@@ -114,13 +122,17 @@ impl Held {
         self.session().core().closing_since().map_or(limit, |since| limit.min(since.after(CLOSE_GRACE)))
     }
 
-    /// Waits until the grant has ended or its session is closing, and returns the reason. Await it
-    /// alongside the work.
+    /// Waits until the grant has ended or its holder is asked to stop, and returns the reason. Await
+    /// it alongside the work.
     pub async fn lost(&self) -> Error {
         let error = tokio::select! {
             biased;
             error = self.ended() => error,
             loss = self.session().lost() => self.session().core().error(loss),
+            // A term never ends by itself, so it gets no grace period.
+            () = self.session().client().lifecycle().shutdown_begun(), if self.identity.kind == Kind::Term => {
+                self.session().core().error(Loss::Closed)
+            }
         };
         self.note_closing();
         error
@@ -167,9 +179,10 @@ impl Held {
             output = guarded => output,
         };
 
-        // Work that has seen the request to stop may have returned early.
+        // Work that was asked to stop may have returned early. After `close` without a grace period,
+        // that holds only if it has seen the request.
         self.check_valid()?;
-        if output.is_none() || self.grant.read(|status| status.has_seen_closing) {
+        if output.is_none() || self.is_shutting_down() || self.grant.read(|status| status.has_seen_closing) {
             self.check()?;
         }
         output.ok_or_else(|| Error::Lost("the grant's deadline has passed".into()))

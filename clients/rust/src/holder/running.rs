@@ -21,9 +21,9 @@ impl Running {
 }
 
 /// Waits until no work runs. Fails if some cannot be dropped, because it blocks or is never polled.
-pub(crate) async fn wait_until_idle(running: &watch::Sender<()>) -> Result<(), Error> {
+pub(crate) async fn wait_until_idle(work_ended: impl Future<Output = ()>) -> Result<(), Error> {
     let limit = CLOSE_GRACE * 2;
-    tokio::time::timeout(limit, running.closed()).await.map_err(|_| {
+    tokio::time::timeout(limit, work_ended).await.map_err(|_| {
         Error::refused(format!(
             "tasks are still running {limit:?} after closing; their grants are kept until they return"
         ))

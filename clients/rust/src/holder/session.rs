@@ -175,6 +175,10 @@ impl Session {
         ttl: Duration,
         labels: BTreeMap<String, String>,
     ) -> Result<Session, Error> {
+        if client.lifecycle().is_shutting_down() && !nesting::is_under_lock(client) {
+            return Err(Error::Closed);
+        }
+
         let SessionLease { id, ttl_s, generation, sent, opened_unix_ms, is_plain_lease, tracks_acquisitions } =
             SessionLease::obtain(client, whole_seconds(ttl).max(1), labels).await?;
         let client = &client.without_deadline();
@@ -298,7 +302,7 @@ impl Session {
         if nesting::enclosing().iter().any(|grant| grant.session.id() == self.id()) {
             return Ok(());
         }
-        running::wait_until_idle(&self.core().running).await?;
+        running::wait_until_idle(self.core().running.closed()).await?;
         closing.await.unwrap_or(Err(Error::Closed))
     }
 }

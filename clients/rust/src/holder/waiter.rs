@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::acquisition::Kind;
+use super::nesting;
 use super::session::Session;
 use super::state::{Loss, State};
 use crate::connection::backoff::Backoff;
@@ -85,9 +87,32 @@ impl SessionSource {
         }
     }
 
-    /// Runs `wait_for_grant` with a session. While a wait limit lasts, repeats it with a new session
-    /// after an outage has ended the previous one. `ttl` applies to [`SessionSource::Own`].
+    /// Runs `wait_for_grant` with a session. A shutdown ends that, unless running work waits for a
+    /// further lock. `ttl` applies to [`SessionSource::Own`].
     pub async fn wait<T, A: Future<Output = Result<T, Error>>>(
+        &self,
+        client: &Client,
+        kind: Kind,
+        ttl: Duration,
+        wait: Wait,
+        wait_for_grant: impl Fn(Session) -> A,
+    ) -> Result<T, Error> {
+        let shutdown = async {
+            client.lifecycle().shutdown_begun().await;
+            if kind == Kind::Lock && nesting::is_under_lock(client) {
+                std::future::pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = shutdown => Err(Error::Closed),
+            result = self.wait_through_outages(client, ttl, wait, wait_for_grant) => result,
+        }
+    }
+
+    /// While a wait limit lasts, repeats `wait_for_grant` with a new session after an outage has
+    /// ended the previous one.
+    async fn wait_through_outages<T, A: Future<Output = Result<T, Error>>>(
         &self,
         client: &Client,
         ttl: Duration,

@@ -307,7 +307,7 @@ impl Candidate {
     async fn wait_until_elected(&self, limit: Option<Duration>) -> Result<Option<Leadership>, Error> {
         let wait = Wait::new(limit);
         let campaign = |session| self.campaign_in(session, wait, limit.is_some());
-        self.session.wait(&self.client, self.ttl, wait, campaign).await
+        self.session.wait(&self.client, Kind::Term, self.ttl, wait, campaign).await
     }
 
     /// Campaigns in one session. Fails if the session is lost or waiting would deadlock. On `None`,

@@ -202,7 +202,7 @@ impl Lock {
     ) -> Result<Option<Locked>, Error> {
         let wait = Wait::new(limit);
         let acquire = |session| self.acquire_in(session, wait, limit.is_some());
-        self.session.wait(&self.client, self.ttl, wait, acquire).await
+        self.session.wait(&self.client, Kind::Lock, self.ttl, wait, acquire).await
     }
 
     /// Waits for the lock in one session. If the server ends the request or the grant before the

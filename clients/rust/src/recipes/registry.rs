@@ -14,7 +14,7 @@ use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome as SetOutcome;
 use tenure_proto::tenure::v1::{
     DeregisterRequest, Drain, Endpoint, Health, Heartbeat, HeartbeatRequest, RegisterRequest,
-    RegisterResponse, Registration, SetInstanceRequest,
+    RegisterResponse, Registration, SetInstanceRequest, SetInstanceResponse,
 };
 use tokio::sync::{Notify, watch};
 use tonic::Code;
@@ -32,6 +32,11 @@ use crate::connection::pin::Generation;
 
 /// The [`Error::reason`] of a refused registration whose id belongs to another live process.
 pub const ALREADY_REGISTERED: &str = "ALREADY_REGISTERED";
+
+/// Number of times that a drain is sent while the instance keeps changing.
+const DRAIN_ATTEMPTS_MAX: usize = 10;
+/// The longest deadline of a drain that the server accepts.
+const DRAIN_MAX_S: i64 = 86_400;
 
 /// Access to the service registry.
 #[derive(Clone)]
@@ -73,29 +78,51 @@ impl Registry {
     /// Stops routing new traffic to an instance. The instance has until the deadline in `drain` to
     /// finish its in-flight work. Set `persistent` for a drain that survives its restart.
     pub async fn drain(&self, service: &str, id: &str, drain: Drain) -> Result<(), Error> {
-        let request = SetInstanceRequest {
-            service: service.to_owned(),
-            id: id.to_owned(),
-            change: Some(Change::Drain(drain)),
-            ..SetInstanceRequest::default()
-        };
-        let send = |channel, request| async move { registry(channel).set_instance(request).await };
-        let response = self.client.call(Retry::Idempotent, request, send).await?;
+        let request = drain_request(service.to_owned(), id.to_owned(), drain);
+        send_drain(&self.client, request, None).await
+    }
+}
 
-        match response.outcome() {
-            SetOutcome::Set | SetOutcome::Unspecified => Ok(()),
+fn drain_request(service: String, id: String, drain: Drain) -> SetInstanceRequest {
+    // No instance has this revision, so the first response gives the current one.
+    let if_revision = 1;
+    SetInstanceRequest { service, id, change: Some(Change::Drain(drain)), force: false, if_revision }
+}
+
+/// Sends a drain for the instance's current revision, so that a late copy has no effect. Fails if
+/// the instance has another incarnation than the given one.
+async fn send_drain(
+    client: &Client,
+    mut request: SetInstanceRequest,
+    incarnation: Option<i64>,
+) -> Result<(), Error> {
+    let SetInstanceRequest { service, id, .. } = request.clone();
+
+    for _ in 0..DRAIN_ATTEMPTS_MAX {
+        let response = client.admin().set_instance(request.clone()).await?;
+        let outcome = response.outcome();
+        let SetInstanceResponse { instance, routable, .. } = response;
+        let instance = instance.unwrap_or_default();
+        if instance.registration.zip(incarnation).is_some_and(|(stored, own)| stored.incarnation != own) {
+            return Err(Error::refused(format!(
+                "instance {id} of {service} was taken over by another process"
+            )));
+        }
+
+        match outcome {
+            SetOutcome::Changed => request.if_revision = instance.mod_revision,
+            SetOutcome::Set | SetOutcome::Unspecified => return Ok(()),
             SetOutcome::NotRegistered => {
-                Err(Error::refused(format!("service {service} has no instance {id}")))
+                return Err(Error::refused(format!("service {service} has no instance {id}")));
             }
-            SetOutcome::MinAvailable => Err(Error::refused(format!(
-                "draining {id} would leave {} routable instances of {service}, fewer than its policy requires",
-                response.routable
-            ))),
-            SetOutcome::Changed => Err(Error::refused(format!(
-                "instance {id} of {service} was modified concurrently; check it and retry"
-            ))),
+            SetOutcome::MinAvailable => {
+                return Err(Error::refused(format!(
+                    "draining {id} would leave {routable} routable instances of {service}, fewer than its policy requires"
+                )));
+            }
         }
     }
+    Err(Error::refused(format!("instance {id} of {service} was modified concurrently; check it and retry")))
 }
 
 /// The description of an instance that is to be registered.
@@ -204,6 +231,10 @@ impl Instance {
     /// reason [`ALREADY_REGISTERED`] if another live process has the id, unless
     /// [`Instance::takeover`] is set.
     pub async fn register(self) -> Result<Registered, Error> {
+        if self.client.lifecycle().is_shutting_down() {
+            return Err(Error::Closed);
+        }
+
         let service = self.registration.service.clone();
         let id = self.registration.id.clone();
         let desired = Desired { registration: self.registration, health: self.health, note: String::new() };
@@ -243,6 +274,10 @@ impl Instance {
             client: self.client.clone(),
         });
         self.client.lifecycle().adopt(shared.clone()).await?;
+        // A shutdown that began during the request may have missed this instance.
+        if self.client.lifecycle().is_shutting_down() {
+            return shared.close().await.and(Err(Error::Closed));
+        }
 
         // Use separate tasks, so that a blocking health check does not delay heartbeats.
         shared.spawn(send_heartbeats(shared.clone(), generation, ttl, sent));
@@ -343,25 +378,9 @@ impl Registered {
     /// Drains this instance: it receives no new work from now on. Finish the remaining work, then
     /// call [`Registered::deregister`]. Fails if another process has taken the id.
     pub async fn drain(&self, deadline: Duration) -> Result<(), Error> {
-        let (service, id) = self.shared.desired.lock().identity();
-
-        // A drain request has no incarnation, so check with a heartbeat that no other process has
-        // taken the id over. This heartbeat does not change the health.
-        let incarnation = self.shared.desired.lock().registration.incarnation;
-        let heartbeat =
-            Heartbeat { service: service.clone(), id: id.clone(), incarnation, ..Heartbeat::default() };
-        let request = HeartbeatRequest { heartbeats: vec![heartbeat] };
-        let send = |channel, request| async move { registry(channel).beat(request).await };
-        let response = self.client.call(Retry::Idempotent, request, send).await?;
-        if response.results.iter().any(|result| result.outcome() == HeartbeatOutcome::Superseded) {
-            return Err(Error::refused(format!(
-                "instance {id} of {service} was taken over by another process"
-            )));
-        }
-
-        let deadline_s = whole_seconds(deadline).max(1);
-        let drain = Drain { deadline_s, ..Drain::default() };
-        Registry::new(self.client.clone()).drain(&service, &id, drain.clone()).await?;
+        let drain = Drain { deadline_s: whole_seconds(deadline).max(1), ..Drain::default() };
+        let force = false;
+        self.shared.send_drain(drain.clone(), force).await?;
 
         // Kept so that the drain can be restored if the registry loses the instance.
         *self.shared.drain.lock() = Some(drain);
@@ -403,6 +422,24 @@ impl Resource for Shared {
         let request = DeregisterRequest { service, id, incarnation };
         let send = |channel, request| async move { registry(channel).deregister(request).await };
         Box::pin(async move { self.client.call(Retry::Stateless, request, send).await.map(drop) })
+    }
+
+    fn ask_to_stop(&self) -> bool {
+        self.client.lifecycle().is_shutting_down()
+    }
+
+    /// Drains the instance in the background, with retries until it is deregistered.
+    fn wind_down(self: Arc<Self>, grace: Duration) {
+        let deadline_s = whole_seconds(grace).clamp(1, DRAIN_MAX_S);
+        self.drain.lock().get_or_insert(Drain { deadline_s, ..Drain::default() });
+
+        self.clone().spawn(async move {
+            let mut backoff = Backoff::default();
+            while let Err(error) = self.restore_drain().await {
+                tracing::debug!(%error, "cannot drain the instance; retrying");
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
+        });
     }
 }
 
@@ -562,18 +599,18 @@ impl Shared {
     /// Repeats this process's drain request, if any, after the instance had to register again.
     async fn restore_drain(&self) -> Result<(), Error> {
         let Some(drain) = self.drain.lock().clone() else { return Ok(()) };
-        let (service, id) = self.desired.lock().identity();
 
-        // The drain was accepted before, so the policy's minimum of instances must not refuse it.
-        let request = SetInstanceRequest {
-            service,
-            id,
-            change: Some(Change::Drain(drain)),
-            force: true,
-            if_revision: 0,
-        };
-        let send = |channel, request| async move { registry(channel).set_instance(request).await };
-        self.client.call(Retry::Idempotent, request, send).await.map(drop)
+        // The drain was accepted before, or the process ends anyway. So the policy's minimum of
+        // instances must not refuse it.
+        let force = true;
+        self.send_drain(drain, force).await
+    }
+
+    async fn send_drain(&self, drain: Drain, force: bool) -> Result<(), Error> {
+        let (service, id) = self.desired.lock().identity();
+        let incarnation = self.desired.lock().registration.incarnation;
+        let request = SetInstanceRequest { force, ..drain_request(service, id, drain) };
+        send_drain(&self.client, request, Some(incarnation)).await
     }
 
     /// Stops the heartbeats and checks, and wakes [`Registered::replaced`].

@@ -51,6 +51,23 @@ async fn job_that_close_drops_fails() {
 }
 
 #[tokio::test]
+async fn shutdown_keeps_a_lock_until_its_handle_is_released() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let locked = client.lock("job").acquire().await.unwrap();
+
+    let closing = client.clone();
+    let shutdown = tokio::spawn(async move { closing.shutdown(Duration::ZERO).await });
+    with_timeout(locked.lost()).await;
+    assert!(matches!(client.lock("other").try_acquire().await, Err(Error::Closed)));
+    locked.kv().put("step", "last").await.unwrap();
+    assert!(cluster.client().lock("job").try_acquire().await.unwrap().is_none());
+
+    locked.release().await.unwrap();
+    with_timeout(shutdown).await.unwrap().unwrap();
+}
+
+#[tokio::test]
 #[ignore = "takes too long for the default run"]
 async fn blocked_runtime_is_not_taken_for_a_silent_member() {
     let cluster = Cluster::single();

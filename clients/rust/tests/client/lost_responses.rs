@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use tenure_client::proto::tenure::v1::SetInstanceRequest;
+use tenure_client::proto::tenure::v1::set_instance_request::Change;
 use tenure_client::{Client, Error, Options, Remote};
 use tenure_recipes::{Failure, Primitives};
 
@@ -46,6 +48,21 @@ async fn lost_write_response_gives_unknown_outcome_without_retry() {
         assert_eq!(version(direct.get("k").await.unwrap()), before + 1);
         proxy.set(Mode::Cut);
     }
+}
+
+#[tokio::test]
+async fn unconditional_change_of_an_instance_is_not_repeated() {
+    let cluster = Cluster::single();
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    let endpoints = format!("{},{}", proxy.endpoint, cluster.endpoint());
+    let client = Client::with_options(&endpoints, short_timeouts()).unwrap().ordered_endpoints();
+    let _registered = client.registry().instance("web", "a").register().await.unwrap();
+
+    proxy.set(Mode::LoseReplies);
+    let change = Some(Change::Maintenance(true));
+    let request = SetInstanceRequest { service: "web".into(), id: "a".into(), change, ..Default::default() };
+    let result = client.admin().set_instance(request).await;
+    assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
 }
 
 #[tokio::test]

@@ -68,7 +68,11 @@ async fn client_moves_to_a_higher_revision_and_never_returns() {
     let old = Side::start("old", 1).await;
     let new = Side::start("new", 20).await;
     let client = pinned_client(&old, &new).await;
+    // A cluster that the first session finds beside its own would be refused for good.
+    new.proxy.set(Mode::Cut);
     let locked = client.lock("job").ttl(TIMEOUT).acquire().await.unwrap();
+    assert_eq!(name(&client).await.unwrap(), "old");
+    new.proxy.set(Mode::Pass);
 
     // Asking for the status of all endpoints is no reason to move.
     assert!(client.status().await.iter().all(|member| member.status.is_ok()));
@@ -88,6 +92,24 @@ async fn client_moves_to_a_higher_revision_and_never_returns() {
     new.proxy.set(Mode::Cut);
     let text = name(&client).await.unwrap_err().to_string();
     assert!(text.contains("which this client has left"), "{text}");
+}
+
+#[tokio::test]
+async fn client_stays_with_its_cluster_and_never_adopts_one_that_served_beside_it() {
+    let own = Side::start("own", 1).await;
+    let stray = Side::start("stray", 20).await;
+    let second = Proxy::start(own.cluster.endpoint()).await;
+    let endpoints = format!("{},{},{}", own.proxy.endpoint, stray.proxy.endpoint, second.endpoint);
+    let options = Options { request_timeout: Duration::from_secs(3), ..Options::default() };
+    let client = Client::with_options(&endpoints, options).unwrap().ordered_endpoints();
+    assert_eq!(name(&client).await.unwrap(), "own");
+
+    own.proxy.set(Mode::Cut);
+    assert_eq!(name(&client).await.unwrap(), "own");
+
+    second.set(Mode::Cut);
+    let text = name(&client).await.unwrap_err().to_string();
+    assert!(text.contains("which has served beside it"), "{text}");
 }
 
 #[tokio::test]

@@ -32,8 +32,8 @@ A lock only prevents overlap: if cron starts a short job on three hosts, it runs
 seconds) in the key once/NAME, and the others exit with 0. Days start at midnight UTC and weeks on
 Thursday; use --time-zone for local days, and --slot for months. The wait for the lock ends with the
 period, and lasts at least 3s, also with --try. `tenure show NAME` prints the latest run, and
-`tenure retire job NAME` resets the job. --rerun repeats a failed run without using up the current
-period; it exits with 77 if there is none.
+`tenure retire job NAME` resets the job. --rerun makes up a failed or missed run without using up the
+current period; it exits with 77 if there is none.
 
 Locks are not reentrant. A nested `tenure lock` or `tenure elect` that would wait for its own caller
 fails with 77, or with 75 if --wait is set. Callers are identified by TENURE_OUTER_SESSIONS; unset

@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args};
 use tenure_client::{Lock, Once, Run, RunState, Started};
 use tenure_proto::tenure::v1::JobTrigger;
 use tenure_recipes::Refusal;
-use tenure_recipes::job::{Slot, Zone};
+use tenure_recipes::job::{JITTER_DIVISOR, Record, Slot, Zone};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -18,9 +18,6 @@ const DAY_S: u64 = 86_400;
 const PERIOD_MAX: Duration = Duration::from_secs(366 * DAY_S);
 /// Time limit for reading the previous run, which serves only for a warning.
 const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(1);
-/// A regular trigger varies by less than the period divided by this. For a day, that covers
-/// daylight saving time.
-const JITTER_DIVISOR: i64 = 20;
 
 #[derive(Args, Default)]
 #[command(group = ArgGroup::new("schedule").multiple(true).conflicts_with("shared"))]
@@ -42,7 +39,7 @@ pub struct OnceArgs {
     /// Start CMD again if its run in this period failed or was interrupted
     #[arg(long, requires = "schedule")]
     retry: bool,
-    /// Repeat the latest run, which must have failed or been interrupted, with its slot and schedule
+    /// Run the latest due slot, which must have failed or been missed, with the job's schedule
     #[arg(long, group = "schedule")]
     rerun: bool,
     /// Print nothing if CMD is skipped because it was already started
@@ -85,17 +82,38 @@ impl OnceArgs {
 
         let refusal = |cause: &str| format!("cannot rerun {name}: {cause}; see `tenure show {name}`");
         let run = lock.last_run().await?.ok_or_else(|| Failure::failed(refusal("it has never run")))?;
-        if run.state == RunState::Succeeded {
-            return Err(Failure::failed(refusal("its latest run has succeeded")));
-        }
         if run.state == RunState::Started && !lock.is_interrupted(&run).await? {
             return Err(Failure::not_acquired(refusal("it is still running")));
         }
-        if self.slot.is_some() && slot != run.slot {
-            let cause = format!("--slot differs from the failed slot {}", jobs::format_slot(run.slot));
+
+        // `--slot` can also select a failed run before a missed one.
+        let missed = Record::from(run.clone()).missed(self.trigger_unix_ms);
+        let failed = (run.state != RunState::Succeeded).then(|| (run.slot, trigger_of(&run)));
+        let is_selected = |(due_slot, _): &(i64, i64)| self.slot.is_none() || *due_slot == slot;
+        let Some((slot, trigger_unix_ms)) = missed.into_iter().chain(failed).find(is_selected) else {
+            let cause = match (missed, failed) {
+                (Some((slot, _)), _) => {
+                    format!("--slot differs from the missed slot {}", jobs::format_slot(slot))
+                }
+                (_, Some((slot, _))) => {
+                    format!("--slot differs from the failed slot {}", jobs::format_slot(slot))
+                }
+                _ if run.period_s > 0 && run.overdue_after_s.is_none() => {
+                    "its latest run has succeeded, and no later one is due".to_owned()
+                }
+                _ => "its latest run has succeeded, and its schedule is unknown; to make up a missed run, \
+                      add --slot to the job's usual command"
+                    .to_owned(),
+            };
             return Err(Failure::failed(refusal(&cause)));
+        };
+
+        if slot != run.slot && !self.quiet {
+            warn(&format!("making up the missed slot {} of {name}", jobs::format_slot(slot)));
         }
-        Ok(Plan { job: prepare_rerun(lock.clone(), &run), slot: run.slot, previous: None })
+        // With the usual trigger, the next run is expected as before.
+        let job = prepare_rerun(lock.clone(), &run, slot).triggered_at(trigger_unix_ms);
+        Ok(Plan { job, slot, previous: None })
     }
 
     fn prepare(&self, lock: Lock, slot: i64) -> Once {
@@ -117,22 +135,23 @@ impl OnceArgs {
         if self.retry { once.retry() } else { once }
     }
 
-    /// Warns if `run` looks like the manual repetition of a failed run, but has taken a new slot.
+    /// Warns if `run` looks like the manual repetition of a failed or missed run, but has taken a new slot.
     pub fn report_new_slot(&self, name: &str, run: &Run, previous: &Run) {
-        if !run.follows_failure || run.attempt > 1 || self.slot.is_some() {
-            return;
-        }
+        let missed = Record::from(previous.clone()).missed(self.trigger_unix_ms);
+        let missed = missed.map(|(slot, _)| slot).filter(|slot| *slot < run.slot);
+        let due_slot = missed.or(run.follows_failure.then_some(previous.slot));
+        let Some(due_slot) = due_slot.filter(|_| run.attempt <= 1 && self.slot.is_none()) else { return };
 
         let period_ms = run.period_s.max(1) * 1_000;
         let shift_ms = self.trigger_unix_ms.saturating_sub(trigger_of(previous)).rem_euclid(period_ms);
         let is_regular = shift_ms.min(period_ms - shift_ms) < period_ms / JITTER_DIVISOR;
-        if !is_regular || (self.retry && !self.quiet) {
+        if !is_regular || (run.follows_failure && self.retry && !self.quiet) {
             warn(&format!(
                 "this run of {name} takes the new slot {}, so a scheduled run in that period will be skipped \
-                 unless you delete the key {} first; --rerun would have repeated the failed slot {}",
+                 unless you delete the key {} first; --rerun would have run the slot {}",
                 jobs::format_slot(run.slot),
                 Run::key(name),
-                jobs::format_slot(previous.slot)
+                jobs::format_slot(due_slot)
             ));
         }
     }
@@ -189,17 +208,16 @@ impl OnceArgs {
     }
 }
 
-/// Prepares a retry of `run` with its own trigger, so that the next run is expected as before. The
-/// record is read again under the lock, so a slot that has succeeded meanwhile is not repeated.
-fn prepare_rerun(lock: Lock, run: &Run) -> Once {
+/// Prepares `slot` with the schedule of `run`. The record is read again under the lock, so a slot
+/// that has succeeded meanwhile is not repeated.
+fn prepare_rerun(lock: Lock, run: &Run, slot: i64) -> Once {
     let seconds = |count: i64| Duration::from_secs(count.unsigned_abs());
     let once = match run.period_s {
-        0 => lock.once_for(run.slot),
-        period_s => lock.once_per(seconds(period_s)).slot(run.slot),
+        0 => lock.once_for(slot),
+        period_s => lock.once_per(seconds(period_s)).slot(slot),
     };
 
-    let once =
-        once.retry().triggered_at(trigger_of(run)).time_zone(run.time_zone.clone().unwrap_or_default());
+    let once = once.retry().time_zone(run.time_zone.clone().unwrap_or_default());
     if let Some(after_s) = run.overdue_after_s { once.overdue_after(seconds(after_s)) } else { once }
 }
 
