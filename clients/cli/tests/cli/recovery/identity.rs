@@ -198,7 +198,11 @@ fn rehearsal_is_reported_and_leaves_production_running() {
 
     // One former member alone is a leftover, and not a cluster that must be recovered.
     members[1].spawn();
-    expect_findings(&members[1].endpoint(), &[], &["different-clusters", "no-leader", "foreign-cluster"]);
+    expect_findings(
+        &members[1].endpoint(),
+        &[],
+        &["different-clusters", "foreign-cluster", "member-waiting"],
+    );
 
     start_all(&mut members[2..]);
     expect_findings(&members[0].endpoint(), &[], &["foreign-cluster"]);
