@@ -265,7 +265,10 @@ async fn member_that_cannot_store_a_snapshot_reports_it_until_it_has_caught_up()
     others.iter().for_each(|other| cluster.members[*other].freeze());
     cluster.members[lagging].spawn();
     wait_for_log(&cluster.members[lagging], "there is no leader");
-    let obstacle = cluster.members[lagging].launch.data_dir.join("state/state-0001");
+    // A member that started late has already installed a snapshot.
+    let databases = cluster.members[lagging].launch.data_dir.join("state");
+    let database = |number: u32| databases.join(format!("state-{number:04}"));
+    let obstacle = database((0..100).rfind(|number| database(*number).is_dir()).unwrap() + 1);
     std::fs::write(&obstacle, "").unwrap();
     others.iter().for_each(|other| cluster.members[*other].resume());
 

@@ -165,7 +165,7 @@ impl Client {
             }
 
             let send = |channel| send_status(channel, Request::new(StatusRequest {}));
-            let call = self.authenticated(self.pool().channel(member), send);
+            let call = self.authenticated(self.pool().route(), self.pool().channel(member), send);
             let call = tokio::time::timeout(self.options().attempt_timeout, call);
             let status = match call.await {
                 Ok(Ok(response)) => Ok(response),
@@ -330,7 +330,7 @@ impl Client {
         self.check_cluster().map_err(Fault::Definite)?;
 
         // Box this large future, which would otherwise inflate the future of every caller.
-        let call = Box::pin(async { self.authenticated(route, send).await });
+        let call = Box::pin(async { self.authenticated(route, pool.pinned_channel(route), send).await });
         let response = tokio::select! {
             biased;
             _ = self.lifecycle().closed() => return Err(Fault::Definite(Error::Closed)),
@@ -365,12 +365,11 @@ impl Client {
 
     /// Sends a request, after logging in if necessary. If the auth token is rejected, logs in again
     /// and retries once.
-    async fn authenticated<T, F, A>(&self, route: Route, send: F) -> Result<T, Fault>
+    async fn authenticated<T, F, A>(&self, route: Route, channel: Channel, send: F) -> Result<T, Fault>
     where
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        let channel = self.pool().pinned_channel(route);
         if let Err(status) = channel.ensure_logged_in().await {
             return Err(self.login_fault(&status, route).await);
         }

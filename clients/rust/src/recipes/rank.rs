@@ -32,6 +32,8 @@ pub(super) struct LiveRank {
     /// Held during a call. One that blocks its thread cannot be cancelled, and must not be repeated.
     running: Mutex<()>,
     is_failing: AtomicBool,
+    /// The last update has no response, so it may still be applied, even to a later candidacy.
+    is_in_doubt: AtomicBool,
 }
 
 impl LiveRank {
@@ -44,6 +46,7 @@ impl LiveRank {
             function: Box::new(move || function().map_err(|error| error.to_string()).boxed()),
             running: Mutex::default(),
             is_failing: AtomicBool::default(),
+            is_in_doubt: AtomicBool::default(),
         })
     }
 
@@ -80,17 +83,18 @@ impl LiveRank {
     ) -> Infallible {
         let mut vacancies =
             Vacancies { observer: Some(Observer::new(client.clone(), &request.name, 0)), is_vacant: false };
-        // `None` if it is unknown what the server has.
-        let mut stored: Option<Reading> = Some((!request.ineligible).then_some(request.rank));
+        let mut sent = (!request.ineligible).then_some(request.rank);
 
         loop {
             let pause = if vacancies.is_vacant { VACANT_PERIOD.min(period) } else { period };
             let _ = tokio::time::timeout(pause, vacancies.next()).await;
 
             let reading = self.read(period).await;
-            if stored == Some(reading) {
+            if reading == sent && !self.is_in_doubt.load(Ordering::Relaxed) {
                 continue;
             }
+            sent = reading;
+            self.is_in_doubt.store(true, Ordering::Relaxed);
 
             let update = UpdateCandidateRequest {
                 name: request.name.clone(),
@@ -102,7 +106,8 @@ impl LiveRank {
                 ..UpdateCandidateRequest::default()
             };
             let response = client.admin().update_candidate(update).await;
-            stored = response.is_ok_and(|response| response.outcome() == Outcome::Updated).then_some(reading);
+            let is_stored = response.is_ok_and(|response| response.outcome() == Outcome::Updated);
+            self.is_in_doubt.store(!is_stored, Ordering::Relaxed);
         }
     }
 }
