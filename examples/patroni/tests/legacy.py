@@ -5,6 +5,8 @@ failure. Patroni runs on the system's Python, with the packages that .ci/steps/t
 """
 
 import argparse
+import base64
+import json
 import os
 import re
 import secrets
@@ -22,6 +24,8 @@ from scenarios import Trial
 
 PEERS = Path(os.environ.get("TENURE_PEERS", Path.home() / ".cache/tenure-peers"))
 TOKEN_SECONDS = 5
+# PostgreSQL writes one more record to its log up to 15 s after the last transaction.
+IDLE_SECONDS = 16
 
 
 class LegacyMember(Member):
@@ -110,6 +114,22 @@ class LegacyCluster(Cluster):
         return is_running and sorted(role for role, _ in roles) == ["leader", "replica", "sync_standby"]
 
 
+def wait_idle(cluster: Cluster) -> None:
+    """Waits until the nodes have stopped writing their log positions to the store."""
+    member_keys = {
+        "key": base64.b64encode(b"/service/demo/members/").decode(),
+        "range_end": base64.b64encode(b"/service/demo/members0").decode(),
+    }
+    first_seen: dict[str, float] = {}
+
+    def is_idle() -> bool:
+        status, body = cluster.members[0].call("/v3/kv/range", member_keys)
+        now = time.monotonic()
+        return status == 200 and now - first_seen.setdefault(str(body["kvs"]), now) > IDLE_SECONDS
+
+    wait_for("an idle database", is_idle, 120)
+
+
 def wait_renewals(trial: Trial) -> None:
     """Waits until the primary has renewed its lease twice more."""
     renewed = "the leader with the lock"
@@ -167,8 +187,8 @@ def kill_raft_leader(trial: Trial) -> None:
 
 def restart_replica(trial: Trial) -> None:
     """Restarts a Patroni, which then lists the members before it logs in."""
-    cluster = trial.cluster
-    node = next(node for node in cluster.nodes if cluster.roles()[node.name][0] == "replica")
+    primary = trial.cluster.primary()
+    node = next(node for node in trial.cluster.nodes if node is not primary)
     node.signal(signal.SIGTERM)
     node.wait()
 
@@ -180,7 +200,8 @@ def check_doctor(cluster: LegacyCluster) -> None:
     """Restarts the members without the flag. Only then may they report the problem."""
 
     def is_reported() -> bool:
-        return "legacy-login" in cluster.run_tenure("doctor", "-o", "json").stdout
+        report = json.loads(cluster.run_tenure("doctor", "-o", "json").stdout)
+        return any(problem["code"] == "legacy-login" for problem in report["problems"])
 
     if is_reported():
         raise Failure("doctor reports legacy-login in spite of the flag")
@@ -198,6 +219,7 @@ def run(cluster: LegacyCluster) -> None:
     trial = Trial(cluster, 1)
     cluster.start()
     cluster.wait_whole()
+    wait_idle(cluster)
     primary = cluster.primary()
     before = primary.state()
     print(f"Patroni {before['patroni']['version']}: {primary.name} is the primary", flush=True)
