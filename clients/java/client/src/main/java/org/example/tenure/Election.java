@@ -3,6 +3,8 @@ package org.example.tenure;
 import java.time.Duration;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.OptionalLong;
+import java.util.concurrent.Callable;
 import org.jspecify.annotations.Nullable;
 
 /** An election of one leader at a time. It is immutable: options return a copy. */
@@ -14,10 +16,12 @@ public final class Election {
 
   private final Holder holder;
   private final Json request;
+  private final @Nullable RankFunction rankFunction;
 
-  Election(Holder holder, Json request) {
+  Election(Holder holder, Json request, @Nullable RankFunction rankFunction) {
     this.holder = holder;
     this.request = request;
+    this.rankFunction = rankFunction;
   }
 
   /**
@@ -25,34 +29,50 @@ public final class Election {
    */
   @CheckReturnValue
   public Election id(String id) {
-    return new Election(
-        holder,
-        request
-            .copy()
-            .with(
-                "candidate_id", Arguments.text("the candidate id", id, 1, Arguments.ID_BYTES_MAX)));
+    Arguments.text("the candidate id", id, 1, Arguments.ID_BYTES_MAX);
+    return new Election(holder, request.copy().with("candidate_id", id), rankFunction);
   }
 
   /** Sets the candidate's priority, by default 0. The greatest wins. */
   @CheckReturnValue
   public Election priority(int priority) {
-    return new Election(holder, request.copy().with("priority", priority));
+    return new Election(holder, request.copy().with("priority", priority), rankFunction);
+  }
+
+  /** Sets a fixed rank, by default 0. Among candidates of equal priority, the greatest wins. */
+  @CheckReturnValue
+  public Election rank(long rank) {
+    return new Election(holder, request.copy().with("rank", rank), null);
+  }
+
+  /**
+   * Reads the rank from a function while the candidate waits: before it stands, every third of the
+   * TTL, and every 500 ms during a vacancy. The candidate is ineligible while the function returns
+   * an empty result, throws, or takes longer than a third of the TTL.
+   *
+   * <p>The function runs on a daemon thread. A call that hangs is not interrupted, and no other
+   * starts until it has returned, so give the function a timeout of its own.
+   */
+  @CheckReturnValue
+  public Election rank(Callable<OptionalLong> function) {
+    Objects.requireNonNull(function, "function");
+    return new Election(holder, request, new RankFunction(request.text("name"), function));
   }
 
   /** Adds a label that operators see, beside {@code host} and {@code pid}. */
   @CheckReturnValue
   public Election label(String key, String value) {
-    return new Election(holder, Arguments.withLabel(request, key, value));
+    return new Election(holder, Arguments.withLabel(request, key, value), rankFunction);
   }
 
   /** Waits for one term, in which the value is published. Closing the handle resigns. */
   public Held lead(String value) throws InterruptedException {
-    return new Waiter(holder, claim(value), Clock.NEVER).acquire();
+    return waiter(claim(value), Clock.NEVER).acquire();
   }
 
   /** Waits for one term, and throws {@link BusyException} at the limit. */
   public Held lead(String value, Duration wait) throws InterruptedException {
-    return new Waiter(holder, claim(value), Arguments.seconds("the wait limit", wait)).acquire();
+    return waiter(claim(value), Arguments.seconds("the wait limit", wait)).acquire();
   }
 
   /**
@@ -96,7 +116,7 @@ public final class Election {
   private @Nullable Held campaign(Claim claim) throws InterruptedException {
     try {
       // Unlike no limit, a distant one also outlasts an outage before the first session.
-      return new Waiter(holder, claim, Double.MAX_VALUE).acquire();
+      return waiter(claim, Double.MAX_VALUE).acquire();
     } catch (TenureException | IllegalStateException e) {
       boolean mayPass =
           e instanceof LostException
@@ -122,6 +142,10 @@ public final class Election {
         Log.warning("campaigning again: " + e.getMessage());
       }
     }
+  }
+
+  private Waiter waiter(Claim claim, double waitSeconds) {
+    return new Waiter(holder, claim, waitSeconds).rankedBy(rankFunction);
   }
 
   private Claim claim(String value) {

@@ -102,6 +102,10 @@ final class Session {
     return loss.isEmpty() ? left : 0;
   }
 
+  double ttl() {
+    return deadline.ttl();
+  }
+
   boolean isLost() {
     return remaining() == 0;
   }

@@ -49,7 +49,8 @@ public final class Tenure implements AutoCloseable {
   public Election election(String name) {
     return new Election(
         holder,
-        Json.of("name", Arguments.name("an election's name", name)).with("labels", Host.LABELS));
+        Json.of("name", Arguments.name("an election's name", name)).with("labels", Host.LABELS),
+        null);
   }
 
   /** Returns the keys without a guard. Under a grant, use {@link Held#kv}. */

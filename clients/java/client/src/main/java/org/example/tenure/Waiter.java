@@ -27,7 +27,11 @@ final class Waiter {
   private Limit limit;
 
   private Predicate<Limit> isObsolete = ignored -> false;
+  private @Nullable RankFunction rankFunction;
   private @Nullable Session session;
+
+  /** The rank of the current candidacy, if it comes from a function. */
+  private @Nullable LiveRank liveRank;
 
   Waiter(Holder holder, Claim claim, double waitSeconds) {
     this.holder = holder;
@@ -46,6 +50,11 @@ final class Waiter {
   /** Gives up as soon as a condition holds, which is polled while the request is queued. */
   Waiter unless(Predicate<Limit> condition) {
     isObsolete = condition;
+    return this;
+  }
+
+  Waiter rankedBy(@Nullable RankFunction function) {
+    rankFunction = function;
     return this;
   }
 
@@ -76,7 +85,7 @@ final class Waiter {
     while (!holder.isClosed()) {
       try {
         session = holder.session(limit.atMost(cluster.timeout));
-        return Optional.ofNullable(obtain(session.begin(claim)));
+        return Optional.ofNullable(obtain(begin(session)));
       } catch (TenureException e) {
         if (e instanceof BusyException && Clock.now() >= giveUpAt) {
           return Optional.empty();
@@ -85,6 +94,17 @@ final class Waiter {
       }
     }
     throw new IllegalStateException(Cluster.CLOSED);
+  }
+
+  private Acquisition begin(Session current) {
+    if (rankFunction == null) {
+      return current.begin(claim);
+    }
+
+    // A function that hangs must leave the cluster time to respond before the limit.
+    double readUntil = Math.max(giveUpAt, Clock.now() + OVERRUN_SECONDS / 2);
+    liveRank = new LiveRank(rankFunction, current, limit.notAfter(readUntil));
+    return current.begin(liveRank.addTo(claim));
   }
 
   /** Pauses before the next acquisition, or throws the error if there will be none. */
@@ -143,6 +163,10 @@ final class Waiter {
 
   /** Waits for a reason to repeat the request. Returns false to give up. */
   private boolean awaitNews(Acquisition acquisition, Limit alive) {
+    if (liveRank != null) {
+      liveRank.follow(acquisition);
+    }
+
     Limit wait = alive.notAfter(giveUpAt);
     while (Clock.now() < giveUpAt && !isObsolete.test(alive)) {
       if (wait.atMost(POLL_SECONDS).await(acquisition.news::tryAcquire) || alive.isCancelled()) {

@@ -13,6 +13,7 @@ import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.OptionalLong;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
@@ -36,6 +37,23 @@ final class CasesTest {
     Future<Held> waiting;
     Registration registration;
     volatile boolean passes;
+    private String rank = "";
+
+    synchronized void setRank(String behaviour) {
+      rank = behaviour;
+      notifyAll();
+    }
+
+    synchronized OptionalLong readRank() throws InterruptedException, IOException {
+      while (rank.equals("hangs")) {
+        wait();
+      }
+      return switch (rank) {
+        case "declines" -> OptionalLong.empty();
+        case "fails" -> throw new IOException("the database is down");
+        default -> OptionalLong.of(Long.parseLong(rank));
+      };
+    }
   }
 
   private static final class Replay {
@@ -99,9 +117,13 @@ final class CasesTest {
           fault(List.of("queued", name, "1"));
         }
         case "begin to stand" -> {
-          actor.waiting = background(() -> actor.db.election(name).lead(step.text("value")));
+          actor.setRank(step.text("rank"));
+          Election plain = actor.db.election(name);
+          Election election = step.has("rank") ? plain.rank(actor::readRank) : plain;
+          actor.waiting = background(() -> election.lead(step.text("value")));
           fault(List.of("stands", name));
         }
+        case "set rank" -> actor.setRank(step.text("rank"));
         case "granted", "elected" -> hold(actor, step, actor.waiting.get(within, TimeUnit.SECONDS));
         case "release", "resign" -> actor.held.release();
         case "lost" -> {

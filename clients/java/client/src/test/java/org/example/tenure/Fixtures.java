@@ -17,10 +17,12 @@ import java.util.List;
 import java.util.Objects;
 import java.util.UUID;
 import java.util.concurrent.Callable;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
 import java.util.function.BooleanSupplier;
+import java.util.logging.Logger;
 
 /** A test's resources, and access to the cluster that clients/conformance/cluster.py runs. */
 final class Fixtures {
@@ -44,6 +46,21 @@ final class Fixtures {
   /** Starts a cluster of one member, for a test that stops it or needs other flags. */
   TestingServer server(String... flags) {
     return own(new TestingServer(Path.of(variable("TENURE_BIN"), "tenured"), flags));
+  }
+
+  /** Returns a live list of the library's warnings that contain this text. */
+  List<String> warningsAbout(String text) {
+    List<String> warnings = new CopyOnWriteArrayList<>();
+    Logger logger = Logger.getLogger("org.example.tenure");
+    logger.setFilter(
+        entry -> {
+          if (entry.getMessage().contains(text)) {
+            warnings.add(entry.getMessage());
+          }
+          return true;
+        });
+    own(() -> logger.setFilter(null));
+    return warnings;
   }
 
   void close() throws Exception {

@@ -1,0 +1,125 @@
+package org.example.tenure;
+
+import java.util.OptionalLong;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicLong;
+
+/**
+ * Keeps the rank of one candidacy current, as in "Live ranks" of docs/internals/holder-protocol.md.
+ * While the candidate waits, one thread takes readings and one observes the election.
+ */
+final class LiveRank {
+  private static final double VACANT_INTERVAL_SECONDS = 0.5;
+
+  /** The stream has a heartbeat every 10 s. */
+  private static final double SILENCE_SECONDS_MAX = 13;
+
+  private static final AtomicLong SEQUENCE = new AtomicLong();
+
+  private final RankFunction function;
+  private final Session session;
+
+  /** Has a permit when a vacancy has begun since the last reading. */
+  private final Semaphore vacancies = new Semaphore(0);
+
+  private volatile boolean isVacant;
+
+  // After the start, only the thread that takes readings uses these.
+  private double readAt = Clock.now();
+  private OptionalLong sent;
+  private boolean isInDoubt;
+  private boolean isStarted;
+
+  /** Takes the reading with which the candidate stands. */
+  LiveRank(RankFunction function, Session session, Limit limit) {
+    this.function = function;
+    this.session = session;
+    sent = function.read(session, limit);
+  }
+
+  /** Returns a copy of the claim with the first reading. */
+  Claim addTo(Claim claim) {
+    Json request = withReading(claim.request().copy(), sent).with("live_rank", true);
+    return new Claim(claim.name(), claim.mode(), request);
+  }
+
+  /** Starts the updates, unless that has been done. The server must know the candidate. */
+  void follow(Acquisition acquisition) {
+    if (isStarted) {
+      return;
+    }
+    isStarted = true;
+
+    Limit life = Limit.until(() -> acquisition.isRunning() || acquisition.remaining() == 0);
+    Threads.start(() -> observe(acquisition.claim, life));
+    Threads.start(() -> keepCurrent(acquisition.claim, life));
+  }
+
+  private void keepCurrent(Claim claim, Limit life) {
+    double interval = RankFunction.interval(session);
+    while (true) {
+      double pause = isVacant ? Math.min(interval, VACANT_INTERVAL_SECONDS) : interval;
+      life.notAfter(readAt + pause).await(vacancies::tryAcquire);
+      vacancies.drainPermits();
+      if (life.isReached()) {
+        return;
+      }
+
+      readAt = Clock.now();
+      OptionalLong reading = function.read(session, life);
+      if (isInDoubt || !reading.equals(sent)) {
+        // The limit keeps an old reading from being retried when a new one is due.
+        update(claim, reading, life.atMost(Math.min(interval, session.cluster.timeout)));
+      }
+    }
+  }
+
+  private void update(Claim claim, OptionalLong reading, Limit limit) {
+    Json request =
+        Json.of("name", claim.name())
+            .with("session_id", session.id)
+            .with("candidate_id", claim.request().text("candidate_id"))
+            .with("seq", SEQUENCE.incrementAndGet());
+    try {
+      session.cluster.send(
+          session.call("/v1/elections/update-candidate", withReading(request, reading)), limit);
+      sent = reading;
+      isInDoubt = false;
+    } catch (TenureException e) {
+      if (!isInDoubt && !limit.isCancelled()) {
+        Log.warning("cannot update the rank in " + claim.subject() + ": " + e.getMessage());
+      }
+      isInDoubt = true;
+    }
+  }
+
+  private void observe(Claim claim, Limit life) {
+    Backoff backoff = new Backoff();
+    while (!life.isReached()) {
+      Call call = session.call("/v1/elections/observe", Json.of("name", claim.name()));
+      try {
+        session.cluster.send(call.streaming(SILENCE_SECONDS_MAX, this::onEvent), life);
+      } catch (RefusedException e) {
+        Log.warning("cannot observe " + claim.subject() + " for vacancies: " + e.getMessage());
+        isVacant = false;
+        return;
+      } catch (TenureException e) {
+        backoff.pause(life);
+      }
+    }
+  }
+
+  private void onEvent(Json event) {
+    if (event.has("vacant")) {
+      isVacant = true;
+      vacancies.release();
+    } else if (event.has("started")) {
+      isVacant = false;
+    }
+  }
+
+  private static Json withReading(Json request, OptionalLong reading) {
+    reading.ifPresent(rank -> request.with("rank", rank));
+    return request.with("ineligible", reading.isEmpty());
+  }
+}
