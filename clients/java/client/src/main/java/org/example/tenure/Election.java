@@ -5,6 +5,7 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.OptionalLong;
 import java.util.concurrent.Callable;
+import java.util.function.BooleanSupplier;
 import org.jspecify.annotations.Nullable;
 
 /** An election of one leader at a time. It is immutable: options return a copy. */
@@ -87,20 +88,32 @@ public final class Election {
       throw new IllegalStateException(Cluster.CLOSED);
     }
 
+    run(claim, task, holder::isClosed);
+  }
+
+  /** Runs a task in term after term until a condition holds, as it must once the client closes. */
+  <E extends Exception> void run(Claim claim, Task<E> task, BooleanSupplier isStopped)
+      throws E, InterruptedException {
     Backoff backoff = new Backoff();
-    while (!holder.isClosed()) {
-      Held term = campaign(claim);
+    while (!isStopped.getAsBoolean()) {
+      Held term = campaign(claim, isStopped);
       double start = Clock.now();
       if (term != null) {
         serve(term, task);
       }
 
       if (Clock.now() - start < SHORT_TERM_SECONDS) {
-        backoff.pause(Limit.until(holder::isClosed).interruptibly());
+        backoff.pause(Limit.until(isStopped).interruptibly());
       } else {
         backoff = new Backoff();
       }
     }
+  }
+
+  /** Returns a candidate that needs no thread of the application. It stands once it is started. */
+  @CheckReturnValue
+  public LeaderLatch latch(String value) {
+    return new LeaderLatch(holder, this, claim(value));
   }
 
   /** Returns the leader's value, unless the election is vacant. */
@@ -113,15 +126,16 @@ public final class Election {
         : Optional.of(response.object("term").text("value"));
   }
 
-  private @Nullable Held campaign(Claim claim) throws InterruptedException {
+  private @Nullable Held campaign(Claim claim, BooleanSupplier isStopped)
+      throws InterruptedException {
     try {
       // Unlike no limit, a distant one also outlasts an outage before the first session.
-      return waiter(claim, Double.MAX_VALUE).acquire();
+      return waiter(claim, Double.MAX_VALUE).cancelledBy(isStopped).acquire();
     } catch (TenureException | IllegalStateException e) {
       boolean mayPass =
           e instanceof LostException
               || (e instanceof RefusedException refusal && refusal.reason().equals("QUEUE_FULL"));
-      if (mayPass || holder.isClosed()) {
+      if (mayPass || isStopped.getAsBoolean()) {
         return null;
       }
       throw e;

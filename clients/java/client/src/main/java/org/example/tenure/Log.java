@@ -14,6 +14,10 @@ final class Log {
     }
   }
 
+  static void error(String message, Throwable cause) {
+    LOGGER.log(System.Logger.Level.ERROR, message, cause);
+  }
+
   static void debug(String message) {
     LOGGER.log(System.Logger.Level.DEBUG, message);
   }

@@ -1,6 +1,7 @@
 package org.example.tenure;
 
 import java.util.Optional;
+import java.util.function.BooleanSupplier;
 import java.util.function.Predicate;
 import org.jspecify.annotations.Nullable;
 
@@ -27,6 +28,7 @@ final class Waiter {
   private Limit limit;
 
   private Predicate<Limit> isObsolete = ignored -> false;
+  private BooleanSupplier isCancelled = () -> false;
   private @Nullable RankFunction rankFunction;
   private @Nullable Session session;
 
@@ -50,6 +52,13 @@ final class Waiter {
   /** Gives up as soon as a condition holds, which is polled while the request is queued. */
   Waiter unless(Predicate<Limit> condition) {
     isObsolete = condition;
+    return this;
+  }
+
+  /** Fails as soon as a condition holds, also during an outage. */
+  Waiter cancelledBy(BooleanSupplier condition) {
+    isCancelled = condition;
+    limit = limit.or(condition);
     return this;
   }
 
@@ -135,7 +144,9 @@ final class Waiter {
       throw e;
     } finally {
       if (held == null) {
-        acquisition.end(limit.atMost(OVERRUN_SECONDS));
+        // After a cancellation the session stays open, so only this removes the request.
+        boolean mustConfirm = isCancelled.getAsBoolean() && !holder.isClosed();
+        acquisition.end(mustConfirm ? Limit.after(OVERRUN_SECONDS) : limit.atMost(OVERRUN_SECONDS));
       }
     }
   }

@@ -1,0 +1,388 @@
+package org.example.tenure;
+
+import static org.example.tenure.Fixtures.eventually;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertSame;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTimeoutPreemptively;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.IOException;
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import java.util.OptionalLong;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.TimeUnit;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+
+/** An election with a lifecycle. */
+final class LeaderLatchTest extends ClientTestBase {
+  private static final Duration FOREVER = Duration.ofHours(1);
+  private static final Task<Exception> NOTHING = term -> {};
+
+  private final BlockingQueue<String> events = new LinkedBlockingQueue<>();
+  private final CompletableFuture<RuntimeException> failure = new CompletableFuture<>();
+
+  /** Lets slow listeners return. */
+  private final CompletableFuture<Boolean> proceed = new CompletableFuture<>();
+
+  @AfterEach
+  void endSlowListeners() {
+    proceed.complete(true);
+  }
+
+  @Test
+  void latchLeadsFromItsStartUntilItsClose() throws Exception {
+    LeaderLatch latch = latch(db).addListener(listener("a")).addListener(listener("b"));
+    assertFalse(latch.isLeader());
+
+    latch.start();
+    latch.start();
+    expect("a elected", "b elected");
+    assertTrue(latch.isLeader());
+    assertEquals(Optional.of("latch"), leader());
+    assertThrows(IllegalStateException.class, () -> latch.addListener(listener("late")));
+    Keys guarded = db.kv().guarded(latch.term().orElseThrow().guard());
+    guarded.put(name, "written");
+
+    latch.close();
+    assertEquals(List.of("a ended", "b ended"), List.copyOf(events));
+    assertFalse(latch.isLeader());
+    assertEquals(Optional.empty(), leader());
+    assertThrows(StaleException.class, () -> guarded.put(name, "late"));
+  }
+
+  @Test
+  void closeWithdrawsAWaitingCandidate() throws Exception {
+    fixtures.own(db.election(name).lead("other"));
+    LeaderLatch latch = started(db, listener("a"));
+    eventually(() -> candidates().size() == 1);
+    assertFalse(latch.isLeader());
+
+    latch.close();
+    assertEquals(List.of(), candidates());
+    assertEquals(List.of(), List.copyOf(events));
+    assertEquals(Optional.empty(), latch.failure());
+  }
+
+  @Test
+  void latchStandsAgainAfterALoss() throws Exception {
+    LeaderLatch latch = started(db, listener("a"));
+    expect("a elected");
+    long token = latch.term().orElseThrow().token();
+
+    depose(latch);
+    expect("a ended", "a elected");
+    assertTrue(latch.term().orElseThrow().token() > token);
+  }
+
+  @Test
+  void transferEndsTheTermAndTheLatchStandsAgain() throws Exception {
+    LeaderLatch latch = started(db, listener("a"));
+    expect("a elected");
+    LeaderLatch successor = fixtures.own(db.election(name).id("n2").latch("successor"));
+    successor.addListener(listener("b")).start();
+    eventually(() -> candidates().size() == 1);
+
+    Fixtures.run(Fixtures.variable("TENURE_BIN") + "/tenure", "transfer", name, "--to", "n2");
+    expect("a ended", "b elected");
+    assertFalse(latch.isLeader());
+
+    successor.close();
+    expect("b ended", "a elected");
+  }
+
+  @Test
+  void latchHasTheRankOfItsElection() throws Exception {
+    fixtures.own(db.election(name).lead("other"));
+    fixtures.own(db.election(name).rank(() -> OptionalLong.of(7)).latch("latch")).start();
+
+    eventually(() -> candidates().size() == 1);
+    assertEquals(7, candidates().get(0).number("rank"));
+  }
+
+  @Test
+  void termIsRenewedUntilTheListenerForItsEndHasReturned() throws Exception {
+    Tenure client = client(Fixtures.variable("TENURE_ENDPOINTS"));
+    LeaderLatch latch = started(client, listener("a", NOTHING, term -> proceed.get()));
+    expect("a elected");
+    Held term = latch.term().orElseThrow();
+
+    latch.close(Duration.ofMillis(10));
+    expect("a ended");
+    assertFalse(latch.isLeader());
+    PitfallsTest.awaitRenewal(term);
+    assertEquals(Optional.of("latch"), leader());
+
+    proceed.complete(true);
+    latch.close();
+    assertEquals(Optional.empty(), leader());
+  }
+
+  @Test
+  void checkFollowsTheDeadlineWhileAListenerHangs() throws Exception {
+    TestingServer server = fixtures.server();
+    LeaderLatch latch = latch(client(server.endpoints()));
+    latch.addListener(listener("a", term -> proceed.join(), NOTHING));
+    latch.addListener(listener("b")).start();
+    expect("a elected");
+    assertTrue(latch.isLeader());
+
+    server.stop();
+    eventually(() -> !latch.isLeader());
+    proceed.complete(true);
+    server.start();
+
+    // The second listener learns nothing of the term that had ended before its turn.
+    expect("a ended", "a elected", "b elected");
+  }
+
+  @Test
+  void lossInterruptsTheListenerForTheStart() throws Exception {
+    Task<Exception> blocking =
+        term -> {
+          try {
+            proceed.get();
+          } catch (InterruptedException e) {
+            proceed.complete(true);
+            Thread.currentThread().interrupt();
+          }
+        };
+    LeaderLatch latch = started(db, listener("a", blocking, NOTHING));
+    expect("a elected");
+
+    depose(latch);
+    expect("a ended", "a elected");
+  }
+
+  @Test
+  void lossDoesNotInterruptTheListenerForTheEnd() throws Exception {
+    Task<Exception> cleanup =
+        term -> {
+          proceed.get();
+          events.add("cleaned up");
+        };
+    LeaderLatch latch = started(db, listener("a", NOTHING, cleanup));
+    expect("a elected");
+    Held term = latch.term().orElseThrow();
+
+    latch.close(Duration.ZERO);
+    expect("a ended");
+    depose(term);
+    eventually(() -> !term.isValid() && !term.acquisition.isSignalling());
+    proceed.complete(true);
+    expect("cleaned up");
+  }
+
+  @Test
+  void throwingListenerAffectsNeitherTheTermNorOtherListeners() throws Exception {
+    List<String> warnings = fixtures.warningsAbout("a listener of election " + name);
+    Task<Exception> throwing =
+        term -> {
+          Thread.currentThread().interrupt();
+          throw new IOException("a bug");
+        };
+    Task<Exception> asserting =
+        term -> {
+          throw new AssertionError("another bug");
+        };
+    LeaderLatch latch = latch(db).addListener(listener("a", throwing, asserting));
+    latch.addListener(listener("b")).start();
+    expect("a elected", "b elected");
+    assertTrue(latch.isLeader());
+
+    depose(latch);
+    expect("a ended", "b ended", "a elected", "b elected");
+    assertEquals(3, warnings.size());
+  }
+
+  @Test
+  void listenersCanCloseTheirLatch() throws Exception {
+    LeaderLatch latch = latch(db);
+    Task<Exception> closing = term -> latch.close(FOREVER);
+    latch.addListener(listener("a", closing, closing)).start();
+
+    expect("a elected", "a ended");
+    eventually(() -> leader().isEmpty());
+  }
+
+  @Test
+  void listenerCanCloseTheClient() throws Exception {
+    Tenure client = fixtures.client();
+    started(client, listener("a", term -> client.close(FOREVER), NOTHING));
+
+    expect("a elected", "a ended");
+    eventually(() -> leader().isEmpty());
+  }
+
+  @Test
+  void restartWaitsForTheListenersOfTheLastTerm() throws Exception {
+    Task<Exception> cleanup =
+        term -> {
+          proceed.get();
+          events.add("cleaned up");
+        };
+    LeaderLatch latch = started(db, listener("a", NOTHING, cleanup));
+    expect("a elected");
+    Held first = latch.term().orElseThrow();
+
+    latch.close(Duration.ZERO);
+    latch.start();
+    expect("a ended");
+
+    // Without its session, nothing at the server keeps the latch from a new term.
+    post("/v1/sessions/close", Json.of("session", first.acquisition.session.id));
+    eventually(() -> !first.isValid());
+    assertNull(events.poll(2, TimeUnit.SECONDS));
+
+    proceed.complete(true);
+    expect("cleaned up", "a elected");
+  }
+
+  @Test
+  void closingTheClientEndsTheTermWithoutWaitingForTheGracePeriod() throws Exception {
+    Tenure client = fixtures.client();
+    LeaderLatch latch = started(client, listener("a", NOTHING, term -> proceed.get()));
+    expect("a elected");
+
+    Future<?> closing = Threads.run(() -> client.close(FOREVER));
+    expect("a ended");
+    assertFalse(latch.isLeader());
+    assertEquals(Optional.of("latch"), leader());
+
+    proceed.complete(true);
+    closing.get();
+    assertEquals(Optional.empty(), leader());
+    assertEquals(Optional.empty(), latch.failure());
+    assertThrows(IllegalStateException.class, latch::start);
+  }
+
+  @Test
+  void latchOutlastsAnOutageAtItsStart() throws Exception {
+    List<String> warnings = fixtures.warningsAbout("retrying the request for election " + name);
+    TestingServer server = fixtures.server();
+    server.stop();
+    Tenure client =
+        fixtures.own(Tenure.builder(server.endpoints()).timeout(Duration.ofSeconds(2)).build());
+    started(client, listener("a"));
+    eventually(() -> !warnings.isEmpty());
+
+    server.start();
+    expect("a elected");
+  }
+
+  @Test
+  void closeEndsACampaignDuringAnOutage() {
+    List<String> warnings = fixtures.warningsAbout("retrying the request for election " + name);
+    TestingServer server = fixtures.server();
+    server.stop();
+    Tenure client =
+        fixtures.own(Tenure.builder(server.endpoints()).timeout(Duration.ofSeconds(1)).build());
+    LeaderLatch latch = started(client, listener("a"));
+    eventually(() -> !warnings.isEmpty());
+
+    assertTimeoutPreemptively(Fixtures.PATIENCE, () -> latch.close(FOREVER));
+    assertEquals(Optional.empty(), latch.failure());
+  }
+
+  @Test
+  void wrongPasswordIsReported() throws Exception {
+    TestingServer server = fixtures.server("--bcrypt-cost=4");
+    Tenure operator = server.connect();
+    Fixtures.post(operator, "/v3/auth/user/add", Json.of("name", "root").with("password", "right"));
+    Fixtures.post(operator, "/v3/auth/user/grant", Json.of("user", "root").with("role", "root"));
+    Fixtures.post(operator, "/v3/auth/enable", new Json());
+    List<String> warnings = fixtures.warningsAbout("no longer campaigning in election " + name);
+
+    Tenure client = fixtures.client(Tenure.builder(server.endpoints()).user("root", "wrong"));
+    LeaderLatch latch = started(client, listener("a"));
+    var refusal = assertInstanceOf(RefusedException.class, failure.get());
+    assertTrue(refusal.getMessage().contains("password"), refusal.getMessage());
+    assertSame(refusal, latch.failure().orElseThrow());
+    assertEquals(1, warnings.size());
+
+    Tenure root = fixtures.client(Tenure.builder(server.endpoints()).user("root", "right"));
+    Json change = Json.of("name", "root").with("password", "wrong");
+    Fixtures.post(root, "/v3/auth/user/changepw", change);
+    latch.start();
+    expect("a elected");
+    assertEquals(Optional.empty(), latch.failure());
+  }
+
+  private Tenure client(String endpoints) {
+    return fixtures.client(Tenure.builder(endpoints).ttl(Duration.ofSeconds(9)));
+  }
+
+  private LeaderLatch latch(Tenure client) {
+    return fixtures.own(client.election(name).latch("latch"));
+  }
+
+  private LeaderLatch started(Tenure client, LeaderLatch.Listener listener) {
+    LeaderLatch latch = latch(client).addListener(listener);
+    latch.start();
+    return latch;
+  }
+
+  private LeaderLatch.Listener listener(String label) {
+    return listener(label, NOTHING, NOTHING);
+  }
+
+  /** Returns a listener that records each event, and then runs its task. */
+  private LeaderLatch.Listener listener(
+      String label, Task<Exception> onElected, Task<Exception> onEnded) {
+    return new LeaderLatch.Listener() {
+      @Override
+      public void onElected(Held term) throws Exception {
+        record("elected");
+        onElected.run(term);
+      }
+
+      @Override
+      public void onEnded(Held term) throws Exception {
+        record("ended");
+        onEnded.run(term);
+      }
+
+      @Override
+      public void onFailed(RuntimeException error) {
+        failure.complete(error);
+      }
+
+      private void record(String event) {
+        boolean isInterrupted = Thread.currentThread().isInterrupted();
+        events.add(label + " " + event + (isInterrupted ? " with an interrupt" : ""));
+      }
+    };
+  }
+
+  private void expect(String... expected) throws InterruptedException {
+    for (String event : expected) {
+      assertEquals(event, events.poll(Fixtures.PATIENCE.toSeconds(), TimeUnit.SECONDS));
+    }
+  }
+
+  private void depose(LeaderLatch latch) {
+    depose(latch.term().orElseThrow());
+  }
+
+  private void depose(Held term) {
+    post("/v1/elections/depose", Json.of("name", name).with("token", term.token()));
+  }
+
+  private Optional<String> leader() {
+    return db.election(name).leader();
+  }
+
+  private List<Json> candidates() {
+    return post("/v1/elections/leader", Json.of("name", name).with("detail", true))
+        .list("candidates");
+  }
+}
