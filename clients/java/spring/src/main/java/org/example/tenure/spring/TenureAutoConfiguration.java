@@ -8,6 +8,7 @@ import org.example.tenure.Tenure;
 import org.example.tenure.spring.TenureLockProvider.Option;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.DisposableBean;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
@@ -18,7 +19,9 @@ import org.springframework.context.annotation.Configuration;
 import org.springframework.integration.support.locks.LockRegistry;
 import org.springframework.transaction.TransactionExecutionListener;
 
-/** The client, and the lock adapters for the frameworks on the class path. */
+/**
+ * The client, the lifecycle of latches, and the lock adapters for the frameworks on the class path.
+ */
 @AutoConfiguration
 @ConditionalOnProperty(name = "tenure.enabled", matchIfMissing = true)
 @EnableConfigurationProperties(TenureProperties.class)
@@ -45,6 +48,15 @@ public final class TenureAutoConfiguration {
     @Override
     public void destroy() {
       tenure.close(grace);
+    }
+  }
+
+  @Configuration(proxyBeanMethods = false)
+  static class Latches {
+    @Bean(LatchLifecycle.NAME)
+    LatchLifecycle tenureLatchLifecycle(
+        ConfigurableListableBeanFactory beans, TenureProperties properties) {
+      return new LatchLifecycle(beans, properties.parsedShutdownGrace());
     }
   }
 

@@ -22,7 +22,8 @@ import org.springframework.util.Assert;
  *     to a faster member.
  * @param ttl Time for which the session and the instance of a dead process remain.
  * @param timeout Limit of an ordinary call with its retries.
- * @param shutdownGrace Time that closing waits for held locks before it asks their code to stop.
+ * @param shutdownGrace Time that closing waits for the listeners of latches, and for held locks
+ *     before it asks their code to stop.
  * @param checkInterval Time between checks of the connection, and between Gateway's route updates.
  * @param user User to authenticate as.
  * @param password Password of the user.

@@ -99,6 +99,7 @@ class AutoConfigurationTest {
     assertEquals(
         Set.of(
             "tenure",
+            "tenureLatchLifecycle",
             "tenureLockProvider",
             "tenureLockRegistry",
             "tenureTransactionGuard",

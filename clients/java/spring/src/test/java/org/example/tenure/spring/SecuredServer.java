@@ -54,7 +54,9 @@ final class SecuredServer {
 
       administer("user add guest:secret");
       administer("user add app --no-password");
-      for (String grant : List.of("lock shedlock/", "keys shedlock/", "lock app/", "service web")) {
+      for (String grant :
+          List.of(
+              "lock shedlock/", "keys shedlock/", "lock app/", "election app/", "service web")) {
         administer("grant app " + grant);
       }
     } catch (Exception e) {
