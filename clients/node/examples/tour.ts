@@ -4,7 +4,7 @@
 
 import { Tenure } from "tenure-client";
 
-await using db = new Tenure();
+const db = new Tenure();
 
 await db.locks.request("tour/import", { waitMs: 30_000 }, async (lock) => {
   // The cluster refuses this write if the lock has been lost.
@@ -17,9 +17,13 @@ const report = await db.locks.once("tour/report", { perMs: 3_600_000 }, (_lock, 
 });
 if (!report.ran) console.log(`${report.run.host} has already reported in this hour`);
 
-await using web = await db.register("tour-web", { host: "127.0.0.1", port: 8080 });
+const web = await db.register("tour-web", { host: "127.0.0.1", port: 8080 });
 const peer = (await db.resolve("tour-web")).pick();
 console.log(`${web.id} found ${peer?.host}:${peer?.port}`);
 
-await using term = await db.election("tour/main").lead("127.0.0.1:8080");
+const term = await db.election("tour/main").lead("127.0.0.1:8080");
 console.log(`leading with token ${term.token}`);
+await term.release();
+
+// This also deregisters the instance.
+await db.shutdown({ graceMs: 25_000 });

@@ -2,13 +2,18 @@ import { keepAlive } from "./clock.js";
 import { Cluster } from "./connection/cluster.js";
 import { Settings, type TenureOptions } from "./connection/settings.js";
 import { ClosedError } from "./errors.js";
+import type { Acquisition } from "./holder/acquisition.js";
 import { Holder } from "./holder/holder.js";
+import { currentScope, grantsOf } from "./holder/scope.js";
 import { Election } from "./recipes/election.js";
 import { type AbortOptions, Keys, stopsIn } from "./recipes/keys.js";
 import { Locks } from "./recipes/locks.js";
 import { type RegisterOptions, Registration } from "./recipes/registration.js";
 import { Resolver } from "./recipes/resolver.js";
 import * as validate from "./validate.js";
+
+/** The default grace period, and the default time for code to return once it is asked to stop. */
+const PATIENCE_MS = 5000;
 
 /** A client of one cluster. It connects on first use, and keeps the process alive only during calls. */
 export class Tenure implements AsyncDisposable {
@@ -18,7 +23,8 @@ export class Tenure implements AsyncDisposable {
   readonly #holder: Holder;
   readonly #registrations = new Set<Registration>();
   readonly #resolvers = new Map<string, Resolver>();
-  #closing: Promise<void> | undefined;
+  #closing: Promise<unknown> | undefined;
+  #ending: Promise<void> | undefined;
 
   /** @param endpoints `HOST:PORT` or URLs. Default: `TENURE_ENDPOINTS`, or else 127.0.0.1:2379. */
   constructor(endpoints?: string | readonly string[], options: TenureOptions = {}) {
@@ -32,15 +38,20 @@ export class Tenure implements AsyncDisposable {
     return new Election(this.#holder, name);
   }
 
-  /** Registers an instance of a service, and registers it again if the cluster loses it. */
+  /**
+   * Registers an instance of a service, and registers it again if the cluster loses it. Rejects if no
+   * member serves the call within `timeoutMs`.
+   */
   async register(service: string, options: RegisterOptions): Promise<Registration> {
     const registration = new Registration(this.#cluster, service, options);
     await keepAlive(registration.start(options));
 
     this.#registrations.add(registration);
     registration.signal.addEventListener("abort", () => this.#registrations.delete(registration));
-    if (this.#cluster.closing.isSet) await registration.deregister();
-    return registration;
+    if (!this.#cluster.closing.isSet) return registration;
+
+    await registration.deregister();
+    throw this.#cluster.closing.reason;
   }
 
   /** Returns the service's resolver, which all callers share until each has closed it. */
@@ -58,15 +69,32 @@ export class Tenure implements AsyncDisposable {
   }
 
   /**
-   * Ends all waits and registrations, and aborts the signals of all grants. Waits up to `graceMs`,
-   * by default 5 s, for their code to stop. Until it has, also after this call, its grants are renewed
-   * and calls for keys and services work.
+   * Ends the client for good. At once, waiters and candidates leave, instances are drained, leaders are
+   * asked to stop, and new requests for grants and registrations fail with `ClosedError`.
+   *
+   * Work under a lock, permits or a job is left undisturbed for `graceMs`, by default 5 s. It may take
+   * further locks, from its callback or from the function that has called `acquire`. Then it is asked to
+   * stop: its signal aborts and `check` throws. However it returns after that, its call rejects, and a
+   * job is recorded as failed.
+   *
+   * Resolves when no work runs, or 5 s after the grace period. It does not wait for a callback from which
+   * it is called, also through a timer or listener created there. Until code has returned or released its
+   * handle, its grant is renewed, and calls for keys and services work.
+   */
+  async shutdown(options: { graceMs?: number } = {}): Promise<void> {
+    const graceMs = graceOf(options);
+    this.#holder.grace.isShutdown = true;
+    await keepAlive(this.#end(graceMs, PATIENCE_MS, grantsOf(currentScope(), "callback")));
+  }
+
+  /**
+   * Ends the client like `shutdown`, but deregisters instances and asks all work to stop at once. Here,
+   * `graceMs` is the time for which it then waits, also for its caller; by default 5 s. A job that returns
+   * normally is a success unless the request has reached it, through a listener, its signal or `check`.
    */
   async close(options: { graceMs?: number } = {}): Promise<void> {
-    validate.options(options, ["graceMs"]);
-    this.#closing ??= keepAlive(
-      this.#close(validate.number("graceMs", options.graceMs ?? 5000, 0, Infinity)),
-    );
+    const patienceMs = graceOf(options);
+    this.#closing ??= keepAlive(Promise.all([this.#end(0, patienceMs, []), this.#deregisterAll()]));
     await this.#closing;
   }
 
@@ -74,10 +102,36 @@ export class Tenure implements AsyncDisposable {
     return this.close();
   }
 
-  async #close(graceMs: number): Promise<void> {
+  /** Begins the end, and waits for it until `patienceMs` after the grace period, but not for `callers`. */
+  async #end(graceMs: number, patienceMs: number, callers: Acquisition[]): Promise<void> {
+    this.#holder.grace.endWithin(graceMs);
     this.#cluster.closing.set(new ClosedError("the client was closed"));
+    this.#ending ??= this.#closeWhenIdle();
 
-    const removals = [...this.#registrations].map((registration) => registration.deregister());
-    await Promise.all([this.#holder.close(graceMs), ...removals]);
+    await this.#holder.waitForWork(callers, [this.#holder.grace.over]);
+    const running = await this.#holder.waitForWork(callers, [], patienceMs);
+    if (running) {
+      const error = new Error(`${running.subject} has not been released`);
+      this.#cluster.settings.warn("closing continues in the background", error);
+    } else if (this.#holder.grants.length === 0) {
+      await this.#ending;
+    }
   }
+
+  async #closeWhenIdle(): Promise<void> {
+    await this.#holder.waitForWork();
+    this.#holder.grace.endWithin(0);
+
+    await Promise.all([this.#holder.closeSessions(), this.#deregisterAll()]);
+    this.#cluster.closed.set(this.#cluster.closing.reason);
+  }
+
+  async #deregisterAll(): Promise<void> {
+    await Promise.all([...this.#registrations].map((registration) => registration.end()));
+  }
+}
+
+function graceOf(options: { graceMs?: number }): number {
+  validate.options(options, ["graceMs"]);
+  return validate.number("graceMs", options.graceMs ?? PATIENCE_MS, 0, Infinity);
 }

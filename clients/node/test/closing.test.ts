@@ -5,11 +5,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { ClosedError, type Held, LostError } from "../src/index.js";
-import { connect, ENDPOINTS, fault, post, program, proxy, unique, until } from "./fixture.js";
-
-async function stateOf(name: string): Promise<string> {
-  return (await post<{ run: { state: string } }>("/v1/jobs/inspect", { name })).run.state;
-}
+import { connect, ENDPOINTS, fault, program, proxy, stateOf, unique, until } from "./fixture.js";
 
 test("code that outlasts close keeps its grants and is served, and then the session ends", async (t) => {
   const paths: string[] = [];

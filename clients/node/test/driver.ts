@@ -36,7 +36,13 @@ interface Start {
   write_after: number | null;
 }
 
-type Command = Open | Start | { op: "close"; client: string } | { op: "finish" | "cancel"; job: string };
+type Command =
+  | Open
+  | Start
+  | { op: "close"; client: string }
+  | { op: "shutdown"; client: string; grace: number }
+  | { op: "register"; client: string; service: string }
+  | { op: "finish" | "cancel" | "nest"; job: string };
 
 let clockOffset = 0;
 let hasFrozen = false;
@@ -45,15 +51,26 @@ function now(): number {
   return Number(process.hrtime.bigint()) / 1e9 + clockOffset;
 }
 
+function emit(job: string, kind: string, { token = 0n, until = 0, text = "" } = {}): void {
+  // JSON.stringify cannot write a 64-bit number.
+  const event = JSON.stringify({ time: now(), job, kind, until, text });
+  process.stdout.write(`{"token":${token},${event.slice(1)}\n`);
+}
+
 class Job {
   readonly #cancellation = new AbortController();
   #stopAt = Infinity;
   #reported = 0;
   #isLost = false;
+  #shouldNest = false;
 
-  constructor(readonly command: Start) {}
+  constructor(
+    readonly db: Tenure,
+    readonly command: Start,
+  ) {}
 
-  async run(db: Tenure): Promise<void> {
+  async run(): Promise<void> {
+    const { db } = this;
     const { names, mode, job, candidate, priority, permits, delay, slot } = this.command;
     const common = { signal: this.#cancellation.signal, labels: { job } };
 
@@ -84,6 +101,10 @@ class Job {
     this.#stopAt = 0;
   }
 
+  nest(): void {
+    this.#shouldNest = true;
+  }
+
   cancel(): void {
     this.#cancellation.abort();
     this.#stopSlowly();
@@ -102,18 +123,32 @@ class Job {
     if (this.command.write_after !== null) {
       void this.#report(this.#addToSet(held, this.command.write_after));
     }
-    while (this.#tick(held)) await sleep(TICK_S * 1000);
+    while (this.#tick(held)) await this.#step();
     this.#emit("exit");
   }
 
   async #workObliviously(held: Held): Promise<void> {
     const tick = (): void => this.#emit("tick", { until: now() + held.remainingMs / 1000 });
     tick();
-    while (this.#stopAt > 0) await sleep(TICK_S * 1000);
+    while (this.#stopAt > 0) await this.#step();
 
     await this.#report(held.kv.put(held.name, this.command.job));
     tick();
     this.#emit("exit");
+  }
+
+  /** Pauses, and starts an inner lock if one was ordered. That must happen in the context of the work. */
+  async #step(): Promise<void> {
+    await sleep(TICK_S * 1000);
+    if (!this.#shouldNest) return;
+
+    this.#shouldNest = false;
+    this.db.locks
+      .request(`${this.command.names[0]}-inner`, () => {})
+      .then(
+        () => this.#emit("nested"),
+        (error: unknown) => this.#emit("unsure", { text: String(error) }),
+      );
   }
 
   /** Checks the handle, and returns whether the work continues. */
@@ -154,10 +189,8 @@ class Job {
     this.#stopAt = Math.min(this.#stopAt, now() + this.command.linger);
   }
 
-  #emit(kind: string, { token = 0n, until = 0, text = "" } = {}): void {
-    // JSON.stringify cannot write a 64-bit number.
-    const event = JSON.stringify({ time: now(), job: this.command.job, kind, until, text });
-    process.stdout.write(`{"token":${token},${event.slice(1)}\n`);
+  #emit(kind: string, fields?: Parameters<typeof emit>[2]): void {
+    emit(this.command.job, kind, fields);
   }
 }
 
@@ -172,14 +205,21 @@ for await (const line of createInterface(process.stdin)) {
     const options = { ttlMs: ttl * 1000, timeoutMs: timeout * 1000, caFile: cacert, user, password };
     clients.set(command.client, new Tenure(endpoints, options));
   } else if (command.op === "close") {
-    const emit = (): void =>
-      console.log(JSON.stringify({ time: now(), job: command.client, kind: "closed" }));
-    void clients.get(command.client)?.close().then(emit);
+    const db = clients.get(command.client);
+    void db?.close().then(() => emit(command.client, "closed"));
     clients.delete(command.client);
+  } else if (command.op === "shutdown") {
+    const db = clients.get(command.client)!;
+    void db.shutdown({ graceMs: command.grace * 1000 }).then(() => emit(command.client, "closed"));
+  } else if (command.op === "register") {
+    const db = clients.get(command.client)!;
+    db.register(command.service, { id: command.client, host: "127.0.0.1", port: 80 }).catch(
+      (error: unknown) => emit(command.client, "log", { text: String(error) }),
+    );
   } else if (command.op === "start") {
-    const job = new Job(command);
+    const job = new Job(clients.get(command.client)!, command);
     jobs.set(command.job, job);
-    void job.run(clients.get(command.client)!).then(() => jobs.delete(command.job));
+    void job.run().then(() => jobs.delete(command.job));
   } else {
     jobs.get(command.job)?.[command.op]();
   }

@@ -53,6 +53,10 @@ export async function post<T>(path: string, request: object, endpoint = FIRST): 
   return JSON.parse(text) as T;
 }
 
+export async function stateOf(name: string): Promise<string> {
+  return (await post<{ run: { state: string } }>("/v1/jobs/inspect", { name })).run.state;
+}
+
 export async function until(condition: () => unknown, seconds = 60): Promise<void> {
   const giveUp = performance.now() + seconds * 1000;
   while (!(await condition())) {

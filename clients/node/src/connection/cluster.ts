@@ -61,7 +61,7 @@ interface Attempt extends Limits, AttemptOptions {
 export class Cluster {
   readonly members: Members;
   readonly chooser: Chooser;
-  /** The application has called `close`: waiters end, and holders are asked to stop. */
+  /** The application has called `shutdown` or `close`: nothing new starts. */
   readonly closing = new Latch();
   /** The last holder has stopped: all calls but releases end. */
   readonly closed = new Latch();

@@ -4,8 +4,9 @@ import { now } from "../clock.js";
 import { ATTEMPT_MS } from "../connection/cluster.js";
 import { type Message, revisionOf } from "../connection/response.js";
 import { BusyError, isOutage, isRefusal, LostError } from "../errors.js";
-import { Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
+import { Latch, onAny, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { describe } from "../text.js";
+import type { Grace } from "./grace.js";
 import type { LiveRank, Reading } from "./rank.js";
 import { BRIEFLY_MS, describeEnd, type Guard, type Session, type Tracked } from "./session.js";
 
@@ -58,6 +59,7 @@ export class Acquisition implements Tracked {
   constructor(
     readonly session: Session,
     readonly claim: Claim,
+    private readonly grace: Grace,
   ) {
     const isLock = claim.kind === "lock";
     this.subject = isLock ? `lock ${claim.name}` : `the term of ${claim.candidate} in ${claim.name}`;
@@ -65,7 +67,7 @@ export class Acquisition implements Tracked {
     const owner = isLock ? { owner_id: this.#id } : { candidate_id: claim.candidate };
     this.#identity = { session_id: session.id, acquisition_id: this.#id, ...owner };
     this.stopped.onSet(session.loss.onSet((reason) => this.lose(describe(reason))));
-    this.stopped.onSet(session.cluster.closing.onSet(() => this.shouldStop()));
+    this.stopped.onSet(onAny([session.cluster.closing, grace.over], () => this.shouldStop()));
     this.loss.onSet((reason) => this.stopRequest.set(reason));
   }
 
@@ -81,7 +83,10 @@ export class Acquisition implements Tracked {
 
   /** Brings `stopRequest` up to date, and returns whether it is set. */
   shouldStop(): boolean {
-    if (this.remainingMs() && this.session.cluster.closing.isSet) {
+    // A term never ends by itself, so it has no grace period.
+    const isDue = this.grace.isOver() || (this.claim.kind === "term" && this.session.cluster.closing.isSet);
+    if (this.remainingMs() && isDue && !this.stopRequest.isSet) {
+      if (this.grace.isShutdown) this.noticeStop();
       this.stopRequest.set(new LostError(`work under ${this.subject} must stop: the client was closed`));
     }
     return this.stopRequest.isSet;

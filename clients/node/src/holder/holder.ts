@@ -5,18 +5,28 @@ import type { Cluster } from "../connection/cluster.js";
 import { isOutage, isRefusal, LostError, UnavailableError } from "../errors.js";
 import { join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { Acquisition, type Claim } from "./acquisition.js";
+import { Grace } from "./grace.js";
 import { enforce } from "./limit.js";
-import { BRIEFLY_MS, Session } from "./session.js";
+import { currentScope, grantsOf, type Scope } from "./scope.js";
+import { BRIEFLY_MS, Session, type Tracked } from "./session.js";
 
 /** Time that the cluster gets after a wait limit. Shorter limits count as this long, to pass a frozen member. */
 const OVERRUN_MS = 2000;
 
 export class Holder {
+  readonly grace = new Grace();
   /** The current session, followed by lost ones that still have acquisitions. */
   #sessions: Session[] = [];
   #opening: Promise<Session> | undefined;
 
   constructor(readonly cluster: Cluster) {}
+
+  /** The acquisitions under which code runs. */
+  get grants(): Tracked[] {
+    return this.#sessions
+      .flatMap((session) => [...session.acquisitions.values()])
+      .filter((one) => one.isEntered && !one.stopped.isSet);
+  }
 
   /**
    * Waits for a grant, and calls `enter` in the same tick as the check of its validity. `enter` must
@@ -30,7 +40,9 @@ export class Holder {
   ): Promise<T> {
     const giveUp = now() + (waitMs ?? Infinity);
     const cutoff = new Latch();
-    const stops = [...callerStops, this.cluster.closing, cutoff];
+    const stops = [...callerStops, this.grace.over, cutoff];
+    const scope = claim.kind === "lock" ? currentScope() : undefined;
+    cutoff.onSet(this.cluster.closing.onSet(() => void this.#dismissAfter(scope, cutoff)));
     const cancelCutoff = after(waitMs ? Math.max(waitMs, OVERRUN_MS) + OVERRUN_MS : Infinity, () => {
       cutoff.set(new UnavailableError(`cannot request ${claim.name} in time: ${this.cluster.lastFailure}`));
     });
@@ -43,7 +55,7 @@ export class Holder {
         acquisition = undefined;
         throwIfStopped(stops);
         try {
-          acquisition = new Acquisition(await this.#session(stops), claim);
+          acquisition = new Acquisition(await this.#session(stops), claim, this.grace);
           outlastsOutages = true;
           await acquisition.request(giveUp, stops);
           throwIfStopped(stops);
@@ -60,6 +72,7 @@ export class Holder {
       }
     } finally {
       cancelCutoff();
+      cutoff.set();
     }
 
     acquisition.isEntered = true;
@@ -67,25 +80,36 @@ export class Holder {
     return enter(acquisition);
   }
 
-  /** Ends the sessions and then all calls, once no code runs. After `graceMs`, does so in the background. */
-  async close(graceMs: number): Promise<void> {
-    const { closing, closed, settings } = this.cluster;
-    const giveUp = now() + graceMs;
-    const grants = this.#sessions
-      .flatMap((one) => [...one.acquisitions.values()])
-      .filter((one) => one.isEntered);
-    const ending = Promise.all(this.#sessions.map((one) => one.close())).then(() =>
-      closed.set(closing.reason),
-    );
+  /** Waits until code runs only under `excepted`. At a stop or the timeout, returns a grant still in use. */
+  async waitForWork(
+    excepted: Tracked[] = [],
+    stops: Stops = [],
+    timeoutMs = Infinity,
+  ): Promise<Tracked | undefined> {
+    const giveUp = now() + timeoutMs;
 
-    for (const { stopped, subject } of grants) {
-      if (await waitAny([stopped], giveUp - now())) continue;
-      return settings.warn(
-        "closing continues in the background",
-        new Error(`${subject} has not been released`),
-      );
+    // The work may take further locks meanwhile.
+    for (;;) {
+      const grants = this.grants.filter((one) => !excepted.includes(one));
+      if (grants.length === 0) return undefined;
+
+      for (const grant of grants) {
+        await waitAny([grant.stopped, ...stops], giveUp - now());
+        if (!grant.stopped.isSet) return grant;
+      }
     }
-    await ending;
+  }
+
+  async closeSessions(): Promise<void> {
+    await Promise.all(this.#sessions.map((session) => session.close()));
+  }
+
+  /** Ends the wait of a request in a closing client, as soon as no running work can need its lock. */
+  async #dismissAfter(scope: Scope | undefined, cutoff: Latch): Promise<void> {
+    for (const { claim, session, stopped } of grantsOf(scope)) {
+      if (claim.kind === "lock" && session.cluster === this.cluster) await waitAny([stopped, cutoff]);
+    }
+    cutoff.set(this.cluster.closing.reason);
   }
 
   async #session(stops: Stops): Promise<Session> {
@@ -97,7 +121,7 @@ export class Holder {
   }
 
   async #open(): Promise<Session> {
-    const session = await Session.open(this.cluster);
+    const session = await Session.open(this.cluster, [this.grace.over]);
     this.#sessions = [
       session,
       ...this.#sessions.filter((old) => old.acquisitions.size > 0 && !old.isOverdue),

@@ -7,7 +7,7 @@ import { backoff, now, renewalInterval } from "../clock.js";
 import { ATTEMPT_MS, type Cluster } from "../connection/cluster.js";
 import type { Timeline } from "../connection/timeline.js";
 import { isOutage, LostError, RefusedError } from "../errors.js";
-import { join, Latch, onAny, waitAny } from "../latch.js";
+import { join, Latch, onAny, type Stops, waitAny } from "../latch.js";
 import { describe } from "../text.js";
 import { Deadline } from "./deadline.js";
 import { IDENTITY } from "./identity.js";
@@ -79,12 +79,12 @@ export class Session {
   readonly #finishedIds: string[] = [];
   readonly #idsToEnd = new Set<string>();
 
-  static async open(cluster: Cluster): Promise<Session> {
+  static async open(cluster: Cluster, stops: Stops): Promise<Session> {
     type Opened = { session?: { id: string; ttl: string }; tracks_acquisitions?: boolean };
     const request = { ttl: cluster.settings.ttlSeconds, labels: IDENTITY, client_key: randomUUID() };
     // A repeated request renews the session, so the attempt that was answered counts.
     const { session, tracks_acquisitions, sent } = await cluster.call<Opened>("/v1/sessions/open", request, {
-      stops: [cluster.closing],
+      stops,
     });
 
     if (!session || !tracks_acquisitions) {

@@ -30,7 +30,8 @@ export interface CandidateOptions {
    *
    * A function is called before each candidacy, and while the candidate waits: every third of the TTL, and
    * every 500 ms during a vacancy. If it throws or takes more than a third of the TTL, the candidate is
-   * ineligible. The signal of a late call aborts, and the next call waits until it has settled.
+   * ineligible. The signal of a late call aborts, and the next call waits until it has settled. It must not
+   * block the event loop, which also renews the session.
    */
   rank?: Rank | RankFunction;
   /** A policy can require labels of the leader. */
@@ -60,7 +61,7 @@ export class Election {
 
   /**
    * Calls `work` for each term, with `value` published; returning resigns. Campaigns again after a
-   * term or an outage. The signal and the client's `close` abort the term's signal, and this call
+   * term or an outage. The signal and the client's end abort the term's signal at once, and this call
    * resolves once `work` has settled. Any other error of `work` during a valid term rejects it.
    */
   run(value: string, work: Work): Promise<void>;

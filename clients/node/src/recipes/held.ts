@@ -1,6 +1,7 @@
 import { keepAlive } from "../clock.js";
 import type { Acquisition } from "../holder/acquisition.js";
 import { observedSignal } from "../holder/observed.js";
+import { runInScope } from "../holder/scope.js";
 import { BRIEFLY_MS } from "../holder/session.js";
 import * as validate from "../validate.js";
 import { parseGuard } from "./guard.js";
@@ -26,8 +27,8 @@ export class Held implements AsyncDisposable {
   }
 
   /**
-   * Aborts with a `LostError` when the grant ends or the client is closed. A blocked event loop delays
-   * it, unlike `check`.
+   * Aborts with a `LostError` when the grant ends, or `shutdown` or `close` asks the work to stop. A
+   * blocked event loop delays it, unlike `check`.
    */
   get signal(): AbortSignal {
     const acquisition = this.#acquisition;
@@ -49,7 +50,7 @@ export class Held implements AsyncDisposable {
     return this.#acquisition.remainingMs();
   }
 
-  /** Throws `LostError` if the grant has ended or the client is closed. Sends no request. */
+  /** Throws `LostError` if the grant has ended or the work is asked to stop. Sends no request. */
   check(): void {
     if (!this.#acquisition.shouldStop()) return;
     this.#acquisition.noticeStop();
@@ -101,7 +102,7 @@ export async function runUnder<T>(
   const held = new Held(acquisition);
   let value: T;
   try {
-    value = await work(held);
+    value = await runInScope(acquisition, () => work(held));
   } catch (error) {
     await acquisition.finish(BRIEFLY_MS);
     // Node's own functions wrap the reason of a signal.

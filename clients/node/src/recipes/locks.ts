@@ -3,6 +3,7 @@ import { BusyError } from "../errors.js";
 import type { Acquisition, Claim } from "../holder/acquisition.js";
 import type { Holder } from "../holder/holder.js";
 import { withIdentity } from "../holder/identity.js";
+import { enterScope } from "../holder/scope.js";
 import { stopsOf } from "../latch.js";
 import * as validate from "../validate.js";
 import { Held, runUnder } from "./held.js";
@@ -74,7 +75,16 @@ export class Locks {
   acquire(name: string, options: LockOptions): Promise<Held | null>;
   async acquire(name: string, options: LockOptions = {}, ...extra: never[]): Promise<Held | null> {
     validate.noCallback([options, ...extra], "request");
-    return this.#acquire(name, options, (granted) => granted && new Held(granted));
+
+    const scope = enterScope();
+    try {
+      return await this.#acquire(name, options, (granted) => {
+        scope.granted = granted;
+        return granted && new Held(granted);
+      });
+    } finally {
+      scope.granted ??= null;
+    }
   }
 
   /**

@@ -39,7 +39,7 @@ export interface RegisterOptions extends CheckOptions {
 interface Result {
   outcome?: string;
   ttl_s?: string;
-  instance?: { registration?: { incarnation?: string } };
+  instance?: { registration?: { incarnation?: string }; mod_revision?: string };
 }
 
 const OPTIONS = [
@@ -73,6 +73,7 @@ export class Registration implements AsyncDisposable {
   #ttlMs = 15_000;
   #timeline: Timeline;
   #mayExist = false;
+  #needsDrain = false;
   #removal: Promise<void> | undefined;
 
   /** @internal */
@@ -140,6 +141,12 @@ export class Registration implements AsyncDisposable {
       throw error;
     }
 
+    this.#ended.onSet(
+      this.#cluster.closing.onSet(() => {
+        this.#needsDrain = true;
+        this.#changed.set();
+      }),
+    );
     void this.#keepRegistered();
     void this.#check?.run(this.#ended, (failure) =>
       this.setHealth(failure ? "critical" : "passing", failure),
@@ -155,7 +162,12 @@ export class Registration implements AsyncDisposable {
 
   /** Removes the instance. It never rejects: during an outage, the instance expires instead. */
   async deregister(): Promise<void> {
-    await keepAlive(join(this.#remove(), [], ATTEMPT_MS + BRIEFLY_MS));
+    await keepAlive(this.end());
+  }
+
+  /** @internal Deregisters without keeping the process alive. */
+  async end(): Promise<void> {
+    await join(this.#remove(), [], ATTEMPT_MS + BRIEFLY_MS);
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -198,11 +210,13 @@ export class Registration implements AsyncDisposable {
         sent = now();
         try {
           // The link may be slow rather than dead.
-          await this.#beat(sent + Math.min(Math.max(this.#ttlMs / 6, 2 * roundTripMs), this.#ttlMs / 2));
+          const limitMs = Math.min(Math.max(this.#ttlMs / 6, 2 * roundTripMs), this.#ttlMs / 2);
+          await this.#beat(sent + limitMs);
+          if (this.#needsDrain) await this.#drain(limitMs);
           break;
         } catch (error) {
           if (!(error instanceof Fault) && !this.#ended.isSet) {
-            this.#cluster.settings.warn(`cannot keep instance ${this.id} registered`, error);
+            this.#cluster.settings.warn(`cannot keep instance ${this.id} up to date`, error);
           }
         } finally {
           roundTripMs = now() - sent;
@@ -221,7 +235,11 @@ export class Registration implements AsyncDisposable {
 
     // A restore can bring back an earlier process with this id. A later one is never replaced.
     const wasRestored = this.#timeline.ended.isSet;
-    if (result.outcome === "NOT_REGISTERED" || wasRestored) result = await this.#register(wasRestored, stops);
+    if (result.outcome === "NOT_REGISTERED" || wasRestored) {
+      // A new registration would receive traffic until it is drained again.
+      if (this.#cluster.closing.isSet) return this.#remove();
+      result = await this.#register(wasRestored, stops);
+    }
     this.#ttlMs = Number(result.ttl_s) * 1000 || this.#ttlMs;
 
     const isOwn = result.instance?.registration?.incarnation === this.#identity.incarnation;
@@ -238,5 +256,26 @@ export class Registration implements AsyncDisposable {
     this.#mayExist = false;
     this.#cluster.settings.warn(`instance ${this.id} is no longer registered`, error);
     this.#ended.set(error);
+  }
+
+  /** Drains this incarnation. Each request names a revision, so that a late copy has no effect. */
+  async #drain(limitMs: number): Promise<void> {
+    const { service, id, incarnation } = this.#identity;
+    // No instance has this revision, so the first response only shows the instance.
+    let revision: string | undefined = "1";
+
+    while (revision) {
+      const request = { service, id, drain: { reason: "shutdown" }, force: true, if_revision: revision };
+      const limits = { giveUp: now() + limitMs, timeoutMs: Infinity, stops: [this.#ended] };
+      const result: Result = await this.#cluster.attempt<Result>(
+        "/v1/registry/set-instance",
+        request,
+        limits,
+      );
+      if (result.outcome === "SET") this.#needsDrain = false;
+
+      const isOwn = result.instance?.registration?.incarnation === incarnation;
+      revision = result.outcome === "CHANGED" && isOwn ? result.instance?.mod_revision : undefined;
+    }
   }
 }

@@ -25,7 +25,7 @@ class TenureService extends Tenure implements OnApplicationShutdown {
 
   onApplicationShutdown(): Promise<void> {
     log("closing", "");
-    return this.close({ graceMs: 25_000 });
+    return this.shutdown({ graceMs: 25_000 });
   }
 }
 
