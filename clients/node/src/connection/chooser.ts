@@ -6,6 +6,8 @@ import { Latch, type Stops, waitAny } from "../latch.js";
 import type { Member } from "./member.js";
 import type { Members } from "./members.js";
 import { sendProbe } from "./probe.js";
+import { decode, WrongCluster } from "./response.js";
+import type { Split } from "./split.js";
 import type { Pin } from "./timeline.js";
 
 const PATIENCE_MIN_MS = 250;
@@ -54,6 +56,7 @@ export class Chooser {
   constructor(
     private readonly members: Members,
     private readonly pin: Pin,
+    private readonly split: Split,
     private readonly closed: Latch,
     private readonly isOrdered: boolean,
   ) {}
@@ -169,10 +172,14 @@ export class Chooser {
 
   /** Returns nothing after a failure. A member that lacks the method succeeds without the field `ready`. */
   async #probe(member: Member, stops: Stops): Promise<Probe | undefined> {
+    const { timeline } = this.pin;
     try {
-      const { status, body } = await sendProbe(member, this.pin.timeline, [...stops, this.closed]);
-      if (status === 200) return { ready: false, ...(JSON.parse(body) as Probe) };
-      return status === 404 || status === 501 ? {} : undefined;
+      const reply = await sendProbe(member, timeline, [...stops, this.closed]);
+      if (reply.status === 200) return { ready: false, ...(JSON.parse(reply.body) as Probe) };
+
+      const { result } = decode(reply);
+      if (result instanceof WrongCluster) void this.split.confirm(member, timeline, result);
+      return reply.status === 404 || reply.status === 501 ? {} : undefined;
     } catch {
       return undefined;
     }

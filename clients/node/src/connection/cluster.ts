@@ -14,10 +14,10 @@ import { isStopped, join, Latch, type Stops, throwIfStopped, waitAny } from "../
 import { Chooser } from "./chooser.js";
 import type { Limits, Member } from "./member.js";
 import { Members } from "./members.js";
-import { decode, Fault, type Message, type Reply, UNAUTHENTICATED } from "./response.js";
+import { decode, Fault, type Message, type Reply, UNAUTHENTICATED, WrongCluster } from "./response.js";
 import type { Settings } from "./settings.js";
 import { Slots } from "./slots.js";
-import { lookForSplit } from "./split.js";
+import { Split } from "./split.js";
 import { Pin, type Timeline } from "./timeline.js";
 
 /** Limits an attempt that may be repeated. Probes miss a dead connection, or a member behind a load balancer. */
@@ -67,12 +67,14 @@ export class Cluster {
   readonly closed = new Latch();
   lastFailure = "no response";
   readonly #pin = new Pin();
+  readonly #split: Split;
   readonly #slots = new Slots();
   readonly #releaseSlots = new Slots();
 
   constructor(readonly settings: Settings) {
     this.members = new Members(settings);
-    this.chooser = new Chooser(this.members, this.#pin, this.closed, settings.orderedEndpoints);
+    this.#split = new Split(this.members, this.#pin, settings, this.closed);
+    this.chooser = new Chooser(this.members, this.#pin, this.#split, this.closed, settings.orderedEndpoints);
     this.closed.onSet(() => this.members.close());
   }
 
@@ -141,7 +143,7 @@ export class Cluster {
       const response = await this.#exchange(member, timeline, path, request, { ...login }, limits);
 
       this.chooser.onSuccess(member, sent.idleMs, response.header?.raft_term);
-      if (OPENINGS.has(path)) lookForSplit(this.members, timeline, this.settings, [this.closed]);
+      if (OPENINGS.has(path)) this.#split.lookFor(timeline);
       this.lastFailure = "no response";
       return Object.assign(response as T & Message, { sent });
     } catch (error) {
@@ -257,6 +259,38 @@ export class Cluster {
   }
 
   async #exchange(
+    member: Member,
+    timeline: Timeline,
+    path: string,
+    request: object,
+    headers: Record<string, string>,
+    attempt: Attempt,
+  ): Promise<Message> {
+    try {
+      return await this.#send(member, timeline, path, request, headers, attempt);
+    } catch (error) {
+      if (!(error instanceof WrongCluster) || timeline.ended.isSet) throw error;
+
+      // The decision continues if this attempt gives up.
+      await join(this.#considerMove(member, timeline, error), attempt.stops, attempt.giveUp - now());
+      throw error;
+    }
+  }
+
+  /** Follows the cluster of a member that has refused the pinned ID, or throws the reason not to. */
+  async #considerMove(member: Member, timeline: Timeline, refusal: WrongCluster): Promise<void> {
+    const { clusterId, revision } = refusal;
+    const serves = this.#split.confirm(member, timeline, refusal);
+    const objection =
+      this.#pin.objectionTo(clusterId, revision) ??
+      ((await serves) ? "although the first still serves" : undefined);
+    if (timeline.ended.isSet || this.closed.isSet) return;
+
+    if (objection) throw this.#pin.rejection(clusterId, objection, false);
+    this.#pin.observe({ clusterId, revision, result: refusal });
+  }
+
+  async #send(
     member: Member,
     timeline: Timeline,
     path: string,

@@ -18,7 +18,7 @@ interface Status extends Record<string, unknown> {
   code?: number;
   grpc_code?: number;
   message?: string;
-  details?: { reason?: string; metadata?: Message["header"] }[];
+  details?: { reason?: string; metadata?: { cluster_id?: string; revision?: string; successor?: string } }[];
 }
 
 type Retry = "here" | "elsewhere" | "login" | "never";
@@ -36,13 +36,26 @@ export class Fault extends Error {
   }
 }
 
+/** A member of another cluster has refused a request for the pinned one. */
+export class WrongCluster extends Fault {
+  constructor(
+    message: string,
+    readonly clusterId: bigint,
+    readonly revision: bigint,
+    /** That cluster was recovered from the pinned one. */
+    readonly isSuccessor: boolean,
+  ) {
+    super(message, false);
+  }
+}
+
 /** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, ABORTED, INTERNAL and UNAVAILABLE. */
 const CODES_INTERRUPTED = [1, 2, 4, 10, 13, 14];
 const REASONS_NOT_SERVED = ["NO_LEADER", "NO_QUORUM", "OVERLOADED", "NOT_SERVING"];
 export const UNAUTHENTICATED = 16;
 
 export interface Decoded {
-  /** 0 if the reply does not name its cluster. */
+  /** 0 unless the reply has a header that names its cluster. */
   clusterId: bigint;
   revision: bigint;
   result: Message | Error;
@@ -75,7 +88,9 @@ function decodeStatus(status: Status, reply: Reply): Decoded {
   const { reason = "", metadata } = status.details?.[0] ?? {};
   if (reason === "CLUSTER_CHANGED") {
     const clusterId = BigInt(`0x${metadata?.cluster_id ?? 0}`);
-    return { clusterId, revision: BigInt(metadata?.revision ?? 0), result: new Fault(text, false) };
+    const revision = BigInt(metadata?.revision ?? 0);
+    const isSuccessor = metadata?.successor !== undefined;
+    return { clusterId: 0n, revision: 0n, result: new WrongCluster(text, clusterId, revision, isSuccessor) };
   }
 
   const hint = readHint(status) ?? readHint(reply.headers) ?? inferFromStatus(code, text, reason);

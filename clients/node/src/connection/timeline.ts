@@ -12,6 +12,10 @@ export class Timeline {
   revision = 0n;
   /** The other endpoints have been asked for their cluster. */
   isCompared = false;
+  /** The running check of whether this cluster still serves. */
+  serves: Promise<boolean> | undefined;
+  /** The warnings about other clusters that have been logged. */
+  readonly warnings = new Set<string>();
   /** The headers that prove the login. */
   login: Record<string, string> | undefined;
   readonly pendingLogins = new Map<Member, Promise<Record<string, string>>>();
@@ -25,9 +29,11 @@ export class Timeline {
 
 export class Pin {
   timeline = new Timeline();
+  /** The clusters that have existed beside the pinned one without being recovered from it. */
+  readonly unrelated = new Set<bigint>();
   readonly #left = new Set<bigint>();
 
-  /** Records a response. Follows another cluster, unless it is behind or was left before. */
+  /** Records a response, and follows another cluster unless there is an objection. */
   observe({ clusterId, revision, result }: Decoded): void {
     const known = this.timeline;
     if (!clusterId) return;
@@ -38,14 +44,26 @@ export class Pin {
       return;
     }
 
-    const change = `from ${known.clusterId.toString(16)} to ${clusterId.toString(16)}`;
-    if (this.#left.has(clusterId) || revision < known.revision) {
-      const text = `the cluster ID would change ${change}, which has older data; restart the application if this is intended`;
-      throw new Fault(text, !(result instanceof Error), "foreign");
-    }
+    const objection = this.objectionTo(clusterId, revision);
+    if (objection) throw this.rejection(clusterId, objection, !(result instanceof Error));
 
     this.#left.add(known.clusterId);
     this.timeline = Object.assign(new Timeline(), { clusterId, revision });
-    known.ended.set(new ClusterChangedError(`the cluster ID has changed ${change}`));
+    known.ended.set(new ClusterChangedError(`the cluster ID has changed ${change(known, clusterId)}`));
   }
+
+  /** Returns what is already known against following another cluster. */
+  objectionTo(clusterId: bigint, revision: bigint): string | undefined {
+    if (this.#left.has(clusterId) || revision < this.timeline.revision) return "which has older data";
+    return this.unrelated.has(clusterId) ? "which is unrelated" : undefined;
+  }
+
+  rejection(clusterId: bigint, objection: string, mayBeDone: boolean): Fault {
+    const text = `the cluster ID would change ${change(this.timeline, clusterId)}, ${objection}`;
+    return new Fault(`${text}; restart the application if this is intended`, mayBeDone, "foreign");
+  }
+}
+
+function change(from: Timeline, to: bigint): string {
+  return `from ${from.clusterId.toString(16)} to ${to.toString(16)}`;
 }
