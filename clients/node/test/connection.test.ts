@@ -5,6 +5,7 @@ import dns from "node:dns/promises";
 import type { ServerResponse } from "node:http";
 import { test } from "node:test";
 
+import { now } from "../src/clock.js";
 import {
   ClosedError,
   ClusterChangedError,
@@ -63,6 +64,48 @@ test("after an unknown outcome, a read is repeated but a write is not", async (t
     await assert.rejects(connect(t, endpoints).kv.put(key, "new"), OutcomeUnknownError);
     assert.equal((await connect(t, endpoints).kv.get(key))?.value, "old");
   }
+});
+
+test("no retry starts without time for its response, so a refused write has a known outcome", async (t) => {
+  const timeoutMs = 600_000;
+  let attempts = 0;
+  const endpoint = await proxy(t, (_, response) => {
+    if (++attempts > 1) return true;
+    suspend(t, giveUp - now() - 200);
+    return refuse(response, "elsewhere");
+  });
+
+  const giveUp = now() + timeoutMs;
+  await assert.rejects(connect(t, endpoint, { timeoutMs }).kv.put("a", ""), /UnavailableError.*refused/);
+});
+
+test("a queued call is not sent without time for its response", async (t) => {
+  const db = connect(t, await proxy(t, () => true), { timeoutMs: 1000 });
+  const blockers = new AbortController();
+  const admitted = Array.from({ length: 32 }, () => db.kv.put("a", "", { signal: blockers.signal }));
+  const queued = assert.rejects(db.kv.put("a", ""), /UnavailableError.*behind other calls/);
+
+  setTimeout(() => blockers.abort(), 985);
+  await Promise.all([queued, Promise.allSettled(admitted)]);
+});
+
+test("during an outage, a first registration or resolver fails, and a campaign keeps trying", async (t) => {
+  let isDown = true;
+  const endpoint = await proxy(t, (_, response) => isDown && refuse(response, "elsewhere"));
+  const warnings: string[] = [];
+  const db = connect(t, endpoint, { timeoutMs: 1000, onWarning: (text) => warnings.push(text) });
+  const name = unique();
+  const elected = new AbortController();
+  const campaign = db.election(name).run("", { signal: elected.signal }, () => elected.abort());
+
+  await Promise.all([
+    assert.rejects(db.register(name, { host: "127.0.0.1", port: 80 }), UnavailableError),
+    assert.rejects(db.resolve(name), UnavailableError),
+    until(() => warnings.some((text) => text.includes("campaign"))),
+  ]);
+  isDown = false;
+  await campaign;
+  assert.ok(elected.signal.aborted);
 });
 
 test("a wait limit covers opening the session; without one, the timeout does", async (t) => {

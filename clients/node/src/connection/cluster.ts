@@ -22,6 +22,8 @@ import { Pin, type Timeline } from "./timeline.js";
 
 /** Limits an attempt that may be repeated. Probes miss a dead connection, or a member behind a load balancer. */
 export const ATTEMPT_MS = 3000;
+/** The most time before the end of a call in which no late attempt starts. */
+const RESERVE_MAX_MS = 500;
 /** Calls that create something that the client must renew. */
 const OPENINGS = new Set(["/v1/sessions/open", "/v1/registry/register"]);
 
@@ -91,7 +93,7 @@ export class Cluster {
     if (options.timeline) stops.push(options.timeline.ended);
     if (!options.isRelease) stops.push(this.closed);
 
-    if (!(await slots.take(stops, giveUp))) {
+    if (!(await slots.take(stops, giveUp - this.#reserveMs))) {
       throwIfStopped(stops);
       throw new UnavailableError("timed out behind other calls of this client");
     }
@@ -224,6 +226,7 @@ export class Cluster {
         if (error.kind === "here" || attempts % this.members.all.length === 0) {
           await waitAny(stops, Math.min(backoff(rounds++), giveUp - now()));
         }
+        if (rounds > 0 && !mayBeDone && giveUp - now() < this.#reserveMs) break;
       }
     }
 
@@ -231,6 +234,11 @@ export class Cluster {
     throw new (mayBeDone ? OutcomeUnknownError : UnavailableError)(
       cause?.message ?? (failure || "timed out"),
     );
+  }
+
+  /** The time that a late attempt needs, because a timeout would turn a refusal into an unknown outcome. */
+  get #reserveMs(): number {
+    return Math.min(RESERVE_MAX_MS, this.settings.timeoutMs / 20);
   }
 
   /** One frozen member must not use up a short timeout, and a slow cluster gets more time later. */
