@@ -4,7 +4,7 @@ import { Settings, type TenureOptions } from "./connection/settings.js";
 import { ClosedError } from "./errors.js";
 import type { Acquisition } from "./holder/acquisition.js";
 import { Holder } from "./holder/holder.js";
-import { currentScope, grantsOf } from "./holder/scope.js";
+import { currentGrants } from "./holder/scope.js";
 import { Election } from "./recipes/election.js";
 import { type AbortOptions, Keys, stopsIn } from "./recipes/keys.js";
 import { Locks } from "./recipes/locks.js";
@@ -84,7 +84,7 @@ export class Tenure implements AsyncDisposable {
   async shutdown(options: { graceMs?: number } = {}): Promise<void> {
     const graceMs = graceOf(options);
     this.#holder.grace.isShutdown = true;
-    await keepAlive(this.#end(graceMs, PATIENCE_MS, grantsOf(currentScope(), "callback")));
+    await keepAlive(this.#end(graceMs, PATIENCE_MS, currentGrants("callback")));
   }
 
   /**

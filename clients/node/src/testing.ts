@@ -35,7 +35,10 @@ interface Inspection {
   lock?: { revoked?: Grant[] };
 }
 
-/** A cluster of one member on a free port of 127.0.0.1. It does not keep the process alive. */
+/**
+ * A cluster of one member on a free port of 127.0.0.1. It does not keep the process alive, and is removed
+ * with its data even if the tests crash.
+ */
 export class TestServer implements AsyncDisposable {
   /** `HOST:PORT`, for `new Tenure` or `TENURE_ENDPOINTS`. */
   readonly endpoint: string;

@@ -135,6 +135,26 @@ test("the holder of a handle takes further locks until it releases the handle", 
   await Promise.all([job.result, shutdown]);
 });
 
+test("a handle admits no request of a later tick of the same timer", async (t) => {
+  const db = connect(t);
+  const results: unknown[] = [];
+  const record = (result: unknown): void => void results.push(result);
+  let isDue = true;
+  const timer = setInterval(() => {
+    if (isDue) db.locks.acquire(unique()).then(record, record);
+    isDue = false;
+  }, 1);
+  t.after(() => clearInterval(timer));
+  await until(() => results[0]);
+  const handle = results[0] as Held;
+
+  const shutdown = db.shutdown(AMPLE);
+  isDue = true;
+  await until(() => results[1]);
+  assert.ok(results[1] instanceof ClosedError);
+  await Promise.all([handle.release(), shutdown]);
+});
+
 test("neither a term nor another client's lock admits a request during a shutdown", async (t) => {
   const db = connect(t);
   const job = await startJob(db);

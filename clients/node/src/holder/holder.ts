@@ -7,7 +7,7 @@ import { join, Latch, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { Acquisition, type Claim } from "./acquisition.js";
 import { Grace } from "./grace.js";
 import { enforce } from "./limit.js";
-import { currentScope, grantsOf, type Scope } from "./scope.js";
+import { currentGrants } from "./scope.js";
 import { BRIEFLY_MS, Session, type Tracked } from "./session.js";
 
 /** Time that the cluster gets after a wait limit. Shorter limits count as this long, to pass a frozen member. */
@@ -41,8 +41,8 @@ export class Holder {
     const giveUp = now() + (waitMs ?? Infinity);
     const cutoff = new Latch();
     const stops = [...callerStops, this.grace.over, cutoff];
-    const scope = claim.kind === "lock" ? currentScope() : undefined;
-    cutoff.onSet(this.cluster.closing.onSet(() => void this.#dismissAfter(scope, cutoff)));
+    const outer = claim.kind === "lock" ? currentGrants() : [];
+    cutoff.onSet(this.cluster.closing.onSet(() => void this.#dismissAfter(outer, cutoff)));
     const cancelCutoff = after(waitMs ? Math.max(waitMs, OVERRUN_MS) + OVERRUN_MS : Infinity, () => {
       cutoff.set(new UnavailableError(`cannot request ${claim.name} in time: ${this.cluster.lastFailure}`));
     });
@@ -104,9 +104,9 @@ export class Holder {
     await Promise.all(this.#sessions.map((session) => session.close()));
   }
 
-  /** Ends the wait of a request in a closing client, as soon as no running work can need its lock. */
-  async #dismissAfter(scope: Scope | undefined, cutoff: Latch): Promise<void> {
-    for (const { claim, session, stopped } of grantsOf(scope)) {
+  /** Ends the wait of a request in a closing client, as soon as it holds no lock around that request. */
+  async #dismissAfter(outer: Acquisition[], cutoff: Latch): Promise<void> {
+    for (const { claim, session, stopped } of outer) {
       if (claim.kind === "lock" && session.cluster === this.cluster) await waitAny([stopped, cutoff]);
     }
     cutoff.set(this.cluster.closing.reason);

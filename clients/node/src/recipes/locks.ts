@@ -70,21 +70,17 @@ export class Locks {
     return this.#acquire(name, options, async (granted) => (granted ? runUnder(granted, work) : work(null)));
   }
 
-  /** Returns a lock that the caller must release, for example with `await using`. */
+  /** Returns a lock that the caller must release. Before Node 24, `await using` needs a compiler. */
   acquire(name: string, options?: Waiting): Promise<Held>;
   acquire(name: string, options: LockOptions): Promise<Held | null>;
   async acquire(name: string, options: LockOptions = {}, ...extra: never[]): Promise<Held | null> {
     validate.noCallback([options, ...extra], "request");
 
     const scope = enterScope();
-    try {
-      return await this.#acquire(name, options, (granted) => {
-        scope.granted = granted;
-        return granted && new Held(granted);
-      });
-    } finally {
-      scope.granted ??= null;
-    }
+    return this.#acquire(name, options, (granted) => {
+      scope.granted = granted;
+      return granted && new Held(granted);
+    });
   }
 
   /**
