@@ -24,6 +24,8 @@ const (
 	outagePause = 100 * time.Millisecond
 	// redialInterval limits how often errors of a member cause a new connection to it.
 	redialInterval = time.Second
+	// reserveMax limits the time that must remain for the response to a retry.
+	reserveMax = 500 * time.Millisecond
 )
 
 var errSilent = &fault{"no response in time", true}
@@ -89,6 +91,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 	record := cmp.Or(call.trace, &trace{})
 	attemptStart := now()
 	call.giveUp = cmp.Or(call.giveUp, attemptStart.after(call.held()+c.timeout))
+	reserve := min(reserveMax, time.Duration(call.giveUp-attemptStart)/20)
 	timeout := c.pool.pace.timeout(attemptTimeout, c.timeout/time.Duration(min(c.pool.size(), 2)))
 	var pauses backoff
 	var skipped skips
@@ -136,7 +139,12 @@ func (c *Client) do(ctx context.Context, call call) error {
 		if _, stays := err.(*postponed); stays || attempt%c.pool.size() == 0 {
 			pause = pauses.pause()
 		}
-		if pause >= call.giveUp.until() {
+		// An attempt without time for its response would turn a refusal into an unknown outcome.
+		needed := pause
+		if pause > 0 && !record.uncertain {
+			needed += reserve
+		}
+		if needed >= call.giveUp.until() {
 			return cmp.Or(skipped.last, failed).final(record.uncertain, attempt)
 		}
 		c.pool.watchdog.await(ctx, call.interrupts, nil, pause)
