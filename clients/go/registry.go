@@ -202,17 +202,33 @@ func (r *Registered) setRecreated(recreated bool) {
 	r.recreated = recreated
 }
 
+// sendChange sets or ends a drain. Each request names a revision of the instance, so that a late copy
+// cannot undo a later change. The first names one that no instance has, and so only reads it.
 func (r *Registered) sendChange(ctx context.Context, in *wire.SetInstanceRequest) error {
-	in.Service, in.Id = r.registration.GetService(), r.registration.GetId()
-	out := &wire.SetInstanceResponse{Outcome: wire.SetInstanceResponse_NOT_REGISTERED}
+	in.Service, in.Id, in.IfRevision = r.registration.GetService(), r.registration.GetId(), 1
 
-	// The request names no incarnation, and must not drain a process that has taken the ID over.
-	beat, err := r.sendBeat(func(beat call) error { return r.client.do(ctx, beat) })
-	if beat.GetOutcome() == wire.HeartbeatResult_ALIVE {
-		err = r.client.do(ctx, call{method: "/tenure.v1.Registry/SetInstance", in: in, out: out})
+	for giveUp := fromNow(r.client.timeout); giveUp.until() > 0; {
+		out := &wire.SetInstanceResponse{}
+		if err := r.client.do(ctx, call{method: "/tenure.v1.Registry/SetInstance", in: in, out: out}); err != nil {
+			return err
+		}
+
+		// Another process may have taken the ID over.
+		if out.GetInstance().GetRegistration().GetIncarnation() != r.registration.GetIncarnation() {
+			out.Outcome = wire.SetInstanceResponse_NOT_REGISTERED
+		}
+		if out.GetOutcome() != wire.SetInstanceResponse_CHANGED {
+			return refusalOfChange(in, out)
+		}
+		in.IfRevision = out.GetInstance().GetModRevision()
 	}
-	if err != nil || out.GetOutcome() == wire.SetInstanceResponse_SET {
-		return err
+	return fmt.Errorf("%w: cannot change instance %s of %s within %v", ErrUnavailable, in.Id, in.Service, r.client.timeout)
+}
+
+// refusalOfChange returns nil if the instance is as requested.
+func refusalOfChange(in *wire.SetInstanceRequest, out *wire.SetInstanceResponse) error {
+	if out.GetOutcome() == wire.SetInstanceResponse_SET {
+		return nil
 	}
 
 	text := "this process no longer has it registered"
@@ -316,14 +332,15 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 	}
 }
 
-func (r *Registered) sendBeat(send func(call) error) (*wire.HeartbeatResult, error) {
+func (r *Registered) sendBeat(ctx context.Context, bound time.Duration) (*wire.HeartbeatResult, error) {
 	health, note := r.state()
 	in := &wire.HeartbeatRequest{Heartbeats: []*wire.Heartbeat{{
 		Service: r.registration.GetService(), Id: r.registration.GetId(),
 		Incarnation: r.registration.GetIncarnation(), Health: health, Note: note, Confirmed: true,
 	}}}
 	out := &wire.HeartbeatResponse{}
-	if err := send(call{method: "/tenure.v1.Registry/Beat", in: in, out: out}); err != nil {
+	beat := call{method: "/tenure.v1.Registry/Beat", in: in, out: out, cluster: r.cluster, giveUp: now().after(bound)}
+	if err := r.client.try(ctx, beat, bound); err != nil {
 		return nil, err
 	}
 	if len(out.GetResults()) != 1 {
@@ -334,10 +351,7 @@ func (r *Registered) sendBeat(send func(call) error) (*wire.HeartbeatResult, err
 
 // beatOnce sends a heartbeat. If the registry has lost the instance, it registers it again.
 func (r *Registered) beatOnce(ctx context.Context, bound time.Duration) (*wire.HeartbeatResult, error) {
-	result, err := r.sendBeat(func(beat call) error {
-		beat.cluster, beat.giveUp = r.cluster, now().after(bound)
-		return r.client.try(ctx, beat, bound)
-	})
+	result, err := r.sendBeat(ctx, bound)
 	moved := r.cluster.left() != nil
 	if !moved && result.GetOutcome() != wire.HeartbeatResult_NOT_REGISTERED {
 		return result, err

@@ -14,7 +14,8 @@ func (s *Server) register(in *wire.RegisterRequest) (proto.Message, error) {
 	if own.Weight != nil {
 		weight = own.GetWeight()
 	}
-	instance := &wire.Instance{Registration: own, Weight: weight, Health: in.GetHealth()}
+	s.revision++
+	instance := &wire.Instance{Registration: own, Weight: weight, Health: in.GetHealth(), ModRevision: s.revision}
 	s.instances[[2]string{own.GetService(), own.GetId()}] = instance
 	s.notify()
 	return &wire.RegisterResponse{Outcome: wire.RegisterResponse_REGISTERED, Instance: instance, TtlS: 15}, nil
@@ -45,14 +46,22 @@ func (s *Server) deregister(in *wire.DeregisterRequest) (proto.Message, error) {
 // setInstance starts or ends a drain.
 func (s *Server) setInstance(in *wire.SetInstanceRequest) (proto.Message, error) {
 	key := [2]string{in.GetService(), in.GetId()}
-	if s.instances[key] == nil {
+	known := s.instances[key]
+	switch {
+	case known == nil:
 		return &wire.SetInstanceResponse{Outcome: wire.SetInstanceResponse_NOT_REGISTERED}, nil
+	case proto.Equal(known.GetDrain(), in.GetDrain()):
+		return &wire.SetInstanceResponse{Outcome: wire.SetInstanceResponse_SET, Instance: known}, nil
+	case in.GetIfRevision() != 0 && in.GetIfRevision() != known.GetModRevision():
+		return &wire.SetInstanceResponse{Outcome: wire.SetInstanceResponse_CHANGED, Instance: known}, nil
 	}
 
-	s.instances[key] = proto.CloneOf(s.instances[key])
-	s.instances[key].Drain = in.GetDrain()
+	s.revision++
+	changed := proto.CloneOf(known)
+	changed.Drain, changed.ModRevision = in.GetDrain(), s.revision
+	s.instances[key] = changed
 	s.notify()
-	return &wire.SetInstanceResponse{Outcome: wire.SetInstanceResponse_SET}, nil
+	return &wire.SetInstanceResponse{Outcome: wire.SetInstanceResponse_SET, Instance: changed}, nil
 }
 
 func (s *Server) instancesOf(ctx context.Context, in *wire.WatchInstancesRequest, send func(proto.Message) error) error {
