@@ -210,7 +210,7 @@ func (c *Client) attempt(ctx context.Context, call call, kind traffic, bound tim
 
 	err = c.authenticated(ctx, pinned, route.loginTurn(kind), link{connection: connection, clusterID: pinned.demand()}, run)
 	if other, isMismatch := err.(*mismatch); isMismatch {
-		return c.resolveMismatch(pinned, route, other)
+		return c.resolveMismatch(ctx, pinned, route, other)
 	}
 	if err == errStop || isOutage(err) {
 		// These come from a stream's own code, and are no response of the member.

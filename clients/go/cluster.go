@@ -29,8 +29,8 @@ var portableMethods = []string{
 type pin struct {
 	lock    sync.Mutex
 	current *cluster
-	// former has the IDs that the client has left. It never returns to them.
-	former []uint64
+	// excluded has the IDs that the client never adopts: those that it has left, and unrelated ones.
+	excluded []uint64
 	// skipped is the ID that the last warning was about.
 	skipped uint64
 }
@@ -47,6 +47,10 @@ type cluster struct {
 	token atomic.Pointer[string]
 	// isCompared is set once the other endpoints have been asked for their cluster.
 	isCompared atomic.Bool
+	// check is the running check of whether the cluster serves, or nil. warnings has those that were logged
+	// about other clusters. The pin's lock guards both.
+	check    *servingCheck
+	warnings []string
 	// life is the parent of all sessions. It ends with a LostError after change has been set.
 	life    context.Context
 	endLife context.CancelCauseFunc
@@ -59,6 +63,8 @@ type mismatch struct {
 	revision int64
 	// executed is set if the member did not refuse the request. Older servers ignore the ID in it.
 	executed bool
+	// lacksDescent is set if a refusal does not say that its cluster was recovered from the pinned one.
+	lacksDescent bool
 }
 
 func (m *mismatch) Error() string { return fmt.Sprintf("the member is in cluster %x", m.id) }
@@ -113,7 +119,7 @@ func (k *cluster) accept(response any) error {
 	k.pin.lock.Lock()
 	defer k.pin.lock.Unlock()
 	if k != k.pin.current || id != 0 && k.id != 0 && id != k.id {
-		return &mismatch{id, header.GetRevision(), true}
+		return &mismatch{id: id, revision: header.GetRevision(), executed: true}
 	}
 	if id != 0 {
 		k.id, k.revision = id, max(k.revision, header.GetRevision())
@@ -121,51 +127,67 @@ func (k *cluster) accept(response any) error {
 	return nil
 }
 
+// compare reports whether another cluster is still to be judged, and whether it can then be adopted. The
+// pin's lock must be held.
+func (k *cluster) compare(other *mismatch) (isNew, canSucceed bool) {
+	isNew = k == k.pin.current && other.id != 0 && other.id != k.id && !slices.Contains(k.pin.excluded, other.id)
+	return isNew, isNew && other.revision >= k.revision
+}
+
 // resolveMismatch adopts a member's cluster if it can be the successor of the pinned one, and
 // otherwise skips the member. It returns the fault of the attempt.
-func (c *Client) resolveMismatch(pinned *cluster, route *route, other *mismatch) error {
+func (c *Client) resolveMismatch(ctx context.Context, pinned *cluster, route *route, other *mismatch) error {
+	c.pin.lock.Lock()
+	isNew, canSucceed := pinned.compare(other)
+	c.pin.lock.Unlock()
+
+	// The decision outlasts the attempt, or a client with short timeouts would never follow a recovery.
+	decided := make(chan struct{})
+	if isNew {
+		go func() {
+			defer close(decided)
+			if c.serves(pinned, route.member) {
+				c.noteSplit(pinned, route.member, other)
+			} else {
+				c.adopt(pinned, other)
+			}
+		}()
+	}
+	isPending := canSucceed && !await(ctx, decided, forever)
+
 	c.pin.lock.Lock()
 	defer c.pin.lock.Unlock()
-
-	isNew := other.id != 0 && other.id != pinned.id && !slices.Contains(c.pin.former, other.id)
-	if pinned == c.pin.current && isNew && other.revision >= pinned.revision {
-		pinned.change = fmt.Errorf("%w from %x to %x", ErrClusterChanged, pinned.id, other.id)
-		pinned.endLife(&LostError{pinned.change.Error()})
-		c.pin.former = append(c.pin.former, pinned.id)
-		c.pin.set(other.id, other.revision)
-		c.log(slog.LevelWarn, "sessions and watches have ended", "error", pinned.change)
-	}
 	if pinned != c.pin.current {
 		return &fault{pinned.change.Error(), other.executed}
 	}
 
-	text := fmt.Sprintf("%s is in cluster %x at revision %d, but this client uses cluster %x and has seen revision %d; "+
-		"restart the application if the change is intended", route.address, other.id, other.revision, pinned.id, pinned.revision)
+	c.pool.leave(route, route.since.elapsed() >= redialInterval)
+	text := fmt.Sprintf("%s is in cluster %x at revision %d, but this client uses cluster %x and has seen revision %d",
+		route.address, other.id, other.revision, pinned.id, pinned.revision)
+	if isPending {
+		return &fault{text, other.executed}
+	}
+
+	text += "; restart the application if the change is intended"
 	if c.pin.skipped != other.id {
 		c.pin.skipped = other.id
 		c.log(slog.LevelWarn, "endpoint skipped", "error", text)
 	}
-	c.pool.leave(route, route.since.elapsed() >= redialInterval)
 	return &unusable{&fault{text, other.executed}, route.member, ErrClusterChanged}
 }
 
-// lookForSplit probes all other addresses in the background, once for each cluster ID. It reports those
-// of another cluster, where other processes can get the same locks.
-func (c *Client) lookForSplit(pinned *cluster, own *member) {
-	if pinned.isCompared.Swap(true) {
+// adopt pins another cluster, if that can still be the successor of the pinned one.
+func (c *Client) adopt(pinned *cluster, other *mismatch) {
+	c.pin.lock.Lock()
+	defer c.pin.lock.Unlock()
+	// The probes of a closed client fail, whether or not its cluster serves.
+	if _, canSucceed := pinned.compare(other); !canSucceed || c.pool.isClosed() {
 		return
 	}
 
-	for _, other := range c.pool.others(own) {
-		go func() {
-			_, err := c.probe(c.life, other)
-			c.pool.disconnectUnlessCurrent(other)
-
-			if foreign, isForeign := errorOf(err).(*mismatch); isForeign {
-				text := fmt.Sprintf("%s is in cluster %x, but this client uses cluster %s; run `tenure doctor` with these endpoints",
-					other.address, foreign.id, pinned.demand())
-				c.log(slog.LevelWarn, "the endpoints lead to two clusters, which can grant the same lock", "error", text)
-			}
-		}()
-	}
+	pinned.change = fmt.Errorf("%w from %x to %x", ErrClusterChanged, pinned.id, other.id)
+	pinned.endLife(&LostError{pinned.change.Error()})
+	c.pin.excluded = append(c.pin.excluded, pinned.id)
+	c.pin.set(other.id, other.revision)
+	c.log(slog.LevelWarn, "sessions and watches have ended", "error", pinned.change)
 }

@@ -361,6 +361,12 @@ func (p *pool) closeIfUnused(c *connection) {
 	}
 }
 
+func (p *pool) isClosed() bool {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	return p.open == nil
+}
+
 func (p *pool) close() {
 	p.lock.Lock()
 	open := p.open
