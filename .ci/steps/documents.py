@@ -238,6 +238,26 @@ func main() {
 }
 """
 
+GO_SHUTDOWN = """
+package main
+import (
+    "context"; "fmt"; "os/signal"; "syscall"; "time"
+    tenure "example.org/tenure.git/clients/go"
+)
+func main() {
+    terminated, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+    db, err := tenure.Open("127.0.0.1:2379")
+    go db.Lock("deployed").Do(context.Background(), func(ctx context.Context, _ *tenure.Locked) error {
+        syscall.Kill(syscall.Getpid(), syscall.SIGTERM)
+        time.Sleep(time.Second)
+        fmt.Println("undisturbed", ctx.Err() == nil)
+        return nil
+    })
+    BLOCK
+    if err != nil { panic(err) }
+}
+"""
+
 GO_WITH_ETCD = """
 package main
 import (
@@ -326,6 +346,7 @@ PAGES = {
             "db.Register": Program("found port 8080", template=GO_SERVICE),
             "term.Handover()": Program("handing over to n2", template=GO_HANDOVER),
             "LiveRank": Program("ranked, then elected", template=GO_RANK),
+            "db.Shutdown": Program("undisturbed true", template=GO_SHUTDOWN),
             "GuardKey": Program("succeeded true", template=GO_WITH_ETCD),
         }
     ),

@@ -63,8 +63,8 @@ type acquisition struct {
 
 	// isEnding is guarded by the session's lock.
 	isEnding bool
-	// stopWatching, under the same lock, cancels what would end a grant that the application has dropped.
-	stopWatching func() bool
+	// stopWatching, under the same lock, is set for a handle from Acquire, and is called at its end.
+	stopWatching func()
 	// tried is closed after the first try to end the acquisition, whose result is endErr.
 	tried  chan struct{}
 	endErr error

@@ -83,9 +83,7 @@ func (c call) traffic() traffic {
 
 // do sends a request until a member answers it.
 func (c *Client) do(ctx context.Context, call call) error {
-	if slices.Contains(openingMethods, call.method) {
-		call.interrupts.client = c.life
-	} else if !call.cleanup {
+	if !call.cleanup {
 		call.interrupts.client = cmp.Or(call.interrupts.client, c.serving)
 	}
 	record := cmp.Or(call.trace, &trace{})

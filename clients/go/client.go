@@ -25,18 +25,30 @@ import (
 )
 
 // Client is a cluster. It may be used by many goroutines.
+//
+// It leaves a member that hangs, usually after half a second. A write that has reached that member is
+// never repeated, and waits for its Timeout. A connection carries up to 64 watches and waiting calls, so a
+// proxy and the server's --max-concurrent-streams should allow at least 100 streams.
 type Client struct {
 	settings
 	pool *pool
 	pin  pin
-	// life ends when Close is called.
+	// admitting ends when Shutdown or Close is called.
+	admitting    context.Context
+	endAdmitting context.CancelCauseFunc
+	// life ends with the grace period, or once no work runs in it.
 	life    context.Context
 	endLife context.CancelCauseFunc
-	// serving ends after life, once no function runs under a grant.
+	// serving ends after life, once no work runs.
 	serving    context.Context
 	endServing context.CancelCauseFunc
-	// shutDown is closed once Close has nothing left to do.
-	shutDown  chan struct{}
+	// isGraceful is set if Shutdown was called before Close.
+	isGraceful atomic.Bool
+	// idle is set under the lock by the first of these calls, and is closed once no work runs.
+	idle <-chan struct{}
+	// closed is closed once they have nothing left to do.
+	closed chan struct{}
+
 	running   running
 	logs      queue
 	callbacks queue
@@ -98,7 +110,10 @@ func Timeout(limit time.Duration) Option {
 // whole seconds. The default is 15 seconds.
 func TTL(ttl time.Duration) Option { return func(s *settings) { s.ttl = ttl } }
 
-// Dialing adds options of gRPC to all connections.
+// Dialing adds options of gRPC to all connections, which makes locks cost a little more CPU time. Unary
+// interceptors also see the calls that share a stream. Per-RPC credentials are requested for each call and
+// stream, and again after a refusal. A custom dialer, like the proxy in HTTPS_PROXY, gets host names
+// unresolved.
 func Dialing(options ...grpc.DialOption) Option {
 	return func(s *settings) { s.dialing = append(s.dialing, options...) }
 }
@@ -112,7 +127,8 @@ func UnaryCalls() Option { return func(s *settings) { s.unaryCalls = true } }
 func OrderedEndpoints() Option { return func(s *settings) { s.orderedEndpoints = true } }
 
 // Open returns a client for the members with these addresses, separated by commas. It does not wait
-// for a connection. Every address of a host name counts as a member.
+// for a connection. Every address of a host name counts as a member. With any TLS setting, an http://
+// endpoint is an error.
 //
 // What is not given comes from the environment variables of the command line: TENURE_ENDPOINTS,
 // TENURE_CACERT, TENURE_CERT, TENURE_KEY, TENURE_USER and TENURE_PASSWORD.
@@ -149,9 +165,11 @@ func Open(endpoints string, options ...Option) (*Client, error) {
 		return nil, err
 	}
 
-	c := &Client{settings: s, pool: pool, shutDown: make(chan struct{}), owned: map[context.Context]func(context.Context) error{}}
+	c := &Client{settings: s, pool: pool, closed: make(chan struct{}), owned: map[context.Context]func(context.Context) error{}}
 	c.life, c.endLife = context.WithCancelCause(context.Background())
 	context.AfterFunc(c.life, pool.watchdog.wake)
+	c.admitting, c.endAdmitting = context.WithCancelCause(c.life)
+	context.AfterFunc(c.admitting, pool.watchdog.wake)
 	c.serving, c.endServing = context.WithCancelCause(context.Background())
 	context.AfterFunc(c.serving, pool.watchdog.wake)
 	c.pin.set(0, 0)
@@ -167,8 +185,12 @@ type opening struct {
 
 // shared returns the session for locks and candidacies. It opens one if there is no live one.
 func (c *Client) shared(ctx context.Context) (*Session, error) {
+	if c.admission(ctx).Err() != nil {
+		return nil, ErrClosed
+	}
+
 	c.lock.Lock()
-	if session := c.session; session != nil && session.Check() == nil && c.life.Err() == nil {
+	if session := c.session; session != nil && session.Check() == nil {
 		c.lock.Unlock()
 		return session, nil
 	}
@@ -201,7 +223,7 @@ func (c *Client) open(request *opening) {
 
 	c.lock.Lock()
 	c.opening = nil
-	if request.err = cmp.Or(context.Cause(c.life), err); request.err == nil {
+	if request.err = cmp.Or(context.Cause(c.admitting), err); request.err == nil {
 		c.session, request.session = session, session
 	}
 	c.lock.Unlock()

@@ -1,4 +1,5 @@
-// Closing a client, which asks its functions to stop and keeps their grants until they have.
+// The end of a client, which asks its running work to stop and keeps the grants until it has.
+// docs/internals/holder-protocol.md specifies it under "Shutting down".
 
 package tenure
 
@@ -11,44 +12,86 @@ import (
 	"sync"
 )
 
-// Close ends everything that this client holds or waits for: locks, candidacies, leases,
-// registrations, watches and calls. Later calls fail with ErrClosed.
+// Shutdown ends the client after a grace period, which lasts until ctx ends. Running work is a function
+// under Do or DoOnce, or a lock from Acquire that has not been released.
 //
-// It asks the functions that run under Do, DoOnce, Lead and Run to stop: their contexts end, and Check
-// and Lost report ErrClosed. It waits for them for at most the client's timeout, unless one of them is
-// the caller. Until the last has returned, grants and leases are renewed and calls are served, but no new
-// grant, lease, registration or watch starts.
-func (c *Client) Close() error {
-	c.lock.Lock()
-	first := c.life.Err() == nil
-	c.endLife(ErrClosed)
-	session := c.session
-	owned := slices.Collect(maps.Values(c.owned))
-	c.lock.Unlock()
+// At once, waiters and candidates leave, leaders are asked to stop, and instances are drained. New requests
+// for a grant, session, lease or registration fail with ErrClosed, and so does Undrain.
+//
+// Running work is not disturbed during the grace period. A function may still take further locks, on its
+// own goroutine or with a cancellable context that is derived from its own. After that period, the work is
+// asked to stop: its context ends, and Check and Lost report ErrClosed. A job is then recorded as failed,
+// however it returns. Grants are renewed and calls are served until the work has ended, so cleanup code can
+// write with context.WithoutCancel while Remaining is positive.
+//
+// Shutdown returns as soon as no work runs and the client is closed. It fails if work outlasts the grace
+// period by the client's timeout, and returns at once if a function under a grant is the caller. In both
+// cases, the rest continues in the background. Of several calls, the grace period that ends first applies.
+func (c *Client) Shutdown(ctx context.Context) error {
+	result := c.startClosing(true)
+	go func() {
+		await(ctx, c.life.Done(), forever)
+		c.endLife(ErrClosed)
+	}()
 
-	idle := c.running.close()
+	if len(c.enclosing(ctx)) > 0 {
+		return nil
+	}
+	return c.awaitClosed(result)
+}
+
+// Close is like Shutdown without a grace period. It ends everything that this client holds or waits for:
+// locks, candidacies, leases, registrations, watches and calls. Later calls fail with ErrClosed.
+//
+// Unlike Shutdown, it deregisters instances at once, and does not wait for the release of locks from
+// Acquire. A job that returns nil has succeeded, unless it has seen the request to stop. After Shutdown,
+// Close only ends the grace period.
+func (c *Client) Close() error {
+	c.endLife(ErrClosed)
+	return c.awaitClosed(c.startClosing(false))
+}
+
+// startClosing admits nothing new, and closes the client in the background once no work runs. Only the
+// first caller gets the errors of that.
+func (c *Client) startClosing(isGraceful bool) <-chan error {
+	c.lock.Lock()
+	defer c.lock.Unlock()
+
 	result := make(chan error, 1)
-	if first {
-		go func() {
-			defer close(c.shutDown)
-			result <- c.shutdown(session, owned, idle)
-		}()
-	} else {
-		result <- nil
+	if c.idle != nil {
+		close(result)
+		return result
 	}
 
+	c.isGraceful.Store(isGraceful)
+	c.endAdmitting(ErrClosed)
+	c.idle = c.running.close(isGraceful)
+
+	session := c.session
+	owned := slices.Collect(maps.Values(c.owned))
+	go func() {
+		defer close(c.closed)
+		result <- c.finishClosing(session, owned)
+	}()
+	return result
+}
+
+// awaitClosed waits for the result of startClosing, but not for the work that has called it.
+func (c *Client) awaitClosed(result <-chan error) error {
 	if len(c.running.onThisGoroutine()) > 0 {
 		return nil
 	}
-	if !await(context.Background(), idle, c.timeout) {
-		return fmt.Errorf("work under a lock or term still runs %v after Close; its grant is kept until it returns", c.timeout)
+
+	<-c.life.Done()
+	if !await(context.Background(), c.idle, c.timeout) {
+		return fmt.Errorf("work under a lock or term still runs %v after it was asked to stop; its grant is kept until it returns", c.timeout)
 	}
-	<-c.shutDown
+	<-c.closed
 	return <-result
 }
 
-// shutdown does the part of Close that needs the cluster, and then closes the connections.
-func (c *Client) shutdown(session *Session, owned []func(context.Context) error, idle <-chan struct{}) error {
+// finishClosing does the part of closing that needs the cluster, and then closes the connections.
+func (c *Client) finishClosing(session *Session, owned []func(context.Context) error) error {
 	defer c.logs.flush()
 	defer c.pool.close()
 
@@ -59,7 +102,8 @@ func (c *Client) shutdown(session *Session, owned []func(context.Context) error,
 		group.Go(func() { failures[index] = end(ctx) })
 	}
 
-	<-idle
+	<-c.idle
+	c.endLife(ErrClosed)
 	c.endServing(ErrClosed)
 
 	var err error
@@ -79,11 +123,11 @@ func (c *Client) shutdown(session *Session, owned []func(context.Context) error,
 	return errors.Join(append(failures, err)...)
 }
 
-// own makes Close call end, unless the resource's context has ended before.
+// own makes the start of closing call end, unless the resource's context has ended before.
 func (c *Client) own(resource context.Context, end func(context.Context) error) error {
 	c.lock.Lock()
 	defer c.lock.Unlock()
-	if c.life.Err() != nil {
+	if c.admitting.Err() != nil {
 		return ErrClosed
 	}
 
@@ -94,4 +138,24 @@ func (c *Client) own(resource context.Context, end func(context.Context) error) 
 		delete(c.owned, resource)
 	})
 	return nil
+}
+
+// nestedKey marks the context of a request that running work has made.
+type nestedKey struct{}
+
+// markNested returns the context for a request that is made under these grants. Terms do not count, as
+// they get no grace period.
+func markNested(ctx context.Context, enclosing []*Held) context.Context {
+	if slices.ContainsFunc(enclosing, func(held *Held) bool { return !held.acquisition.isCandidacy() }) {
+		return context.WithValue(ctx, nestedKey{}, true)
+	}
+	return ctx
+}
+
+// admission returns the period during which a request with this context may get a grant.
+func (c *Client) admission(ctx context.Context) context.Context {
+	if ctx.Value(nestedKey{}) != nil {
+		return c.life
+	}
+	return c.admitting
 }

@@ -31,11 +31,13 @@ type Candidate struct {
 	Value    string
 	Priority int32
 	Rank     int64
-	Labels   map[string]string
+	// Labels must include those that the election's policy requires.
+	Labels map[string]string
 	// LiveRank replaces Rank. It is called before each candidacy, and while the candidate waits: every
 	// third of the TTL, and every 500 ms during a vacancy. The candidate cannot be elected while the
 	// function returns ErrIneligible or another error, panics, or takes more than a third of the TTL.
-	// Its context then ends, and it is not called again before it has returned.
+	// Its context then ends, and it is not called again before it has returned. With a settling period in
+	// the election's policy, the ranks from after the leader's end decide.
 	LiveRank func(context.Context) (int64, error) `json:"-"`
 	// Ineligible is set in the results of Candidates, and ignored by Lead and Run.
 	Ineligible bool
@@ -135,7 +137,8 @@ func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(conte
 
 // win waits for a term, which the caller must run. The rank is nil if it is fixed.
 func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank, giveUp moment) (*Term, error) {
-	for _, held := range e.client.enclosing(ctx) {
+	enclosing := e.client.enclosing(ctx)
+	for _, held := range enclosing {
 		if held.acquisition.isCandidacy() && held.acquisition.name() == e.name {
 			return nil, deadlock(e.name, e.wait)
 		}
@@ -147,7 +150,7 @@ func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank,
 	return obtain(ctx, e.client, giveUp, func(ctx context.Context, session *Session) (*Term, error) {
 		ctx, cancel := either(ctx, session.life)
 		defer cancel()
-		ctx, stop := either(ctx, e.client.life)
+		ctx, stop := either(ctx, e.client.admitting)
 		defer stop()
 
 		a, err := e.begin(ctx, session, candidate.ID, giveUp)
@@ -177,6 +180,7 @@ func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank,
 		}
 
 		term := &Term{Held: hold(a, nil, elected.GetGuard()), epoch: elected.GetEpoch(), election: e}
+		term.enclosing, term.admission = enclosing, e.client.admitting
 		a.release = term.resign
 		return term, nil
 	})

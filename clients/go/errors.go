@@ -29,10 +29,11 @@ var (
 	ErrCompacted = errors.New("compacted")
 	// ErrDeadlock: a function under a lock or term would have waited for its own grant to end.
 	ErrDeadlock = errors.New("deadlock")
-	// ErrClosed: the client was closed. A write that this interrupted may have been executed.
+	// ErrClosed: the client was shut down or closed. A write that this interrupted may have been executed.
 	ErrClosed = errors.New("the client is closed")
 	// ErrTLS: the TLS handshake with every endpoint failed for a reason that a retry does not remove, such
 	// as an untrusted certificate or a wrong name. The error also matches ErrUnavailable or ErrUnknown.
+	// Run, watches and observers fail with it only if the client has never reached its cluster.
 	ErrTLS = errors.New("TLS handshake failed")
 	// ErrClusterChanged: the members have another cluster ID than before, as after a restore. The error
 	// also matches ErrUnavailable, ErrUnknown, ErrStale or ErrCompacted, or is a LostError. Later calls

@@ -18,6 +18,10 @@ type Held struct {
 	// specs is empty for a term.
 	specs  []*wire.LockSpec
 	guards []*wire.Guard
+	// enclosing has the grants under which this one was requested.
+	enclosing []*Held
+	// admission is the period during which its work may start.
+	admission context.Context
 }
 
 func hold(a *acquisition, specs []*wire.LockSpec, guards ...*wire.Guard) *Held {
@@ -56,7 +60,7 @@ func (h *Held) KV() *KV {
 	return &KV{client: h.client, compares: h.compares(), cluster: h.acquisition.session.cluster}
 }
 
-// Lost is closed once the grant has ended, or the client is being closed.
+// Lost is closed once the grant has ended, or Shutdown or Close asks its holder to stop.
 func (h *Held) Lost() <-chan struct{} {
 	lost := &h.acquisition.signals.lost
 	if lost.Load() == nil {
@@ -66,7 +70,7 @@ func (h *Held) Lost() <-chan struct{} {
 }
 
 // Remaining returns how long the grant may still be relied on. It is the time limit for a step that
-// has effects outside this process. Close does not shorten it while a function runs.
+// has effects outside this process. A request to stop does not shorten it.
 func (h *Held) Remaining() time.Duration {
 	// In this order, so that a renewal that revokes the grant cannot lend it the new deadline.
 	left := min(h.acquisition.session.Remaining(), h.acquisition.untilLimit())
@@ -76,8 +80,8 @@ func (h *Held) Remaining() time.Duration {
 	return left
 }
 
-// Check returns a LostError if the grant has ended, or the client is being closed. It sends no request,
-// so call it before each such step.
+// Check returns a LostError if the grant has ended, or Shutdown or Close asks its holder to stop. It sends
+// no request, so call it before each such step.
 func (h *Held) Check() error {
 	err := cmp.Or(h.loss(), h.acquisition.stopCause())
 	if err == errClosing {
@@ -118,7 +122,7 @@ func (h *Held) runMarked(ctx context.Context, id mark, work func(context.Context
 	// A failed release does not undo the work. It is logged, and retried in the background.
 	defer func() { _ = h.acquisition.endAndWait() }()
 
-	ctx = context.WithValue(ctx, enclosingKey{h.client}, append(h.client.enclosing(ctx), h))
+	ctx = context.WithValue(ctx, enclosingKey{h.client}, append(h.enclosing, h))
 	if err := cmp.Or(h.Check(), context.Cause(ctx)); err != nil {
 		return err
 	}

@@ -256,7 +256,7 @@ func (s *Session) followReports() {
 // request sends a request for a grant. If the server no longer knows the session, the session is lost.
 func (s *Session) request(ctx context.Context, request call) error {
 	request.interrupts.session = s.life
-	request.interrupts.client = s.client.life
+	request.interrupts.client = s.client.admission(ctx)
 	return s.loseIfGone(ctx, s.do(ctx, request))
 }
 

@@ -38,7 +38,8 @@ type LockOption func(*Lock)
 
 // Wait limits the time to wait, which includes connecting and opening the session. 0 fails at once.
 // Until then, the request outlasts outages, the expiry of its session and a full quota.
-// Without it, Acquire waits for the lock as long as its context, and for the session up to the client's
+// If the cluster stays unreachable, it fails up to 5 s after the limit, or with 0 after the client's Timeout.
+// Without a limit, Acquire waits for the lock as long as its context, and for the session up to the client's
 // Timeout.
 func Wait(limit time.Duration) LockOption { return func(l *Lock) { l.wait = limit } }
 
@@ -89,10 +90,11 @@ func (c *Client) LockAll(names []string, options ...LockOption) *Lock {
 
 // Do runs work while it holds the lock, and releases it afterwards, also if work panics. The context of
 // work ends before the server gives the lock to others; context.Cause then returns a LostError with the
-// reason.
+// reason. A failed release is retried in the background.
 //
 // Locks are not reentrant. A request that would wait for this grant fails with ErrDeadlock if it is
-// made on the goroutine of work, or with its context.
+// made on the goroutine of work, or with a cancellable context derived from its own. Locks from Acquire
+// are not checked, nor are permits while others hold some too.
 func (l *Lock) Do(ctx context.Context, work func(context.Context, *Locked) error) error {
 	held, err := l.acquire(ctx)
 	if err != nil {
@@ -102,32 +104,49 @@ func (l *Lock) Do(ctx context.Context, work func(context.Context, *Locked) error
 }
 
 // Acquire waits for the lock. It returns ErrBusy if it is not granted in time. A call that fails or is
-// cancelled leaves nothing behind. Call Release when the work has stopped, also after a loss.
+// cancelled leaves nothing behind; new requests wait while 16 cancelled ones are being ended. Call Release
+// when the work has stopped, also after a loss.
 func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
 	held, err := l.acquire(ctx)
 	if err != nil {
 		return nil, err
 	}
 
-	// If the application drops a lost grant, its other locks are freed as if the session had expired.
 	a := held.acquisition
+	if !l.client.running.enterHandle(held.Held) {
+		a.end()
+		return nil, errClosing
+	}
+
 	a.session.lock.Lock()
 	defer a.session.lock.Unlock()
-	a.stopWatching = context.AfterFunc(a.life, func() {
-		if a.limit.until() == 0 {
-			// enforceLimit frees them.
-			return
-		}
-
-		limit := a.session.deadline().ttl
-		if l.delay != nil {
-			limit += time.Duration(*l.delay) * time.Second
-		}
-		if !await(a.session.life, a.tried, limit) && a.session.life.Err() == nil {
-			a.end()
-		}
+	stop := context.AfterFunc(a.life, func() {
+		l.endIfDropped(a)
+		l.client.running.exitHandle()
 	})
+	a.stopWatching = func() {
+		if stop() {
+			l.client.running.exitHandle()
+		}
+	}
 	return held, nil
+}
+
+// endIfDropped waits for the release of a lost grant. If the application has dropped it, its other locks
+// are freed as if the session had expired.
+func (l *Lock) endIfDropped(a *acquisition) {
+	limit := a.session.deadline().ttl
+	if l.delay != nil {
+		limit += time.Duration(*l.delay) * time.Second
+	}
+	if a.limit.until() == 0 {
+		// enforceLimit frees them.
+		limit = forever
+	}
+
+	if !await(a.session.life, a.tried, limit) && a.session.life.Err() == nil {
+		a.end()
+	}
 }
 
 func (l *Lock) acquire(ctx context.Context) (*Locked, error) {
@@ -135,12 +154,20 @@ func (l *Lock) acquire(ctx context.Context) (*Locked, error) {
 		return nil, fmt.Errorf("the limit of HoldAtMost must be positive, got %v", l.holdLimit)
 	}
 
-	giveUp := fromNow(l.wait)
-	if !l.client.running.underAny(l.specs) {
-		return l.acquireBy(ctx, giveUp)
+	enclosing := l.client.enclosing(ctx)
+	ctx = markNested(ctx, enclosing)
+	held, err := l.acquireUnder(ctx, enclosing)
+	if err != nil {
+		return nil, err
 	}
 
-	enclosing := l.client.enclosing(ctx)
+	held.enclosing, held.admission = enclosing, l.client.admission(ctx)
+	return held, nil
+}
+
+// acquireUnder waits for the lock, unless it would wait for one of the caller's own grants.
+func (l *Lock) acquireUnder(ctx context.Context, enclosing []*Held) (*Locked, error) {
+	giveUp := fromNow(l.wait)
 	nested := false
 	for _, spec := range l.specs {
 		own := heldBy(enclosing, spec.GetName())

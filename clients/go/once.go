@@ -58,7 +58,7 @@ type Once struct {
 // The start is recorded in the key "once/" + name before work is called, so a crash can lose a run, but
 // never repeats one. The result is recorded afterwards, also after a panic or a cancellation. A failure
 // to record it is only logged. Work that has seen its context end may have returned early, so it has
-// failed even if it returns nil.
+// failed even if it returns nil. The same holds for all work that Shutdown has asked to stop.
 func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context, *Locked, Run) error) (run Run, ran bool, err error) {
 	job, err := newOnceJob(l, once, work)
 	if err != nil {
@@ -167,7 +167,24 @@ func (j *onceJob) runUnder(ctx context.Context, held *Locked) (err error) {
 		}
 		return err
 	})
+
+	// A leader's context passes its request to stop on before the grace period ends.
+	wasAsked := held.client.life.Err() != nil || context.Cause(ctx) == errClosing
+	if wasAsked && held.client.isGraceful.Load() {
+		failure = withClosing(failure)
+	}
 	return failure
+}
+
+// withClosing returns the error of a job that Shutdown has asked to stop. It keeps the job's own error.
+func withClosing(err error) error {
+	switch {
+	case err == nil:
+		return errClosing
+	case errors.Is(err, ErrClosed):
+		return err
+	}
+	return fmt.Errorf("%w: %w", errClosing, err)
 }
 
 // start records the start of the slot and sets claimed, unless the slot is done.

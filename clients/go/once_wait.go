@@ -57,18 +57,18 @@ func (j *onceJob) readUntil(ctx context.Context, giveUp moment, read func(contex
 	ctx, entry := j.lock.client.withOverrun(ctx, giveUp)
 	defer j.lock.client.pool.watchdog.release(entry)
 
-	pool := j.lock.client.pool
-	earlier := pool.lastFault.Load()
+	client := j.lock.client
+	earlier := client.pool.lastFault.Load()
 	last, err := read(ctx)
 	for mayPass(err, nil) && giveUp.until() > 0 {
-		if j.lock.client.life.Err() != nil {
+		if client.admission(markNested(ctx, client.enclosing(ctx))).Err() != nil {
 			return nil, ErrClosed
 		}
 		sleep(ctx, outagePause)
 		last, err = read(ctx)
 	}
 	if errors.Is(err, errOverrun) {
-		err = fmt.Errorf("%w: %v: %v", ErrUnavailable, err, pool.faultAfter(earlier))
+		err = fmt.Errorf("%w: %v: %v", ErrUnavailable, err, client.pool.faultAfter(earlier))
 	}
 	return last, err
 }

@@ -76,7 +76,8 @@ type Registered struct {
 	cluster *cluster
 }
 
-// Register registers an instance of a service, and keeps it registered.
+// Register registers an instance of a service, and keeps it registered. If it fails, as in an outage that
+// outlasts the client's timeout, nothing continues in the background.
 func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, error) {
 	host, _ := os.Hostname()
 	if instance.ID == "" {
@@ -101,7 +102,7 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	if instance.Weight != 0 {
 		registration.Weight = proto.Uint32(instance.Weight)
 	}
-	beating, stop := context.WithCancel(c.life)
+	beating, stop := context.WithCancel(context.Background())
 	r := &Registered{
 		client: c, registration: registration, stop: stop, changed: make(chan struct{}, 1),
 		replaced: make(chan struct{}), changing: make(chan struct{}, 1), health: Passing,
@@ -109,7 +110,9 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	if instance.Check != nil {
 		r.health = Starting
 	}
-	told, err := r.register(ctx, instance.Takeover)
+	registering, cancel := either(ctx, c.admitting)
+	defer cancel()
+	told, err := r.register(registering, instance.Takeover)
 	if err == nil && told.GetOutcome() != wire.RegisterResponse_REGISTERED {
 		text := "was registered or deregistered later than this process started; check the system clock"
 		if told.GetOutcome() == wire.RegisterResponse_ALREADY_REGISTERED {
@@ -119,7 +122,11 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 		err = &RefusedError{Reason: name, Text: fmt.Sprintf("%s of %s %s", instance.ID, instance.Service, text)}
 	}
 	if err == nil {
-		err = c.own(beating, r.Deregister)
+		err = c.own(beating, r.leave)
+		if err != nil {
+			// Without this, the instance would receive traffic until its TTL has passed.
+			_ = r.Deregister(ctx)
+		}
 	}
 	if err != nil {
 		stop()
@@ -161,9 +168,13 @@ func (r *Registered) set(ctx context.Context, in *wire.SetInstanceRequest) error
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+	if in.GetUndrain() && r.client.admitting.Err() != nil {
+		return ErrClosed
+	}
 
+	// A forced drain applies to a recreated record even if this one is gone.
 	err := r.sendChange(ctx, in)
-	if err == nil || in.GetUndrain() {
+	if err == nil || in.GetUndrain() || in.GetForce() {
 		r.lock.Lock()
 		r.drain = in.GetDrain()
 		r.lock.Unlock()
@@ -252,6 +263,20 @@ func (r *Registered) Deregister(ctx context.Context) error {
 	return r.client.do(ctx, call{
 		method: "/tenure.v1.Registry/Deregister", in: in, out: &wire.DeregisterResponse{}, cleanup: true,
 	})
+}
+
+// leave deregisters the instance of a client that is being closed. Under Shutdown, it stays registered and
+// drained for as long as work runs.
+func (r *Registered) leave(ctx context.Context) error {
+	if serving := r.client.serving; r.client.isGraceful.Load() {
+		in := &wire.SetInstanceRequest{Change: &wire.SetInstanceRequest_Drain{Drain: &wire.Drain{}}, Force: true}
+		_, err := despiteOutage(serving, func() (any, error) { return nil, r.set(serving, in) })
+		if err != nil && serving.Err() == nil {
+			r.client.log(slog.LevelWarn, "cannot drain the instance", "service", in.GetService(), "id", in.GetId(), "error", err)
+		}
+		<-serving.Done()
+	}
+	return r.Deregister(ctx)
 }
 
 func (r *Registered) state() (wire.Health, string) {

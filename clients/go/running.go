@@ -1,4 +1,4 @@
-// The functions that run under grants. Close waits for them, and they must not wait for themselves.
+// The work that runs under grants. Shutdown waits for it, and it must not wait for itself.
 
 package tenure
 
@@ -14,46 +14,62 @@ import (
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
-// running is the set of a client's grants whose function has not returned.
+// running is a client's work: the functions that have not returned, and the handles that are not released.
 type running struct {
 	lock sync.Mutex
 	// grants has each grant by the mark on the stack of its function.
-	grants map[mark]*Held
-	// locks counts the grants by the names of their locks.
-	locks map[string]int
-	// idle is created by close, and closed once no function runs.
-	idle chan struct{}
+	grants  map[mark]*Held
+	handles int
+	// idle is created by close, which also sets awaitsHandles. isIdle is set when the channel is closed.
+	idle          chan struct{}
+	awaitsHandles bool
+	isIdle        bool
 	// working counts the marks on stacks. Unlike grants, it omits those that are being released.
 	working atomic.Int64
 }
 
-// enter adds a grant. It returns false after close.
+// enter adds the grant of a function. It returns false if that may no longer start.
 func (r *running) enter(id mark, held *Held) bool {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	if r.idle != nil {
+	if !r.admits(held) {
 		return false
 	}
 
 	if r.grants == nil {
 		r.grants = map[mark]*Held{}
-		r.locks = map[string]int{}
 	}
 	r.grants[id] = held
-	r.countLocks(held, 1)
 	return true
 }
 
 func (r *running) exit(id mark) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-
-	r.countLocks(r.grants[id], -1)
 	delete(r.grants, id)
-	if r.idle != nil && len(r.grants) == 0 {
-		close(r.idle)
-	}
+	r.signalIfIdle()
 }
+
+// enterHandle is like enter for a grant from Acquire.
+func (r *running) enterHandle(held *Held) bool {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	if !r.admits(held) {
+		return false
+	}
+
+	r.handles++
+	return true
+}
+
+func (r *running) exitHandle() {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	r.handles--
+	r.signalIfIdle()
+}
+
+func (r *running) admits(held *Held) bool { return !r.isIdle && held.admission.Err() == nil }
 
 // call runs the function of a grant that has entered.
 func (r *running) call(id mark, function func()) {
@@ -62,32 +78,21 @@ func (r *running) call(id mark, function func()) {
 	id.under(function)
 }
 
-func (r *running) countLocks(held *Held, change int) {
-	for _, spec := range held.specs {
-		if r.locks[spec.GetName()] += change; r.locks[spec.GetName()] == 0 {
-			delete(r.locks, spec.GetName())
-		}
-	}
-}
-
-// underAny reports whether a function runs under one of these locks, on any goroutine.
-func (r *running) underAny(specs []*wire.LockSpec) bool {
+// close returns a channel that is closed once no work runs. It must be called only once.
+func (r *running) close(awaitsHandles bool) <-chan struct{} {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	return slices.ContainsFunc(specs, func(spec *wire.LockSpec) bool { return r.locks[spec.GetName()] > 0 })
-}
-
-// close admits no more functions. The channel is closed once all have returned.
-func (r *running) close() <-chan struct{} {
-	r.lock.Lock()
-	defer r.lock.Unlock()
-	if r.idle == nil {
-		r.idle = make(chan struct{})
-		if len(r.grants) == 0 {
-			close(r.idle)
-		}
-	}
+	r.idle, r.awaitsHandles = make(chan struct{}), awaitsHandles
+	r.signalIfIdle()
 	return r.idle
+}
+
+func (r *running) signalIfIdle() {
+	hasWork := len(r.grants) > 0 || r.awaitsHandles && r.handles > 0
+	if r.idle != nil && !r.isIdle && !hasWork {
+		r.isIdle = true
+		close(r.idle)
+	}
 }
 
 // onThisGoroutine returns the grants whose functions enclose the caller, the outermost first.

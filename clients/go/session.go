@@ -59,7 +59,9 @@ func (c *Client) Lease(ctx context.Context, ttl time.Duration) (*Session, error)
 	// The ID is chosen here, so that a repeated request grants no second lease.
 	in := &etcd.LeaseGrantRequest{ID: randomID(), TTL: max(roundUp(ttl, time.Second), 1)}
 	out := &etcd.LeaseGrantResponse{}
-	err := c.do(ctx, call{method: "/etcdserverpb.Lease/LeaseGrant", in: in, out: out, trace: &attempts})
+	err := c.do(ctx, call{
+		method: "/etcdserverpb.Lease/LeaseGrant", in: in, out: out, trace: &attempts, interrupts: interrupts{client: c.admitting},
+	})
 	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Text == "etcdserver: lease already exists" {
 		out.TTL, attempts.sent, err = in.TTL, started, nil
 	}
@@ -88,7 +90,7 @@ func (c *Client) openSession() (*Session, error) {
 		Ttl: max(roundUp(c.ttl, time.Second), 1), ClientKey: rand.Text(), Labels: processLabels(),
 	}
 	out := &wire.OpenSessionResponse{}
-	if err := c.do(c.life, call{method: "/tenure.v1.Sessions/Open", in: in, out: out, trace: &attempts}); err != nil {
+	if err := c.do(c.admitting, call{method: "/tenure.v1.Sessions/Open", in: in, out: out, trace: &attempts}); err != nil {
 		return nil, err
 	}
 
@@ -105,15 +107,15 @@ func (c *Client) newSession(id, ttl int64, opened trace) *Session {
 	return s
 }
 
-// await waits for a signal, which may be nil. It returns false if the context, the session, the client
-// or the time ends before.
+// await waits for a signal, which may be nil. It returns false if the context, the session, the
+// request's admission or the time ends before.
 func (s *Session) await(ctx context.Context, signal <-chan struct{}, limit time.Duration) bool {
-	return s.client.pool.watchdog.await(ctx, interrupts{session: s.life, client: s.client.life}, signal, limit)
+	return s.client.pool.watchdog.await(ctx, interrupts{session: s.life, client: s.client.admission(ctx)}, signal, limit)
 }
 
-// interrupted returns the cause if the context, the session or the client has ended.
+// interrupted returns the cause if the context, the session or the request's admission has ended.
 func (s *Session) interrupted(ctx context.Context) error {
-	return interrupts{session: s.life, client: s.client.life}.cause(ctx)
+	return interrupts{session: s.life, client: s.client.admission(ctx)}.cause(ctx)
 }
 
 // do sends a request that names the session. It fails with a LostError if the cluster has changed.

@@ -12,4 +12,6 @@ import "context"
 //
 // The client closes the session. Closing it earlier hands all its grants to others at once, without
 // waiting for their functions to return.
-func (c *Client) Session(ctx context.Context) (*Session, error) { return c.shared(ctx) }
+func (c *Client) Session(ctx context.Context) (*Session, error) {
+	return c.shared(markNested(ctx, c.enclosing(ctx)))
+}

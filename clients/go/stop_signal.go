@@ -35,9 +35,18 @@ func (a *acquisition) newStopSignal(parent context.Context) *stopSignal {
 	return &stopSignal{Context: ctx, cancel: cancel, acquisition: a, done: make(chan struct{}, 1)}
 }
 
+// undisturbed returns the period after which the client asks the holder to stop. A term gets no grace
+// period, because it never ends by itself.
+func (a *acquisition) undisturbed() context.Context {
+	if a.isCandidacy() {
+		return a.session.client.admitting
+	}
+	return a.session.client.life
+}
+
 // stopCause returns why the holder should stop, or nil.
 func (a *acquisition) stopCause() error {
-	if a.life.Err() == nil && a.session.client.life.Err() != nil {
+	if a.life.Err() == nil && a.undisturbed().Err() != nil {
 		return errClosing
 	}
 	return context.Cause(a.life)
@@ -46,7 +55,7 @@ func (a *acquisition) stopCause() error {
 func (s *stopSignal) Done() <-chan struct{} {
 	s.subscribe.Do(func() {
 		stopLoss := context.AfterFunc(s.acquisition.life, s.update)
-		stopClosing := context.AfterFunc(s.acquisition.session.client.life, s.update)
+		stopClosing := context.AfterFunc(s.acquisition.undisturbed(), s.update)
 		context.AfterFunc(s.Context, func() {
 			stopLoss()
 			stopClosing()

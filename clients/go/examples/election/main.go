@@ -14,7 +14,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer db.Close()
+	defer db.Shutdown(context.Background())
 	election := db.Election("db/main")
 	candidate := tenure.Candidate{Value: "10.0.0.7:5432", Priority: 5}
 	err = election.Lead(context.Background(), candidate, func(ctx context.Context, term *tenure.Term) error {

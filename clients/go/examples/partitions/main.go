@@ -30,7 +30,7 @@ func run(count int, duration time.Duration) error {
 	if err != nil {
 		return err
 	}
-	defer db.Close()
+	defer db.Shutdown(context.Background())
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()

@@ -1,8 +1,8 @@
 //go:build linux
 
 // Command driver runs jobs under locks and terms for the end-to-end test of holders.
-// clients/conformance/README.md describes its commands and events. It uses only released API, so
-// that it also builds with earlier versions of the library.
+// clients/conformance/README.md describes its commands and events. It also builds with earlier
+// versions of the library.
 package main
 
 import (
@@ -26,9 +26,9 @@ const tick = 100 * time.Millisecond
 
 type command struct {
 	Op, Client, Job, Endpoints, Mode, Candidate string
-	CACert, User, Password                      string
+	CACert, User, Password, Service             string
 	Names                                       []string
-	TTL, Timeout, Delay, Linger                 float64
+	TTL, Timeout, Delay, Linger, Grace          float64
 	Permits                                     uint32
 	Priority                                    int32
 	Oblivious                                   bool
@@ -49,6 +49,8 @@ type job struct {
 	command
 	finished       context.Context
 	finish, cancel context.CancelFunc
+	client         *tenure.Client
+	nest           chan struct{}
 }
 
 func main() {
@@ -72,18 +74,26 @@ func main() {
 				emit(c.Client, event{Kind: "closed", Text: fmt.Sprint(client.Close())})
 			}(clients[c.Client])
 			delete(clients, c.Client)
+		case "shutdown":
+			go shutDown(clients[c.Client], c)
+		case "register":
+			go register(clients[c.Client], c)
 		case "start":
 			ctx, cancel := context.WithCancel(context.Background())
 			finished, finish := context.WithCancel(context.Background())
-			j := &job{c, finished, finish, cancel}
+			j := &job{c, finished, finish, cancel, clients[c.Client], make(chan struct{}, 1)}
 			jobs.Store(c.Job, j)
-			go func(client *tenure.Client) {
-				j.emit(event{Kind: "done", Text: fmt.Sprint(j.run(ctx, client))})
+			go func() {
+				j.emit(event{Kind: "done", Text: fmt.Sprint(j.run(ctx))})
 				jobs.Delete(j.Job)
-			}(clients[c.Client])
+			}()
 		case "finish":
 			if j, ok := jobs.Load(c.Job); ok {
 				j.(*job).finish()
+			}
+		case "nest":
+			if j, ok := jobs.Load(c.Job); ok {
+				j.(*job).nest <- struct{}{}
 			}
 		case "cancel":
 			if j, ok := jobs.Load(c.Job); ok {
@@ -106,12 +116,30 @@ func open(c command) (*tenure.Client, error) {
 	return tenure.Open(c.Endpoints, options...)
 }
 
-func (j *job) run(ctx context.Context, client *tenure.Client) error {
+func shutDown(client any, c command) {
+	recent, ok := client.(interface{ Shutdown(context.Context) error })
+	if !ok {
+		log.Fatal("this version of the library has no Shutdown")
+	}
+
+	grace, cancel := context.WithTimeout(context.Background(), seconds(c.Grace))
+	defer cancel()
+	emit(c.Client, event{Kind: "closed", Text: fmt.Sprint(recent.Shutdown(grace))})
+}
+
+func register(client *tenure.Client, c command) {
+	instance := tenure.Instance{Service: c.Service, ID: c.Client, Host: "127.0.0.1", Port: 80}
+	if _, err := client.Register(context.Background(), instance); err != nil {
+		log.Printf("cannot register %s: %v", c.Client, err)
+	}
+}
+
+func (j *job) run(ctx context.Context) error {
 	options := []tenure.LockOption{tenure.Label("job", j.Job), tenure.Delay(seconds(j.Delay))}
 	switch j.Mode {
 	case "term":
 		candidate := tenure.Candidate{ID: j.Candidate, Priority: j.Priority, Labels: map[string]string{"job": j.Job}}
-		return client.Election(j.Names[0]).Lead(ctx, candidate, func(ctx context.Context, term *tenure.Term) error {
+		return j.client.Election(j.Names[0]).Lead(ctx, candidate, func(ctx context.Context, term *tenure.Term) error {
 			return j.work(ctx, term.Held, term.Handover())
 		})
 	case "shared":
@@ -122,14 +150,14 @@ func (j *job) run(ctx context.Context, client *tenure.Client) error {
 
 	if j.Slot != 0 {
 		once := tenure.Once{Slot: time.Unix(j.Slot, 0), Retry: true}
-		_, _, err := client.LockAll(j.Names, options...).DoOnce(ctx, once, func(ctx context.Context, locked *tenure.Locked, _ tenure.Run) error {
+		_, _, err := j.client.LockAll(j.Names, options...).DoOnce(ctx, once, func(ctx context.Context, locked *tenure.Locked, _ tenure.Run) error {
 			// The library must find out by itself whether the job has stopped early.
 			_ = j.work(ctx, locked.Held, nil)
 			return nil
 		})
 		return err
 	}
-	return client.LockAll(j.Names, options...).Do(ctx, func(ctx context.Context, locked *tenure.Locked) error {
+	return j.client.LockAll(j.Names, options...).Do(ctx, func(ctx context.Context, locked *tenure.Locked) error {
 		return j.work(ctx, locked.Held, locked.ReleaseRequested())
 	})
 }
@@ -172,10 +200,20 @@ func (j *job) work(ctx context.Context, held *tenure.Held, asked <-chan string) 
 		case <-asked:
 			asked = nil
 			j.emit(event{Kind: "asked"})
+		case <-j.nest:
+			j.emit(j.takeInnerLock(ctx))
 		case <-time.After(tick):
 		}
 	}
 	return ctx.Err()
+}
+
+func (j *job) takeInnerLock(ctx context.Context) event {
+	err := j.client.Lock(j.Names[0]+"-inner").Do(ctx, func(context.Context, *tenure.Locked) error { return nil })
+	if err != nil {
+		return event{Kind: "unsure", Text: err.Error()}
+	}
+	return event{Kind: "nested"}
 }
 
 // addToSet reads the set, pauses, writes it back with the job added, and returns the outcome. It

@@ -34,7 +34,9 @@ func main() {
 	}()
 
 	<-terminated.Done()
-	if err := db.Close(); err != nil {
+	grace, cancel := context.WithTimeout(context.Background(), 4*ttl)
+	defer cancel()
+	if err := db.Shutdown(grace); err != nil {
 		log.Fatal(err)
 	}
 }
