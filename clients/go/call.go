@@ -89,7 +89,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 	record := cmp.Or(call.trace, &trace{})
 	attemptStart := now()
 	call.giveUp = cmp.Or(call.giveUp, attemptStart.after(call.held()+c.timeout))
-	reserve := min(reserveMax, time.Duration(call.giveUp-attemptStart)/20)
+	total := time.Duration(call.giveUp - attemptStart)
 	timeout := c.pool.pace.timeout(attemptTimeout, c.timeout/time.Duration(min(c.pool.size(), 2)))
 	var pauses backoff
 	var skipped skips
@@ -137,18 +137,22 @@ func (c *Client) do(ctx context.Context, call call) error {
 		if _, stays := err.(*postponed); stays || attempt%c.pool.size() == 0 {
 			pause = pauses.pause()
 		}
-		// An attempt without time for its response would turn a refusal into an unknown outcome.
-		needed := pause
-		if pause > 0 && !record.uncertain {
-			needed += reserve
-		}
-		if needed >= call.giveUp.until() {
+		if timeForRetry(pause, total, record.uncertain) >= call.giveUp.until() {
 			return cmp.Or(skipped.last, failed).final(record.uncertain, attempt)
 		}
 		c.pool.watchdog.await(ctx, call.interrupts, nil, pause)
 		attemptStart = now()
 	}
 	return call.interrupts.cause(ctx)
+}
+
+// timeForRetry returns how much of a call's total time must remain for an attempt after a pause. One
+// without time for its response would turn a refusal into an unknown outcome.
+func timeForRetry(pause, total time.Duration, isUncertain bool) time.Duration {
+	if pause == 0 || isUncertain {
+		return pause
+	}
+	return pause + min(reserveMax, total/20)
 }
 
 // try sends a request to the current member once, and to others only if that one falls silent. The call

@@ -59,3 +59,9 @@ func PatienceAfter(calls []time.Duration) time.Duration {
 
 // Cheapest and NoCost expose the decision of a survey.
 var Cheapest, NoCost = cheapest, noCost
+
+// PinnedID returns the ID of the cluster that a client uses.
+func PinnedID(c *Client) string { return c.pin.get().demand() }
+
+// TimeForRetry exposes the decision to start another attempt.
+var TimeForRetry = timeForRetry

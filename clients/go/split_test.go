@@ -1,0 +1,147 @@
+// A foreign cluster among the endpoints, while the client's own serves, elects a leader, or is gone.
+
+package tenure_test
+
+import (
+	"context"
+	"log/slog"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	tenure "example.org/tenure.git/clients/go"
+	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
+	"example.org/tenure.git/clients/go/tenuretest"
+)
+
+const ownCluster, foreignCluster = 1, 2
+
+// split simulates three endpoints: a member of the own cluster, a foreign one with a higher revision, and
+// a second own member.
+type split struct {
+	endpoints               []string
+	isSuccessor             bool
+	firstIsDown, lastIsDown atomic.Bool
+	// unreadyProbes is the number of probes that an election still lasts.
+	unreadyProbes atomic.Int32
+}
+
+// connect returns a client that has pinned the own cluster.
+func (s *split) connect(t *testing.T, options ...tenure.Option) *tenure.Client {
+	for range 3 {
+		s.endpoints = append(s.endpoints, tenuretest.New(t).Endpoint())
+	}
+	options = append(options, tenure.OrderedEndpoints(), tenure.Dialing(grpc.WithChainUnaryInterceptor(s.respond)))
+	db := connect(t, strings.Join(s.endpoints, ","), options...)
+
+	equal(t, valueOf(t, db, "cluster"), strconv.Itoa(ownCluster))
+	return db
+}
+
+func (s *split) respond(
+	ctx context.Context, method string, in, out any, connection *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+) error {
+	isAt := func(index int) bool { return strings.HasSuffix(connection.Target(), s.endpoints[index]) }
+	entries, _ := metadata.FromOutgoingContext(ctx)
+	id := uint64(ownCluster)
+	switch {
+	case isAt(0) && s.firstIsDown.Load(), isAt(2) && s.lastIsDown.Load():
+		return errCut
+	case isAt(1) && strings.Join(entries["tenure-cluster-id"], "") == strconv.Itoa(ownCluster):
+		return s.refusal()
+	case isAt(1):
+		id = foreignCluster
+	}
+
+	switch out := out.(type) {
+	case *wire.ProbeResponse:
+		out.Ready = s.unreadyProbes.Add(-1) < 0
+	case *etcd.RangeResponse:
+		out.Header = &etcd.ResponseHeader{ClusterId: id, Revision: 1}
+		out.Kvs = []*etcd.KeyValue{{Value: strconv.AppendUint(nil, id, 10)}}
+	default:
+		return invoke(ctx, method, in, out, connection, options...)
+	}
+	return nil
+}
+
+func (s *split) refusal() error {
+	info := &errdetails.ErrorInfo{
+		Reason: "CLUSTER_CHANGED", Metadata: map[string]string{"cluster_id": strconv.Itoa(foreignCluster), "revision": "1000"},
+	}
+	if s.isSuccessor {
+		info.Metadata["successor"] = "true"
+	}
+	refusal, _ := status.New(codes.FailedPrecondition, "another cluster").WithDetails(info)
+	return refusal.Err()
+}
+
+func TestClientStaysWithItsClusterThroughAnElection(t *testing.T) {
+	var members split
+	db := members.connect(t)
+
+	members.firstIsDown.Store(true)
+	members.unreadyProbes.Store(3)
+
+	equal(t, valueOf(t, db, "cluster"), strconv.Itoa(ownCluster))
+}
+
+func TestClusterSeenBesideTheOwnIsAdoptedOnlyAsItsSuccessor(t *testing.T) {
+	meetings := map[string]func(*split, *tenure.Client){
+		"call": func(members *split, db *tenure.Client) {
+			members.firstIsDown.Store(true)
+			equal(t, valueOf(t, db, "cluster"), strconv.Itoa(ownCluster))
+		},
+		"probe": func(_ *split, db *tenure.Client) {
+			_, err := db.Register(t.Context(), tenure.Instance{Service: "web"})
+			must(t, err)
+		},
+	}
+
+	for _, meet := range meetings {
+		for _, isSuccessor := range []bool{false, true} {
+			members, log := &split{isSuccessor: isSuccessor}, make(lines, 100)
+			db := members.connect(t, tenure.Timeout(time.Second), tenure.Logger(slog.New(slog.NewTextHandler(log, nil))))
+			meet(members, db)
+			eventually(t, "the split is logged", func() bool { return strings.Contains(next(t, log), "two clusters") })
+
+			members.firstIsDown.Store(true)
+			members.lastIsDown.Store(true)
+			if isSuccessor {
+				eventually(t, "the successor is adopted", func() bool { return readsForeignCluster(t.Context(), db) })
+			} else {
+				_, err := db.KV().Get(t.Context(), "cluster")
+				mentions(t, err, "is in cluster 2")
+			}
+		}
+	}
+}
+
+func TestImpatientCallersFollowARecovery(t *testing.T) {
+	var members split
+	db := members.connect(t)
+
+	// The last member never becomes ready, so the check takes far longer than any call.
+	members.firstIsDown.Store(true)
+	members.unreadyProbes.Store(1000)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+	defer cancel()
+	_, err := db.KV().Get(ctx, "cluster")
+	is(t, err, context.DeadlineExceeded)
+
+	eventually(t, "the client has moved without another call", func() bool { return tenure.PinnedID(db) == strconv.Itoa(foreignCluster) })
+}
+
+func readsForeignCluster(ctx context.Context, db *tenure.Client) bool {
+	pair, err := db.KV().Get(ctx, "cluster")
+	return err == nil && string(pair.Value) == strconv.Itoa(foreignCluster)
+}
