@@ -22,7 +22,7 @@ from .requests import AUTH_DISABLED, encode
 from .responses import Fault, LoginNeeded, Message, Mismatch, cluster_id_of, decode, revision_of
 from .silence import SilenceDetector
 from .slots import Slots
-from .split import look_for_split
+from .split import SplitDetector
 from .survey import Surveyor
 from .timeline import Pin, Timeline
 
@@ -93,6 +93,7 @@ class Cluster:
         self._members = Members(options, self.spawn, lambda: on_contact(False))
         self.silence = SilenceDetector(self._members, pin, self.spawn)
         self._surveyor = Surveyor(self._members, pin, self.spawn)
+        self._split = SplitDetector(self._members, pin, self.spawn)
         self._slots = Slots(_CALLS_MAX)
         self._release_slots = Slots(_CALLS_MAX)
         self._logins: dict[tuple[Pool, Timeline], asyncio.Task[None]] = {}
@@ -236,7 +237,7 @@ class Cluster:
         answer = await self._send(call)
         sent.sort(key=lambda moment: moment == answer.sent)
         if path in _OPENINGS:
-            look_for_split(self._members, call.timeline, self.spawn)
+            self._split.on_opening(call.timeline)
 
         self.last_failure = ""
         self._on_contact(True)
@@ -404,11 +405,7 @@ class Cluster:
 
     def _decode(self, timeline: Timeline, status: int, headers: Message, body: bytes) -> Message:
         """Return a response, or one message of a stream, only if it belongs to `timeline`."""
-        try:
-            message = decode(status, headers, body)
-        except Mismatch as refusal:
-            self.pin.observe(refusal.cluster_id, refusal.revision, False)
-            raise
+        message = decode(status, headers, body)
 
         # etcd and Tenure 0.2.0 ignore the ID in a request, so they have executed it.
         self.pin.observe(cluster_id_of(message), revision_of(message), True)
@@ -429,6 +426,9 @@ class Cluster:
             raise
         except (NotConnected, Broken, Fault) as error:
             fault = error if isinstance(error, Fault) else Fault(str(error), isinstance(error, Broken))
+            if isinstance(fault, Mismatch):
+                fault = self._split.on_refusal(member, fault)
+
             if timeline.ended.reason:
                 # Behind a proxy, streams may still lead to the previous cluster.
                 member.close_streams(timeline.ended.reason)
@@ -436,7 +436,7 @@ class Cluster:
                 log.debug("request to %s failed: %s", member.address.text, error)
                 self._members.leave_failed(member)
 
-            self.last_failure = f"{member.address.text}: {error}"
+            self.last_failure = f"{member.address.text}: {fault}"
             if type(error) is Broken and not self.pin.has_contact:
                 self.last_failure += _advice(member)
             raise Fault(

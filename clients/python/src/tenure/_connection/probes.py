@@ -32,8 +32,8 @@ class Probed(NamedTuple):
     cost: float = math.inf
     #: The probe succeeded, but the member does not know its cost yet.
     is_unready: bool = False
-    #: The member's cluster ID if it is not the client's, and otherwise 0.
-    foreign_id: int = 0
+    #: The response of a member of another cluster.
+    refusal: Mismatch | None = None
 
 
 async def probe(member: Pool, timeline: Timeline) -> Probed:
@@ -57,7 +57,7 @@ async def probe(member: Pool, timeline: Timeline) -> Probed:
         response = decode(status, connection.headers, body)
         cost = _clock.now() - sent + int(response.get("leader_round_trip_us", 0)) / 1e6
     except Mismatch as refusal:
-        return Probed(True, foreign_id=refusal.cluster_id)
+        return Probed(True, refusal=refusal)
     except (Fault, Error, ValueError, TypeError, OverflowError) as error:
         is_unimplemented = isinstance(error, Refused) and error.code == _UNIMPLEMENTED
         return Probed(True, is_unimplemented or status in _UNKNOWN_METHOD)

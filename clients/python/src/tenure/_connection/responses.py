@@ -46,6 +46,8 @@ class Mismatch(Fault):
         super().__init__(text, False)
         self.cluster_id = int(metadata.get("cluster_id", "0"), 16)
         self.revision = int(metadata.get("revision", 0))
+        #: The member's cluster was recovered from the one that the request named.
+        self.is_successor = "successor" in metadata
 
 
 class LoginNeeded(Fault):

@@ -92,7 +92,11 @@ class Surveyor:
         """Return the least cost of a few probes, or the first below `enough`."""
         least = math.inf
         for _ in range(_PROBES_MAX):
-            probed = await probe(member, self._pin.timeline)
+            timeline = self._pin.timeline
+            probed = await probe(member, timeline)
+            # The others are measured only if the current member is ready.
+            if probed.refusal is not None and member is not self._members.current:
+                self._pin.note_bystander(timeline, probed.refusal)
             if probed.is_unready:
                 self._repeat_within(
                     _UNREADY_INTERVAL if member is self._members.current else _INCOMPLETE_INTERVAL

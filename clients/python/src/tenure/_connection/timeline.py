@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from .._callbacks import log
 from .._latch import Latch
-from .responses import Fault
+from .responses import Fault, Mismatch
 
 
 class Timeline:
@@ -32,6 +32,8 @@ class Pin:
     def __init__(self) -> None:
         self.timeline = Timeline(0)
         self._known: dict[int, Timeline] = {}
+        #: The clusters that have run beside the pinned one without being recovered from it.
+        self.unrelated: set[int] = set()
 
     @property
     def has_contact(self) -> bool:
@@ -39,7 +41,7 @@ class Pin:
         return bool(self.timeline.cluster_id)
 
     def observe(self, cluster_id: int, revision: int, may_be_done: bool) -> None:
-        """Record a response. Follow another cluster unless it is behind or was left; then raise `Fault`."""
+        """Record a response. Follow another cluster, unless `check` raises `Fault` for it."""
         if not cluster_id:
             return
 
@@ -51,10 +53,21 @@ class Pin:
             current.revision = max(current.revision, revision)
             return
 
+        self.check(cluster_id, revision, may_be_done)
+
         # Two threads that notice the change together must agree on the successor.
-        is_new = cluster_id not in self._known
         successor = self._known.setdefault(cluster_id, Timeline(cluster_id))
-        if successor.ended.reason or revision < current.revision:
+        successor.revision = max(successor.revision, revision)
+        self.timeline = successor
+        current.ended.set(f"the cluster ID has changed from {current.cluster_id:x} to {cluster_id:x}")
+        log.warning("%s, for example in a restore; all sessions are lost", current.ended.reason)
+
+    def check(self, cluster_id: int, revision: int, may_be_done: bool) -> None:
+        """Raise `Fault` if another cluster is behind, was left, or is unrelated."""
+        current = self.timeline
+        is_new = cluster_id not in self._known
+        other = self._known.setdefault(cluster_id, Timeline(cluster_id))
+        if other.ended.reason or revision < current.revision or cluster_id in self.unrelated:
             text = (
                 f"the member belongs to cluster {cluster_id:x} at revision {revision}, but this client uses"
                 f" cluster {current.cluster_id:x} at revision {current.revision};"
@@ -64,7 +77,7 @@ class Pin:
                 log.warning("skipping an endpoint: %s", text)
             raise Fault(text, may_be_done, is_foreign=True)
 
-        successor.revision = max(successor.revision, revision)
-        self.timeline = successor
-        current.ended.set(f"the cluster ID has changed from {current.cluster_id:x} to {cluster_id:x}")
-        log.warning("%s, for example in a restore; all sessions are lost", current.ended.reason)
+    def note_bystander(self, timeline: Timeline, refusal: Mismatch) -> None:
+        """Record that another cluster has refused a request while that of `timeline` served."""
+        if not refusal.is_successor and not timeline.ended.reason:
+            self.unrelated.add(refusal.cluster_id)
