@@ -19,15 +19,24 @@ class Registry(Keys):
         instance = self._instances.get((request["service"], request["id"]))
         if instance is None:
             return {"outcome": "NOT_REGISTERED"}
-        instance["drain"] = request.get("drain")
+
+        if instance.get("drain") != request.get("drain"):
+            if request["if_revision"] != instance["mod_revision"]:
+                return {"outcome": "CHANGED", "instance": instance}
+            instance["drain"] = request.get("drain")
+            self._record_change(instance)
+        return {"outcome": "SET", "instance": instance}
+
+    def _record_change(self, instance: Message) -> None:
+        self._revision += 1
+        instance["mod_revision"] = self._revision
         self._notify()
-        return {"outcome": "SET"}
 
     async def _v1_registry_register(self, request: Message) -> Message:
         own = request["registration"]
         instance = {"registration": own, "weight": own.get("weight", 100), "health": request.get("health")}
         self._instances[own["service"], own["id"]] = instance
-        self._notify()
+        self._record_change(instance)
         return {"outcome": "REGISTERED", "instance": instance, "ttl_s": str(own.get("ttl_s") or 15)}
 
     async def _v1_registry_beat(self, request: Message) -> Message:

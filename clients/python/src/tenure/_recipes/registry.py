@@ -23,6 +23,8 @@ from .advertise import default_host, is_local
 from .check import Check
 
 _TTL_DEFAULT = 15.0
+#: No instance has this revision, so a change that requires it only returns the instance.
+_NO_REVISION = 1
 
 
 class Registered:
@@ -37,6 +39,8 @@ class Registered:
         self._ttl, self._changed = _TTL_DEFAULT, Latch()
         self._beating: asyncio.Task[None] | None = None
         self._drain: Message | None = None
+        #: The latest drain or undrain. An earlier one that is still in progress gives way to it.
+        self._latest_change: Message = {}
         #: The registry has lost the record, and the new one may still lack the drain.
         self._is_recreated = False
         #: The timeline in which the instance was last registered.
@@ -146,37 +150,46 @@ class Registered:
         """
         seconds = max(_clock.whole_seconds("deadline", deadline), 1)
         change = {"drain": {"deadline_s": seconds, "reason": reason}}
-        await self._check_not_replaced()
-        await self._set(change)
-        self._drain = change
+        if await self._set(change):
+            self._drain = change
 
     async def undrain(self) -> None:
         """Let the instance receive traffic again."""
         self._drain = None
-        await self._check_not_replaced()
         await self._set({"undrain": True})
 
-    async def _check_not_replaced(self) -> None:
-        """Raise `Refused` if another process has the ID, because a drain would apply to that one."""
-        if "incarnation" not in self._registration:
-            return
+    async def _set(self, change: Message) -> bool:
+        """Apply a change. Return false if a later one has replaced it.
 
-        beat = {name: self._registration[name] for name in ("service", "id", "incarnation")}
-        response = await self._scopes.call("/v1/registry/beat", {"heartbeats": [beat]})
-        if response["results"][0].get("outcome") == "SUPERSEDED":
-            text = f"instance {beat['id']} of {beat['service']} was taken over by another process"
-            raise Refused(text, reason="NOT_REGISTERED")
-
-    async def _set(self, change: Message) -> None:
+        Each request names a revision, so that a late copy of it has no effect.
+        """
+        self._latest_change = change
         request = {"service": self._registration["service"], "id": self._registration["id"], **change}
-        outcome = "NOT_REGISTERED"
-        if request["id"]:
-            outcome = (await self._scopes.call("/v1/registry/set-instance", request)).get("outcome", "")
+        outcome = "CHANGED" if request["id"] else "NOT_REGISTERED"
+        revision = _NO_REVISION
+
+        while outcome == "CHANGED":
+            response = await self._scopes.call("/v1/registry/set-instance", {**request, "if_revision": revision})
+            if self._latest_change is not change:
+                return False
+            outcome = response.get("outcome", "")
+            if instance := response.get("instance"):
+                self._check_incarnation(instance)
+                revision = int(instance["mod_revision"])
+
         if outcome != "SET":
             why = "too few instances would remain" if outcome == "MIN_AVAILABLE" else "it is not registered"
             raise Refused(
                 f"cannot change instance {request['id']} of {request['service']}: {why}", reason=outcome
             )
+        return True
+
+    def _check_incarnation(self, instance: Message) -> None:
+        """Raise `Refused` if another process has the ID, because a drain would apply to that one."""
+        own = self._registration
+        if "incarnation" in own and int(instance["registration"].get("incarnation", 0)) != own["incarnation"]:
+            text = f"instance {own['id']} of {own['service']} was taken over by another process"
+            raise Refused(text, reason="NOT_REGISTERED")
 
     async def deregister(self) -> None:
         """Remove the instance at once."""
