@@ -159,6 +159,16 @@ class replica:
 BLOCK
 """
 
+PYTHON_WORKER = """
+import contextlib, signal
+from tenure import Client, Closed
+def process_batch(held):
+    signal.raise_signal(signal.SIGTERM)
+    held.check()
+BLOCK
+print("the loop has ended")
+"""
+
 GO_MODULE = """
 go mod init example
 echo 'package main; import _ "example.org/tenure.git/clients/go"' > main.go
@@ -323,6 +333,7 @@ PAGES = {
             ),
             "rank=": Program("promoted", template=PYTHON_REPLICA),
             "db.register": Program("found port 8080", template=PYTHON_SERVICE),
+            "signal.SIGTERM, lambda": Program("the loop has ended", template=PYTHON_WORKER),
             "db.kv.watch": Program(
                 "config/colour",
                 template="from tenure import Client\ndb = Client()\nBLOCK",

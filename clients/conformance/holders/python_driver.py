@@ -1,4 +1,4 @@
-"""Runs jobs with the Python library: `python_driver.py blocking|asyncio`. Uses only released API."""
+"""Runs jobs with the Python library: `python_driver.py blocking|asyncio`."""
 
 from __future__ import annotations
 
@@ -43,6 +43,7 @@ class Job:
         self.stop_at = math.inf
         self.reported = 0.0
         self.lost = False
+        self.should_nest = False
 
     def emit(self, kind: str, **fields: object) -> None:
         emit(self.command["job"], kind, **fields)
@@ -103,6 +104,22 @@ class Job:
             await asyncio.sleep(self.command["write_after"])
             self.emit("wrote", token=await kv.put(self.command["names"][0], value))
 
+    def inner_lock(self) -> Any:
+        self.should_nest = False
+        return self.client.lock(f"{self.command['names'][0]}-inner")
+
+    def nest_blocking(self) -> None:
+        with self.reporting_write():
+            with self.inner_lock():
+                pass
+            self.emit("nested")
+
+    async def nest_async(self) -> None:
+        with self.reporting_write():
+            async with self.inner_lock():
+                pass
+            self.emit("nested")
+
     def tick(self, held: Any) -> bool:
         """Check the handle, and return whether the work continues."""
         if self.command["oblivious"]:
@@ -157,6 +174,8 @@ class Job:
                 kv = self.client.kv if self.command["unguarded"] else held.kv
                 threading.Thread(target=self.add_blocking, args=[kv], daemon=True).start()
             while self.tick(held):
+                if self.should_nest:
+                    self.nest_blocking()
                 time.sleep(TICK)
 
             if self.command["oblivious"]:
@@ -182,7 +201,9 @@ class Job:
             self.emit("exit")
 
     async def work(self, held: Any) -> None:
-        while self.tick(held):  # noqa: ASYNC110 (the loop is the simulated work)
+        while self.tick(held):
+            if self.should_nest:
+                await self.nest_async()
             await asyncio.sleep(TICK)
 
         if self.command["oblivious"]:
@@ -209,7 +230,7 @@ class Driver:
         async for line in commands:
             command = json.loads(line)
             self.tasks = {name: task for name, task in self.tasks.items() if not task.done()}
-            if command["op"] in ("open", "close", "start"):
+            if command["op"] in ("open", "close", "shutdown", "register", "start"):
                 getattr(self, command["op"])(command)
             elif job := self.jobs.get(command["job"]):
                 getattr(self, command["op"])(job)
@@ -230,10 +251,25 @@ class Driver:
     def close(self, command: dict[str, Any]) -> None:
         async def close(client: Any) -> None:
             with contextlib.suppress(tenure.Error):
-                await (asyncio.to_thread(client.close) if self.blocking else client.close())
+                await self.call(client.close)
             emit(command["client"], "closed")
 
         self.tasks[command["client"]] = asyncio.create_task(close(self.clients.pop(command["client"])))
+
+    def shutdown(self, command: dict[str, Any]) -> None:
+        async def shut_down() -> None:
+            await self.call(self.clients[command["client"]].shutdown, command["grace"])
+            emit(command["client"], "closed")
+
+        self.tasks[f"shutdown {command['client']}"] = asyncio.create_task(shut_down())
+
+    def register(self, command: dict[str, Any]) -> None:
+        name = command["client"]
+        instance = self.clients[name].register(command["service"], id=name, host="127.0.0.1", port=1)
+        self.tasks[f"register {name}"] = asyncio.create_task(self.call(instance.register))
+
+    async def call(self, method: Any, *arguments: object) -> None:
+        await (asyncio.to_thread(method, *arguments) if self.blocking else method(*arguments))
 
     def start(self, command: dict[str, Any]) -> None:
         job = self.jobs[command["job"]] = Job(self.clients[command["client"]], command)
@@ -248,6 +284,9 @@ class Driver:
     def finish(self, job: Job) -> None:
         job.command["linger"] = 0
         job.stop_at = 0
+
+    def nest(self, job: Job) -> None:
+        job.should_nest = True
 
     def cancel(self, job: Job) -> None:
         if not self.blocking:

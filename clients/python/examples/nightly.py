@@ -5,11 +5,13 @@ The lock's token goes with every write, so a machine that was paused too long ca
 
 from __future__ import annotations
 
+import signal
 import time
 
-from tenure import Busy, Client, Lost
+from tenure import Busy, Client, Closed, Lost
 
 with Client() as db:
+    signal.signal(signal.SIGTERM, lambda *_: db.shutdown(25))
     try:
         with db.lock("jobs/nightly", wait=5) as held:
             for step in range(3):
@@ -19,5 +21,5 @@ with Client() as db:
                 time.sleep(0.1)
     except Busy:
         print("another process holds the lock")
-    except Lost as loss:
-        print(f"stopped: {loss}")
+    except (Closed, Lost) as error:
+        print(f"stopped: {error}")

@@ -18,6 +18,7 @@ from support import PATIENCE, Member, Proxy, background, eventually, post, requi
 
 from tenure import Client, ClusterChanged, Compacted, Lost, OutcomeUnknown, Stale, Unavailable, aio
 from tenure._connection import cluster as _cluster
+from tenure._connection import responses as _responses
 
 #: A restored cluster waits for the longest TTL in its backup.
 TTL = 3
@@ -312,6 +313,45 @@ def test_a_client_never_returns_to_a_cluster_that_it_has_left(first, second):
         proxy.cut()
         with pytest.raises(ClusterChanged, match="restart the application"):
             db.kv.get("k")
+
+
+@pytest.mark.parametrize("opens_session", [False, True])
+def test_a_client_stays_with_its_cluster_while_that_serves(member, second, caplog, opens_session):
+    start(member)
+    write(second, 20)
+    with contextlib.closing(Proxy(member.endpoint)) as proxy:
+        db = Client([proxy.endpoint, second.endpoint, member.endpoint], ordered_endpoints=True, timeout=3)
+        db.kv.put("k", "own")
+        if opens_session:
+            db.lease(LONG_TTL).close()
+            eventually(lambda: "two clusters" in caplog.text)
+
+    with db:
+        assert db.kv.get("k").text == "own"
+        eventually(lambda: "two clusters" in caplog.text)
+
+        # The other cluster is now known to be unrelated.
+        member.kill()
+        with pytest.raises((Unavailable, OutcomeUnknown), match="restart the application"):
+            db.kv.get("k")
+
+
+def test_a_client_follows_a_successor_once_its_own_cluster_has_stopped(member, second, caplog, monkeypatch):
+    decode = _responses._error_of
+
+    def as_successor(told, headers):
+        told["details"][0]["metadata"]["successor"] = "true"
+        return decode(told, headers)
+
+    start(member)
+    write(second, 20)
+    monkeypatch.setattr(_responses, "_error_of", as_successor)
+    with Client([member.endpoint, second.endpoint]) as db:
+        db.lease(LONG_TTL).close()
+        eventually(lambda: "two clusters" in caplog.text)
+
+        member.kill()
+        assert db.kv.get("other")
 
 
 def test_a_member_that_is_not_serving_has_executed_nothing(endpoints, name, monkeypatch):

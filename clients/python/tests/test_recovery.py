@@ -4,9 +4,9 @@ import asyncio
 from collections import defaultdict
 
 import pytest
-from support import PATIENCE, background, eventually
+from support import PATIENCE, background, eventually, post
 
-from tenure import Client, Lost, Refused, aio
+from tenure import Client, Lost, Refused, Unavailable, aio
 from tenure._connection.cluster import Cluster
 from tenure._connection.responses import Fault
 
@@ -84,6 +84,41 @@ def test_drain_survives_registering_again(db, name, script, caplog):
         assert caplog.text.count("no room") == 2
         beats = script.requests["/v1/registry/beat"]
         eventually(lambda: beats[-1]["heartbeats"][0]["health"] == "HEALTH_PASSING")
+
+
+def test_late_copies_of_a_drain_do_not_undo_the_undrain(db, name, script):
+    with db.register(name, port=1) as me:
+        me.drain()
+        copies = script.requests["/v1/registry/set-instance"].copy()
+        me.undrain()
+
+        assert {post("/v1/registry/set-instance", **copy)["outcome"] for copy in copies} == {"CHANGED"}
+        assert db.resolve(name).all
+
+
+def test_the_drain_of_a_shutdown_is_retried_and_ignores_the_minimum(db, other, name, script):
+    post("/v1/registry/set-policy", service=name, policy={"min_available": 1})
+    with db.register(name, port=1), db.lock(name):
+        resolver = other.resolve(name)
+        assert resolver.all
+        script.responses["/v1/registry/set-instance"] = [full()]
+
+        db.shutdown(2 * PATIENCE)
+        eventually(lambda: not resolver.all)
+
+
+def test_what_starts_during_an_outage_fails_or_keeps_trying(member, caplog):
+    with Client(member.endpoint, timeout=1) as db:
+        instance = db.register("web", host="web1", port=1)
+        for start in (instance.register, lambda: db.resolve("web"), db.election("e").lead().stand):
+            with pytest.raises(Unavailable):
+                start()
+
+        election = db.election("e")
+        background(election.run, lambda term: term.lost.wait())
+        eventually(lambda: "campaigning again" in caplog.text)
+        member.start()
+        eventually(lambda: election.is_leader)
 
 
 def test_heartbeats_adapt_to_a_slow_link(db, name, script):

@@ -55,6 +55,20 @@ def test_gevent(other, name, first):
     assert is_free(other, name)
 
 
+def test_gevent_lets_a_signal_handler_shut_down(name):
+    require(importlib.util.find_spec("gevent"), "gevent")
+    source = """
+        from gevent import monkey; monkey.patch_all()
+        import gevent, signal, sys, tenure
+        db = tenure.Client()
+        signal.signal(signal.SIGTERM, lambda *_: db.shutdown(0.1))
+        held = db.lock(sys.argv[1]).acquire()
+        gevent.get_hub().loop.run_callback(signal.raise_signal, signal.SIGTERM)
+        assert held.lost.wait(30) and held.remaining
+    """
+    run_program(source, name)
+
+
 def test_eventlet(other, name):
     require(importlib.util.find_spec("eventlet"), "eventlet")
     source = """

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import contextlib
 import functools
 import inspect
+import math
 import os
 import threading
 from collections.abc import Mapping, Sequence
 from typing import Any, Callable, TypeVar, cast
 
-from . import _loop, aio
+from . import _loop, _threads, aio
 from ._blocking_grants import Election, Lock, call_to_completion
 from ._blocking_kv import Kv
 from ._callbacks import threaded
@@ -32,8 +34,13 @@ class Client:
     What is not given comes from the environment variables of the command line: `TENURE_ENDPOINTS`,
     `TENURE_CACERT`, `TENURE_CERT`, `TENURE_KEY`, `TENURE_USER` and `TENURE_PASSWORD`.
 
+    The client starts at the first endpoint. A key write that was sent to a member that hangs is not
+    repeated, and raises `OutcomeUnknown` after `timeout`. Calls beyond 32 at a time are queued, except
+    renewals and releases, and new requests wait while 16 cancelled ones are being ended. Each watch,
+    observer and resolver uses one more connection. A dropped client closes once it holds nothing.
+
     May be used by several threads. After a fork, the child has connections and a session of its own,
-    and holds nothing.
+    and holds nothing. A normal exit of the process releases all grants under which no block runs.
     """
 
     def __init__(
@@ -72,16 +79,48 @@ class Client:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        self.close()
+        if self._client._scopes.shutdown.begun.reason:
+            self.shutdown(math.inf)
+        else:
+            self.close()
+
+    def shutdown(self, grace: Duration) -> None:
+        """End this client for good, and give the work under its locks `grace` seconds to finish.
+
+        Waiters, candidates and later requests get `Closed`, instances are drained, and leaders are asked to
+        stop through `check` and `lost`. Work under a lock continues, and may take further locks in its thread
+        or context. After the grace period it is asked to stop, but keeps its grant until it ends. A job is
+        then recorded as failed. A grant from `acquire` or `stand` counts as work of its thread until it is
+        released.
+
+        Return when no other thread works any more, or 5 s after the grace period; the rest continues in the
+        background. `close` or another call can shorten the grace period. Leaving `with` waits for it.
+
+        Safe in a signal handler. Work that the signal has interrupted continues when the handler returns.
+        """
+        scopes = self._client._scopes
+        scopes.shutdown.begin(grace)
+        if not _can_wait():
+            return scopes.close_soon()
+
+        callers: set[object] = {threading.current_thread()}
+        if blocked_loop := asyncio._get_running_loop():
+            callers |= asyncio.all_tasks(blocked_loop)
+
+        # A signal may have interrupted code that holds a mutex which the loop needs, such as a log's.
+        limit = 0 if _threads.is_in_hub() else to_seconds(grace) + scopes.options.timeout
+        with contextlib.suppress(TimeoutError):
+            run(scopes.shut_down(grace, callers), timeout=limit)
 
     def close(self) -> None:
         """End everything that this client holds, runs or waits for, and close its connections.
 
         `with` blocks are asked to stop through `check` and `lost`, and this call waits up to 5 s for those
-        of other threads. Their grants are renewed until they end. A later call reopens the client.
+        of other threads. Their grants are renewed until they end. Other grants are released at once.
+        A block that has seen the request raises `Lost` at its end. A later call reopens the client, unless
+        it was shut down.
         """
-        # A finalizer may be unable to wait, and Python 3.12 cannot start the loop's thread during exit.
-        if _loop.can_run() and (_loop.is_started() or threading.main_thread().is_alive()):
+        if _can_wait():
             run(self._client._scopes.close(threading.current_thread()))
         else:
             self._client._scopes.close_soon()
@@ -120,13 +159,15 @@ class Client:
 
         Args:
             names: One name or several.
-            wait: Seconds to wait; 0 fails at once, `None` waits for ever.
+            wait: Seconds to wait; 0 fails at once, `None` waits for ever. If the cluster is unreachable, a
+                request can take up to 4 s longer, and with 0 it takes the client's `timeout`.
             shared: Hold it together with other shared holders.
             permits: Take so many permits of a semaphore that has `of`.
             of: Number of permits of the semaphore. Without `permits`, one is taken.
             delay: If this holder is lost, others get the lock only after so many seconds.
             labels: For people who look at the lock.
-            hold_at_most: Seconds after which the lock is lost even if the work hangs.
+            hold_at_most: Seconds after which the lock is lost even if the work hangs. The successor starts
+                when the block ends, at the latest after 2 s plus the lock delay.
             ttl: Replaces the client's TTL for this lock.
         """
         return Lock(
@@ -179,6 +220,11 @@ class Client:
         return Resolver(run(self._client.resolve(service)))
 
 
+def _can_wait() -> bool:
+    # A finalizer may be unable to wait, and Python 3.12 cannot start the loop's thread during exit.
+    return _loop.can_run() and (_loop.is_started() or threading.main_thread().is_alive())
+
+
 @atexit.register
 def _close_at_exit() -> None:
     """Release what the clients of this process hold, so that nobody has to wait for it to expire."""
@@ -189,7 +235,8 @@ def _close_at_exit() -> None:
         for session in [session for scope in scopes for session in scope.sessions]:
             for acquisition in session.acquisitions:
                 # Only daemon threads can still run code under a grant.
-                if acquisition.runner not in running:
+                if acquisition.acquirer not in running:
+                    acquisition.acquirer = None
                     acquisition.runner = None
         closing = [asyncio.ensure_future(scope.close(hurry=True)) for scope in scopes]
         if closing:
@@ -263,7 +310,7 @@ class Registered:
         run(self._registered.drain(deadline, reason))
 
     def undrain(self) -> None:
-        """Let the instance receive traffic again."""
+        """Let the instance receive traffic again. Raise `Closed` during a shutdown."""
         run(self._registered.undrain())
 
     def on_replaced(self, callback: Callable[[], object]) -> None:

@@ -16,7 +16,7 @@ from ._holder.acquisition import Acquisition
 from ._latch import schedule
 from ._loop import call, can_run, end_daemon_at_exit, run, to_blocking
 from ._recipes.election import Retry
-from ._recipes.held import Block, Holding, enclosing, find_block, innermost
+from ._recipes.held import Block, Holding, enclosing, find_block, innermost, refusal_for
 from ._recipes.once import OnceResult, check_function
 from ._recipes.once_record import Run
 from ._recipes.rank import interval_of
@@ -72,7 +72,7 @@ class Held:
         return self._acquisition.remaining
 
     def check(self) -> None:
-        """Raise `Lost` after a loss or `close`. Sends no request, so call it before each such step."""
+        """Raise `Lost` after a loss or a request to stop. Sends nothing, so call it before each such step."""
         self._acquisition.check_notice()
 
     def on_lost(self, callback: Callable[[str], object]) -> None:
@@ -97,7 +97,10 @@ class Locked(Held):
         self._listen(callback)
 
     def release(self) -> None:
-        """Release this grant, and never a later one. Call it when the work has stopped, also after a loss."""
+        """Release this grant, and never a later one. Call it when the work has stopped, also after a loss.
+
+        A block in another thread first gets 2 s to end.
+        """
         run(self._acquisition.release("it was released", threading.current_thread()))
 
 
@@ -119,7 +122,10 @@ class Term(Held):
         run(self._term.proclaim(value))
 
     def resign(self) -> None:
-        """End the term. Call it when the work has stopped, also after a loss."""
+        """End the term. Call it when the work has stopped, also after a loss.
+
+        A block in another thread first gets 2 s to end.
+        """
         run(self._acquisition.release("it resigned", threading.current_thread()))
 
 
@@ -145,7 +151,7 @@ class _Holding(Generic[_Grant]):
         thread = threading.current_thread()
         entry = for_block or Entry(self._entered)
         try:
-            granted = run(entry.acquire(self._source, enclosing(thread), thread if for_block else None))
+            granted = run(entry.acquire(self._source, enclosing(thread), thread, for_block is not None))
             held = self._wrap(granted)
             # This thread may have been paused since the loop checked the grant.
             held.check()
@@ -193,7 +199,11 @@ class _Holding(Generic[_Grant]):
 
 
 class Lock(_Holding[Locked]):
-    """A lock, or several that are acquired together. Use it with `with`, or `acquire` it."""
+    """A lock, or several that are acquired together. Use it with `with`, or `acquire` it.
+
+    `KeyboardInterrupt` releases the grant of a `with` statement, `locked` or `run` wherever it arrives.
+    With `acquire`, `ExitStack` or asyncio, it can arrive where no cleanup runs.
+    """
 
     def __init__(self, lock: aio.Lock) -> None:
         super().__init__(lock, Locked)
@@ -220,7 +230,7 @@ class Lock(_Holding[Locked]):
         """
         check_function(function, may_be_async=False)
         job = self._lock._job(per, slot, retry, time_zone, overdue_after)
-        if run(job.is_skipped_early()):
+        if run(job.is_skipped_early(refusal_for(self._lock._scopes, threading.current_thread()))):
             return OnceResult(False, job.run)
 
         is_complete = False
@@ -233,7 +243,7 @@ class Lock(_Holding[Locked]):
                     # This thread may have been paused since the write.
                     grant.check()
                     value = call_to_completion(function, held, job.run)
-                    grant.check_result()
+                    grant.check_job_result()
                 except BaseException as error:
                     if can_run():
                         run(job.finish(grant, error))
@@ -304,10 +314,11 @@ class Election:
         return Candidacy(self._candidacy(value, wait=wait, **candidate), Term)
 
     def run(self, lead: Callable[[Term], object], value: str = "", **candidate: Any) -> None:
-        """Call `lead` for each term, until `stop` or the client's `close`. Returning from it resigns.
+        """Call `lead` for each term, until `stop` or the client's end. Returning from it resigns.
 
         The other arguments are those of `lead`. After a lost term, an outage, or a candidacy that met a
         full quota or queue, the candidate stands again. Any other error of the function ends this.
+        A term that was shorter than a second is followed by a pause of up to a second.
         """
         source = self._candidacy(value, **candidate)
         candidacy = Candidacy(source, Term)

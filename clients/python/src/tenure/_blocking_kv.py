@@ -20,7 +20,10 @@ class Kv:
         self._kv = kv
 
     def guarded(self, guard: str) -> Kv:
-        """Return keys whose writes also need `guard`: the text in `TENURE_GUARD`, or a `held.guard`."""
+        """Return keys whose writes also need `guard`: the text in `TENURE_GUARD`, or a `held.guard`.
+
+        Keys without a guard ignore that variable, which `tenure lock` and `tenure elect` set.
+        """
         return Kv(self._kv.guarded(guard))
 
     def get(self, key: Text) -> Pair | None:

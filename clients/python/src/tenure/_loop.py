@@ -54,12 +54,15 @@ def _serve(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def run(
-    work: Coroutine[Any, Any, _Result], undo: Callable[[_Result], object] | None = None, thread: str = _THREAD
+    work: Coroutine[Any, Any, _Result],
+    undo: Callable[[_Result], object] | None = None,
+    thread: str = _THREAD,
+    timeout: float | None = None,
 ) -> _Result:
     """Run a coroutine on the loop and wait for its result.
 
     If the wait is interrupted, for example by a signal, cancel the coroutine. If it succeeds all the
-    same, pass its result to `undo`, on the loop.
+    same, pass its result to `undo`, on the loop. After `timeout` seconds, raise `TimeoutError`.
     """
     if not can_run():
         work.close()
@@ -99,7 +102,10 @@ def run(
 
     try:
         loop.call_soon_threadsafe(start)
-        pending.acquire()
+        if timeout is None:
+            pending.acquire()
+        elif timeout == 0 or not pending.acquire(timeout=min(timeout, threading.TIMEOUT_MAX)):
+            raise TimeoutError
         if outcome.exception() is None:
             return outcome.result()
     except BaseException:

@@ -31,9 +31,11 @@ class Entry:
         self._acquisition: Acquisition | None = None
         self._is_abandoned = False
 
-    async def acquire(self, source: Holding[Any], around: list[Acquisition], runner: object) -> Held:
+    async def acquire(
+        self, source: Holding[Any], around: list[Acquisition], caller: object, for_block: bool
+    ) -> Held:
         """Wait for the grant and record it, on the loop, whose thread runs no signal handlers."""
-        held: Held = await source._acquire(around, runner)
+        held: Held = await source._acquire(around, caller, for_block)
         self._acquisition = held._acquisition
         if self._is_abandoned:
             self._acquisition.end()

@@ -21,6 +21,11 @@ def _is_patched() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
+def is_in_hub() -> bool:
+    """Return whether the caller runs in gevent's hub, as a signal handler does, and so cannot wait."""
+    return _is_patched() and sys.modules["gevent"].getcurrent() is sys.modules["gevent"].get_hub()
+
+
 def original(module: str, name: str) -> Any:
     """Return an attribute of a standard module as it was before gevent's patching."""
     if _is_patched():

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import math
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, Callable, TypeVar, cast
 
@@ -70,6 +71,11 @@ class Client:
 
     What is not given comes from the environment variables of the command line: `TENURE_ENDPOINTS`,
     `TENURE_CACERT`, `TENURE_CERT`, `TENURE_KEY`, `TENURE_USER` and `TENURE_PASSWORD`.
+
+    The client starts at the first endpoint. A key write that was sent to a member that hangs is not
+    repeated, and raises `OutcomeUnknown` after `timeout`. Calls beyond 32 at a time are queued, except
+    renewals and releases, and new requests wait while 16 cancelled ones are being ended. Each watch,
+    observer and resolver uses one more connection. A dropped client closes once it holds nothing.
     """
 
     def __init__(
@@ -100,13 +106,30 @@ class Client:
         return self
 
     async def __aexit__(self, *_error: object) -> None:
-        await self.close()
+        if self._scopes.shutdown.begun.reason:
+            await self.shutdown(math.inf)
+        else:
+            await self.close()
+
+    async def shutdown(self, grace: Duration) -> None:
+        """End this client for good, and give the work under its locks `grace` seconds to finish.
+
+        Waiters, candidates and later requests get `Closed`, instances are drained, and leaders are
+        cancelled. Work under a lock continues, and may take further locks in its task and in those that it
+        starts. After the grace period it is cancelled, but keeps its grant until it ends. A job is then
+        recorded as failed. A grant from `acquire` or `stand` counts as work of its task until it is released.
+
+        Return when no other task works any more, or 5 s after the grace period; the rest continues in the
+        background. `close` or another call can shorten the grace period. Leaving `async with` waits for it.
+        """
+        await self._scopes.shut_down(grace, [asyncio.current_task()])
 
     async def close(self) -> None:
         """End everything that this client holds, runs or waits for, and close its connections.
 
         Blocks that hold a grant are cancelled first, scheduled jobs only after 2.5 s. This call waits up to
-        5 s more for them. Their grants are renewed until they end. A later call reopens the client.
+        5 s more for them. Their grants are renewed until they end. Other grants are released at once.
+        A later call reopens the client, unless it was shut down.
         """
         await self._scopes.close(asyncio.current_task())
 
@@ -144,13 +167,15 @@ class Client:
 
         Args:
             names: One name or several.
-            wait: Seconds to wait; 0 fails at once, `None` waits for ever.
+            wait: Seconds to wait; 0 fails at once, `None` waits for ever. If the cluster is unreachable, a
+                request can take up to 4 s longer, and with 0 it takes the client's `timeout`.
             shared: Hold it together with other shared holders.
             permits: Take so many permits of a semaphore that has `of`.
             of: Number of permits of the semaphore. Without `permits`, one is taken.
             delay: If this holder is lost, others get the lock only after so many seconds.
             labels: For people who look at the lock.
-            hold_at_most: Seconds after which the lock is lost even if the work hangs.
+            hold_at_most: Seconds after which the lock is lost even if the work hangs. The successor starts
+                when the block ends, at the latest after 2 s plus the lock delay.
             ttl: Replaces the client's TTL for this lock.
         """
         return Lock(

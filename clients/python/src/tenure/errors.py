@@ -88,11 +88,14 @@ class Compacted(Refused):
 
 
 class Deadlock(Busy):
-    """The caller would wait for a lock or term that an enclosing `with` block of its own holds."""
+    """The caller would wait for a lock or term that an enclosing `with` block of its own holds.
+
+    Waiting for another task, or for a grant from `acquire`, is not detected.
+    """
 
 
 class Closed(Error):
-    """The client was closed while the call was in progress."""
+    """The client was closed while the call was in progress, or has been shut down."""
 
     def __init__(self, text: str = "the client was closed") -> None:
         super().__init__(text)

@@ -9,7 +9,8 @@
             held.check()        # Raises Lost.
 
 It has keys, leases, locks, elections and the registry in the simplest form that behaves the same: one
-member, nothing on disk, and no time but what `advance` lets pass.
+member, nothing on disk, and no time but what `advance` lets pass. After `break_lock` or `depose`, the
+holder's next `check` fails.
 """
 
 from __future__ import annotations

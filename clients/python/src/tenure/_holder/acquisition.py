@@ -16,7 +16,18 @@ from .._connection.backoff import Backoff
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message, revision_of
 from .._latch import Interrupted, Latch, Notice, schedule, unless, wait_any
-from ..errors import Busy, ClusterChanged, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable, Untrusted
+from ..errors import (
+    Busy,
+    Closed,
+    ClusterChanged,
+    Error,
+    Lost,
+    OutcomeUnknown,
+    Refused,
+    Stale,
+    Unavailable,
+    Untrusted,
+)
 from .holder import HolderSession, describe_end
 from .scope import Scope, Scopes
 from .session import CLOSED
@@ -37,6 +48,9 @@ HELD_TOO_LONG = "it was held for longer than hold_at_most"
 class Acquisition(abc.ABC):
     """The life cycle that locks and terms share. Only reading it is safe from other threads."""
 
+    #: A shutdown lets the code under the grant continue for the grace period.
+    gets_grace = True
+
     def __init__(self, scopes: Scopes, session: HolderSession, subject: str) -> None:
         self.scopes = scopes
         self.session = session
@@ -49,8 +63,12 @@ class Acquisition(abc.ABC):
         self.token = 0
         #: Time at which the grant ends even if the session is renewed.
         self.limit = math.inf
+        #: The thread or task that has received the grant, for a block or as a handle.
+        self.acquirer: object = None
         #: The thread or task whose `with` block runs under the grant.
         self.runner: object = None
+        #: The running calls of `to_thread`, which postpone the end.
+        self.threads: set[asyncio.Future[Any]] = set()
         #: The grants of the blocks in which this one was acquired.
         self.around: list[Acquisition] = []
         #: Seconds that a task gets to complete before closing cancels it.
@@ -99,14 +117,19 @@ class Acquisition(abc.ABC):
 
     @property
     def is_running(self) -> bool:
-        """Whether a `with` block runs under the grant."""
-        return self.runner is not None and not self.stopped.reason
+        """Whether a `with` block or a call of `to_thread` runs under the grant."""
+        return (self.runner is not None or bool(self.threads)) and not self.stopped.reason
 
     @property
     def is_in_use(self) -> bool:
-        """Whether closing must keep the grant, as it belongs to a running block."""
+        """Whether closing must keep the grant. `close` keeps those of running code, a shutdown all."""
         is_enclosed = any(outer.is_running for outer in self.around)
-        return self.is_running or (is_enclosed and not self.stopped.reason)
+        is_kept = self.acquirer is not None and self._is_shutting_down and bool(self.session.remaining)
+        return self.is_running or ((is_enclosed or is_kept) and not self.stopped.reason)
+
+    @property
+    def _is_shutting_down(self) -> bool:
+        return bool(self.scopes.shutdown.begun.reason)
 
     @property
     def remaining(self) -> float:
@@ -141,8 +164,17 @@ class Acquisition(abc.ABC):
             if self.notice.was_seen:
                 raise Lost(self.notice.reason)
 
+    def check_job_result(self) -> None:
+        """Raise `Lost` as `check_result` does, and also after any request to stop by a shutdown."""
+        if self._is_shutting_down and not self.is_released:
+            self.check_notice()
+        self.check_result()
+
     def ask_to_stop(self) -> None:
         """Announce that the client is being closed. A grant that is in use stays valid."""
+        if self._is_shutting_down:
+            self.cancel_delay = 0.0
+
         if self.is_in_use:
             self.notice.set(CLOSED)
             self.stop_request.set(CLOSED)
@@ -190,7 +222,7 @@ class Acquisition(abc.ABC):
         self.is_released |= bool(self.remaining)
         self.loss.set(reason)
 
-        if self.is_running and self.runner is not caller:
+        if self.is_running and self.runner not in (None, caller):
             # If this wait is cancelled, the end of the block releases the grant.
             await wait_any(self.stopped, timeout=STOP_GRACE)
         await self.finish()
@@ -198,12 +230,17 @@ class Acquisition(abc.ABC):
     async def finish(self) -> None:
         """End the acquisition, and wait briefly for the confirmation. Failures are only logged."""
         self.end()
+        await self.stopped.wait()
+
         patience = ATTEMPT_TIMEOUT + 1 if self.session.remaining else 1
         await wait_any(self.ended, timeout=min(patience, self.cluster.options.timeout))
 
     def end(self) -> None:
-        """End the acquisition in the background. No code may run under its grant any more."""
+        """End the acquisition in the background. Only `threads` may still run under its grant."""
         if self.stopped.reason:
+            return
+        if self.threads:
+            next(iter(self.threads)).add_done_callback(lambda _: self.end())
             return
         if self._left_nothing or (self.token and self.session.is_overdue):
             self.discard()
@@ -350,10 +387,13 @@ async def acquire(
     create: Callable[[HolderSession], _Kind],
     ttl: int,
     wait: float | None,
-    runner: object,
+    refusal: Latch,
     *stops: Latch,
 ) -> _Kind:
-    """Return an acquisition with a valid grant. After any failure, nothing stays held or queued."""
+    """Return an acquisition with a valid grant. After any failure, nothing stays held or queued.
+
+    Raise `Closed` once a shutdown sets `refusal`.
+    """
     if wait is not None and math.isnan(wait):
         raise ValueError("wait must be a number of seconds or None, got nan")
     give_up = math.inf if wait is None else _clock.now() + wait
@@ -367,25 +407,26 @@ async def acquire(
     while True:
         session = None
         try:
-            session = await scope.session(ttl, *stops, timeout=cutoff - _clock.now())
-            await session.admit(give_up, cutoff, *stops)
+            session = await scope.session(ttl, refusal, *stops, timeout=cutoff - _clock.now())
+            await session.admit(give_up, cutoff, refusal, *stops)
             acquisition = create(session)
-            if await _obtain(acquisition, give_up, cutoff):
-                acquisition.runner = runner
+            if await _obtain(acquisition, give_up, cutoff, refusal):
                 return acquisition
         except Interrupted:
             text = f"the cluster has not served the request within {wait} s"
             cause = scope.cluster.last_failure or "no response"
             raise (Unavailable if session is None else OutcomeUnknown)(f"{text}: {cause}") from None
         except Error as error:
+            if refusal.reason:
+                raise Closed(refusal.reason) from None
             if _clock.now() >= outage_limit or not _may_pass(error, session):
                 raise
             log.warning("retrying a request for a lock or term: %s", error)
 
-        await asyncio.sleep(backoff.pause())
+        await wait_any(refusal, timeout=backoff.pause())
 
 
-async def _obtain(acquisition: Acquisition, give_up: float, cutoff: float) -> bool:
+async def _obtain(acquisition: Acquisition, give_up: float, cutoff: float, refusal: Latch) -> bool:
     """Wait for a valid grant, or end the acquisition. Return false if another should take its place.
 
     Raise `Interrupted` at the time `cutoff`.
@@ -393,14 +434,16 @@ async def _obtain(acquisition: Acquisition, give_up: float, cutoff: float) -> bo
     try:
         try:
             grants = await unless(
-                acquisition.request(give_up), acquisition.loss, timeout=cutoff - _clock.now()
+                acquisition.request(give_up), acquisition.loss, refusal, timeout=cutoff - _clock.now()
             )
             if not acquisition.loss.reason:
                 acquisition.accept(grants)
         except Interrupted:
-            if not acquisition.loss.reason:
+            if not acquisition.loss.reason and not refusal.reason:
                 raise
 
+        if refusal.reason:
+            raise Closed(refusal.reason)
         if acquisition.remaining:
             log.debug("acquired %s with token %d", acquisition.subject, acquisition.token)
             return True

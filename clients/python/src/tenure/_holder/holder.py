@@ -106,7 +106,7 @@ class HolderSession(Session):
 
     @property
     def in_use(self) -> list[Acquisition]:
-        """The grants of running blocks."""
+        """The grants that closing must keep."""
         return [acquisition for acquisition in self.acquisitions if acquisition.is_in_use]
 
     async def admit(self, give_up: float, cutoff: float, *stops: Latch) -> None:
@@ -176,7 +176,7 @@ class HolderSession(Session):
 
         if in_use := self.in_use:
             log.warning("session %x stays open: code still runs under its grants", self.id)
-            block = next(outer for outer in (in_use[0], *in_use[0].around) if outer.is_running)
+            block = next((outer for outer in (in_use[0], *in_use[0].around) if outer.is_running), in_use[0])
             block.ended.on_set(lambda _: schedule(self.cluster.loop, self._resume_closing))
             # Blocks may end meanwhile.
             while idle := [one for one in self.acquisitions if not one.is_in_use]:

@@ -8,7 +8,7 @@ import logging
 import math
 import os
 import weakref
-from collections.abc import AsyncGenerator, Awaitable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Container, Coroutine
 from typing import Any, Callable
 
 from .. import _clock
@@ -21,6 +21,7 @@ from .._latch import Interrupted, Latch, ignore_error, schedule, unless, wait_an
 from ..errors import Closed, Error, Lost
 from .holder import HolderSession, close_grace
 from .session import CLOSED, Session
+from .shutdown import SHUT_DOWN, Shutdown
 
 #: Seconds that the end of the program or of an event loop waits for the cluster.
 EXIT_TIMEOUT = 2.0
@@ -52,7 +53,7 @@ class ConnectionState:
 class Scope:
     """The connections, sessions and registrations of one client on one event loop."""
 
-    def __init__(self, options: Options, pin: Pin, state: ConnectionState) -> None:
+    def __init__(self, options: Options, pin: Pin, state: ConnectionState, shutdown: Shutdown) -> None:
         self.cluster = Cluster(options, pin, self._on_contact)
         self.process = os.getpid()
         self.closed = Latch()
@@ -60,12 +61,13 @@ class Scope:
         self.is_retired = False
         #: Includes lost sessions under which code still runs.
         self.sessions: set[HolderSession] = set()
-        #: What `close` has to end at once, each with the client that it keeps alive.
+        #: The calls that deregister instances, each with the client that it keeps alive.
         self.cleanups: dict[Callable[[], Coroutine[Any, Any, None]], Scopes] = {}
         #: Running blocks may still use these, so they end last.
         self.leases: dict[Session, Scopes] = {}
         self._followers: set[asyncio.Task[None]] = set()
         self._state = state
+        self._shutdown = shutdown
         self._by_ttl: dict[int, HolderSession] = {}
         self._opening: dict[int, asyncio.Task[HolderSession]] = {}
         self._closing: asyncio.Task[None] | None = None
@@ -142,16 +144,19 @@ class Scope:
         grace = close_grace(timeout)
         sessions = list(self.sessions)
 
-        async def close_lease(lease: Session) -> None:
+        async def after_work(end: Callable[[], Awaitable[None]]) -> None:
             await asyncio.gather(*(session.wait_for_blocks(caller, grace) for session in sessions))
             if hurry or not any(session.in_use for session in sessions):
-                await lease.close()
+                await end()
 
+        # A shutdown has drained the instances, so they can stay while work runs.
+        is_drained = bool(self._shutdown.begun.reason)
         steps = [session.close(caller, grace) for session in sessions]
-        steps += [close_lease(lease) for lease in self.leases]
-        steps += [cleanup() for cleanup in list(self.cleanups)]
+        steps += [after_work(lease.close) for lease in self.leases]
+        steps += [after_work(cleanup) if is_drained else cleanup() for cleanup in list(self.cleanups)]
         await asyncio.gather(*(best_effort(unless(step, timeout=timeout)) for step in steps))
-        self.cleanups.clear()
+        if not is_drained:
+            self.cleanups.clear()
 
         self.sessions = {one for one in self.sessions if one.is_closing and not one.closed.reason}
         if self.sessions and not self._is_loop_ending:
@@ -162,6 +167,7 @@ class Scope:
             return
 
         await self.cluster.close()
+        self.cleanups.clear()
         self.leases.clear()
         live.discard(self)
         if not self._is_loop_ending:
@@ -175,8 +181,8 @@ class Scope:
                 self._is_loop_ending = True
                 # Code may still rely on grants, leases and registrations, so those are left to expire.
                 self.sessions = {session for session in self.sessions if session.is_idle}
-                self.cleanups.clear()
                 if not self.closed.reason:
+                    self.cleanups.clear()
                     self.leases.clear()
                 await self.close(hurry=True)
 
@@ -215,6 +221,7 @@ class Scopes:
         #: How often the application has closed the client.
         self.closings = 0
         self._by_loop: dict[asyncio.AbstractEventLoop, Scope] = {}
+        self.shutdown = Shutdown(self._by_loop)
         weakref.finalize(self, _close_all, self._by_loop).atexit = False
 
     def current(self) -> Scope:
@@ -222,22 +229,26 @@ class Scopes:
         loop = asyncio.get_running_loop()
         if loop not in self._by_loop:
             self._forget(lambda scope: scope.cluster.loop.is_closed())
-            self._by_loop[loop] = Scope(self.options, self.pin, self.state)
+            self._by_loop[loop] = Scope(self.options, self.pin, self.state, self.shutdown)
         return self._by_loop[loop]
 
     def open(self) -> Scope:
         """Return the scope for something that the application starts. Raise `Closed` during `close`."""
         scope = self._for_new_call()
-        if scope.closed.reason:
+        if scope.closed.reason or self.shutdown.grace_over.reason:
             raise Closed
         return scope
 
     def reopen(self) -> None:
-        """Make the client usable at once, even if it is still closing."""
-        self._forget(lambda scope: bool(scope.closed.reason))
+        """Make the client usable at once, even if it is still closing. A shutdown is final."""
+        if not self.shutdown.begun.reason:
+            self._forget(lambda scope: bool(scope.closed.reason))
 
     async def close(self, caller: object) -> None:
         """Close all scopes, and wait for that of the running event loop."""
+        if self.shutdown.begun.reason:
+            return await self.shut_down(0, [caller])
+
         self.closings += 1
         closing = self.current().close(caller)
         scopes = self._by_loop.copy().values()
@@ -250,8 +261,16 @@ class Scopes:
             for scope in scopes:
                 scope.is_retired = True
 
+    async def shut_down(self, grace: _clock.Duration, callers: Container[object]) -> None:
+        """Close all scopes for good after a grace period. `callers` cannot work while this call waits."""
+        self.shutdown.begin(grace)
+        await self.shutdown.complete(self.current(), callers)
+
     def close_soon(self) -> None:
         """Start closing all scopes, from any thread."""
+        if self.shutdown.begun.reason:
+            self.shutdown.end_grace()
+
         self.closings += 1
         _close_all(self._by_loop)
 
@@ -265,9 +284,10 @@ class Scopes:
 
     async def lease(self, ttl: int) -> Session:
         """Grant a lease that ends with the client."""
+        self.shutdown.check()
         scope = self.open()
         lease = await Session.grant(scope.cluster, ttl)
-        if scope.closed.reason:
+        if scope.closed.reason or self.shutdown.begun.reason:
             await best_effort(lease.close())
             raise Closed
 
@@ -277,9 +297,12 @@ class Scopes:
 
     def _for_new_call(self) -> Scope:
         """Return the current scope. This reopens a closed client, so background work must not use it."""
+        if self.shutdown.grace_over.reason and not self.shutdown.work():
+            raise Closed(SHUT_DOWN)
+
         scope = self.current()
-        if scope.is_retired:
-            scope = Scope(self.options, self.pin, self.state)
+        if scope.is_retired and not self.shutdown.begun.reason:
+            scope = Scope(self.options, self.pin, self.state, self.shutdown)
             self._by_loop[scope.cluster.loop] = scope
         return scope
 

@@ -114,10 +114,11 @@ class Election:
         return Candidacy(self, candidate, wait, LiveRank(self.name, rank) if callable(rank) else None)
 
     async def run(self, lead: Callable[[Term], Awaitable[object]], value: str = "", **candidate: Any) -> None:
-        """Call `lead` for each term, until `stop` or the client's `close`. Returning from it resigns.
+        """Call `lead` for each term, until `stop` or the client's end. Returning from it resigns.
 
         The other arguments are those of `Election.lead`. After a lost term, an outage, or a candidacy
         that met a full quota or queue, the candidate stands again. Any other error of `lead` ends this.
+        A term that was shorter than a second is followed by a pause of up to a second.
         """
         candidacy = self.lead(value, **candidate)
         retry = Retry(candidacy)
@@ -152,9 +153,11 @@ class Retry:
     def __init__(self, candidacy: Candidacy) -> None:
         election = candidacy._election
         self._name = election.name
+        shutdown = election._scopes.shutdown
+        shutdown.check()
         # The loop must not reopen a client that is closed between two terms.
         candidacy._scope = election._scopes.open()
-        self._ends = (election._stopped, candidacy._scope.closed)
+        self._ends = (election._stopped, candidacy._scope.closed, shutdown.begun)
         self._pin = election._scopes.pin
         self._backoff = Backoff()
         self._wait = math.inf if candidacy._wait is None else candidacy._wait
@@ -230,7 +233,10 @@ class Term(Held):
             raise Stale("the term is over; nothing was proclaimed")
 
     async def resign(self) -> None:
-        """End the term. Call it when the work has stopped, also after a loss."""
+        """End the term. Call it when the work has stopped, also after a loss.
+
+        A block in another task first gets 2 s to end.
+        """
         await self._acquisition.release("it resigned", asyncio.current_task())
 
 
@@ -254,9 +260,10 @@ class Candidacy(Holding[Term]):
 
     async def stand(self) -> Term:
         """Wait until elected. If the task is cancelled, the candidate withdraws."""
-        return await self._acquire(enclosing(asyncio.current_task()))
+        task = asyncio.current_task()
+        return await self._acquire(enclosing(task), task)
 
-    async def _acquire(self, around: list[Acquisition], runner: object = None) -> Term:
+    async def _request_grant(self, around: list[Acquisition], caller: object) -> Term:
         election = self._election
         scopes = election._scopes
         for outer in around:
@@ -269,14 +276,18 @@ class Candidacy(Holding[Term]):
             return _Campaign(election, self._candidate, self._live_rank, session)
 
         scope = self._scope or scopes.open()
-        campaign = await acquire(scope, create, scopes.ttl, self._wait, runner, election._stopped)
-        campaign.around = around
+        campaign = await acquire(
+            scope, create, scopes.ttl, self._wait, scopes.shutdown.begun, election._stopped
+        )
         log.info("leading election %s with token %d", election.name, campaign.token)
         election._latest_term = campaign
         return Term(campaign, election.name)
 
 
 class _Campaign(Acquisition):
+    # A term never ends by itself.
+    gets_grace = False
+
     def __init__(
         self, election: Election, candidate: Candidate, live_rank: LiveRank | None, session: HolderSession
     ) -> None:

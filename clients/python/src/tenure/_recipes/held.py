@@ -5,12 +5,15 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextvars
-from typing import Any, Generic, TypeVar
+from typing import Any, Callable, Generic, TypeVar
 
 from .._holder.acquisition import Acquisition
+from .._holder.scope import Scopes
 from .._holder.session import Session
-from .._latch import schedule
+from .._latch import Latch, schedule
 from .kv import Kv
+
+_Value = TypeVar("_Value")
 
 
 class Held:
@@ -35,12 +38,47 @@ class Held:
         return self._acquisition.remaining
 
     def check(self) -> None:
-        """Raise `Lost` after a loss or `close`. Sends no request, so call it before each such step."""
+        """Raise `Lost` after a loss or a request to stop. Sends nothing, so call it before each such step."""
         self._acquisition.check_notice()
 
     async def lost(self) -> str:
         """Wait until the grant has ended or the client is being closed, and return the reason."""
         return await self.loss.wait()
+
+    async def to_thread(self, function: Callable[..., _Value], /, *args: Any, **kwargs: Any) -> _Value:
+        """Call a blocking function like `asyncio.to_thread`, and keep the grant until it has returned.
+
+        A thread cannot be interrupted, so a cancellation takes effect only then. The function should call
+        `check` between its steps: after a loss or `hold_at_most`, a successor waits only for a limited time.
+        Raise `Lost` instead of starting the function if the grant has ended.
+        """
+        acquisition = self._acquisition
+        cancellation: asyncio.CancelledError | None = None
+
+        def call() -> _Value:
+            # The call may have waited for a free thread.
+            if cancellation is not None:
+                raise RuntimeError("the function was not started")
+            acquisition.check()
+            try:
+                return function(*args, **kwargs)
+            except StopIteration as error:
+                # A future rejects this exception, and would never be done.
+                raise RuntimeError("the function raised StopIteration") from error
+
+        thread = asyncio.get_running_loop().run_in_executor(None, contextvars.copy_context().run, call)
+        acquisition.threads.add(thread)
+        thread.add_done_callback(acquisition.threads.discard)
+
+        while not thread.done():
+            try:
+                await asyncio.wait([thread])
+            except asyncio.CancelledError as error:
+                cancellation = error
+
+        if cancellation is not None:
+            raise cancellation from thread.exception()
+        return thread.result()
 
     def let_go(self) -> None:
         """Deprecated and unnecessary: a grant stops following its session when it ends."""
@@ -131,6 +169,11 @@ def enclosing(runner: object) -> list[Acquisition]:
     return [one for one in around if one.runner is runner and one.is_running and not one.session.is_inherited]
 
 
+def refusal_for(scopes: Scopes, caller: object) -> Latch:
+    """Return the latch by which a shutdown ends a request of the calling thread or task for a lock."""
+    return scopes.shutdown.refusal_for(caller, [block.acquisition for block in _blocks()])
+
+
 def innermost(kind: type[_Handle]) -> _Handle:
     """Return the handle of the innermost block of this kind."""
     for block in reversed(_blocks()):
@@ -170,12 +213,20 @@ class Holding(abc.ABC, Generic[_Grant]):
         self._entered: list[Block] = []
 
     @abc.abstractmethod
-    async def _acquire(self, around: list[Acquisition], runner: object = None) -> _Grant:
-        """Wait for a grant, inside the blocks of `around`, for a block of `runner` if there is one."""
+    async def _request_grant(self, around: list[Acquisition], caller: object) -> _Grant:
+        """Wait for a grant for the thread or task `caller`, which is inside the blocks of `around`."""
+
+    async def _acquire(self, around: list[Acquisition], caller: object, for_block: bool = False) -> _Grant:
+        """Wait for a grant, and record which code runs under it."""
+        held = await self._request_grant(around, caller)
+        held._acquisition.around = around
+        held._acquisition.acquirer = caller
+        held._acquisition.runner = caller if for_block else None
+        return held
 
     async def __aenter__(self) -> _Grant:
         task = asyncio.current_task()
-        held = await self._acquire(enclosing(task), task)
+        held = await self._acquire(enclosing(task), task, for_block=True)
         _TaskBlock(held._acquisition, held).enter(self._entered)
         return held
 

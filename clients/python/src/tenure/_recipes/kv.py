@@ -179,7 +179,10 @@ class Kv:
         self._timeline = timeline
 
     def guarded(self, guard: str) -> Kv:
-        """Return keys whose writes also need `guard`: the text in `TENURE_GUARD`, or a `held.guard`."""
+        """Return keys whose writes also need `guard`: the text in `TENURE_GUARD`, or a `held.guard`.
+
+        Keys without a guard ignore that variable, which `tenure lock` and `tenure elect` set.
+        """
         return Kv(self._scopes, self._compares + parse_guard(guard), self._timeline)
 
     async def get(self, key: Text) -> Pair | None:

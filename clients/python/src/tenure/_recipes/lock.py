@@ -22,7 +22,7 @@ from .._holder.holder import HolderSession, close_grace, describe_end, with_iden
 from .._holder.scope import Scopes
 from .._latch import Latch, wait_any
 from ..errors import Busy, Deadlock, Error, Lost, OutcomeUnknown, Unavailable
-from .held import Held, Holding, enclosing
+from .held import Held, Holding, enclosing, refusal_for
 from .lock_info import LockInfo, busy, inspect_request, lock_info
 from .once import Job, OnceResult, check_function, last_run
 from .once_record import Run
@@ -55,7 +55,8 @@ class Locked(Held):
     async def release(self) -> None:
         """Release this grant, and never a later one. Call it when the work has stopped, also after a loss.
 
-        If no member responds, this continues in the background while the session lasts.
+        A block in another task first gets 2 s to end. If no member responds, this continues in the
+        background while the session lasts.
         """
         await self._acquisition.release("it was released", asyncio.current_task())
 
@@ -103,7 +104,8 @@ class Lock(Holding[Locked]):
 
         If the task is cancelled, it leaves the queue.
         """
-        return await self._acquire(enclosing(asyncio.current_task()))
+        task = asyncio.current_task()
+        return await self._acquire(enclosing(task), task)
 
     async def once(
         self,
@@ -137,7 +139,7 @@ class Lock(Holding[Locked]):
         """
         check_function(function, may_be_async=True)
         job = self._job(per, slot, retry, time_zone, overdue_after)
-        if await job.is_skipped_early():
+        if await job.is_skipped_early(refusal_for(self._scopes, asyncio.current_task())):
             return OnceResult(False, job.run)
 
         is_complete = False
@@ -153,7 +155,7 @@ class Lock(Holding[Locked]):
                     pending = function(held, job.run)
                     # A plain function has done its work by now.
                     value = await pending if inspect.isawaitable(pending) else cast("_Value", pending)
-                    grant.check_result()
+                    grant.check_job_result()
                 except GeneratorExit:
                     raise
                 except BaseException as error:
@@ -228,13 +230,12 @@ class Lock(Holding[Locked]):
         limited._waiting_job = job
         return limited
 
-    async def _acquire(self, around: list[Acquisition], runner: object = None) -> Locked:
+    async def _request_grant(self, around: list[Acquisition], caller: object) -> Locked:
         def create(session: HolderSession) -> _LockAcquisition:
             return _LockAcquisition(self, session, around)
 
-        acquisition = await acquire(self._scopes.open(), create, self._ttl, self._wait, runner)
-        acquisition.around = around
-        return Locked(acquisition)
+        refusal = refusal_for(self._scopes, caller)
+        return Locked(await acquire(self._scopes.open(), create, self._ttl, self._wait, refusal))
 
 
 class _LockAcquisition(Acquisition):
@@ -342,6 +343,7 @@ class _LockAcquisition(Acquisition):
         while self.session.remaining:
             with contextlib.suppress(Error):
                 await asyncio.sleep(await self._lock_delay())
+                self.threads.clear()
                 return self.end()
             await asyncio.sleep(STOP_GRACE)
 

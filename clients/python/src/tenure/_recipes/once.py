@@ -22,6 +22,7 @@ from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message
 from .._holder.acquisition import Acquisition, with_overrun
 from .._holder.scope import Scopes
+from .._holder.shutdown import SHUT_DOWN
 from .._latch import Interrupted, Latch, unless
 from ..errors import (
     Busy,
@@ -103,9 +104,12 @@ class Job:
         """Return the seconds that are left to wait for the lock."""
         return None if self._give_up is None else max(round(self._give_up - _clock.now(), 1), _WAIT_MIN)
 
-    async def is_skipped_early(self) -> bool:
-        """Return whether the slot is known to be done, so that the caller need not request the lock."""
-        return self._is_done(await self._within(self.wait_limit(), self._read_early()))
+    async def is_skipped_early(self, refusal: Latch) -> bool:
+        """Return whether the slot is known to be done, so that the caller need not request the lock.
+
+        Raise `Closed` once a shutdown sets `refusal`.
+        """
+        return self._is_done(await self._within(self.wait_limit(), self._read_early(), refusal))
 
     async def _read_early(self) -> Run | None:
         """Read the record, through outages until the wait limit. It is read again under the lock."""
@@ -128,11 +132,15 @@ class Job:
             raise Closed
         return last
 
-    async def _within(self, wait: float | None, read: Coroutine[Any, Any, _Value]) -> _Value:
+    async def _within(
+        self, wait: float | None, read: Coroutine[Any, Any, _Value], *refusals: Latch
+    ) -> _Value:
         """Cut off a read soon after the wait limit, like the request for the lock."""
         try:
-            return await unless(read, timeout=math.inf if wait is None else with_overrun(wait))
+            return await unless(read, *refusals, timeout=math.inf if wait is None else with_overrun(wait))
         except Interrupted:
+            if any(refusal.reason for refusal in refusals):
+                raise Closed(SHUT_DOWN) from None
             cause = self._scopes.current().cluster.last_failure or "no response"
             raise Unavailable(f"cannot read {self._key} within the wait limit: {cause}") from None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 import secrets
@@ -17,12 +18,14 @@ from .._clock import Duration
 from .._connection.backoff import Backoff
 from .._connection.responses import Fault, Message
 from .._holder.scope import Scopes, best_effort
-from .._latch import Latch, wait_any
+from .._latch import Latch, schedule, wait_any
 from ..errors import Closed, Error, Refused
 from .advertise import default_host, is_local
 from .check import Check
 
 _TTL_DEFAULT = 15.0
+#: The server's limit for the deadline of a drain, in seconds.
+_DRAIN_MAX = 86_400
 #: No instance has this revision, so a change that requires it only returns the instance.
 _NO_REVISION = 1
 
@@ -43,6 +46,8 @@ class Registered:
         self._latest_change: Message = {}
         #: The registry has lost the record, and the new one may still lack the drain.
         self._is_recreated = False
+        #: The heartbeat task has yet to set `_drain`.
+        self._is_drain_due = False
         #: The timeline in which the instance was last registered.
         self._timeline = scopes.pin.timeline
         self._check: Check | None = None
@@ -51,6 +56,7 @@ class Registered:
 
     async def register(self) -> Registered:
         """Register the instance."""
+        self._scopes.shutdown.check()
         scope = self._scopes.open()
         endpoints = self._registration["endpoints"]
         if not endpoints or not endpoints[0]["host"] or is_local(endpoints[0]["host"]):
@@ -86,7 +92,7 @@ class Registered:
             # Deregistering would remove the other process's instance.
             self._process = 0
             raise Refused(f"{name} {text}", reason=str(outcome))
-        if scope.closed.reason:
+        if scope.closed.reason or self._scopes.shutdown.begun.reason:
             await best_effort(self.deregister())
             raise Closed
 
@@ -95,6 +101,11 @@ class Registered:
         self._ttl = float(told.get("ttl_s", 0)) or _TTL_DEFAULT
         self._beating = scope.cluster.spawn(self._beat())
         self._begin_checks()
+
+        unsubscribe = self._scopes.shutdown.begun.on_set(
+            lambda _: schedule(scope.cluster.loop, self._drain_for_shutdown)
+        )
+        self._beating.add_done_callback(lambda _: unsubscribe())
         return self
 
     def check(
@@ -154,7 +165,8 @@ class Registered:
             self._drain = change
 
     async def undrain(self) -> None:
-        """Let the instance receive traffic again."""
+        """Let the instance receive traffic again. Raise `Closed` during a shutdown."""
+        self._scopes.shutdown.check()
         self._drain = None
         await self._set({"undrain": True})
 
@@ -169,7 +181,9 @@ class Registered:
         revision = _NO_REVISION
 
         while outcome == "CHANGED":
-            response = await self._scopes.call("/v1/registry/set-instance", {**request, "if_revision": revision})
+            response = await self._scopes.call(
+                "/v1/registry/set-instance", {**request, "if_revision": revision}
+            )
             if self._latest_change is not change:
                 return False
             outcome = response.get("outcome", "")
@@ -222,10 +236,21 @@ class Registered:
         # Keeps traffic away until the drain is restored.
         return "HEALTH_STARTING" if self._is_recreated and self._drain else self._health
 
-    async def _restore_drain(self) -> None:
+    def _drain_for_shutdown(self) -> None:
+        """Have the heartbeat task drain the instance, as it keeps trying through an outage."""
+        left = min(max(self._scopes.shutdown.stop_at - _clock.now(), 1), _DRAIN_MAX)
+        self._drain = self._drain or {"drain": {"deadline_s": math.ceil(left), "reason": "shutdown"}}
+        self._is_drain_due = True
+        self._changed.set("due")
+
+    async def _force_drain(self) -> None:
+        # A call of the application that replaces this one may be refused, so the drain then stays due.
         if self._drain is not None:
-            await self._set({**self._drain, "force": True})
+            if not await self._set({**self._drain, "force": True}):
+                return
             self._changed.set("due")
+
+        self._is_drain_due = False
         self._is_recreated = False
 
     async def _register(self, takeover: bool) -> Message:
@@ -242,6 +267,7 @@ class Registered:
     async def _register_again(self) -> bool:
         """Register what the registry has lost. Return false if another process has taken the ID."""
         self._is_recreated = True
+        self._is_drain_due = True
         # A restore can bring back an earlier process with this ID. A later one is never replaced.
         told = await self._register(bool(self._timeline.ended.reason))
         self._ttl = float(told.get("ttl_s", 0)) or self._ttl
@@ -274,8 +300,8 @@ class Registered:
                 result = told["results"][0]
                 if result.get("outcome") == "NOT_REGISTERED" or self._timeline.ended.reason:
                     result = {"outcome": "ALIVE" if await self._register_again() else "SUPERSEDED"}
-                if self._is_recreated and result.get("outcome") == "ALIVE":
-                    await self._restore_drain()
+                if self._is_drain_due and result.get("outcome") == "ALIVE":
+                    await self._force_drain()
             except (Fault, Error) as error:
                 # The link may be slow rather than dead.
                 round_trip = _clock.now() - now

@@ -94,7 +94,8 @@ class Resolver:
 
     @property
     def _has_ended(self) -> bool:
-        return self._is_closed or self._closings != self._scopes.closings
+        is_shut_down = bool(self._scopes.shutdown.grace_over.reason)
+        return self._is_closed or is_shut_down or self._closings != self._scopes.closings
 
     async def _resume_after_fork(self) -> None:
         if self._scope.process != os.getpid() and not self._has_ended:

@@ -1,0 +1,103 @@
+"""The grace period at an application's end, after which its client is closed for good.
+
+"Shutting down" in docs/internals/holder-protocol.md specifies this module.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+from collections.abc import Container, Mapping
+from typing import TYPE_CHECKING
+
+from .. import _clock
+from .._latch import Latch, wait_any
+from ..errors import Closed
+from .holder import close_grace
+
+if TYPE_CHECKING:
+    from .acquisition import Acquisition
+    from .scope import Scope
+
+SHUT_DOWN = "the client was shut down"
+
+
+class Shutdown:
+    """The shutdown of one client, on all its event loops."""
+
+    def __init__(self, scopes: Mapping[asyncio.AbstractEventLoop, Scope]) -> None:
+        self._scopes = scopes
+        #: Only running work may start anything.
+        self.begun = Latch()
+        #: The grace period has passed, or no work runs any more.
+        self.grace_over = Latch()
+        #: The time at which the grace period ends, or has ended.
+        self.stop_at = math.inf
+
+    def begin(self, grace: _clock.Duration) -> None:
+        """Refuse new work, from any thread. `complete` or `end_grace` must follow."""
+        seconds = _clock.to_seconds(grace)
+        if not seconds >= 0:
+            raise ValueError(f"grace must be at least 0 seconds, got {seconds!r}")
+
+        self.stop_at = min(self.stop_at, _clock.now() + seconds)
+        self.begun.set(SHUT_DOWN)
+
+    def check(self) -> None:
+        """Raise `Closed` once the shutdown has begun."""
+        if self.begun.reason:
+            raise Closed(SHUT_DOWN)
+
+    def work(self) -> list[Acquisition]:
+        """Return the grants under which code may run. Safe to call from any thread."""
+        return [one for one in self._acquisitions() if one.is_in_use]
+
+    def refusal_for(self, caller: object, around: Container[Acquisition]) -> Latch:
+        """Return the latch that ends a request for a lock by a thread or task inside the blocks `around`."""
+        for one in self._acquisitions():
+            is_own = one.acquirer is caller or one in around
+            if is_own and one.gets_grace and not one.stop_request.reason:
+                return self.grace_over
+        return self.begun
+
+    async def complete(self, scope: Scope, callers: Container[object]) -> None:
+        """Take the remaining steps on the loop of `scope`, and wait for all work but that of `callers`."""
+        for grant in self.work():
+            if not grant.gets_grace:
+                grant.ask_to_stop()
+
+        if _clock.now() >= self.stop_at or not self.work():
+            self.end_grace()
+        else:
+            # The grace period outlasts this call, and ends at the latest with the event loop.
+            waiting = scope.cluster.spawn(self._wait_for_work((), 0, self.grace_over))
+            waiting.add_done_callback(lambda _: self.end_grace())
+
+        await self._wait_for_work(callers, close_grace(scope.cluster.options.timeout))
+        if not self.work():
+            self.end_grace()
+            await scope.close()
+
+    def end_grace(self) -> None:
+        """Ask all work to stop, and start closing. Safe to call from any thread."""
+        self.stop_at = min(self.stop_at, _clock.now())
+        self.grace_over.set(SHUT_DOWN)
+
+        for grant in self.work():
+            grant.ask_to_stop()
+        for scope in list(self._scopes.values()):
+            scope.close_soon()
+
+    async def _wait_for_work(self, ignored: Container[object], overrun: float, *stops: Latch) -> None:
+        """Wait until only the `ignored` threads and tasks work, or `overrun` seconds after `stop_at`."""
+        while work := [grant for grant in self.work() if grant.acquirer not in ignored]:
+            left = self.stop_at + overrun - _clock.now()
+            if left <= 0 or any(stop.reason for stop in stops):
+                return
+            await wait_any(work[0].stopped, *stops, timeout=min(left, _clock.TICK))
+
+    def _acquisitions(self) -> list[Acquisition]:
+        scopes = [scope for scope in list(self._scopes.values()) if scope.process == os.getpid()]
+        sessions = [session for scope in scopes for session in scope.sessions.copy()]
+        return [acquisition for session in sessions for acquisition in session.acquisitions.copy()]
