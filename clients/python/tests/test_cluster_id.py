@@ -18,6 +18,7 @@ from support import PATIENCE, Member, Proxy, background, eventually, post, requi
 
 from tenure import Client, ClusterChanged, Compacted, Lost, OutcomeUnknown, Stale, Unavailable, aio
 from tenure._connection import cluster as _cluster
+from tenure._connection import probes as _probes
 from tenure._connection import responses as _responses
 
 #: A restored cluster waits for the longest TTL in its backup.
@@ -334,6 +335,25 @@ def test_a_client_stays_with_its_cluster_while_that_serves(member, second, caplo
         member.kill()
         with pytest.raises((Unavailable, OutcomeUnknown), match="restart the application"):
             db.kv.get("k")
+
+
+def test_a_client_waits_for_its_cluster_to_elect_a_leader(member, second, caplog, monkeypatch):
+    results = [_probes.Probed(True, True, is_unready=True)] * 3
+
+    async def probe(*arguments):
+        return results.pop() if results else await _probes.probe(*arguments)
+
+    start(member)
+    write(second, 20)
+    monkeypatch.setattr("tenure._connection.split.probe", probe)
+    with contextlib.closing(Proxy(member.endpoint)) as proxy:
+        db = Client([proxy.endpoint, second.endpoint, member.endpoint], ordered_endpoints=True)
+        db.kv.put("k", "own")
+
+    with db:
+        db.kv.get("k")
+        eventually(lambda: "two clusters" in caplog.text)
+        assert db.kv.get("k").text == "own"
 
 
 def test_a_client_follows_a_successor_once_its_own_cluster_has_stopped(member, second, caplog, monkeypatch):

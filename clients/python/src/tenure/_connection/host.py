@@ -14,7 +14,7 @@ from .options import Address
 #: Seconds that a new connection waits for a lookup if there are addresses from an earlier one.
 _REFRESH_TIMEOUT = 0.1
 
-Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
+Spawn = Callable[[Coroutine[Any, Any, Any]], "asyncio.Task[Any]"]
 
 
 class Host:
