@@ -25,5 +25,8 @@ for file in "${python[@]}"; do
 
   ruff check --quiet --config clients/python/pyproject.toml "$file"
   ruff format --quiet --diff --config clients/python/pyproject.toml "$file"
-  if [[ $file != */tests/* ]]; then MYPYPATH=clients/conformance mypy --strict --no-error-summary "$file"; fi
+
+  imports=clients/conformance
+  if [[ $file == examples/postgres/* ]]; then imports=clients/python/src; fi
+  if [[ $file != */tests/* ]]; then MYPYPATH=$imports mypy --strict --no-error-summary "$file"; fi
 done

@@ -1,0 +1,99 @@
+"""Clients that write all the time, and the checks of what the nodes have acknowledged to them."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import psycopg
+from deployment import Deployment, Node, wait_for
+
+INSERT = "INSERT INTO written VALUES (%s) RETURNING (SELECT epoch FROM tenure_term)"
+WRITE_PAUSE_SECONDS = 0.02
+RETRY_PAUSE_SECONDS = 0.1
+
+
+@dataclass(frozen=True)
+class Row:
+    """An acknowledged write. Times are of the monotonic clock."""
+
+    id: int
+    client: str
+    node: str
+    epoch: int
+    sent: float
+    acknowledged: float
+
+
+class Writers:
+    """One client per node, which ignores the election, and one that uses the primary's DNS name."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self.deployment = deployment
+        self.rows: list[Row] = []
+        self.ids = itertools.count()
+        self.stopped = threading.Event()
+
+    def start(self, primary: Node) -> None:
+        with primary.connect() as connection:
+            connection.execute("CREATE TABLE written (id int8 PRIMARY KEY)")
+
+        for client in ("dns", *(node.name for node in self.deployment.nodes)):
+            threading.Thread(target=self.keep_writing, args=(client,), daemon=True).start()
+
+    def keep_writing(self, client: str) -> None:
+        while not self.stopped.wait(RETRY_PAUSE_SECONDS):
+            node = self.deployment.resolve_primary() if client == "dns" else self.deployment.node(client)
+            if node is None:
+                continue
+
+            with contextlib.suppress(psycopg.OperationalError), node.connect() as connection:
+                while not self.stopped.wait(WRITE_PAUSE_SECONDS):
+                    # The DNS name may have led to a former primary, so resolve it again.
+                    if not self.write(client, node, connection) and client == "dns":
+                        break
+
+    def write(self, client: str, node: Node, connection: psycopg.Connection[Any]) -> bool:
+        """Insert a row, and return whether the node has acknowledged it."""
+        row_id = next(self.ids)
+        sent = time.monotonic()
+        try:
+            (epoch,) = connection.execute(INSERT, (row_id,)).fetchone()
+        except (psycopg.errors.ReadOnlySqlTransaction, psycopg.errors.UndefinedTable):
+            # A standby may not have replayed the table yet.
+            self.stopped.wait(RETRY_PAUSE_SECONDS)
+            return False
+
+        self.rows.append(Row(row_id, client, node.name, epoch, sent, time.monotonic()))
+        return True
+
+    def wait_for_row(self, subject: str, matches: Callable[[Row], bool]) -> Row:
+        """Return the first acknowledged row that matches."""
+        return wait_for(subject, lambda: next(filter(matches, self.rows), None))
+
+    def check_none_lost(self, primary: Node) -> None:
+        acknowledged = {row.id for row in self.rows.copy()}
+        lost = acknowledged - set(primary.select("SELECT id FROM written"))
+        assert not lost, f"{primary.name} lacks {len(lost)} of {len(acknowledged)} acknowledged rows"
+
+    def check_one_primary_at_a_time(self) -> None:
+        """Fail if a node acknowledged a write that was sent after a later primary had acknowledged one.
+
+        The response to an earlier write may be delayed for any time, so its arrival proves nothing.
+        """
+        rows = self.rows.copy()
+        superseded = math.inf
+        for epoch in sorted({row.epoch for row in rows}, reverse=True):
+            term = [row for row in rows if row.epoch == epoch]
+            nodes = {row.node for row in term}
+            assert len(nodes) == 1, f"{nodes} acknowledged writes in term {epoch}"
+
+            late = [row for row in term if row.sent > superseded]
+            assert not late, f"{late[0].node} acknowledged {len(late)} writes beside a later primary"
+            superseded = min(superseded, *(row.acknowledged for row in term))
