@@ -322,6 +322,10 @@ PAGES = {
             "new WebSocket": Program("events:", trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/foo"),
         }
     ),
+    "docs/elect-a-primary.md": Page(
+        {"--listen-dns": Serve(), "kill -KILL": Shell("survives")},
+        needs_member=False,
+    ),
     "clients/python/README.md": Page(
         {
             "pip install": Install(before="python3 -m venv venv"),
@@ -437,6 +441,7 @@ class Machine:
         (self.home / "target").mkdir(parents=True)
         (self.home / "target/debug").symlink_to(binaries)
         (self.home / "clients").symlink_to(ROOT / "clients")
+        (self.home / "examples").symlink_to(ROOT / "examples")
         (scratch / "tenure").symlink_to(ROOT)
 
         inherited = {name: value for name, value in os.environ.items() if not re.match("TENURE|ETCD", name)}

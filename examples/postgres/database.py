@@ -128,7 +128,7 @@ class Database:
             raise DatabaseError(f"term {epoch} is older than this database's term {self.source}")
         self.run("dd", "of=data/source.new", "conv=fsync", stdin=str(epoch))
         (self.data / "source.new").rename(self.data / "source")
-        self.run("sync", "data")
+        self.run("sync", "data", ".")
 
     def runs_as(self, role: str) -> bool:
         return self.role == role and self.server is not None and self.server.poll() is None

@@ -1,23 +1,16 @@
-"""Runs a node whose rank depends only on its name, to show that the test needs live ranks."""
+"""Runs a node that stands and votes with a fixed rank, to show that the test then loses rows."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Any
-
-import tenure
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
+import database
 import node
 
-run = tenure.Election.run
+#: Above the ranks of all terms, as the test waits for standbys to reach the current one.
+RANK = 2**62
 
-
-def run_with_fixed_rank(election: tenure.Election, lead: Any, *, id: str, rank: object) -> None:
-    # The test waits for ranks that are at least those of the current term.
-    run(election, lead, id=id, rank=2**62 + int(id.removeprefix("n")))
-
-
-tenure.Election.run = run_with_fixed_rank
+database.Database.rank = lambda self: RANK if self.role else None
 node.main()
