@@ -70,11 +70,14 @@ impl<P: Primitives> Registry<P> {
         let mut record = stored.record.clone();
         self.apply_change(&mut record, change);
         // Checked before `if_revision`, so that the retry of a committed request succeeds.
-        if record == stored.record {
+        let is_unchanged = record == stored.record;
+        // Such an undrain is written even so, because a drain for this revision may still arrive.
+        let is_fence = request.if_revision == 1 && matches!(change, Change::Undrain(_));
+        if is_unchanged && !is_fence {
             return Ok(Attempt::Done(response_with_instance(revision, Outcome::Set, current)));
         }
         // An `if_revision` of 0 makes the change unconditional.
-        if request.if_revision != 0 && request.if_revision != stored.kv.mod_revision {
+        if !is_unchanged && request.if_revision != 0 && request.if_revision != stored.kv.mod_revision {
             return Ok(Attempt::Done(response_with_instance(revision, Outcome::Changed, current)));
         }
 

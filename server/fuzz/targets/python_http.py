@@ -93,7 +93,7 @@ def decode(status: int, body: bytes) -> None:
     cluster = _cluster.Cluster.__new__(_cluster.Cluster)
     cluster.pin = _timeline.Pin()
     try:
-        message = cluster._decode(cluster.pin.timeline, status, body)
+        message = cluster._decode(cluster.pin.timeline, status, {}, body)
     except (_responses.Fault, errors.Error):
         return
     assert isinstance(message, dict)

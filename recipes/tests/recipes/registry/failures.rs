@@ -9,7 +9,8 @@ use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::watch_instances_response::removal::Reason;
 use tenure_proto::tenure::v1::{
     DeregisterRequest, Drain, EndProtectionRequest, Health, Instance, ListServicesRequest, RegisterRequest,
-    Registration, ServicePolicy, deregister_response, heartbeat_result, set_instance_response,
+    Registration, ServicePolicy, SetInstanceRequest, deregister_response, heartbeat_result,
+    set_instance_response,
 };
 use tenure_recipes::Primitives;
 use tenure_state::Limits;
@@ -525,6 +526,25 @@ fn restart_clears_drain_but_keeps_maintenance() {
     fixture.set("0", Change::Weight(u32::MAX), false);
     fixture.set("0", Change::Maintenance(false), false);
     assert_eq!(fixture.lookup()["0"].weight, 100);
+    assert_eq!(fixture.routable(), 1);
+}
+
+#[test]
+fn undrain_defeats_a_pending_drain() {
+    use set_instance_response::Outcome::{Changed, Set};
+    let mut fixture = Fixture::new();
+    fixture.populate(1);
+    let send = |change, if_revision| {
+        let registry = fixture.registry.clone();
+        let service = SERVICE.into();
+        let request =
+            SetInstanceRequest { service, id: "0".into(), change: Some(change), force: false, if_revision };
+        run(async move { registry.set_instance(request).await.unwrap() })
+    };
+
+    let revision = send(drain(60, End::StayOut), 1).instance.unwrap().mod_revision;
+    assert_eq!(send(Change::Undrain(true), 1).outcome(), Set);
+    assert_eq!(send(drain(60, End::StayOut), revision).outcome(), Changed);
     assert_eq!(fixture.routable(), 1);
 }
 

@@ -1473,7 +1473,9 @@ type SetInstanceRequest struct {
 	// Drain, or start maintenance, even if fewer than the policy's `min_available` instances stay
 	// routable.
 	Force bool `protobuf:"varint,7,opt,name=force,proto3" json:"force,omitempty"`
-	// Apply only if the instance's `mod_revision` is this; 0: always.
+	// Apply only if the instance's `mod_revision` is this; 0: always. No instance has the revision 1,
+	// so that value only asks for the current one. An undrain with it raises the revision of an
+	// instance that is not drained, so that a delayed drain fails.
 	IfRevision    int64 `protobuf:"varint,8,opt,name=if_revision,json=ifRevision,proto3" json:"if_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
