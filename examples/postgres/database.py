@@ -143,7 +143,14 @@ class Database:
         settings = {"listen_addresses": self.host, "port": self.port, "wal_keep_size": "128MB", **settings}
         command += [f"--{name}={value}" for name, value in settings.items()]
         with (self.directory / "postgres.log").open("a") as output:
-            self.server = subprocess.Popen(command, cwd=self.directory, env=ENVIRONMENT, stderr=output)
+            self.server = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                cwd=self.directory,
+                env=ENVIRONMENT,
+            )
 
         give_up = time.monotonic() + COMMAND_SECONDS_MAX
         while self.server.poll() is None and time.monotonic() < give_up:
