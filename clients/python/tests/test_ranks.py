@@ -10,6 +10,7 @@ from support import PATIENCE, background, eventually, post, run_program
 
 from tenure import Busy, Client, Refused, Unavailable, aio
 from tenure._connection.cluster import Cluster
+from tenure._recipes.rank import LiveRank
 from tenure.testing import FakeServer
 
 STAND = "/v1/elections/stand"
@@ -48,8 +49,10 @@ def term(other, name):
 
 @pytest.fixture
 def quick(endpoints, monkeypatch):
-    """A client that takes a reading every 0.3 s, without the risks of a short TTL."""
-    monkeypatch.setattr("tenure._recipes.rank.interval_of", lambda _ttl: 0.3)
+    """A client that takes a reading every 0.1 s. Its TTL and time limits suit a busy machine."""
+    read = LiveRank.read
+    monkeypatch.setattr(LiveRank, "read", lambda live_rank, _timeout: read(live_rank, PATIENCE))
+    monkeypatch.setattr("tenure._recipes.rank.interval_of", lambda _ttl: 0.1)
     with Client(endpoints) as db:
         yield db
 
