@@ -50,6 +50,10 @@ impl<P: Primitives> Registry<P> {
             let earlier = found.take_one().and_then(StoredInstance::decode);
             let is_needed = (record.failed || of_service > 0) && of_all < DEPARTURES_MAX;
             if let Some(earlier) = &earlier {
+                // An attempt that was stopped before it worked has not ended the earlier failure.
+                if earlier.record.failed && record.never_passed && !record.failed {
+                    continue;
+                }
                 record = succeed(&record, &earlier.record);
             } else if !is_needed {
                 continue;

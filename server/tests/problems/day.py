@@ -273,8 +273,9 @@ def rollback_and_upgrade(stage: Stage, earlier: Path) -> None:
     stage.expect("service-degraded trio", "mixed-versions")
     assert "mixed-versions" in stage.tenure("doctor --strict", 1)
 
-    for number in (1, 0):
-        stage.restart_member(number, earlier)
+    stage.restart_member(1, earlier)
+    assert "service-degraded" in stage.tenure("doctor --strict", 1)
+    stage.restart_member(0, earlier)
     stage.tenure("doctor")
     for number in range(3):
         stage.restart_member(number, stage.binaries)

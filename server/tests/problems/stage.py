@@ -170,7 +170,8 @@ class Stage:
         instance = {"service": service, "id": host, "incarnation": 1 + self.stops[service, host]}
         registration = instance | {"machine": host, "session": session, "ttl_s": 3_600}
         self.call("/v1/registry/register", registration=registration, health=f"HEALTH_{health}")
-        self.call("/v1/registry/beat", heartbeats=[instance | {"health": f"HEALTH_{health}", "confirmed": True}])
+        heartbeat = instance | {"health": f"HEALTH_{health}", "confirmed": True}
+        self.call("/v1/registry/beat", heartbeats=[heartbeat])
 
     def stop(self, service: str, host: str) -> None:
         self.stops[service, host] += 1

@@ -16,6 +16,9 @@ pub async fn list(client: &Client) -> Result<Vec<Problem>, Error> {
             if !response.incomplete.is_empty() {
                 warn(&format!("problems may be missing: {}", response.incomplete.join("; ")));
             }
+            if !response.includes_failures {
+                warn("failed instances may be missing: the member runs version 0.4.0");
+            }
             Ok(response.problems)
         }
     }

@@ -153,6 +153,16 @@ fn unscheduled_run_after_a_failure_warns_that_it_takes_a_new_slot() {
 }
 
 #[test]
+fn why_names_the_key_that_blocks_a_shedlock_task() {
+    let member = Single::start(&[]);
+    for (until, is_blocked) in [("2999-01-01T00:00:00.123000457Z", true), ("1970-01-01T00:00:00Z", false)] {
+        member.ok(&format!("put shedlock/report {until}"));
+        let text = member.ok("why shedlock/report");
+        assert_eq!(text.contains("blocked until 2999-01-01T00:00:00Z"), is_blocked, "{text}");
+    }
+}
+
+#[test]
 fn time_zone_aligns_periods_and_dates() {
     let member = Single::start(&[]);
     let slot = |flags: &str| -> i64 {

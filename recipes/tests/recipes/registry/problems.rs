@@ -174,6 +174,23 @@ fn stop_during_a_start_is_a_failure_only_if_the_instance_says_so() {
 }
 
 #[test]
+fn restart_that_is_stopped_before_it_passes_keeps_the_failure() {
+    let mut fixture = Fixture::with_reconciler();
+    fixture.populate(1);
+    fixture.advance(120);
+    assert_eq!(codes(&fixture), [Code::ServiceDown]);
+
+    let registration = Some(instance("0", 2));
+    fixture.register_as(RegisterRequest {
+        registration,
+        health: Health::Starting.into(),
+        ..Default::default()
+    });
+    stop(&fixture, "0");
+    assert_eq!(codes(&fixture), [Code::ServiceDown]);
+}
+
+#[test]
 fn service_is_down_if_its_last_routable_instance_has_died() {
     for withdrawal in [Change::Drain(Drain::default()), Change::Maintenance(true)] {
         let mut fixture = Fixture::with_reconciler();

@@ -110,6 +110,7 @@ fn select(report: &Report, view: &View, author: &Author, has_explained: bool) ->
         .collect();
     let cut = shown.next().map(|_| format!("only the {LISTED_MAX} most urgent problems are listed"));
     ListProblemsResponse {
+        includes_failures: true,
         header: None,
         problems,
         incomplete: report.incomplete.iter().map(|gap| (*gap).to_owned()).chain(cut).collect(),

@@ -2,10 +2,13 @@
 //! election, or why instances of a service receive no traffic.
 
 use clap::Args;
+use tenure_client::Client;
 use tenure_client::proto::tenure::v1::election_leader_response::Pause;
 use tenure_client::proto::tenure::v1::{
     ElectionLeaderResponse, InspectLockResponse, LockHolder, LockMode, LockSummary, LockWaiter,
 };
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use super::denials::Denials;
 use super::ls::{leader_id, leader_value};
@@ -69,16 +72,34 @@ impl Why {
         }
         let job = if lock.is_some() { LastRun::read(&client, &self.name).await? } else { None };
         let problems = problems::of_name(&client, &self.name).await?;
+        let is_free = lock.as_ref().is_some_and(|lock| lock.holders.is_empty());
         // If the name is that of something else, a free lock is not mentioned.
         let is_other = !paragraphs.is_empty() || problems.iter().any(|problem| problem.kind != "job");
         if let Some(lock) = lock.filter(|lock| !is_other || is_in_use(lock)) {
             paragraphs.push(explain_lock(&self.name, &lock));
+        }
+        if is_free && let Some(until) = blocked_until(&client, &self.name).await {
+            let name = &self.name;
+            paragraphs.push(format!(
+                "If this is a ShedLock task, the key {name} keeps it blocked until {until}. That is its \
+                 lockAtLeastFor, or its lockAtMostFor if a run did not end. If no instance still runs the \
+                 task, free it with `tenure del {name}`."
+            ));
         }
         paragraphs.extend(job.as_ref().map(LastRun::explain));
         paragraphs.extend(problems.iter().map(problems::describe));
         paragraphs.extend(events::explain_past(&client, &self.name).await?);
         print_paragraphs(&paragraphs)
     }
+}
+
+/// Returns the future time in the key `name`, as the ShedLock provider stores it beside its lock.
+/// The user may be allowed to read only the lock, so errors are ignored.
+async fn blocked_until(client: &Client, name: &str) -> Option<String> {
+    let found = client.kv().get(name).await.ok()?;
+    let until = OffsetDateTime::parse(str::from_utf8(&found.first()?.value).ok()?, &Rfc3339).ok()?;
+    let unix_ms = until.unix_timestamp() * 1_000;
+    (unix_ms > duration::now_unix_ms()).then(|| duration::format_utc(unix_ms))
 }
 
 fn print_paragraphs(paragraphs: &[String]) -> Result<(), Failure> {

@@ -49,8 +49,12 @@ impl Listed {
             call.await.map_err(|_| "the request timed out")?
         });
 
+        // During an upgrade, a member of the newer version sees more.
+        let mut results: Vec<_> = members.iter().zip(join_all(calls).await).collect();
+        results.sort_by_key(|(_, result)| !result.as_ref().is_ok_and(|list| list.includes_failures));
+
         let mut is_first = true;
-        for (member, result) in members.iter().zip(join_all(calls).await) {
+        for (member, result) in results {
             let label = member.label();
             let mut list = match result {
                 Ok(list) => list,
