@@ -1,5 +1,7 @@
 //! Tests the ranks and labels of `tenure elect`, and deposing with `tenure break`.
 
+use std::process::Command;
+
 use serde_json::{Value, json};
 
 use crate::fixture::running::{Running, until};
@@ -49,6 +51,23 @@ fn rank_after_the_deposed_leader_has_stopped_decides() {
     assert_eq!(primary.wait_exit_code(), 76);
     until("the next term starts", || election(&member)["term"]["epoch"] == 2);
     assert_eq!(election(&member)["term"]["leader"], "advanced");
+}
+
+#[test]
+fn rank_command_that_could_miss_the_settling_period_is_reported() {
+    let member = Single::start(&[]);
+    let _primary = stand(&member, "primary", &[]);
+    wait_for_leader(&member, "primary");
+    member.ok("policy election db --settle 1s");
+
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+    command.args(["elect", "db", "--endpoints", &member.address(), "--ttl", "9s"]);
+    command.args(["--rank-command", "sleep 0.7; echo 1", "--", "true"]).stderr(log.reopen().unwrap());
+    let _slow = Running::spawn(&mut command);
+
+    let is_reported = || std::fs::read_to_string(log.path()).unwrap().contains("an outdated rank may decide");
+    until("the slow command is reported", is_reported);
 }
 
 #[test]

@@ -102,7 +102,7 @@ impl Pool {
 }
 
 /// Logs a warning, or writes it to standard error if the application has no log.
-fn report(text: String) {
+pub(crate) fn report(text: String) {
     tracing::warn!("{text}");
 
     if tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) {

@@ -10,15 +10,19 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 use tenure_proto::tenure::v1::election_event::Event;
 use tenure_proto::tenure::v1::update_candidate_response::Outcome;
-use tenure_proto::tenure::v1::{CampaignRequest, UpdateCandidateRequest};
+use tenure_proto::tenure::v1::{CampaignRequest, ElectionLeaderRequest, UpdateCandidateRequest};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use super::observer::Observer;
 use crate::connection::client::Client;
+use crate::connection::clock::{Moment, whole_seconds};
+use crate::connection::split::report;
 
 /// Time between readings while the election is vacant.
 const VACANT_PERIOD: Duration = Duration::from_millis(500);
+/// Duration up to which a reading suits even the shortest settling period.
+const QUICK_READING: Duration = Duration::from_millis(500);
 
 /// Numbers the updates of all candidacies, so that a delayed one cannot block those of a later one.
 static NEXT_SEQ: AtomicI64 = AtomicI64::new(1);
@@ -34,6 +38,7 @@ pub(super) struct LiveRank {
     is_failing: AtomicBool,
     /// The last update has no response, so it may still be applied, even to a later candidacy.
     is_in_doubt: AtomicBool,
+    was_too_slow: AtomicBool,
 }
 
 impl LiveRank {
@@ -47,6 +52,7 @@ impl LiveRank {
             running: Mutex::default(),
             is_failing: AtomicBool::default(),
             is_in_doubt: AtomicBool::default(),
+            was_too_slow: AtomicBool::default(),
         })
     }
 
@@ -89,7 +95,16 @@ impl LiveRank {
             let pause = if vacancies.is_vacant { VACANT_PERIOD.min(period) } else { period };
             let _ = tokio::time::timeout(pause, vacancies.next()).await;
 
+            let started = Moment::now();
             let reading = self.read(period).await;
+            let took = Moment::now().since(started);
+            if reading.is_some() && took > QUICK_READING && !self.was_too_slow.load(Ordering::Relaxed) {
+                client.pool().spawn(self.clone().warn_if_too_slow(
+                    client.clone(),
+                    request.name.clone(),
+                    took,
+                ));
+            }
             if reading == sent && !self.is_in_doubt.load(Ordering::Relaxed) {
                 continue;
             }
@@ -108,6 +123,22 @@ impl LiveRank {
             let response = client.admin().update_candidate(update).await;
             let is_stored = response.is_ok_and(|response| response.outcome() == Outcome::Updated);
             self.is_in_doubt.store(!is_stored, Ordering::Relaxed);
+        }
+    }
+
+    /// Warns once if a reading that `took` this long could miss the settling period. A vacancy may
+    /// begin during a reading, so two must fit.
+    async fn warn_if_too_slow(self: Arc<Self>, client: Client, name: String, took: Duration) {
+        let request = ElectionLeaderRequest { name: name.clone(), detail: true };
+        let Ok(response) = client.admin().election(request).await else { return };
+        let settle_s = response.policy.unwrap_or_default().settle_s;
+        let needed_s = whole_seconds(took * 2);
+
+        if (1..needed_s).contains(&settle_s) && !self.was_too_slow.swap(true, Ordering::Relaxed) {
+            report(format!(
+                "reading the rank for election {name} took {took:.1?}, so an outdated rank may decide; run \
+                 `tenure policy election {name} --settle {needed_s}s`"
+            ));
         }
     }
 }

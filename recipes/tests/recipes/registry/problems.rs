@@ -186,7 +186,9 @@ fn restart_that_is_stopped_before_it_passes_keeps_the_failure() {
         health: Health::Starting.into(),
         ..Default::default()
     });
-    stop(&fixture, "0");
+    let registry = fixture.registry.clone();
+    let request = DeregisterRequest { service: SERVICE.into(), id: "0".into(), incarnation: 2 };
+    run(async move { registry.deregister(request).await.unwrap() });
     assert_eq!(codes(&fixture), [Code::ServiceDown]);
 }
 

@@ -313,12 +313,12 @@ impl Migrate {
                     copied.reserved
                 ));
             }
-            if checks_patroni && !copied.older_patronis.is_empty() {
+            if checks_patroni && !copied.older_patroni_versions.is_empty() {
                 warn(&format!(
                     "Patroni {} works with a password only if all members of Tenure run with \
                      --legacy-etcd-auth; before the cutover, set that flag, give Patroni a client certificate, \
                      or upgrade it to 4.1.1",
-                    Vec::from_iter(copied.older_patronis).join(", ")
+                    Vec::from_iter(copied.older_patroni_versions).join(", ")
                 ));
             }
 

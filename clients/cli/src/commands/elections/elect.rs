@@ -28,7 +28,8 @@ lost or an operator runs `tenure transfer`. The leadership is handed over after 
 Among equal priorities, the candidate with the greatest rank wins. --rank-command runs while the
 candidate waits: every third of --ttl, and twice per second during a vacancy. If it fails, prints no
 integer, or takes more than a quarter of --ttl, the candidate is ineligible until it succeeds again.
-Set `tenure policy election NAME --settle 2s`, so that the ranks after the leader's end decide.
+Set `tenure policy election NAME --settle 2s`, so that the ranks after the leader's end decide. That
+period must be twice as long as the command takes.
 
 Exit codes: that of the command; 75 --wait expired or a signal arrived before the election; 76 the
 leadership was lost while the command ran; 77 the cluster is unreachable, has no leader or rejected

@@ -10,7 +10,6 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
 use crate::child::descendants::ProcessGroupGuard;
-use crate::duration::format_duration;
 use crate::output::{escape, warn};
 
 /// Number of bytes that are kept from the start of each output stream.
@@ -33,7 +32,7 @@ impl RankCommand {
         let result = match tokio::time::timeout(self.timeout, run(&self.script)).await {
             Ok(Ok(result)) => result,
             Ok(Err(error)) => Err(format!("cannot be run: {error}")),
-            Err(_) => Err(format!("did not finish within {}", format_duration(self.timeout))),
+            Err(_) => Err(format!("did not finish within {:?}", self.timeout)),
         };
 
         match (&result, self.is_failing.swap(result.is_err(), Ordering::Relaxed)) {

@@ -33,7 +33,7 @@ pub struct CopyStats {
     /// Number of the source's keys that were skipped because they are internal to the server.
     pub reserved: u64,
     /// The versions of Patroni's members that need `--legacy-etcd-auth` with a password.
-    pub older_patronis: BTreeSet<String>,
+    pub older_patroni_versions: BTreeSet<String>,
 }
 
 /// Number, size and checksum of one side's keys and values.
@@ -243,7 +243,8 @@ impl CopyStats {
     fn count(&mut self, pair: &KeyValue) {
         self.keys += 1;
         self.bytes += (pair.key.len() + pair.value.len()) as u64;
-        self.older_patronis.extend(patroni_version(pair).filter(|version| needs_legacy_auth(version)));
+        self.older_patroni_versions
+            .extend(patroni_version(pair).filter(|version| needs_legacy_auth(version)));
     }
 }
 
