@@ -7,7 +7,6 @@ import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
-import org.jspecify.annotations.Nullable;
 
 /**
  * Moves a client away from a silent member, and to a faster one, in the background. "The choice of
@@ -29,7 +28,7 @@ final class Chooser {
   private static final double NOT_READY_SECONDS = 1;
 
   private final Members members;
-  private final Transport transport;
+  private final SplitCheck splitCheck;
   private final boolean isOrdered;
   private final Patience patience = new Patience();
   private final Map<Member, Future<?>> checks = new ConcurrentHashMap<>();
@@ -39,9 +38,9 @@ final class Chooser {
   private double surveyAt = Clock.NEVER;
   private long term;
 
-  Chooser(Members members, Transport transport, boolean isOrdered) {
+  Chooser(Members members, SplitCheck splitCheck, boolean isOrdered) {
     this.members = members;
-    this.transport = transport;
+    this.splitCheck = splitCheck;
     this.isOrdered = isOrdered;
   }
 
@@ -112,7 +111,8 @@ final class Chooser {
     for (Member other : others) {
       Threads.start(
           () -> {
-            if (probe(other) != null) {
+            Probe probe = probe(other);
+            if (probe.isAccepted() || probe.lacksMethod()) {
               first.complete(other);
             }
           });
@@ -159,23 +159,22 @@ final class Chooser {
     double least = Clock.NEVER;
     for (int probes = 0; probes < PROBES_PER_COST; probes++) {
       double startedAt = Clock.now();
-      Json probe = probe(member);
-      if (probe == null || !probe.has("ready")) {
+      Probe probe = probe(member);
+      if (!probe.isAccepted()) {
         return Clock.NEVER;
       }
-      if (!probe.flag("ready")) {
+      if (!probe.isReady()) {
         surveyWithin(members.isCurrent(member) ? NOT_READY_SECONDS : AVOID_SECONDS);
         return Clock.NEVER;
       }
 
-      double toLeader = (double) probe.number("leader_round_trip_us") / 1e6;
+      double toLeader = (double) probe.message().number("leader_round_trip_us") / 1e6;
       least = Math.min(least, Clock.now() - startedAt + toLeader);
     }
     return least;
   }
 
-  private @Nullable Json probe(Member member) {
-    Limit limit = Limit.after(Transport.PROBE_SECONDS).or(members::isClosed);
-    return limit.isCancelled() ? null : transport.probe(member, limit);
+  private Probe probe(Member member) {
+    return members.isClosed() ? Probe.UNANSWERED : splitCheck.probe(member);
   }
 }

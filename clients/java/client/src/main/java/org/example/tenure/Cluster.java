@@ -33,8 +33,8 @@ final class Cluster {
     this.members = members;
     this.transport = transport;
     this.timeout = timeout;
-    chooser = new Chooser(members, transport, isOrdered);
     splitCheck = new SplitCheck(members, transport);
+    chooser = new Chooser(members, splitCheck, isOrdered);
   }
 
   Timeline timeline() {
@@ -126,12 +126,18 @@ final class Cluster {
   private Json attempt(Member member, Timeline timeline, Call call, double seconds, Limit limit) {
     // A move ends a stream, which its owner then opens at the new member.
     Limit life = call.listener == null ? limit : limit.or(() -> !members.isCurrent(member));
-    Json response =
-        new Attempt(chooser, member, call, this::retry)
-            .run(transport, timeline, life.atMost(seconds), life);
-
-    splitCheck.onSuccess(member, timeline, call);
-    return response;
+    try {
+      Json response =
+          new Attempt(chooser, member, call, this::retry)
+              .run(transport, timeline, life.atMost(seconds), life);
+      splitCheck.onSuccess(member, timeline, call);
+      return response;
+    } catch (Fault fault) {
+      if (fault.otherCluster != null) {
+        splitCheck.onRefusal(member, timeline, fault.otherCluster, life);
+      }
+      throw fault;
+    }
   }
 
   /** The failures of a call since it last tried every member. */

@@ -3,6 +3,7 @@ package org.example.tenure;
 import java.util.Map;
 import java.util.Set;
 import java.util.regex.Pattern;
+import org.jspecify.annotations.Nullable;
 
 /** The failure of one attempt, with the next step that it calls for. Applications never see it. */
 final class Fault extends RuntimeException {
@@ -37,16 +38,29 @@ final class Fault extends RuntimeException {
   final String text;
   final String reason;
 
+  /** The member's cluster, if it has refused the attempt because that was meant for another. */
+  final transient @Nullable OtherCluster otherCluster;
+
   Fault(Kind kind, boolean mayBeExecuted, String text) {
     this(kind, mayBeExecuted, text, "");
   }
 
   Fault(Kind kind, boolean mayBeExecuted, String text, String reason) {
+    this(kind, mayBeExecuted, text, reason, null);
+  }
+
+  Fault(
+      Kind kind,
+      boolean mayBeExecuted,
+      String text,
+      String reason,
+      @Nullable OtherCluster otherCluster) {
     super(text, null, false, false);
     this.kind = kind;
     this.mayBeExecuted = mayBeExecuted;
     this.text = text;
     this.reason = reason;
+    this.otherCluster = otherCluster;
   }
 
   /** Classifies a gRPC status by its hints, or else by the fallback for Tenure 0.2.0. */

@@ -5,7 +5,9 @@ import java.util.Set;
 
 /** Ties a client to one cluster ID, and decides what a response with another one means. */
 final class Pin {
-  private final Set<Long> left = new HashSet<>();
+  /** The clusters that the client has left, or knows to be unrelated. */
+  private final Set<Long> excluded = new HashSet<>();
+
   private volatile Timeline timeline = new Timeline();
   private long revisionMax;
 
@@ -13,33 +15,57 @@ final class Pin {
     return timeline;
   }
 
-  /** Records a response. Follows another cluster, unless it is behind or was left before. */
-  synchronized void observe(long id, long revision, boolean mayBeExecuted) {
-    Timeline current = timeline;
+  /** Records the header of a response. Throws if it is from a cluster that must not be followed. */
+  synchronized void observe(long id, long revision) {
     if (id == 0) {
       return;
     }
+
+    Timeline current = timeline;
     if (current.id == 0 || current.id == id) {
       current.id = id;
       revisionMax = Math.max(revisionMax, revision);
-      return;
+    } else if (!follow(id, revision)) {
+      throw rejection(id, revision, true);
     }
+  }
 
-    if (revision < revisionMax || left.contains(id)) {
-      throw new Fault(
-          Fault.Kind.FOREIGN,
-          mayBeExecuted,
-          String.format(
-              "the member belongs to cluster %x at revision %s, but this client uses cluster %x at"
-                  + " revision %s; restart the application if the change is intended",
-              id, revision, current.id, revisionMax));
+  /** Pins another cluster, unless it is behind or excluded. Returns whether it did. */
+  synchronized boolean follow(long id, long revision) {
+    Timeline current = timeline;
+    if (current.id == id || !mayFollow(id, revision)) {
+      return false;
     }
 
     Timeline next = new Timeline();
     next.id = id;
-    left.add(current.id);
+    excluded.add(current.id);
     revisionMax = revision;
     current.end = String.format("the cluster ID has changed from %x to %x", current.id, id);
     timeline = next;
+    return true;
+  }
+
+  synchronized boolean mayFollow(long id, long revision) {
+    return revision >= revisionMax && !isExcluded(id);
+  }
+
+  synchronized void exclude(long id) {
+    excluded.add(id);
+  }
+
+  synchronized boolean isExcluded(long id) {
+    return excluded.contains(id);
+  }
+
+  /** Returns the failure of an attempt at a cluster that the client does not follow. */
+  synchronized Fault rejection(long id, long revision, boolean mayBeExecuted) {
+    return new Fault(
+        Fault.Kind.FOREIGN,
+        mayBeExecuted,
+        String.format(
+            "the member belongs to cluster %x at revision %s, but this client uses cluster %x at"
+                + " revision %s; restart the application if the change is intended",
+            id, revision, timeline.id, revisionMax));
   }
 }

@@ -22,8 +22,6 @@ final class Transport {
 
   private record Login(Member member, Timeline timeline) {}
 
-  private record Probed(int status, Json message) {}
-
   final Pin pin = new Pin();
   private final Supplier<SSLContext> tls;
   private final @Nullable Json credentials;
@@ -57,27 +55,7 @@ final class Transport {
     }
   }
 
-  /**
-   * Returns null after a failure. A member that lacks the method succeeds without the field
-   * "ready".
-   */
-  @Nullable Json probe(Member member, Limit limit) {
-    Probed probed = sendProbe(member, limit);
-    return switch (probed.status) {
-      case 200 -> probed.message.with("ready", probed.message.flag("ready"));
-      case 404, 501 -> new Json();
-      default -> null;
-    };
-  }
-
-  /** Returns the cluster ID with which a member of another cluster refuses a probe, or 0. */
-  long foreignId(Member member, Limit limit) {
-    Json details = sendProbe(member, limit).message.first("details");
-    return details.object("metadata").number("cluster_id", 16);
-  }
-
-  /** Returns the status 0 if no response arrives. */
-  private Probed sendProbe(Member member, Limit limit) {
+  Probe probe(Member member, Limit limit) {
     Connection connection = member.take(true);
     boolean isReusable = false;
     try {
@@ -88,9 +66,9 @@ final class Transport {
 
       String body = response.readBody();
       isReusable = response.allowsReuse();
-      return new Probed(response.status, Json.parse(body));
+      return new Probe(response.status, Json.parse(body));
     } catch (IOException e) {
-      return new Probed(0, new Json());
+      return Probe.UNANSWERED;
     } finally {
       finish(member, connection, isReusable);
     }
@@ -131,7 +109,8 @@ final class Transport {
             fault.kind == Fault.Kind.LOGIN ? Fault.Kind.NEVER : fault.kind,
             false,
             fault.text,
-            fault.reason);
+            fault.reason,
+            fault.otherCluster);
       }
       // This is refused once authentication is enabled, which leads to a login.
       token = "authentication-disabled";
@@ -224,7 +203,7 @@ final class Transport {
     if (response.status == 200 && (message.has("header") || message.has("result"))) {
       Json result = message.has("result") ? message.object("result") : message;
       Json header = result.object("header");
-      pin.observe(header.number("cluster_id"), header.number("revision"), true);
+      pin.observe(header.number("cluster_id"), header.number("revision"));
       if (timeline.hasEnded()) {
         throw new Fault(Fault.Kind.HERE, true, timeline.end);
       }
@@ -232,11 +211,9 @@ final class Transport {
     }
 
     Json error = Fault.codeOf(message) > 0 ? message : message.object("error");
-    Json details = error.first("details");
-    if (details.text("reason").equals("CLUSTER_CHANGED")) {
-      Json other = details.object("metadata");
-      pin.observe(other.number("cluster_id", 16), other.number("revision"), false);
-      throw new Fault(Fault.Kind.HERE, false, error.text("message"));
+    String reason = error.first("details").text("reason");
+    if (reason.equals("CLUSTER_CHANGED")) {
+      throw new Fault(Fault.Kind.HERE, false, error.text("message"), reason, OtherCluster.of(error));
     }
     throw Fault.codeOf(error) > 0
         ? Fault.ofError(error, response.headers)
