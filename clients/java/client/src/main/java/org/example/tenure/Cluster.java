@@ -18,6 +18,9 @@ final class Cluster {
   static final String CLOSED = "the client was closed";
   private static final int CALLS_MAX = 64;
 
+  /** Time that a retry needs for its response, beyond the duration of the last attempt. */
+  private static final double RESPONSE_SECONDS = 0.25;
+
   final Members members;
   final Chooser chooser;
   final Statistics statistics = new Statistics();
@@ -88,6 +91,7 @@ final class Cluster {
 
   private Json retry(Call call, Limit limit) {
     Round round = new Round(limit);
+    double reserveMax = (limit.time() - Clock.now()) / 4;
     String failure = "no response in time";
     while (!limit.isReached()) {
       Timeline timeline = call.isStateless || call.timeline == null ? timeline() : call.timeline;
@@ -97,6 +101,7 @@ final class Cluster {
       }
 
       Member member = null;
+      double startedAt = Clock.now();
       try {
         member = members.current(limit);
         return attempt(member, timeline, call, round.attemptSeconds, limit);
@@ -117,7 +122,13 @@ final class Cluster {
               ? new ClusterChangedException(failure)
               : new OutcomeUnknownException(failure);
         }
+        double needed = RESPONSE_SECONDS + Clock.now() - startedAt;
         round.record(stays ? null : member, fault, call);
+
+        // An attempt that the limit cuts off would turn a certain failure into an unknown outcome.
+        if (!call.isInDoubt && limit.time() - Clock.now() < Math.min(needed, reserveMax)) {
+          break;
+        }
       }
     }
     throw call.isInDoubt ? new OutcomeUnknownException(failure) : new UnavailableException(failure);
