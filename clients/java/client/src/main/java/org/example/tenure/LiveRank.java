@@ -39,6 +39,9 @@ final class LiveRank {
 
   /** Returns a copy of the claim with the first reading. */
   Claim addTo(Claim claim) {
+    // A delayed update of an earlier candidacy would also apply to this one.
+    isInDoubt = session.unconfirmedRanks.containsKey(claim.candidacy());
+
     Json request = withReading(claim.request().copy(), sent).with("live_rank", true);
     return new Claim(claim.name(), claim.mode(), request);
   }
@@ -75,14 +78,18 @@ final class LiveRank {
   }
 
   private void update(Claim claim, OptionalLong reading, Limit limit) {
+    long sequence = SEQUENCE.incrementAndGet();
+    session.unconfirmedRanks.put(claim.candidacy(), sequence);
+
     Json request =
         Json.of("name", claim.name())
             .with("session_id", session.id)
             .with("candidate_id", claim.request().text("candidate_id"))
-            .with("seq", SEQUENCE.incrementAndGet());
+            .with("seq", sequence);
     try {
       session.cluster.send(
           session.call("/v1/elections/update-candidate", withReading(request, reading)), limit);
+      session.unconfirmedRanks.remove(claim.candidacy(), sequence);
       sent = reading;
       isInDoubt = false;
     } catch (TenureException e) {

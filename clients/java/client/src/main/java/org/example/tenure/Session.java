@@ -50,6 +50,9 @@ final class Session {
   /** Room for requests that wait briefly at the server, which saves a round trip. */
   final Semaphore waitingCalls = new Semaphore(16);
 
+  /** For each candidate whose last update has had no response, the sequence number of that. */
+  final Map<String, Long> unconfirmedRanks = new ConcurrentHashMap<>();
+
   private final Map<Long, Acquisition> acquisitions = new HashMap<>();
   private final Set<String> candidacies = new HashSet<>();
   private final Deque<Ticket> tickets = new ArrayDeque<>();
