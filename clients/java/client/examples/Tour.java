@@ -7,7 +7,8 @@ import org.example.tenure.Tenure;
 public final class Tour {
   public static void main(String[] arguments) throws InterruptedException {
     String endpoints = arguments.length > 0 ? arguments[0] : "127.0.0.1:2379";
-    try (Tenure db = Tenure.connect(endpoints)) {
+    Tenure db = Tenure.connect(endpoints);
+    try {
       // The write is refused once another client may hold the lock.
       db.lock("jobs/nightly").run(held -> held.kv().put("jobs/nightly/step", "7"));
 
@@ -24,6 +25,8 @@ public final class Tour {
 
       db.service("web").host("10.0.0.7").port(8080).register();
       db.resolve("web").pick().ifPresent(System.out::println);
+    } finally {
+      db.close(Duration.ofSeconds(20));
     }
   }
 }

@@ -27,6 +27,10 @@ final class Acquisition {
   final Claim claim;
   final Session.Ticket ticket;
   final CountDownLatch ended = new CountDownLatch(1);
+  final Thread requester = Thread.currentThread();
+
+  /** It is for a term, or for work inside one, which the end of that term interrupts too. */
+  final boolean isLeading;
 
   /** Has a permit when a waiter should repeat its request. */
   final Semaphore news = new Semaphore(0);
@@ -57,6 +61,11 @@ final class Acquisition {
     this.session = session;
     this.claim = claim;
     this.ticket = ticket;
+    isLeading =
+        claim.isTerm()
+            || Holder.enclosing().stream()
+                .anyMatch(
+                    outer -> outer.isLeading && outer.session.cluster.equals(session.cluster));
   }
 
   /** Sends the request. Returns a valid grant, or null if it is queued or, without a wait, busy. */
@@ -154,10 +163,12 @@ final class Acquisition {
     signal(reason);
   }
 
-  /** Asks the code to stop, through the signals of a loss. */
+  /** Ends a waiter, or asks running code to stop through the signals of a loss. */
   void requestStop() {
     synchronized (session) {
-      if (loss.isEmpty() && stop == Stop.NONE) {
+      if (!isRunning) {
+        lose(Cluster.CLOSED);
+      } else if (loss.isEmpty() && stop == Stop.NONE) {
         stop = lossListeners.isEmpty() ? Stop.REQUESTED : Stop.NOTICED;
         signal(Cluster.CLOSED);
       }
@@ -171,6 +182,26 @@ final class Acquisition {
         throw lost();
       }
       stop = Stop.TOO_LATE;
+    }
+  }
+
+  /**
+   * Declares a job complete. Throws if it was asked to stop, because code that obeys an interrupt
+   * may restore the flag, and then looks like code that has finished.
+   */
+  void completeJob() {
+    synchronized (session) {
+      if (stop == Stop.REQUESTED) {
+        stop = Stop.NOTICED;
+      }
+      complete();
+    }
+  }
+
+  /** Returns whether code runs under the grant, and has no reason to stop. */
+  boolean isUndisturbed() {
+    synchronized (session) {
+      return isRunning && !mustStop();
     }
   }
 

@@ -53,6 +53,9 @@ public final class Election {
    *
    * <p>The function runs on a daemon thread. A call that hangs is not interrupted, and no other
    * starts until it has returned, so give the function a timeout of its own.
+   *
+   * <p>Set a settling period, as in {@code tenure policy election NAME --settle 2s}, so that the
+   * ranks after the old leader's end decide.
    */
   @CheckReturnValue
   public Election rank(Callable<OptionalLong> function) {

@@ -24,15 +24,17 @@ public final class Held implements AutoCloseable {
 
   /**
    * Returns a check to run before committing a transaction that begins now. It throws {@link
-   * LostException} if a grant in whose {@code run} or {@code call} this thread is has been lost, or
-   * if closing the client has interrupted the transaction.
+   * LostException} if a grant in whose {@code run} or {@code call} this thread is has been lost
+   * since, or if the library's interrupt has hit the transaction. Later transactions pass, so that
+   * they can record the failure.
    */
   public static Runnable commitCheck() {
     List<Acquisition> grants = Holder.enclosing();
+    List<Acquisition> valid = grants.stream().filter(grant -> grant.remaining() > 0).toList();
     List<Acquisition> undisturbed =
         grants.stream().filter(grant -> !grant.hasTakenInterrupt()).toList();
     return () -> {
-      grants.forEach(Acquisition::checkNotLost);
+      valid.forEach(Acquisition::checkNotLost);
       for (Acquisition grant : undisturbed) {
         if (grant.hasTakenInterrupt()) {
           throw grant.lost();

@@ -3,6 +3,7 @@ package org.example.tenure;
 import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.locks.ReentrantLock;
 import org.jspecify.annotations.Nullable;
 
@@ -18,6 +19,10 @@ final class Holder {
   private final long ttl;
 
   private final ReentrantLock opening = new ReentrantLock();
+
+  /** The current session, and the lost ones under whose grants code may still run. */
+  private final List<Session> sessions = new CopyOnWriteArrayList<>();
+
   private volatile @Nullable Session session;
   private volatile boolean isClosed;
 
@@ -35,6 +40,12 @@ final class Holder {
     return isClosed;
   }
 
+  /** Returns whether a thread may make a request, which during a shutdown only running work may. */
+  boolean admits(Claim claim, Thread thread) {
+    Session current = session;
+    return !isClosed || (!claim.isTerm() && current != null && current.hasWorkOn(thread));
+  }
+
   /** Returns the session, and opens one if there is none or it is lost. */
   Session session(Limit limit) {
     Session current = session;
@@ -49,10 +60,9 @@ final class Holder {
       current = session;
       if (current == null || current.isLost()) {
         current = Session.open(cluster, ttl, limit);
+        sessions.removeIf(lost -> !lost.hasRunningCode());
+        sessions.add(current);
         session = current;
-        if (isClosed) {
-          current.close(0, cluster::close);
-        }
       }
       return current;
     } finally {
@@ -104,14 +114,29 @@ final class Holder {
     return result;
   }
 
-  /** Closes the session, and after it the connections. */
-  void close(double graceSeconds) {
+  List<Acquisition> acquisitions() {
+    return sessions.stream().flatMap(one -> one.acquisitions().stream()).toList();
+  }
+
+  void refuseNewWork() {
     isClosed = true;
-    Session current = session;
-    if (current != null) {
-      current.close(graceSeconds, cluster::close);
-    } else {
-      cluster.close();
+    sessions.forEach(Session::stopLeadersAndWaiters);
+  }
+
+  void stopAllWork() {
+    sessions.forEach(Session::stopAll);
+  }
+
+  /** Closes the session, including one that a refused waiter is just opening. */
+  void closeSession() {
+    opening.lock();
+    try {
+      Session current = session;
+      if (current != null) {
+        current.close();
+      }
+    } finally {
+      opening.unlock();
     }
   }
 }

@@ -17,7 +17,10 @@ public final class Job {
   /** A start of a job. The first attempt in a slot is 1. */
   public record Run(Instant slot, long attempt) {}
 
-  /** The code of a job. Returning records a success, so it must wait for its futures. */
+  /**
+   * The code of a job. Returning records a success, so it must wait for its futures. A job that a
+   * closing client has asked to stop is recorded as failed, however it returns.
+   */
   @FunctionalInterface
   public interface Body<E extends Exception> {
     void run(Held held, Run run) throws E, InterruptedException;
@@ -138,7 +141,7 @@ public final class Job {
     try {
       held.acquisition.checkNotLost();
       body.run(held, new Run(Instant.ofEpochSecond(run.number("slot")), run.number("attempt")));
-      held.acquisition.complete();
+      held.acquisition.completeJob();
       return true;
     } catch (Exception | Error e) {
       String error = e.toString();

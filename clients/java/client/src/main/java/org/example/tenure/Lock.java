@@ -66,7 +66,10 @@ public final class Lock {
     return with(claim.mode(), Arguments.withLabel(claim.request(), key, value));
   }
 
-  /** Limits the wait, including connecting. {@link BusyException} is thrown at the limit. */
+  /**
+   * Limits the wait, including connecting. {@link BusyException} is thrown at the limit; an
+   * unreachable cluster gets up to 4 s more.
+   */
   @CheckReturnValue
   public Lock waitAtMost(Duration wait) {
     return new Lock(holder, claim, Arguments.seconds("the wait limit", wait));
@@ -94,7 +97,10 @@ public final class Lock {
 
   /**
    * Runs a task under the lock, on this thread. A loss interrupts the task, and then throws {@link
-   * LostException} even if the task succeeded.
+   * LostException} even if the task succeeded. When the task returns, the library clears its own
+   * interrupt, and with it any other that has arrived since the loss.
+   *
+   * @throws IllegalStateException if this thread already runs under the lock
    */
   public <E extends Exception> void run(Task<E> task) throws E, InterruptedException {
     Objects.requireNonNull(task, "task");
@@ -107,7 +113,12 @@ public final class Lock {
 
   /**
    * Does the same as {@link #run}, and returns the result. If that is a future, keeps the lock
-   * until it has completed, even after an interrupt.
+   * until it has completed, even after an interrupt. A reactive type such as {@code Mono} is not
+   * waited for.
+   *
+   * <p>A loss cancels the future, which does not stop the code of a {@code CompletableFuture}.
+   * Closing the client does not cancel it, as its code would run on without the lock; end it in
+   * {@link Held#onLost}.
    */
   public <T, E extends Exception> T call(Computation<T, E> computation)
       throws E, InterruptedException {
@@ -124,7 +135,10 @@ public final class Lock {
     return new Job(holder, claim, waitSeconds, Json.of("period_s", seconds));
   }
 
-  /** Returns a job that starts at most once for the second in which it was scheduled. */
+  /**
+   * Returns a job that starts at most once for the second in which it was scheduled. The slot is
+   * not rounded, and must be the same on all hosts. For the current time, use {@link #oncePer}.
+   */
   @CheckReturnValue
   public Job once(Instant slot) {
     Arguments.require(

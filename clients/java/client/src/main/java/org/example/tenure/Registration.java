@@ -11,6 +11,7 @@ import org.jspecify.annotations.Nullable;
 /** A registered instance. It sends heartbeats, and registers again after an outage or a restore. */
 public final class Registration implements AutoCloseable {
   private static final int NOTE_BYTES_MAX = 1024;
+  private static final double DRAIN_SECONDS_MAX = 86_400;
   private static final AtomicLong LAST_INCARNATION = new AtomicLong();
 
   private record Status(Health health, String note) {}
@@ -29,6 +30,7 @@ public final class Registration implements AutoCloseable {
   private long sequence;
   private volatile Status declared;
   private volatile Status checked = new Status(Health.PASSING, "");
+  private volatile @Nullable Json drain;
   private volatile Timeline timeline;
   private volatile Deadline deadline = new Deadline(0, 0, 0);
 
@@ -109,6 +111,40 @@ public final class Registration implements AutoCloseable {
     }
   }
 
+  /** Takes the instance out of the traffic for good, in the background and through outages. */
+  void drain(double graceSeconds) {
+    long seconds = (long) Math.min(Math.max(Math.ceil(graceSeconds), 1), DRAIN_SECONDS_MAX);
+    Json wanted = Json.of("deadline_s", seconds).with("reason", "the application is shutting down");
+    drain = wanted;
+    Threads.start(() -> sendDrain(wanted));
+  }
+
+  /** Names the instance's revision, so that a late copy cannot drain a later process. */
+  private void sendDrain(Json wanted) {
+    Json request =
+        Json.of("service", identity.text("service"))
+            .with("id", id())
+            .with("drain", wanted)
+            .with("force", true)
+            .with("if_revision", 1);
+    try {
+      while (true) {
+        Json response = cluster.send(new Call("/v1/registry/set-instance", request).urgent(), life);
+        Json instance = response.object("instance");
+        boolean isOwn =
+            instance.object("registration").number("incarnation") == identity.number("incarnation");
+        if (!response.text("outcome").equals("CHANGED") || !isOwn) {
+          return;
+        }
+        request.with("if_revision", instance.number("mod_revision"));
+      }
+    } catch (TenureException e) {
+      if (!life.isReached()) {
+        Log.warning("cannot drain " + this + ": " + e.getMessage());
+      }
+    }
+  }
+
   private boolean stop() {
     registry.remove(this);
     return !isClosed.getAndSet(true);
@@ -154,6 +190,12 @@ public final class Registration implements AutoCloseable {
       }
       timeline = Objects.requireNonNull(call.timeline);
       confirm(response, call);
+
+      // The drain may have come too early to find this record.
+      Json wanted = drain;
+      if (wanted != null) {
+        Threads.start(() -> sendDrain(wanted));
+      }
     } finally {
       sending.unlock();
     }
@@ -182,6 +224,9 @@ public final class Registration implements AutoCloseable {
 
       if (result.text("outcome").equals("ALIVE") && !timeline.hasEnded()) {
         confirm(result, call);
+      } else if (drain != null) {
+        // Registering again would bring the traffic back.
+        close();
       } else {
         register(false, life.atMost(cluster.timeout));
       }

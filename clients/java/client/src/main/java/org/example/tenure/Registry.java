@@ -56,6 +56,12 @@ final class Registry {
     return Collections.unmodifiableList(names);
   }
 
+  /** Refuses new instances, and drains the others in the background. */
+  synchronized void drain(double graceSeconds) {
+    isClosed = true;
+    registrations.forEach(registration -> registration.drain(graceSeconds));
+  }
+
   /** Deregisters all instances side by side, so that an outage delays this only once. */
   void close() {
     List<CompletableFuture<Void>> removals;

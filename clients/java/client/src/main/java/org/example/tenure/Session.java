@@ -1,7 +1,6 @@
 package org.example.tenure;
 
 import java.util.ArrayDeque;
-import java.util.ArrayList;
 import java.util.Deque;
 import java.util.HashMap;
 import java.util.HashSet;
@@ -31,9 +30,6 @@ final class Session {
   /** The stream of reports has a heartbeat every 5 s. */
   private static final double SILENCE_SECONDS_MAX = 8;
 
-  /** Seconds that closing waits for code that it has asked to stop. */
-  private static final double STOP_SECONDS = 2;
-
   /** The sessions of this JVM that are not lost. */
   static final Set<Session> LIVE = ConcurrentHashMap.newKeySet();
 
@@ -62,7 +58,6 @@ final class Session {
   private long knownRevision = 1;
   private long slots;
   private @Nullable Future<?> ending;
-  private boolean isClosing;
   private volatile Deadline deadline;
   private volatile String loss = "";
   private volatile String lastFailure = "";
@@ -137,8 +132,8 @@ final class Session {
    * second is busy.
    */
   synchronized Acquisition begin(Claim claim) {
-    if (isLost() || isClosing) {
-      throw new LostException(isClosing ? Cluster.CLOSED : loss);
+    if (isLost()) {
+      throw new LostException(loss);
     }
     if (claim.isTerm() && !candidacies.add(claim.candidacy())) {
       throw new BusyException(claim.subject() + " already has this candidate of this client");
@@ -187,45 +182,33 @@ final class Session {
     }
   }
 
-  /**
-   * Asks running code to stop after the grace period, and waits briefly for it. The session is
-   * renewed until that code has returned, however long it takes.
-   */
-  void close(double graceSeconds, Runnable afterwards) {
-    List<Acquisition> all;
-    synchronized (this) {
-      isClosing = true;
-      all = acquisitions();
-      all.stream().filter(one -> !one.isRunning()).forEach(one -> one.lose(Cluster.CLOSED));
-    }
-
-    // The caller's own code cannot return before this call does.
-    List<Acquisition> others = new ArrayList<>(all);
-    others.removeAll(Holder.enclosing());
-    awaitEnds(others, Limit.after(graceSeconds).or(this::isLost).interruptibly());
-    all.forEach(Acquisition::requestStop);
-    awaitEnds(others, Limit.after(STOP_SECONDS));
-
-    if (isLost() || all.stream().noneMatch(Acquisition::isRunning)) {
-      finishClosing(all, afterwards);
-      return;
-    }
-
-    Log.warning(this + " stays open until the code under its grants has returned");
-    Threads.start(
-        () -> {
-          awaitEnds(all, Limit.until(this::isLost));
-          finishClosing(all, afterwards);
-        });
+  /** Returns whether a thread has work that may take further locks during a shutdown. */
+  synchronized boolean hasWorkOn(Thread thread) {
+    return acquisitions.values().stream()
+        .anyMatch(one -> one.requester.equals(thread) && !one.isLeading && one.isUndisturbed());
   }
 
-  private static void awaitEnds(List<Acquisition> acquisitions, Limit limit) {
-    acquisitions.forEach(acquisition -> limit.await(acquisition.ended::await));
+  /** Stops the leaders, and the waiters that are not part of running work. */
+  synchronized void stopLeadersAndWaiters() {
+    for (Acquisition one : acquisitions()) {
+      if (one.isLeading || !(one.isRunning() || hasWorkOn(one.requester))) {
+        one.requestStop();
+      }
+    }
   }
 
-  private void finishClosing(List<Acquisition> all, Runnable afterwards) {
+  /** Stops all acquisitions in one step, so that no work gets a further grant in between. */
+  synchronized void stopAll() {
+    acquisitions().forEach(Acquisition::requestStop);
+  }
+
+  boolean hasRunningCode() {
+    return acquisitions().stream().anyMatch(Acquisition::isRunning);
+  }
+
+  void close() {
     lose(Cluster.CLOSED);
-    if (all.stream().anyMatch(Acquisition::isRunning)) {
+    if (hasRunningCode()) {
       Log.warning(this + " is left to expire: code still runs under its grants");
     } else if (!isOverdue() && !timeline.hasEnded()) {
       try {
@@ -236,7 +219,6 @@ final class Session {
         Log.warning(this + " is left to expire: " + e.getMessage());
       }
     }
-    afterwards.run();
   }
 
   Call call(String path, Json request) {

@@ -5,22 +5,26 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 import org.jspecify.annotations.Nullable;
 
-/** A client of a Tenure cluster. It connects when first used, and all threads may share it. */
+/**
+ * A client of a Tenure cluster. It connects when first used, and all threads may share it. It reads
+ * no environment variables or proxy settings, and installs no shutdown hook. While the JVM exits,
+ * its warnings also go to standard error.
+ */
 public final class Tenure implements AutoCloseable {
   final Cluster cluster;
   private final Holder holder;
   private final Registry registry;
-  private final AtomicBoolean isClosed = new AtomicBoolean();
+  private final Shutdown shutdown;
 
   private Tenure(Cluster cluster, long ttl) {
     this.cluster = cluster;
     holder = new Holder(cluster, ttl);
     registry = new Registry(cluster);
+    shutdown = new Shutdown(holder, registry);
   }
 
   /** Returns a client with the default options; see {@link #builder}. */
@@ -30,7 +34,7 @@ public final class Tenure implements AutoCloseable {
 
   /**
    * Starts a client for endpoints of the form {@code [https://]HOST[:PORT]}, separated by commas or
-   * whitespace.
+   * whitespace. The default port is 2379.
    */
   public static Builder builder(String endpoints) {
     return new Builder(Objects.requireNonNull(endpoints, "endpoints"));
@@ -90,21 +94,37 @@ public final class Tenure implements AutoCloseable {
   }
 
   /**
-   * Ends all waiters and registrations, asks the code under grants to stop, and waits up to 2 s for
-   * it. Grants are renewed, and calls are served, until the last grant is released.
+   * Deregisters all instances, and then does the same as {@link #close(Duration)} with no grace.
    */
   @Override
   public void close() {
+    registry.close();
     close(Duration.ZERO);
   }
 
-  /** Does the same as {@link #close()}, but first gives running code up to this time to finish. */
+  /**
+   * Shuts the client down. Waiters and candidates leave, instances are drained, and leaders are
+   * asked to stop. Other work continues for the grace period, and may take further locks on the
+   * thread that has acquired its grant. Then it is asked to stop, through the signals of a loss.
+   *
+   * <p>Grants are renewed, and calls are served, until the last grant is released. This method
+   * returns then, or 2 s after the grace period, and does not wait for the task that calls it. The
+   * rest continues on daemon threads; the grants of a process that exits expire after the TTL.
+   *
+   * <p>Of several calls, the grace period that ends first applies. An interrupt ends it too, unless
+   * the caller is a task under a grant.
+   */
   public void close(Duration grace) {
-    double seconds = Arguments.seconds("the grace period", grace);
-    if (!isClosed.getAndSet(true)) {
-      registry.close();
-      holder.close(seconds);
-    }
+    stopWork(grace);
+    shutdown.afterwards(cluster::close);
+  }
+
+  /**
+   * Does the same as {@link #close(Duration)}, but serves keys and resolvers until the client is
+   * closed. This is for frameworks that stop all work before they destroy any component.
+   */
+  public void stopWork(Duration grace) {
+    shutdown.run(Arguments.seconds("the grace period", grace));
   }
 
   /** The options of a client. With any TLS option, all endpoints use TLS. */

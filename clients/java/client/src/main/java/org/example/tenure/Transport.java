@@ -213,7 +213,8 @@ final class Transport {
     Json error = Fault.codeOf(message) > 0 ? message : message.object("error");
     String reason = error.first("details").text("reason");
     if (reason.equals("CLUSTER_CHANGED")) {
-      throw new Fault(Fault.Kind.HERE, false, error.text("message"), reason, OtherCluster.of(error));
+      throw new Fault(
+          Fault.Kind.HERE, false, error.text("message"), reason, OtherCluster.of(error));
     }
     throw Fault.codeOf(error) > 0
         ? Fault.ofError(error, response.headers)

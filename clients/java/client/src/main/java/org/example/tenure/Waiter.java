@@ -20,6 +20,7 @@ final class Waiter {
   private final Claim claim;
   private final double waitSeconds;
   private final Backoff backoff = new Backoff();
+  private final Thread thread = Thread.currentThread();
 
   /** The end of the application's wait, from which a busy lock gives an empty result. */
   private final double giveUpAt;
@@ -42,7 +43,7 @@ final class Waiter {
     cluster = holder.cluster;
     giveUpAt = Clock.now() + waitSeconds;
     limit =
-        Limit.until(holder::isClosed)
+        Limit.until(this::isRefused)
             .atMost(
                 waitSeconds == 0
                     ? cluster.timeout
@@ -91,7 +92,7 @@ final class Waiter {
       holder.checkNotNested(claim);
     }
 
-    while (!holder.isClosed()) {
+    while (!isRefused()) {
       try {
         session = holder.session(limit.atMost(cluster.timeout));
         return Optional.ofNullable(obtain(begin(session)));
@@ -103,6 +104,10 @@ final class Waiter {
       }
     }
     throw new IllegalStateException(Cluster.CLOSED);
+  }
+
+  private boolean isRefused() {
+    return !holder.admits(claim, thread);
   }
 
   private Acquisition begin(Session current) {
@@ -126,7 +131,7 @@ final class Waiter {
     }
 
     // Closing makes calls fail in many ways, and the caller reports it instead.
-    if (!holder.isClosed()) {
+    if (!isRefused()) {
       throw error;
     }
   }

@@ -9,13 +9,21 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.time.Duration;
 import java.time.Instant;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
 
 /** Closing a client while code runs under its grants. */
 final class ClosingTest extends ClientTestBase {
+  private static final Duration HOUR = Duration.ofHours(1);
+
   private final Tenure client =
       fixtures.client(
           Tenure.builder(Fixtures.variable("TENURE_ENDPOINTS")).ttl(Duration.ofSeconds(9)));
@@ -23,6 +31,29 @@ final class ClosingTest extends ClientTestBase {
 
   private boolean runJob(Tenure host, Job.Body<RuntimeException> body) throws Exception {
     return host.lock(name).once(slot).retry().run(body);
+  }
+
+  /** Returns a job that ends like one that catches the interrupt and restores the flag. */
+  private static Job.Body<RuntimeException> untilInterruptBy(Runnable closing) {
+    return (held, run) -> {
+      closing.run();
+      eventually(Thread.currentThread()::isInterrupted);
+    };
+  }
+
+  private static boolean isRefused(Future<?> request) {
+    try {
+      request.get();
+      return false;
+    } catch (ExecutionException | InterruptedException e) {
+      assertEquals(Cluster.CLOSED, e.getCause().getMessage());
+      return true;
+    }
+  }
+
+  private List<Json> instances() {
+    return post("/v1/registry/lookup", Json.of("services", Json.of("service", name)))
+        .list("instances");
   }
 
   @Test
@@ -58,17 +89,89 @@ final class ClosingTest extends ClientTestBase {
   }
 
   @Test
-  void jobThatFinishesIsNotRepeated() throws Exception {
+  void jobThatReturnsWithinTheGraceIsNotRepeated() throws Exception {
     assertTrue(
         runJob(
             client,
             (held, run) -> {
-              client.close();
-              eventually(Thread.currentThread()::isInterrupted);
+              client.close(HOUR);
+              client.lock(name + "/inner").run(Held::check);
+              held.check();
             }));
 
-    assertFalse(Thread.interrupted());
+    eventually(client.cluster::isClosed);
     assertFalse(runJob(db, (held, run) -> {}));
+  }
+
+  @ParameterizedTest
+  @ValueSource(booleans = {false, true})
+  void jobThatReturnsAfterItsInterruptIsRepeated(boolean hasGrace) throws Exception {
+    Runnable closing = hasGrace ? () -> client.close(Duration.ofMillis(100)) : client::close;
+    assertThrows(LostException.class, () -> runJob(client, untilInterruptBy(closing)));
+
+    assertFalse(Thread.interrupted());
+    assertTrue(runJob(db, (held, run) -> assertEquals(2, run.attempt())));
+  }
+
+  @Test
+  void jobInsideATermIsStoppedWithIt() throws Exception {
+    Job.Body<RuntimeException> body = untilInterruptBy(() -> client.close(HOUR));
+    client.election(name).run("", term -> runJob(client, body));
+
+    assertTrue(runJob(db, (held, run) -> assertEquals(2, run.attempt())));
+  }
+
+  @Test
+  void onlyTheThreadOfAHandleGetsLocksUntilTheEarliestGraceEnds() throws Exception {
+    Held held = client.lock(name).acquire();
+    Future<?> closing = Threads.run(() -> client.close(HOUR));
+    Lock inner = client.lock(name + "/inner");
+    eventually(() -> isRefused(background(() -> inner.call(Held::token))));
+
+    inner.run(Held::check);
+    assertThrows(IllegalStateException.class, () -> client.election(name).lead(""));
+
+    client.close(Duration.ZERO);
+    assertFalse(held.isValid());
+    assertThrows(IllegalStateException.class, inner::tryAcquire);
+    closing.get();
+    held.release();
+  }
+
+  @Test
+  void leaderIsStoppedAndInstanceIsDrainedWhileWorkContinues() throws Exception {
+    post(
+        "/v1/registry/set-policy",
+        Json.of("service", name).with("policy", Json.of("min_available", 1)));
+    Held held = client.lock(name).acquire();
+    Held term = client.election(name).lead("");
+    client.service(name).register();
+    assertTrue(instances().get(0).flag("routable"));
+
+    Future<?> closing = Threads.run(() -> client.close(HOUR));
+    eventually(() -> !term.isValid() && instances().stream().anyMatch(one -> one.has("drain")));
+    assertFalse(instances().get(0).flag("routable"));
+    assertThrows(IllegalStateException.class, client.service(name)::register);
+    term.release();
+    held.close();
+
+    closing.get();
+    assertEquals(List.of(), instances());
+  }
+
+  @Test
+  void workUnderALostGrantCanStillRecordItsFailure() throws Exception {
+    Held held = client.lock(name).acquire();
+    post("/v1/sessions/close", Json.of("session", held.acquisition.session.id));
+    eventually(() -> !held.isValid());
+    client.lock(name + "/other").run(Held::check);
+
+    Future<?> closing = Threads.run(() -> client.close(HOUR));
+    assertThrows(TimeoutException.class, () -> closing.get(2, TimeUnit.SECONDS));
+    client.kv().put(name, "failed");
+
+    held.release();
+    closing.get();
   }
 
   @Test

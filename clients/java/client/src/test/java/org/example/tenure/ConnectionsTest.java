@@ -59,6 +59,19 @@ final class ConnectionsTest extends ClientTestBase {
   }
 
   @Test
+  void refusedWriteIsNotRetriedWithoutTimeForTheResponse() throws Exception {
+    FakeMember member = fixtures.own(new FakeMember());
+    Tenure client =
+        fixtures.own(Tenure.builder(member.endpoint()).timeout(Duration.ofSeconds(6)).build());
+    Json error = Json.of("code", 14).with("message", "etcdserver: no leader");
+    member.script.add(new FakeMember.Reply(503, Map.of(), error.toString()));
+    member.beforeReply = () -> Limit.after(4.6).sleep();
+
+    assertThrows(UnavailableException.class, () -> client.kv().put(name, ""));
+    assertEquals(1, member.calls.get());
+  }
+
+  @Test
   void pauseOfThisProcessDoesNotCountAgainstTheMember() throws Exception {
     FakeMember member = fixtures.own(new FakeMember());
     Tenure client =

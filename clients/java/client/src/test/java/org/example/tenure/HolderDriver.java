@@ -34,15 +34,20 @@ public final class HolderDriver {
 
   private void execute(Json command) {
     Optional<Work> job = Optional.ofNullable(jobs.get(command.text("job")));
+    Tenure client = clients.get(command.text("client"));
     switch (command.text("op")) {
       case "open" -> open(command);
-      case "close" -> close(command.text("client"));
+      case "close" -> close(command, clients.remove(command.text("client"))::close);
+      case "shutdown" -> close(command, () -> client.close(duration(command, "grace")));
+      case "register" ->
+          client.service(command.text("service")).id(command.text("client")).register();
       case "start" -> {
-        Work work = new Work(clients.get(command.text("client")), command);
+        Work work = new Work(client, command);
         jobs.put(work.id, work);
         work.thread.start();
       }
       case "finish" -> job.ifPresent(work -> work.isFinished = true);
+      case "nest" -> job.ifPresent(work -> work.mustNest = true);
       case "cancel" -> job.ifPresent(work -> work.thread.interrupt());
       default -> throw new IllegalArgumentException("unknown command " + command);
     }
@@ -63,11 +68,11 @@ public final class HolderDriver {
     clients.put(command.text("client"), builder.build());
   }
 
-  private void close(String name) {
-    Tenure client = clients.remove(name);
+  private void close(Json command, Runnable closing) {
+    String name = command.text("client");
     new Thread(
             () -> {
-              client.close();
+              closing.run();
               System.out.println(Json.of("time", now()).with("job", name).with("kind", "closed"));
             })
         .start();
@@ -86,6 +91,7 @@ public final class HolderDriver {
     final String id;
     final Thread thread = new Thread(this::run);
     volatile boolean isFinished;
+    volatile boolean mustNest;
     private final Tenure client;
     private final Json command;
     private final String name;
@@ -150,6 +156,11 @@ public final class HolderDriver {
       }
 
       while (tick(held)) {
+        if (mustNest) {
+          mustNest = false;
+          nest();
+        }
+
         try {
           Thread.sleep((long) (TICK * 1000));
         } catch (InterruptedException e) {
@@ -157,6 +168,15 @@ public final class HolderDriver {
         }
       }
       emit("exit", new Json());
+    }
+
+    private void nest() {
+      try {
+        client.lock(name + "-inner").run(Held::check);
+        emit("nested", new Json());
+      } catch (InterruptedException | RuntimeException e) {
+        emitFailure("unsure", e);
+      }
     }
 
     /** Ignores all signals until the job is finished, and then writes. */

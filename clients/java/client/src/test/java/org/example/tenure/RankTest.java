@@ -4,6 +4,7 @@ import static org.example.tenure.Fixtures.background;
 import static org.example.tenure.Fixtures.eventually;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertNotEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
@@ -17,6 +18,7 @@ import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Future;
+import java.util.concurrent.FutureTask;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -207,6 +209,35 @@ final class RankTest extends ClientTestBase {
     function = () -> OptionalLong.of(3);
     leader.close();
     awaitRank(3);
+  }
+
+  @Test
+  void updateWithoutAResponseIsOutdatedInTheNextCandidacy() throws Exception {
+    FakeMember member = fixtures.own(new FakeMember());
+    Tenure client = fixtures.client(Tenure.builder(member.endpoint()));
+    member.bodies.put(
+        "/v1/sessions/open",
+        Json.of("tracks_acquisitions", true).with("session", Json.of("id", 1).with("ttl", 3600)));
+    member.bodies.put("/v1/elections/observe", Json.of("vacant", new Json()));
+
+    // The rank changes after the first reading, and the cluster never confirms that.
+    String update = "/v1/elections/update-candidate";
+    member.bodies.put(update, Json.of("error", Json.of("code", 14)));
+    Election election =
+        client.election(name).id("a").rank(() -> OptionalLong.of(calls.getAndSet(1)));
+    var first = new FutureTask<>(() -> election.lead(""));
+    Thread thread = new Thread(first);
+    thread.start();
+    eventually(() -> member.paths.contains(update));
+    thread.interrupt();
+    assertInstanceOf(InterruptedException.class, Fixtures.failureOf(first));
+
+    // The reading no longer changes.
+    member.paths.clear();
+    next = background(() -> election.lead(""));
+    eventually(() -> member.paths.contains("/v1/elections/stand"));
+    member.paths.clear();
+    eventually(20, () -> member.paths.contains(update));
   }
 
   /** Returns from its main method while its rank function hangs. */

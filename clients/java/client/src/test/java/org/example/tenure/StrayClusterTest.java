@@ -1,0 +1,75 @@
+package org.example.tenure;
+
+import static org.example.tenure.Fixtures.eventually;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.IOException;
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+
+/** A client of cluster 10, whose second endpoint leads to cluster 11 with a higher revision. */
+final class StrayClusterTest extends ClientTestBase {
+  private final List<String> warnings = fixtures.warningsAbout("two clusters");
+  private FakeMember own;
+  private FakeMember stray;
+  private Tenure client;
+
+  @BeforeEach
+  void connect() throws IOException {
+    own = fixtures.own(new FakeMember());
+    stray = fixtures.own(new FakeMember());
+    stray.header = Json.of("cluster_id", 11).with("revision", 90);
+    stray.otherCluster = Json.of("cluster_id", "b").with("revision", 90);
+
+    Tenure.Builder builder = Tenure.builder(own.endpoint() + "," + stray.endpoint());
+    client = fixtures.own(builder.orderedEndpoints(true).timeout(Duration.ofSeconds(8)).build());
+    client.cluster.members.current(Limit.after(60));
+    eventually(() -> client.cluster.members.all().size() == 2);
+    client.kv().get(name);
+  }
+
+  @ParameterizedTest
+  @ValueSource(ints = {0, 3})
+  void clientStaysWhileItsClusterServesOrElects(int unreadyProbes) {
+    own.unreadyProbes = unreadyProbes;
+    meetStrayCluster();
+
+    assertEquals(10, client.cluster.timeline().id);
+    assertEquals(1, warnings.size());
+  }
+
+  @Test
+  void unrelatedClusterIsNeverFollowed() {
+    meetStrayCluster();
+    own.close();
+
+    var error = assertThrows(TenureException.class, () -> client.kv().get(name));
+    assertTrue(error.getMessage().matches(".*(cluster b|ConnectException).*"), error.getMessage());
+    assertEquals(10, client.cluster.timeline().id);
+  }
+
+  @Test
+  void successorIsFollowedOnceThePinnedClusterIsGone() {
+    stray.otherCluster.with("successor", "true");
+    meetStrayCluster();
+    assertEquals(10, client.cluster.timeline().id);
+
+    own.close();
+    client.kv().get(name);
+    assertEquals(11, client.cluster.timeline().id);
+  }
+
+  /** Makes a call that fails once at the client's own member, and so reaches the other. */
+  private void meetStrayCluster() {
+    own.script.add(new FakeMember.Reply(503, Map.of(), ""));
+    client.kv().get(name);
+    assertTrue(stray.calls.get() > 0);
+  }
+}
