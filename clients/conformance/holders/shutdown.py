@@ -71,8 +71,8 @@ async def finished_job(kind: str, episode: Episode) -> None:
     await close_under(job)
     job.order("finish")
     await job.reaches("done")
-    # A task has received its cancellation by then, whether or not it looks for one.
-    await require_record(episode, "failed" if kind == "asyncio" else "succeeded")
+    # A task has been cancelled by then, and a Java thread interrupted, whether or not it looks for that.
+    await require_record(episode, "failed" if kind in ("asyncio", "java") else "succeeded")
 
 
 async def stopped_job(kind: str, episode: Episode) -> None:
