@@ -12,11 +12,10 @@ import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
-import org.springframework.context.annotation.Bean;
-import org.springframework.context.annotation.DependsOn;
+import org.springframework.context.event.ContextClosedEvent;
+import org.springframework.context.event.EventListener;
 import org.springframework.scheduling.annotation.EnableScheduling;
 import org.springframework.scheduling.annotation.Scheduled;
-import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
 import org.springframework.stereotype.Component;
 
 /** The application of restarts.py. Its task and its job work until standard input is closed. */
@@ -31,18 +30,12 @@ public class Worker {
     END.complete(System.in.read());
   }
 
-  @Bean
-  ThreadPoolTaskScheduler taskScheduler() {
-    var scheduler = new ThreadPoolTaskScheduler();
-    scheduler.setPoolSize(2);
-    scheduler.setWaitForTasksToCompleteOnShutdown(true);
-    scheduler.setAwaitTerminationSeconds(300);
-    return scheduler;
+  @EventListener(ContextClosedEvent.class)
+  void announceShutdown() {
+    System.out.println("shutting down");
   }
 
-  /** Beans are destroyed in reverse order, so the client closes while the scheduler works. */
   @Component
-  @DependsOn("taskScheduler")
   static class Tasks {
     @Autowired Tenure tenure;
     @Autowired TenureLockProvider locks;

@@ -41,7 +41,7 @@ class Worker:
 def replace(old: Worker, new: Worker, slot: int) -> None:
     wait("the successor runs", lambda: "Started Worker" in new.log.read_text())
     old.process.terminate()
-    wait("the old client is closed", lambda: "under its grants" in old.log.read_text())
+    wait("the old process shuts down", lambda: "shutting down" in old.log.read_text())
     time.sleep(WORK_S)
     assert not new.events(), f"overlap: {new.events()}"
 
@@ -77,7 +77,8 @@ def main() -> None:
                 "--spring.main.web-application-type=none",
                 f"--tenure.endpoints={members.endpoints}",
                 f"--tenure.ttl={TTL_S}s",
-                "--tenure.shutdown-grace=0",
+                "--tenure.shutdown-grace=5m",
+                "--spring.task.scheduling.pool.size=2",
                 # With a quick takeover, only the renewals keep the successor out.
                 f"--tenure.shedlock-quick-takeover={number % 2 == 0}",
                 f"--slot={slot}",

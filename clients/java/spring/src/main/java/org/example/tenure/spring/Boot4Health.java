@@ -21,9 +21,10 @@ final class Boot4Health {
   @Bean
   @Conditional(Switches.OnHealth.class)
   @ConditionalOnMissingBean(name = {"tenureHealthIndicator", "tenureHealthContributor"})
-  HealthIndicator tenureHealthIndicator(ClusterMonitor monitor) {
+  HealthIndicator tenureHealthIndicator(
+      ClusterMonitor monitor, ObjectProvider<RegistrationLifecycle> registration) {
     return () -> {
-      ClusterMonitor.State state = monitor.state();
+      ClusterMonitor.State state = monitor.health(registration);
       return Health.status(state.status()).withDetails(state.details()).build();
     };
   }

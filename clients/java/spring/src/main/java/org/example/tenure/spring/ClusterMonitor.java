@@ -10,6 +10,7 @@ import org.example.tenure.ClusterChangedException;
 import org.example.tenure.RefusedException;
 import org.example.tenure.Tenure;
 import org.example.tenure.UntrustedException;
+import org.springframework.beans.factory.ObjectProvider;
 
 /** Checks the connection from the application's start on, so that health checks never wait. */
 final class ClusterMonitor extends Periodic {
@@ -21,6 +22,8 @@ final class ClusterMonitor extends Periodic {
 
   /** The result of a check, with a status of Actuator. */
   record State(String status, String error) {
+    static final State UP = new State("UP", "");
+
     boolean isUp() {
       return status.equals("UP");
     }
@@ -42,6 +45,13 @@ final class ClusterMonitor extends Periodic {
 
   State state() {
     return state;
+  }
+
+  /** Returns the application's health: the state of its connection, then of its registration. */
+  State health(ObjectProvider<RegistrationLifecycle> registration) {
+    State connection = state;
+    RegistrationLifecycle lifecycle = registration.getIfAvailable();
+    return connection.isUp() && lifecycle != null ? lifecycle.state() : connection;
   }
 
   /** Waits briefly for the first check, so that a wrong login appears in the log of the start. */
@@ -79,7 +89,7 @@ final class ClusterMonitor extends Periodic {
   private State check() {
     try {
       tenure.ping();
-      return new State("UP", "");
+      return State.UP;
     } catch (RefusedException | UntrustedException | ClusterChangedException e) {
       return new State("DOWN", String.valueOf(e.getMessage()));
     } catch (RuntimeException e) {

@@ -5,8 +5,11 @@ import java.util.function.Supplier;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
 import org.example.tenure.Health;
+import org.example.tenure.RefusedException;
 import org.example.tenure.Service;
 import org.example.tenure.TenureException;
+import org.example.tenure.UntrustedException;
+import org.example.tenure.spring.ClusterMonitor.State;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.availability.AvailabilityChangeEvent;
 import org.springframework.boot.availability.ReadinessState;
@@ -17,20 +20,27 @@ import org.springframework.context.SmartLifecycle;
  * The registration of this application, whose health follows its readiness.
  *
  * <p>The default phase starts after the web server and stops before it, so the port is open for as
- * long as the instance is registered.
+ * long as the instance is registered. After a failure, it keeps trying in the background.
  */
 class RegistrationLifecycle
     implements SmartLifecycle, ApplicationListener<AvailabilityChangeEvent<ReadinessState>> {
   static final String AUTOMATIC = "spring.cloud.service-registry.auto-registration.enabled";
   private static final Log LOG = LogFactory.getLog(RegistrationLifecycle.class);
+  private static final Duration PAUSE_IN_OUTAGE = Duration.ofSeconds(1);
+
+  /** Failed logins are throttled and audited, so a refused registration is repeated less often. */
+  private static final Duration PAUSE_AFTER_REFUSAL = Duration.ofSeconds(30);
+
+  private static final State UNREGISTERED = new State("UNKNOWN", "the instance is not registered");
 
   private final Registrar registrar;
   private final Supplier<Registrar.Description> instance;
   private final Duration shutdownDelay;
   private final Duration readinessInterval;
   private final ObjectProvider<Readiness> readiness;
-  private boolean ready;
-  private boolean running;
+  private volatile boolean ready;
+  private volatile boolean running;
+  private volatile State state = UNREGISTERED;
 
   RegistrationLifecycle(
       Registrar registrar,
@@ -44,15 +54,89 @@ class RegistrationLifecycle
     readinessInterval = properties.parsedReadinessInterval();
   }
 
+  /** Returns UP once the instance is registered, or if there is none to register. Never waits. */
+  State state() {
+    return state;
+  }
+
+  /** Returns whether a failure that is not an outage fails the application's start. */
+  boolean isRequired() {
+    return false;
+  }
+
+  /** Runs after each registration. */
+  void announce() {}
+
   @Override
   public synchronized void start() {
-    if (instance.get().port() <= 0) {
-      LOG.info("not registering: there is no web server and no tenure.discovery.port");
+    try {
+      if (instance.get().port() <= 0) {
+        LOG.info("not registering: there is no web server and no tenure.discovery.port");
+        state = State.UP;
+        return;
+      }
+      registrar.register(instance.get(), this::addHealth);
+    } catch (RuntimeException e) {
+      if (isRequired() && !isOutage(e)) {
+        throw e;
+      }
+      running = true;
+      onFailure(e);
       return;
     }
 
-    registrar.register(instance.get(), this::addHealth);
     running = true;
+    state = State.UP;
+    announce();
+  }
+
+  /** Registers outside the monitor, so that an outage delays neither events nor the shutdown. */
+  private void retry() {
+    if (!running || state.isUp()) {
+      return;
+    }
+
+    try {
+      registrar.register(instance.get(), this::addHealth);
+    } catch (RuntimeException e) {
+      onFailure(e);
+      return;
+    }
+    onLateSuccess();
+  }
+
+  private synchronized void onLateSuccess() {
+    if (!running) {
+      registrar.deregister(instance.get());
+      return;
+    }
+
+    LOG.info("the application is now registered");
+    state = State.UP;
+    reportReadiness();
+    announce();
+  }
+
+  @SuppressWarnings("FutureReturnValueIgnored") // The retries end by themselves.
+  private synchronized void onFailure(RuntimeException error) {
+    if (!running) {
+      return;
+    }
+
+    boolean isOutage = isOutage(error);
+    var failure =
+        new State(isOutage ? "UNKNOWN" : "DOWN", "cannot register: " + error.getMessage());
+    if (state.equals(UNREGISTERED) || !state.status().equals(failure.status())) {
+      LOG.error("the application runs unregistered, and keeps trying to register", error);
+    }
+
+    state = failure;
+    Background.after(isOutage ? PAUSE_IN_OUTAGE : PAUSE_AFTER_REFUSAL, this::retry);
+  }
+
+  private static boolean isOutage(RuntimeException error) {
+    return error instanceof TenureException
+        && !(error instanceof RefusedException || error instanceof UntrustedException);
   }
 
   private void addHealth(Service service) {
@@ -67,10 +151,12 @@ class RegistrationLifecycle
   @Override
   public synchronized void onApplicationEvent(AvailabilityChangeEvent<ReadinessState> event) {
     ready = event.getState() == ReadinessState.ACCEPTING_TRAFFIC;
-    if (!running) {
-      return;
+    if (running && state.isUp()) {
+      reportReadiness();
     }
+  }
 
+  private void reportReadiness() {
     try {
       registrar.setStatus(instance.get(), ready ? "UP" : "DOWN");
     } catch (TenureException | IllegalStateException e) {
@@ -82,9 +168,14 @@ class RegistrationLifecycle
   /** Deregisters, and then gives clients time to notice before the port closes. */
   @Override
   public synchronized void stop() {
+    boolean wasRegistered = running && state.isUp();
     running = false;
-    registrar.deregister(instance.get());
+    state = UNREGISTERED;
+    if (!wasRegistered) {
+      return;
+    }
 
+    registrar.deregister(instance.get());
     try {
       Thread.sleep(shutdownDelay.toMillis());
     } catch (InterruptedException e) {
@@ -93,7 +184,7 @@ class RegistrationLifecycle
   }
 
   @Override
-  public synchronized boolean isRunning() {
+  public boolean isRunning() {
     return running;
   }
 }

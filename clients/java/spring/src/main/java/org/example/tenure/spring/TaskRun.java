@@ -20,7 +20,7 @@ final class TaskRun {
   private final TaskKey key;
   private final boolean isQuick;
   private final boolean isLimited;
-  private final Thread thread = Thread.currentThread();
+  private final TaskThread thread = TaskThread.current();
   private LockConfiguration task;
   private Future<?> timer = new CompletableFuture<>();
   private volatile boolean hasEnded;
@@ -48,6 +48,7 @@ final class TaskRun {
       throw e;
     }
 
+    held.onLost(reason -> interruptAtShutdown());
     startTimer();
     return true;
   }
@@ -97,12 +98,19 @@ final class TaskRun {
   }
 
   boolean isOnThisThread() {
-    return thread.equals(Thread.currentThread());
+    return thread.isCurrent();
   }
 
   /** Returns whether the run has expired, and its thread has died or now takes its lock again. */
   boolean isAbandoned(String nextLock) {
     return hasEnded && (!thread.isAlive() || (isOnThisThread() && held.name().equals(nextLock)));
+  }
+
+  /** Leaves a task whose lock is really lost alone, because its key still protects it. */
+  private synchronized void interruptAtShutdown() {
+    if (!hasEnded && !held.remaining().isZero()) {
+      thread.interrupt(held);
+    }
   }
 
   private Instant lockedUntil(LockConfiguration configuration) {

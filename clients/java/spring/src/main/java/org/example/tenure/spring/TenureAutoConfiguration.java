@@ -1,27 +1,24 @@
 package org.example.tenure.spring;
 
-import java.time.Duration;
 import java.util.EnumSet;
 import java.util.Set;
 import net.javacrumbs.shedlock.core.LockProvider;
 import org.example.tenure.Tenure;
 import org.example.tenure.spring.TenureLockProvider.Option;
 import org.springframework.beans.factory.BeanFactory;
-import org.springframework.beans.factory.DisposableBean;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
+import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.integration.support.locks.LockRegistry;
 import org.springframework.transaction.TransactionExecutionListener;
 
-/**
- * The client, the lifecycle of latches, and the lock adapters for the frameworks on the class path.
- */
+/** The client, the lifecycles, and the lock adapters for the frameworks on the class path. */
 @AutoConfiguration
 @ConditionalOnProperty(name = "tenure.enabled", matchIfMissing = true)
 @EnableConfigurationProperties(TenureProperties.class)
@@ -30,29 +27,21 @@ public final class TenureAutoConfiguration {
 
   @Configuration(proxyBeanMethods = false)
   @ConditionalOnMissingBean(Tenure.class)
-  static class Client implements DisposableBean {
-    private final Tenure tenure;
-    private final Duration grace;
-
-    Client(TenureProperties properties, BeanFactory beans) {
-      grace = properties.parsedShutdownGrace();
-      tenure = properties.newClient(beans);
-    }
-
-    @Bean(destroyMethod = "")
-    Tenure tenure() {
-      return tenure;
-    }
-
-    /** Gives tasks time to finish, because Spring may destroy their executor after the client. */
-    @Override
-    public void destroy() {
-      tenure.close(grace);
+  static class Client {
+    @Bean
+    Tenure tenure(TenureProperties properties, BeanFactory beans) {
+      return properties.newClient(beans);
     }
   }
 
   @Configuration(proxyBeanMethods = false)
-  static class Latches {
+  static class Lifecycles {
+    @Bean
+    ClientLifecycle tenureClientLifecycle(
+        ConfigurableApplicationContext context, TenureProperties properties) {
+      return new ClientLifecycle(context, properties.parsedShutdownGrace());
+    }
+
     @Bean(LatchLifecycle.NAME)
     LatchLifecycle tenureLatchLifecycle(
         ConfigurableListableBeanFactory beans, TenureProperties properties) {

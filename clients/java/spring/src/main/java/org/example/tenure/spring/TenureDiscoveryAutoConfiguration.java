@@ -127,11 +127,13 @@ public final class TenureDiscoveryAutoConfiguration {
     }
 
     @Override
-    public synchronized void start() {
-      super.start();
-      if (isRunning()) {
-        announce.run();
-      }
+    boolean isRequired() {
+      return true;
+    }
+
+    @Override
+    void announce() {
+      announce.run();
     }
   }
 }

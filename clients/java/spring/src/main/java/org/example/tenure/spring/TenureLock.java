@@ -2,6 +2,7 @@ package org.example.tenure.spring;
 
 import java.time.Duration;
 import java.util.HashSet;
+import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
@@ -132,9 +133,11 @@ public class TenureLock implements Lock {
     return new TenureLock(remote.lockDelay(delay), name, inUse);
   }
 
-  /** Throws {@code LostException} if the current thread holds a lock that is lost. */
-  static void checkThisThread() {
-    OWNED.get().forEach(TenureLock::checkNotLost);
+  /** Does the same as {@link Held#commitCheck} for the locks that the current thread holds. */
+  static Runnable commitCheck() {
+    List<Held> lost = OWNED.get().stream().filter(held -> held.remaining().isZero()).toList();
+    return () ->
+        OWNED.get().stream().filter(held -> !lost.contains(held)).forEach(TenureLock::checkNotLost);
   }
 
   /** Does the same as {@link Held#check}, but passes while the client is merely closing. */

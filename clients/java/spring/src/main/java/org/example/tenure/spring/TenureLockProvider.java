@@ -18,6 +18,8 @@ import org.example.tenure.Tenure;
 /**
  * ShedLock's locks. A task needs both a lock and the key of the same name. The lock protects it
  * beyond {@code lockAtMostFor}, and the key until then, even if the lock is lost.
+ *
+ * <p>A client that shuts down interrupts the tasks that outlast its grace period.
  */
 public final class TenureLockProvider implements ExtensibleLockProvider {
   /** A way to resume a task sooner, at the risk of overlapping runs. */
@@ -79,7 +81,16 @@ public final class TenureLockProvider implements ExtensibleLockProvider {
     }
 
     long revision = previous.map(KeyValue::modRevision).orElse(0L);
-    return tenure.lock(name).tryAcquire().flatMap(held -> start(task, held, revision));
+    return tryAcquire(name).flatMap(held -> start(task, held, revision));
+  }
+
+  private Optional<Held> tryAcquire(String name) {
+    try {
+      return tenure.lock(name).tryAcquire();
+    } catch (IllegalStateException e) {
+      // Some schedulers still fire while the client shuts down. The run is left to other instances.
+      return Optional.empty();
+    }
   }
 
   private Optional<SimpleLock> start(LockConfiguration task, Held held, long revision) {

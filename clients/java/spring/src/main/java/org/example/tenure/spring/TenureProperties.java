@@ -22,8 +22,8 @@ import org.springframework.util.Assert;
  *     to a faster member.
  * @param ttl Time for which the session and the instance of a dead process remain.
  * @param timeout Limit of an ordinary call with its retries.
- * @param shutdownGrace Time that closing waits for the listeners of latches, and for held locks
- *     before it asks their code to stop.
+ * @param shutdownGrace Time that the listeners of latches, and then the work under locks, get to
+ *     finish at shutdown.
  * @param checkInterval Time between checks of the connection, and between Gateway's route updates.
  * @param user User to authenticate as.
  * @param password Password of the user.
@@ -35,7 +35,7 @@ import org.springframework.util.Assert;
  *     lockAtMostFor.
  * @param shedlockEnforceAtMostFor Whether a task is free at lockAtMostFor, even if it still runs.
  * @param lockRegistryPrefix Prefix of the LockRegistry's locks.
- * @param guardTransactions Whether to roll back transactions whose thread has lost its lock.
+ * @param guardTransactions Whether to roll back transactions that are open when their lock is lost.
  */
 @ConfigurationProperties(prefix = "tenure", ignoreUnknownFields = false)
 record TenureProperties(

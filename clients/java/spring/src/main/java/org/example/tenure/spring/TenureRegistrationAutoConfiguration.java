@@ -1,7 +1,5 @@
 package org.example.tenure.spring;
 
-import org.apache.commons.logging.Log;
-import org.apache.commons.logging.LogFactory;
 import org.example.tenure.Tenure;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
@@ -24,8 +22,6 @@ import org.springframework.core.env.Environment;
 @ConditionalOnMissingBean(type = "org.example.tenure.spring.TenureServiceRegistry")
 @ConditionalOnBean(ClusterMonitor.class)
 public final class TenureRegistrationAutoConfiguration {
-  private static final Log LOG = LogFactory.getLog(RegistrationLifecycle.class);
-
   @Bean
   RegistrationLifecycle tenureRegistrationLifecycle(
       Tenure tenure,
@@ -36,16 +32,6 @@ public final class TenureRegistrationAutoConfiguration {
         new Registrar(tenure, properties.parsedTtl()),
         () -> new LocalInstance(properties.discovery(), environment).describe(),
         properties.discovery(),
-        readiness) {
-      /** Only logs a failure, because version 0.3.0 starts such an application unregistered. */
-      @Override
-      public synchronized void start() {
-        try {
-          super.start();
-        } catch (RuntimeException e) {
-          LOG.error("the application runs unregistered despite tenure.discovery.enabled", e);
-        }
-      }
-    };
+        readiness);
   }
 }

@@ -1,6 +1,7 @@
 package org.example.tenure.spring;
 
 import java.util.ArrayList;
+import java.util.List;
 import org.example.tenure.Held;
 import org.jspecify.annotations.Nullable;
 import org.springframework.beans.factory.config.BeanPostProcessor;
@@ -12,8 +13,9 @@ import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
- * Rolls back transactions whose thread has lost its grant. Spring commits after a checked
- * exception, so the interrupt that announces a loss would otherwise commit half of the work.
+ * Rolls back the transactions that are open when their thread loses its grant. Spring commits after
+ * a checked exception, so the interrupt that announces a loss would otherwise commit half of the
+ * work.
  */
 final class TransactionGuard implements BeanPostProcessor, TransactionExecutionListener {
   @Override
@@ -36,15 +38,16 @@ final class TransactionGuard implements BeanPostProcessor, TransactionExecutionL
         && transaction.isNewTransaction()
         && !transaction.isReadOnly()
         && TransactionSynchronizationManager.isSynchronizationActive()) {
-      TransactionSynchronizationManager.registerSynchronization(new Check(Held.commitCheck()));
+      List<Runnable> checks =
+          List.of(Held.commitCheck(), TenureLock.commitCheck(), TaskThread.current().commitCheck());
+      TransactionSynchronizationManager.registerSynchronization(new Checks(checks));
     }
   }
 
-  private record Check(Runnable enclosingGrants) implements TransactionSynchronization {
+  private record Checks(List<Runnable> checks) implements TransactionSynchronization {
     @Override
     public void beforeCommit(boolean readOnly) {
-      enclosingGrants.run();
-      TenureLock.checkThisThread();
+      checks.forEach(Runnable::run);
     }
   }
 }

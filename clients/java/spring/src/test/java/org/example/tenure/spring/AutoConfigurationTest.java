@@ -99,6 +99,7 @@ class AutoConfigurationTest {
     assertEquals(
         Set.of(
             "tenure",
+            "tenureClientLifecycle",
             "tenureLatchLifecycle",
             "tenureLockProvider",
             "tenureLockRegistry",

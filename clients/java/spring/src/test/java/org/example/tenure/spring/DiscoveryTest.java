@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.sun.net.httpserver.HttpServer;
+import java.lang.reflect.Proxy;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.net.URI;
@@ -29,6 +30,7 @@ import org.springframework.cloud.client.discovery.DiscoveryClient;
 import org.springframework.cloud.client.discovery.event.HeartbeatEvent;
 import org.springframework.cloud.client.discovery.event.HeartbeatMonitor;
 import org.springframework.cloud.client.serviceregistry.Registration;
+import org.springframework.cloud.client.serviceregistry.ServiceRegistry;
 import org.springframework.cloud.consul.serviceregistry.ConsulAutoServiceRegistration;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
@@ -82,6 +84,42 @@ class DiscoveryTest {
           var reactive = new TenureReactiveDiscoveryClient(observer.getBean(Tenure.class))) {
         assertEquals(List.of(found), reactive.getInstances("web").collectList().block());
       }
+    }
+  }
+
+  @Test
+  void applicationThatStartsInAnOutageRegistersAfterIt() throws Exception {
+    ConfigurableApplicationContext started;
+    try (var outage = SecuredServer.SHARED.freeze()) {
+      started = instance(Application.class, "tenure.timeout=2s", "tenure.check-interval=50ms");
+    }
+
+    try (var web = started) {
+      awaitInstances(1);
+      await(() -> MonitoringTest.status(web).equals("UP"));
+    }
+  }
+
+  /** Leaves the registration to the lifecycle that needs no Spring Cloud. */
+  static class OtherRegistry {
+    @Bean
+    ServiceRegistry<?> otherRegistry() {
+      return (ServiceRegistry<?>)
+          Proxy.newProxyInstance(
+              getClass().getClassLoader(),
+              new Class<?>[] {ServiceRegistry.class},
+              (proxy, method, arguments) ->
+                  method.getDeclaringClass() == Object.class
+                      ? method.invoke(this, arguments)
+                      : null);
+    }
+  }
+
+  @Test
+  void refusedRegistrationIsDown() throws Exception {
+    try (var web = instance(OtherRegistry.class, "tenure.discovery.service=forbidden")) {
+      await(() -> web.getBean(ClusterMonitor.class).state().isUp());
+      assertEquals("DOWN", MonitoringTest.status(web));
     }
   }
 

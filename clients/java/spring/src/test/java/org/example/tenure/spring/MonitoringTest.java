@@ -23,7 +23,7 @@ import org.springframework.core.env.StandardEnvironment;
 
 @Timeout(180)
 class MonitoringTest {
-  private static String status(ConfigurableApplicationContext context) {
+  static String status(ConfigurableApplicationContext context) {
     return context.getBean(HealthEndpoint.class).healthForPath("tenure").getStatus().getCode();
   }
 

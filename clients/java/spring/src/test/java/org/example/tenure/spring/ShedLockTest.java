@@ -30,8 +30,10 @@ import org.junit.jupiter.api.AutoClose;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.springframework.context.ConfigurableApplicationContext;
+import org.springframework.context.annotation.Bean;
 import org.springframework.scheduling.annotation.EnableScheduling;
 import org.springframework.scheduling.annotation.Scheduled;
+import org.springframework.scheduling.concurrent.SimpleAsyncTaskScheduler;
 
 @Timeout(180)
 class ShedLockTest {
@@ -235,6 +237,34 @@ class ShedLockTest {
     assertFalse(rivalRuns("stubborn"));
     Stubborn.mayReturn.release();
     await(() -> rivalRuns("stubborn"));
+  }
+
+  /** A task that obeys interrupts, on a scheduler that sends none. */
+  @EnableScheduling
+  @EnableSchedulerLock(defaultLockAtMostFor = "1h")
+  static class Obedient {
+    static final Semaphore started = new Semaphore(0);
+
+    @Bean
+    static SimpleAsyncTaskScheduler taskScheduler() {
+      return new SimpleAsyncTaskScheduler();
+    }
+
+    @Scheduled(initialDelay = 0)
+    @SchedulerLock(name = "obedient")
+    public void run() throws InterruptedException {
+      started.release();
+      new Semaphore(0).acquire();
+    }
+  }
+
+  @Test
+  void shutdownInterruptsATaskAndFreesIt() throws Exception {
+    try (var closing = Application.start(Obedient.class, "tenure.shutdown-grace=100ms")) {
+      Obedient.started.acquire();
+    }
+
+    await(() -> rivalRuns("obedient"));
   }
 
   @Test

@@ -4,9 +4,14 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.time.Duration;
+import java.time.Instant;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.FutureTask;
 import javax.sql.DataSource;
+import net.javacrumbs.shedlock.core.LockConfiguration;
+import net.javacrumbs.shedlock.core.LockProvider;
+import net.javacrumbs.shedlock.core.SimpleLock;
 import org.example.tenure.LostException;
 import org.example.tenure.Task;
 import org.example.tenure.Tenure;
@@ -110,7 +115,41 @@ class TransactionTest {
   }
 
   @Test
-  void lostLockOfTheRegistryPreventsCommitsUntilItIsUnlocked() throws Exception {
+  void failureCanBeRecordedAfterALoss() {
+    try (var context = Application.start(Database.class)) {
+      Ledger ledger = context.getBean(Ledger.class);
+      Task<Exception> task =
+          held -> {
+            Step loss = () -> awaitInterruptBy(() -> SecuredServer.SHARED.revoke(held));
+            assertThrows(LostException.class, () -> ledger.transfer(loss));
+            ledger.transfer(() -> {});
+          };
+
+      assertThrows(
+          LostException.class, () -> context.getBean(Tenure.class).lock("app/ledger").run(task));
+      assertEquals(2, ledger.entries());
+    }
+  }
+
+  @Test
+  @Timeout(60)
+  void shutdownRollsBackTheShedLockTaskThatItInterrupts() throws Exception {
+    try (var context = Application.start(Database.class)) {
+      Ledger ledger = context.getBean(Ledger.class);
+      Tenure tenure = context.getBean(Tenure.class);
+      var task = new LockConfiguration(Instant.now(), "ledger", Duration.ofHours(1), Duration.ZERO);
+      SimpleLock lock = context.getBean(LockProvider.class).lock(task).orElseThrow();
+
+      assertThrows(
+          LostException.class, () -> ledger.transfer(() -> awaitInterruptBy(tenure::close)));
+      ledger.transfer(() -> {});
+      lock.unlock();
+      assertEquals(2, ledger.entries());
+    }
+  }
+
+  @Test
+  void lostLockOfTheRegistryRollsBackOnlyTheOpenTransaction() throws Exception {
     try (var context = Application.start(Database.class)) {
       Ledger ledger = context.getBean(Ledger.class);
       TenureLock lock = context.getBean(TenureLockRegistry.class).obtain("app/ledger");
@@ -119,8 +158,8 @@ class TransactionTest {
       assertThrows(
           LostException.class,
           () -> ledger.transfer(() -> SecuredServer.SHARED.revoke(lock.held())));
-      assertThrows(LostException.class, lock::unlock);
       ledger.transfer(() -> {});
+      assertThrows(LostException.class, lock::unlock);
       assertEquals(2, ledger.entries());
     }
   }
