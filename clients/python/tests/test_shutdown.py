@@ -181,6 +181,23 @@ def test_a_signal_handler_ends_the_worker_loops(endpoints: str, other: Client, n
     assert is_free(other, name) and is_free(other, f"{name}/2")
 
 
+def test_a_signal_handler_does_not_hold_up_the_interrupted_job(db: Client, name: str) -> None:
+    may_end = threading.Event()
+    slow = background(db.lock(f"{name}/slow").once, lambda *_: may_end.wait(PATIENCE), per=3600)
+    eventually(db.lock(f"{name}/slow").last_run)
+
+    def job(held: Locked, _run: Run) -> None:
+        db.shutdown(LONG)
+        assert not slow.done()
+        held.check()
+
+    try:
+        db.lock(name).once(job, per=3600)
+    finally:
+        may_end.set()
+    slow.result(PATIENCE)
+
+
 @only_real
 def test_a_signal_handler_returns_although_it_blocks_the_log(endpoints: str, name: str) -> None:
     source = """

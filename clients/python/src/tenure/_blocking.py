@@ -93,10 +93,10 @@ class Client:
         then recorded as failed. A grant from `acquire` or `stand` counts as work of its thread until it is
         released.
 
-        Return when no other thread works any more, or 5 s after the grace period; the rest continues in the
+        Return when no work runs any more, or 5 s after the grace period; the rest continues in the
         background. `close` or another call can shorten the grace period. Leaving `with` waits for it.
 
-        Safe in a signal handler. Work that the signal has interrupted continues when the handler returns.
+        Safe in a signal handler. If the calling thread has work itself, return at once to let that continue.
         """
         scopes = self._client._scopes
         scopes.shutdown.begin(grace)
@@ -107,8 +107,12 @@ class Client:
         if blocked_loop := asyncio._get_running_loop():
             callers |= asyncio.all_tasks(blocked_loop)
 
+        # Waiting would use up the grace period of the caller's own work.
+        has_work = any(grant.acquirer in callers for grant in scopes.shutdown.work())
+        must_return = _threads.is_in_hub() or (has_work and math.isfinite(to_seconds(grace)))
+
         # A signal may have interrupted code that holds a mutex which the loop needs, such as a log's.
-        limit = 0 if _threads.is_in_hub() else to_seconds(grace) + scopes.options.timeout
+        limit = 0 if must_return else to_seconds(grace) + scopes.options.timeout
         with contextlib.suppress(TimeoutError):
             run(scopes.shut_down(grace, callers), timeout=limit)
 
