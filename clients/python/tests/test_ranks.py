@@ -123,6 +123,35 @@ def test_failing_function_is_ineligible_and_logged_once_per_outage(quick, name, 
         assert "failed with" in complaints(caplog)[-1]
 
 
+def test_wrong_type_reaches_standard_error_without_a_log(quick, name, term, monkeypatch, capfd):
+    with monkeypatch.context() as patch:
+        patch.setattr("logging.root.handlers", [])
+        stand(quick, name, Rank("7"))
+        eventually(lambda: "a rank must be a signed 64-bit integer" in capfd.readouterr().err)
+
+
+def test_function_too_slow_for_the_settling_period_warns_once(quick, name, term, caplog):
+    rank = Rank(5)
+
+    def slow():
+        time.sleep(0.7)
+        return rank()
+
+    def warnings():
+        return [message for message in caplog.messages if "an outdated rank may decide" in message]
+
+    post("/v1/elections/policy", name=name, set={"settle_s": 60})
+    stand(quick, name, slow)
+    rank.wait_for_readings(3)
+    assert warnings() == []
+
+    post("/v1/elections/policy", name=name, set={"settle_s": 1})
+    eventually(warnings)
+    rank.wait_for_readings(2)
+    assert len(warnings()) == 1
+    assert f"run `tenure policy election {name} --settle " in warnings()[0]
+
+
 def test_hanging_function_is_not_called_again_and_its_late_result_is_discarded(
     endpoints, name, term, requests, caplog
 ):

@@ -7,12 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
-import os
 
-from .. import _clock, _threads
-from .._callbacks import log
+from .. import _clock
+from .._warnings import warn
 from .host import Spawn
 from .members import Members
 from .pool import Pool
@@ -105,19 +103,4 @@ class SplitDetector:
         )
         if text not in self._reported:
             self._reported.add(text)
-            _report(text)
-
-
-def _report(text: str) -> None:
-    """Log a warning, or write it to standard error if the application has no log."""
-    log.warning("%s", text)
-
-    def write() -> None:
-        # A daemon thread that holds the lock of `sys.stderr` would abort the interpreter's exit.
-        with contextlib.suppress(OSError):
-            os.write(2, f"tenure: {text}\n".encode())
-
-    if all(isinstance(handler, logging.NullHandler) for handler in log.handlers + logging.root.handlers):
-        # A full pipe must not block renewals.
-        with contextlib.suppress(RuntimeError):
-            _threads.start_native("tenure-warning", write)
+            warn(text)

@@ -108,6 +108,7 @@ class Election:
         If `rank` is a function, it is called every third of the TTL while the candidate waits, and
         twice a second during a vacancy. If it returns `None`, raises an exception or takes longer than
         a third of the TTL, the candidate is ineligible. Unless it is a coroutine, it runs in a thread.
+        A warning is logged once if a call takes more than half of the election's settling period.
         """
         identity = id or f"{socket.gethostname()}-{secrets.token_hex(4)}"
         candidate = Candidate(identity, value, priority, 0 if callable(rank) else rank, dict(labels or {}))

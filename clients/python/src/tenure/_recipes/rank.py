@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import itertools
+import math
 import operator
 from collections.abc import Awaitable
 from typing import Any, Callable, Optional, Union
@@ -17,12 +18,15 @@ from .._callbacks import log
 from .._connection.responses import Message
 from .._holder.acquisition import Acquisition
 from .._latch import Latch, ignore_error, wait_any
+from .._warnings import warn
 from ..errors import Error
 
 RankFunction = Callable[[], Union[int, Awaitable[Optional[int]], None]]
 
 #: Seconds between two readings while the election is vacant.
 _VACANT_INTERVAL = 0.5
+#: Seconds up to which a reading suits any settling period.
+_QUICK_READING = 0.5
 _RANKS = range(-(2**63), 2**63)
 #: Shared by all candidacies, so that a delayed update cannot block those of a later one.
 _sequence = itertools.count(1)
@@ -48,6 +52,7 @@ class LiveRank:
         #: The latest call in a thread, which cannot be cancelled.
         self._blocking_call: asyncio.Future[Any] | None = None
         self._is_failing = False
+        self._was_too_slow = False
         #: The latest update got no response, so it may have been applied, or may be later.
         self._is_in_doubt = False
 
@@ -69,7 +74,7 @@ class LiveRank:
             cause = f"has not returned after {timeout:.1f} s"
             if done:
                 cause = "was cancelled" if call.cancelled() else f"failed with {call.exception()!r}"
-            log.warning("ineligible in election %s: the rank function %s", self._election, cause)
+            warn(f"ineligible in election {self._election}: the rank function {cause}")
         return None
 
     async def report(self, campaign: Acquisition, identity: Message, first: int | None, taken: float) -> None:
@@ -87,11 +92,32 @@ class LiveRank:
 
                 taken = _clock.now()
                 reading = await self.read(interval)
+                took = _clock.now() - taken
+                if reading is not None and took > _QUICK_READING and not self._was_too_slow:
+                    campaign.cluster.spawn(self._warn_if_too_slow(campaign, took))
+
                 if reading != sent or self._is_in_doubt:
                     await self._update(campaign, identity, reading)
                     sent = reading
         finally:
             observing.cancel()
+
+    async def _warn_if_too_slow(self, campaign: Acquisition, took: float) -> None:
+        try:
+            response = await campaign.call("/v1/elections/leader", {"name": self._election, "detail": True})
+        except Error:
+            # The next slow reading asks again.
+            return
+
+        # A vacancy may begin during a reading, so two must fit.
+        needed = math.ceil(2 * took)
+        settle = int(response.get("policy", {}).get("settle_s", 0))
+        if 0 < settle < needed and not self._was_too_slow:
+            self._was_too_slow = True
+            warn(
+                f"reading the rank for election {self._election} took {took:.1f}s, so an outdated rank may"
+                f" decide; run `tenure policy election {self._election} --settle {needed}s`"
+            )
 
     async def _call(self) -> int | None:
         if inspect.iscoroutinefunction(self._function):

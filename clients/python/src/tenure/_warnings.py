@@ -1,0 +1,25 @@
+"""Warnings that must be seen even if the application has set up no log."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+
+from . import _threads
+from ._callbacks import log
+
+
+def warn(text: str) -> None:
+    """Log a warning, or write it to standard error if the application has no log."""
+    log.warning("%s", text)
+
+    def write() -> None:
+        # A daemon thread that holds the lock of `sys.stderr` would abort the interpreter's exit.
+        with contextlib.suppress(OSError):
+            os.write(2, f"tenure: {text}\n".encode())
+
+    if all(isinstance(handler, logging.NullHandler) for handler in log.handlers + logging.root.handlers):
+        # A full pipe must not block renewals.
+        with contextlib.suppress(RuntimeError):
+            _threads.start_native("tenure-warning", write)
