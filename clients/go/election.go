@@ -37,7 +37,8 @@ type Candidate struct {
 	// third of the TTL, and every 500 ms during a vacancy. The candidate cannot be elected while the
 	// function returns ErrIneligible or another error, panics, or takes more than a third of the TTL.
 	// Its context then ends, and it is not called again before it has returned. With a settling period in
-	// the election's policy, the ranks from after the leader's end decide.
+	// the election's policy, the ranks from after the leader's end decide. A warning is logged once if a
+	// call takes more than half of that period.
 	LiveRank func(context.Context) (int64, error) `json:"-"`
 	// Ineligible is set in the results of Candidates, and ignored by Lead and Run.
 	Ineligible bool

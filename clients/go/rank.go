@@ -19,6 +19,9 @@ import (
 // vacantInterval is the time between two readings while the election is vacant.
 const vacantInterval = 500 * time.Millisecond
 
+// quickReading is the time up to which a reading suits any settling period.
+const quickReading = 500 * time.Millisecond
+
 // ErrIneligible is returned by a candidate's LiveRank function to decline. Unlike other errors, it is
 // not logged.
 var ErrIneligible = errors.New("the candidate is ineligible")
@@ -44,6 +47,8 @@ type liveRank struct {
 	// isUnconfirmed is set if the last update got no response. It may still be applied, also to a later
 	// candidacy.
 	isUnconfirmed bool
+	// wasTooSlow is set by the warning about the settling period, which has its own goroutine.
+	wasTooSlow atomic.Bool
 }
 
 // newLiveRank returns nil if the candidate has a fixed rank.
@@ -90,6 +95,9 @@ func (r *liveRank) observe(ctx context.Context, vacancies chan<- bool) {
 
 // follow takes readings until the context ends, and sends those that differ from the server's.
 func (r *liveRank) follow(ctx context.Context, session *Session, id string, sent reading, vacancies <-chan bool) {
+	var checks sync.WaitGroup
+	defer checks.Wait()
+
 	isVacant := false
 	lastRead := now()
 	for {
@@ -113,10 +121,30 @@ func (r *liveRank) follow(ctx context.Context, session *Session, id string, sent
 		if ctx.Err() != nil {
 			return
 		}
+		if took := lastRead.elapsed(); latest.isEligible && took > quickReading && !r.wasTooSlow.Load() {
+			checks.Go(func() { r.warnIfTooSlow(ctx, took) })
+		}
 		if latest != sent || r.isUnconfirmed {
 			r.send(ctx, session, id, latest)
 			sent = latest
 		}
+	}
+}
+
+// warnIfTooSlow warns once if a reading that took this long could miss the settling period. A vacancy
+// may begin during a reading, so two must fit.
+func (r *liveRank) warnIfTooSlow(ctx context.Context, took time.Duration) {
+	client, name := r.election.client, r.election.name
+	in, out := &wire.ElectionLeaderRequest{Name: name, Detail: true}, &wire.ElectionLeaderResponse{}
+	if client.do(ctx, call{method: "/tenure.v1.Elections/Leader", in: in, out: out}) != nil {
+		return
+	}
+
+	settle, needed := out.GetPolicy().GetSettleS(), roundUp(2*took, time.Second)
+	if 0 < settle && settle < needed && !r.wasTooSlow.Swap(true) {
+		client.log(slog.LevelWarn, fmt.Sprintf(
+			"reading the rank for election %s took %.1fs, so an outdated rank may decide; "+
+				"run `tenure policy election %s --settle %ds`", name, took.Seconds(), name, needed))
 	}
 }
 

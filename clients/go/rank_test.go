@@ -284,3 +284,37 @@ func TestCandidateCanBeEncodedAsJSON(t *testing.T) {
 	_, err := json.Marshal(tenure.Candidate{})
 	must(t, err)
 }
+
+func TestRankFunctionTooSlowForTheSettlingPeriodWarnsOnce(t *testing.T) {
+	var settle atomic.Int64
+	settle.Store(2)
+	r := standBehindLeader(t, cluster(t), intercept("/Leader", func(call exchange) error {
+		err := call.pass()
+		if call.in.(*wire.ElectionLeaderRequest).GetDetail() {
+			call.out.(*wire.ElectionLeaderResponse).Policy = &wire.ElectionPolicy{SettleS: settle.Load()}
+		}
+		return err
+	}))
+	warnings := 0
+	countWarnings := func() int {
+		for len(r.log) > 0 {
+			if line := <-r.log; strings.Contains(line, "an outdated rank may decide") {
+				equal(t, strings.Contains(line, "`tenure policy election "+t.Name()+" --settle 2s`"), true)
+				warnings++
+			}
+		}
+		return warnings
+	}
+
+	r.set(func(context.Context) (int64, error) {
+		time.Sleep(700 * time.Millisecond)
+		return 100, nil
+	})
+	r.awaitReadings(t, 2)
+	equal(t, countWarnings(), 0)
+
+	settle.Store(1)
+	eventually(t, "the warning is logged", func() bool { return countWarnings() > 0 })
+	r.awaitReadings(t, 2)
+	equal(t, countWarnings(), 1)
+}
