@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test, type TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { BusyError, type RankFunction, type TenureOptions } from "../src/index.js";
 import {
@@ -232,4 +233,22 @@ test("a candidacy after a lost session starts with a new reading", async (t) => 
   replica.read = () => 9000;
   suspend(t, 61_000);
   await until(async () => (await candidates(replica.name))[0]?.rank === "9000");
+});
+
+test("a function that is too slow for the settling period warns once", async (t) => {
+  const replica = await new Replica().standBehindLeader(t);
+  const settle = (seconds: number) =>
+    post("/v1/elections/policy", { name: replica.name, set: { settle_s: seconds } });
+  const warnings = () => replica.warnings.filter((text) => text.includes("an outdated rank may decide"));
+
+  await settle(2);
+  replica.read = () => sleep(700, 100);
+  await replica.awaitReadings(2);
+  assert.deepEqual(warnings(), []);
+
+  await settle(1);
+  await until(() => warnings().length > 0);
+  await replica.awaitReadings(2);
+  assert.equal(warnings().length, 1);
+  assert.ok(warnings()[0]!.endsWith(`run \`tenure policy election ${replica.name} --settle 2s\``));
 });

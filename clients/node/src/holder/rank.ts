@@ -8,6 +8,8 @@ import type { Session } from "./session.js";
 
 /** The time between two readings while the election is vacant. */
 const VACANT_INTERVAL_MS = 500;
+/** The time up to which a reading suits any settling period. */
+const QUICK_READING_MS = 500;
 /** The least time that a wait limit leaves for the first reading. */
 const FIRST_READING_MIN_MS = 2000;
 /** The stream of an observer has a heartbeat every 10 s. */
@@ -35,6 +37,7 @@ export class LiveRank {
   #isFailing = false;
   /** The last update got no response. It may still be applied, also to a later candidacy. */
   #isUnconfirmed = false;
+  #wasTooSlow = false;
 
   constructor(cluster: Cluster, name: string, candidate: string, read: (signal: AbortSignal) => unknown) {
     this.#cluster = cluster;
@@ -73,12 +76,38 @@ export class LiveRank {
       const latest = await this.#takeReading(limitMs, stops);
       if (isStopped(stops)) return;
 
+      const tookMs = now() - lastRead;
+      if (!latest.ineligible && tookMs > QUICK_READING_MS && !this.#wasTooSlow) {
+        void this.#warnIfTooSlow(tookMs, stops);
+      }
+
       // Only an ineligible reading has no rank.
       if (latest.rank !== sent.rank || this.#isUnconfirmed) {
         await this.#send(session, latest, stops);
         sent = latest;
       }
     }
+  }
+
+  /** Warns once if a reading that took this long could miss the settling period. Never throws. */
+  async #warnIfTooSlow(tookMs: number, stops: Stops): Promise<void> {
+    type Response = { policy?: { settle_s?: string } };
+    const name = this.#name;
+    const response = await this.#cluster
+      .call<Response>("/v1/elections/leader", { name, detail: true }, { stops })
+      .catch(() => undefined);
+
+    // A vacancy may begin during a reading, so two must fit.
+    const neededS = Math.ceil((2 * tookMs) / 1000);
+    const settleS = Number(response?.policy?.settle_s ?? 0);
+    if (settleS === 0 || settleS >= neededS || this.#wasTooSlow) return;
+
+    this.#wasTooSlow = true;
+    const took = `${(tookMs / 1000).toFixed(1)}s`;
+    this.#cluster.settings.warn(
+      `reading the rank for election ${name} took ${took}, so an outdated rank may decide`,
+      new Error(`run \`tenure policy election ${name} --settle ${neededS}s\``),
+    );
   }
 
   /** Reports whether the election is vacant, at each change, until a stop. */

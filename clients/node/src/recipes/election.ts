@@ -31,7 +31,8 @@ export interface CandidateOptions {
    * A function is called before each candidacy, and while the candidate waits: every third of the TTL, and
    * every 500 ms during a vacancy. If it throws or takes more than a third of the TTL, the candidate is
    * ineligible. The signal of a late call aborts, and the next call waits until it has settled. It must not
-   * block the event loop, which also renews the session.
+   * block the event loop, which also renews the session. A warning is logged once if a call takes more than
+   * half of the election's settling period.
    */
   rank?: Rank | RankFunction;
   /** A policy can require labels of the leader. */
