@@ -55,7 +55,8 @@ public final class Election {
    * starts until it has returned, so give the function a timeout of its own.
    *
    * <p>Set a settling period, as in {@code tenure policy election NAME --settle 2s}, so that the
-   * ranks after the old leader's end decide.
+   * ranks after the old leader's end decide. A warning is logged once if a call takes more than
+   * half of that period.
    */
   @CheckReturnValue
   public Election rank(Callable<OptionalLong> function) {

@@ -1,5 +1,6 @@
 package org.example.tenure;
 
+import java.util.Locale;
 import java.util.OptionalLong;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicLong;
@@ -10,6 +11,9 @@ import java.util.concurrent.atomic.AtomicLong;
  */
 final class LiveRank {
   private static final double VACANT_INTERVAL_SECONDS = 0.5;
+
+  /** The time up to which a reading suits any settling period. */
+  private static final double QUICK_READING_SECONDS = 0.5;
 
   /** The stream has a heartbeat every 10 s. */
   private static final double SILENCE_SECONDS_MAX = 13;
@@ -70,10 +74,39 @@ final class LiveRank {
 
       readAt = Clock.now();
       OptionalLong reading = function.read(session, life);
+      double took = Clock.now() - readAt;
+      if (reading.isPresent() && took > QUICK_READING_SECONDS && !function.wasTooSlow.get()) {
+        Threads.start(() -> warnIfTooSlow(claim.name(), took, life));
+      }
+
       if (isInDoubt || !reading.equals(sent)) {
         // The limit keeps an old reading from being retried when a new one is due.
         update(claim, reading, life.atMost(Math.min(interval, session.cluster.timeout)));
       }
+    }
+  }
+
+  /** Warns once if a reading that took so many seconds could miss the settling period. */
+  private void warnIfTooSlow(String name, double took, Limit life) {
+    Call call = session.call("/v1/elections/leader", Json.of("name", name).with("detail", true));
+    try {
+      Json response = session.cluster.send(call, life.atMost(session.cluster.timeout));
+      long settle = response.object("policy").number("settle_s");
+
+      // A vacancy may begin during a reading, so two must fit.
+      long needed = (long) Math.ceil(2 * took);
+      if (0 < settle && settle < needed && !function.wasTooSlow.getAndSet(true)) {
+        Log.warning(
+            String.format(
+                Locale.ROOT,
+                "reading the rank for election %1$s took %2$.1fs, so an outdated rank may decide;"
+                    + " run `tenure policy election %1$s --settle %3$ds`",
+                name,
+                took,
+                needed));
+      }
+    } catch (TenureException e) {
+      Log.debug("cannot read the policy of election " + name + ": " + e.getMessage());
     }
   }
 

@@ -13,6 +13,9 @@ final class RankFunction {
 
   private record Invocation(CompletableFuture<Result> result, double deadline) {}
 
+  /** Set by the warning about the settling period, which is not repeated in later candidacies. */
+  final AtomicBoolean wasTooSlow = new AtomicBoolean();
+
   private final String election;
   private final Callable<OptionalLong> function;
   private final AtomicBoolean isFailing = new AtomicBoolean();

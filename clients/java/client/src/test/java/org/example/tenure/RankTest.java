@@ -107,6 +107,27 @@ final class RankTest extends ClientTestBase {
   }
 
   @Test
+  void functionTooSlowForTheSettlingPeriodWarnsOnce() {
+    List<String> warnings = fixtures.warningsAbout("tenure policy election " + name);
+    function =
+        () -> {
+          Thread.sleep(700);
+          return OptionalLong.of(1);
+        };
+
+    post("/v1/elections/policy", Json.of("name", name).with("set", Json.of("settle_s", 2)));
+    stand(Duration.ofSeconds(3));
+    awaitCalls(2);
+    assertEquals(List.of(), warnings);
+
+    post("/v1/elections/policy", Json.of("name", name).with("set", Json.of("settle_s", 1)));
+    eventually(() -> !warnings.isEmpty());
+    awaitCalls(3);
+    assertEquals(1, warnings.size());
+    assertTrue(warnings.get(0).endsWith(" --settle 2s`"), warnings.get(0));
+  }
+
+  @Test
   void hangingFunctionIsNotCalledAgainAndDelaysNoRenewal() throws Exception {
     Tenure client = client(SHORT_TTL);
     Held lock = fixtures.own(client.lock(name).acquire());
