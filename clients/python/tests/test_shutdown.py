@@ -183,7 +183,7 @@ def test_a_signal_handler_ends_the_worker_loops(endpoints: str, other: Client, n
 
 def test_a_signal_handler_does_not_hold_up_the_interrupted_job(db: Client, name: str) -> None:
     may_end = threading.Event()
-    slow = background(db.lock(f"{name}/slow").once, lambda *_: may_end.wait(PATIENCE), per=3600)
+    slow = background(lambda: db.lock(f"{name}/slow").once(lambda *_: may_end.wait(PATIENCE), per=3600))
     eventually(db.lock(f"{name}/slow").last_run)
 
     def job(held: Locked, _run: Run) -> None:

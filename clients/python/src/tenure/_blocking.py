@@ -109,7 +109,7 @@ class Client:
 
         # Waiting would use up the grace period of the caller's own work.
         has_work = any(grant.acquirer in callers for grant in scopes.shutdown.work())
-        must_return = _threads.is_in_hub() or (has_work and math.isfinite(to_seconds(grace)))
+        must_return = _threads.is_in_hub() or (has_work and 0 < to_seconds(grace) < math.inf)
 
         # A signal may have interrupted code that holds a mutex which the loop needs, such as a log's.
         limit = 0 if must_return else to_seconds(grace) + scopes.options.timeout
