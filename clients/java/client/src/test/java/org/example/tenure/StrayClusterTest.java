@@ -30,8 +30,12 @@ final class StrayClusterTest extends ClientTestBase {
 
     Tenure.Builder builder = Tenure.builder(own.endpoint() + "," + stray.endpoint());
     client = fixtures.own(builder.orderedEndpoints(true).timeout(Duration.ofSeconds(8)).build());
-    client.cluster.members.current(Limit.after(60));
-    eventually(() -> client.cluster.members.all().size() == 2);
+
+    // On a busy machine, the second endpoint may be resolved first.
+    Members members = client.cluster.members;
+    Member first = members.current(Limit.after(60));
+    eventually(() -> members.all().size() == 2);
+    members.move(first, members.all().get(0));
     client.kv().get(name);
   }
 
