@@ -188,7 +188,7 @@ def test_a_signal_handler_does_not_hold_up_the_interrupted_job(db: Client, name:
 
     def job(held: Locked, _run: Run) -> None:
         db.shutdown(LONG)
-        assert not slow.done()
+        assert db.lock(f"{name}/slow").last_run().state == "started"
         held.check()
 
     try:
@@ -196,6 +196,28 @@ def test_a_signal_handler_does_not_hold_up_the_interrupted_job(db: Client, name:
     finally:
         may_end.set()
     slow.result(PATIENCE)
+
+
+@only_real
+def test_the_exit_waits_for_a_daemon_thread_in_its_grace_period(
+    endpoints: str, other: Client, name: str
+) -> None:
+    source = """
+        import sys, threading, time, tenure
+        db = tenure.Client(sys.argv[1], ttl=300)
+        started = threading.Event()
+        def job(held, _run):
+            started.set()
+            threading.main_thread().join()
+            time.sleep(0.5)
+            held.check()
+        threading.Thread(target=lambda: db.lock(sys.argv[2]).once(job, per=3600), daemon=True).start()
+        started.wait()
+        with db.lock(sys.argv[2] + "/main"):
+            db.shutdown(600)
+    """
+    run_program(source, endpoints, name)
+    assert other.lock(name).last_run().state == "succeeded"
 
 
 @only_real

@@ -97,5 +97,6 @@ fn eligibility_follows_the_rank_command_and_every_display_says_why() {
         std::fs::write(&script, text).unwrap();
         until(text, || ineligible() == expected);
     }
+    assert!(member.ok("why db").contains("has no settling period"));
     member.ok("transfer db --to near");
 }

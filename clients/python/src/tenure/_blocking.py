@@ -234,6 +234,12 @@ def _close_at_exit() -> None:
     """Release what the clients of this process hold, so that nobody has to wait for it to expire."""
     running = set(threading.enumerate()) - {threading.current_thread()}
 
+    async def finish_shutdowns() -> None:
+        # Daemon threads keep the rest of a grace period.
+        for scope in _scope.live.copy():
+            if scope.cluster.loop is asyncio.get_running_loop() and scope.shutdown.begun.reason:
+                await scope.shutdown.wait_for_threads(running)
+
     async def close_all() -> None:
         scopes = [scope for scope in _scope.live.copy() if scope.cluster.loop is asyncio.get_running_loop()]
         for session in [session for scope in scopes for session in scope.sessions]:
@@ -251,6 +257,7 @@ def _close_at_exit() -> None:
             scope.is_retired = True
 
     if _loop.is_started():
+        run(finish_shutdowns())
         _loop.exiting.set("exiting")
         run(close_all())
 

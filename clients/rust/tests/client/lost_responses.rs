@@ -54,9 +54,13 @@ async fn lost_write_response_gives_unknown_outcome_without_retry() {
 async fn unconditional_change_of_an_instance_is_not_repeated() {
     let cluster = Cluster::single();
     let proxy = Proxy::start(cluster.endpoint()).await;
-    let endpoints = format!("{},{}", proxy.endpoint, cluster.endpoint());
+    let other = Proxy::start(cluster.endpoint()).await;
+    let endpoints = format!("{},{}", proxy.endpoint, other.endpoint);
     let client = Client::with_options(&endpoints, short_timeouts()).unwrap().ordered_endpoints();
-    let _registered = client.registry().instance("web", "a").register().await.unwrap();
+    let _registered = cluster.client().registry().instance("web", "a").register().await.unwrap();
+    other.set(Mode::Cut);
+    client.kv().get("k").await.unwrap();
+    other.set(Mode::Pass);
 
     proxy.set(Mode::LoseReplies);
     let change = Some(Change::Maintenance(true));

@@ -102,7 +102,9 @@ async fn client_stays_with_its_cluster_and_never_adopts_one_that_served_beside_i
     let endpoints = format!("{},{},{}", own.proxy.endpoint, stray.proxy.endpoint, second.endpoint);
     let options = Options { request_timeout: Duration::from_secs(3), ..Options::default() };
     let client = Client::with_options(&endpoints, options).unwrap().ordered_endpoints();
+    [&stray.proxy, &second].iter().for_each(|proxy| proxy.set(Mode::Cut));
     assert_eq!(name(&client).await.unwrap(), "own");
+    [&stray.proxy, &second].iter().for_each(|proxy| proxy.set(Mode::Pass));
 
     own.proxy.set(Mode::Cut);
     assert_eq!(name(&client).await.unwrap(), "own");

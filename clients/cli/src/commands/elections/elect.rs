@@ -13,6 +13,7 @@ use tenure_client::{Client, Held, Term};
 use super::rank_command::RankCommand;
 use crate::child::options::StopOptions;
 use crate::child::{Job, Running, environment, outer_sessions, wait_for_loss};
+use crate::commands::inspection::{show, why};
 use crate::commands::locks::lock::{acquire_failure, close_session, open_session};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
@@ -109,6 +110,7 @@ impl Elect {
             .nested_in(outer_sessions());
         let mut candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
         if let Some(script) = self.rank_command.clone() {
+            tokio::spawn(warn_of_missing_settling(client.clone(), self.name.clone()));
             let command = Arc::new(RankCommand::new(script, self.ttl));
             candidate = candidate.rank_with(move || {
                 let command = command.clone();
@@ -199,5 +201,11 @@ impl Elect {
         let stop_request =
             async { format!("handover to {} requested", term.handover().await.to_candidate_id) };
         running.wait(wait_for_loss(&term), stop_request).await
+    }
+}
+
+async fn warn_of_missing_settling(client: Client, name: String) {
+    if show::inspect_election(&client, &name).await.is_ok_and(|state| why::lacks_settling(&state)) {
+        warn(&format!("the election {name} {}", why::describe_missing_settling(&name)));
     }
 }

@@ -67,7 +67,7 @@ class Scope:
         self.leases: dict[Session, Scopes] = {}
         self._followers: set[asyncio.Task[None]] = set()
         self._state = state
-        self._shutdown = shutdown
+        self.shutdown = shutdown
         self._by_ttl: dict[int, HolderSession] = {}
         self._opening: dict[int, asyncio.Task[HolderSession]] = {}
         self._closing: asyncio.Task[None] | None = None
@@ -75,9 +75,9 @@ class Scope:
         live.add(self)
 
         # `asyncio.run` closes suspended generators after all tasks have ended. There is no other hook.
-        self._shutdown_hook = self._close_with_loop()
+        self.shutdown_hook = self._close_with_loop()
         with contextlib.suppress(StopIteration):
-            self._shutdown_hook.asend(None).send(None)
+            self.shutdown_hook.asend(None).send(None)
 
     async def session(self, ttl: int, *stops: Latch, timeout: float) -> HolderSession:
         """Return the session for this TTL, opened if necessary. Raise `Interrupted` after `timeout`."""
@@ -150,7 +150,7 @@ class Scope:
                 await end()
 
         # A shutdown has drained the instances, so they can stay while work runs.
-        is_drained = bool(self._shutdown.begun.reason)
+        is_drained = bool(self.shutdown.begun.reason)
         steps = [session.close(caller, grace) for session in sessions]
         steps += [after_work(lease.close) for lease in self.leases]
         steps += [after_work(cleanup) if is_drained else cleanup() for cleanup in list(self.cleanups)]
@@ -171,7 +171,7 @@ class Scope:
         self.leases.clear()
         live.discard(self)
         if not self._is_loop_ending:
-            await self._shutdown_hook.aclose()
+            await self.shutdown_hook.aclose()
 
     async def _close_with_loop(self) -> AsyncGenerator[None, None]:
         try:

@@ -79,6 +79,10 @@ class Shutdown:
             self.end_grace()
             await scope.close()
 
+    async def wait_for_threads(self, threads: Container[object]) -> None:
+        """Wait until these threads have no work, or the grace period ends."""
+        await self._wait_for_work({one.acquirer for one in self.work() if one.acquirer not in threads}, 0)
+
     def end_grace(self) -> None:
         """Ask all work to stop, and start closing. Safe to call from any thread."""
         self.stop_at = min(self.stop_at, _clock.now())
