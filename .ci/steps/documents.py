@@ -33,6 +33,7 @@ TIMEOUT_S = 300
 
 # Patterns in output that differ between runs, and their replacements.
 VARYING = [
+    (r"(yes +- +)\S+", r"\1HOST"),
     (rf"\b(vm|{re.escape(socket.gethostname())}):\d+", "HOST:PID"),
     (r"\b(token|revision) \d+", r"\1 N"),
     (r"\b(for|in) \d+m?s\b", r"\1 DURATION"),

@@ -180,7 +180,8 @@ def test_hanging_function_is_not_called_again_and_its_late_result_is_discarded(
 
 def test_hanging_function_delays_neither_a_wait_limit_nor_the_exit(endpoints, name):
     source = f"""
-        import sys, threading, tenure
+        import logging, sys, threading, tenure
+        logging.basicConfig(level=logging.ERROR)
         election = tenure.Client(ttl={LONG_TTL}).election(sys.argv[1])
         try:
             election.lead(rank=threading.Event().wait, wait=0).stand()

@@ -27,11 +27,11 @@ async fn main() -> Result<(), Error> {
 
     // The instance sends heartbeats in the background, and is lost one TTL after the last.
     let instance = client.registry().instance("web", "web-1").endpoint("http", "10.0.0.7", 8080);
-    let registered = instance.ttl(Duration::from_secs(10)).register().await?;
+    let _registered = instance.ttl(Duration::from_secs(10)).register().await?;
     if let Some(peer) = client.registry().resolve("web").await?.pick() {
         println!("found {}", peer.registration().id);
     }
 
-    registered.deregister().await?;
-    client.close().await
+    // Drain the instance, stop leaders, and give work under a lock 25 s to finish.
+    client.shutdown(Duration::from_secs(25)).await
 }
