@@ -37,6 +37,7 @@ VARYING = [
     (rf"\b(vm|{re.escape(socket.gethostname())}):\d+", "HOST:PID"),
     (r"\b(token|revision) \d+", r"\1 N"),
     (r"\b(for|in) \d+m?s\b", r"\1 DURATION"),
+    (r"\(\d+m?s ago\)", "(AGE)"),
 ]
 # The step `test` of .ci/run has run this command.
 BUILD = "cargo build --workspace --bin tenured --bin tenure && "
