@@ -186,7 +186,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'No member of {{ $labels.job }} has sent a backup for more than a day: check tenure-backup.timer or the CronJob.'
+          summary: 'No backup of {{ $labels.job }} was stored for more than a day: check tenure-backup.timer or the CronJob.'
           runbook_url: 'docs/troubleshooting.md#backups-are-overdue'
       - alert: TenureLeasesEndLate
         expr: 'histogram_quantile(0.99, sum by (job, le) (rate(tenure_lease_expiry_lateness_seconds_bucket{job=~".*(tenure|etcd).*"}[5m]))) > 5'

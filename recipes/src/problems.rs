@@ -42,13 +42,23 @@ pub struct Problem {
     pub since_unix_ms: i64,
     /// The problem of a host replaces this one for readers who may see hosts.
     pub is_explained: bool,
+    /// The caller whose certificate this is about.
+    pub user: Option<String>,
 }
 
 impl Problem {
     pub fn new(code: Code, name: &str, predicate: impl Into<String>) -> Problem {
         let name = name.to_owned();
         let severity = code.severity();
-        Problem { severity, code, name, predicate: predicate.into(), since_unix_ms: 0, is_explained: false }
+        Problem {
+            severity,
+            code,
+            name,
+            predicate: predicate.into(),
+            since_unix_ms: 0,
+            is_explained: false,
+            user: None,
+        }
     }
 
     /// Returns the problem of a subject whose latest failures were close together. `times_unix_ms`
@@ -92,6 +102,7 @@ impl Problem {
             remedy: code.remedy().replace("{}", &shell_word(name)),
             since_unix_ms: self.since_unix_ms,
             explained: self.is_explained,
+            user: self.user.clone(),
         }
     }
 }

@@ -6,6 +6,10 @@ if ! getent passwd tenure > /dev/null; then
   useradd --system --user-group --home-dir /var/lib/tenure --no-create-home --shell /usr/sbin/nologin tenure
 fi
 install --directory --owner=tenure --group=tenure --mode=0700 /var/lib/tenure
+# From then on, the file belongs to the operator or to a bundle.
+if [ "$1" = configure ] && [ -z "$2" ] && [ ! -e /etc/tenure/tenured.yml ]; then
+  install -D --mode=0644 /usr/share/tenure/tenured.yml /etc/tenure/tenured.yml
+fi
 
 if [ -d /run/systemd/system ]; then
   systemctl daemon-reload

@@ -19,9 +19,12 @@ contents:
     dst: /usr
     type: tree
     expand: true
-  - src: ${ROOT}/etc/tenure/tenured.yml
+  # RPM keeps an edited file without a question, but would remove one that the package no longer has.
+  # For Debian, installed.sh creates it, because dpkg would ask about the file of a bundle.
+  - src: ${ROOT}/usr/share/tenure/tenured.yml
     dst: /etc/tenure/tenured.yml
     type: config|noreplace
+    packager: rpm
     expand: true
 scripts:
   postinstall: server/packages/installed.sh

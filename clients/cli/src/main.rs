@@ -310,7 +310,7 @@ async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
         PublicCommand::Role(role) => role.run().await,
         PublicCommand::Grant(grant) => grant.run().await,
         PublicCommand::Whoami(whoami) => whoami.run().await,
-        PublicCommand::Secure(secure) => secure.run(),
+        PublicCommand::Secure(secure) => secure.run().await,
         PublicCommand::Init(init) => init.run(),
         PublicCommand::Cluster(cluster) => cluster.run().await,
         PublicCommand::Completion { shell } => {

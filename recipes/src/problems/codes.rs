@@ -124,7 +124,8 @@ codes! {
     DiskFilling "disk-filling" Warning Member
         "find the files that grow, such as backups or logs, or enlarge the disk";
     CertificateExpiry "certificate-expiry" Warning Member
-        "replace the file with a renewed certificate; the member reloads it without a restart";
+        "renew it, for example with `tenure secure`, and replace the file; a member reloads it, and a client \
+         must connect again";
     LegacyLogin "legacy-login" Warning Member
         "start all members with --legacy-etcd-auth, give Patroni a client certificate instead of a password, \
          or upgrade it to 4.1.1";

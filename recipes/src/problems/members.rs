@@ -23,6 +23,10 @@ const STALL_S: f64 = 2.0;
 /// Remaining validity below which a certificate is an error, in seconds.
 const VALIDITY_ERROR_S: f64 = 3.0 * 86_400.0;
 
+/// The start of the fact about the caller whose certificate expires first. Its user follows.
+const CALLER_EXPIRY: &str = "caller_certificate_expiry ";
+const USER_CHARS_MAX: usize = 128;
+
 /// The limits that flags of `tenure doctor` can change. A minimum or an age of 0 disables its rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
@@ -125,6 +129,12 @@ pub fn average_fsync_s(metrics: &Metrics, [earlier_count, earlier_s]: [f64; 2]) 
     if count - earlier_count < FSYNCS_MIN { 0.0 } else { (total_s - earlier_s) / (count - earlier_count) }
 }
 
+/// Adds the caller whose certificate expires first to a member's facts.
+pub fn add_caller(metrics: &mut Metrics, user: &str, expiry_s: i64) {
+    let user: String = user.chars().take(USER_CHARS_MAX).collect();
+    metrics.0.insert(format!("{CALLER_EXPIRY}{user}"), expiry_s as f64);
+}
+
 /// Returns the usual name of the directory with this value of the label `disk`.
 pub fn directory(disk: &str) -> &'static str {
     if disk == "wal" { "log" } else { "data" }
@@ -195,7 +205,7 @@ fn old_backup(members: &[Member], age_max: Duration, now_s: f64) -> Option<Probl
     let all_s: Vec<f64> = members.iter().map(possible_s).collect::<Option<_>>()?;
     let age_s = now_s - all_s.into_iter().reduce(f64::max)?;
 
-    let predicate = format!("has sent no backup for {:.0} hours", age_s / 3_600.0);
+    let predicate = format!("has had no backup stored for {:.0} hours", age_s / 3_600.0);
     (!age_max.is_zero() && age_s > age_max.as_secs_f64())
         .then(|| Problem::new(Code::OldBackup, "", predicate))
 }
@@ -302,15 +312,23 @@ impl Member {
 
     fn expiring_certificates(&self, validity_min: Duration, now_s: f64) -> impl Iterator<Item = Problem> {
         let expiries = self.metrics.by_label("tenure_certificate_expiry_timestamp_seconds", "usage");
-        expiries.filter_map(move |(usage, expiry_s)| {
+        let own = expiries.map(|(usage, expiry_s)| {
+            (format!("has a {} certificate that", usage.replace("_ca", " CA")), None, expiry_s)
+        });
+        let callers = self.metrics.0.iter().filter_map(|(fact, expiry_s)| {
+            let user = fact.strip_prefix(CALLER_EXPIRY)?;
+            Some((format!("is called by the user {user:?} with a certificate that"), Some(user), *expiry_s))
+        });
+
+        own.chain(callers).filter_map(move |(subject, user, expiry_s)| {
             let remaining_s = expiry_s - now_s;
             let state = match remaining_s {
                 ..0.0 => "has expired".to_owned(),
                 _ => format!("expires {}", within(remaining_s as u64 / 3_600)),
             };
-            let predicate = format!("has a {} certificate that {state}", usage.replace("_ca", " CA"));
+            let problem = self.problem(Code::CertificateExpiry, format!("{subject} {state}"));
             let problem =
-                self.problem(Code::CertificateExpiry, predicate).error_if(remaining_s < VALIDITY_ERROR_S);
+                Problem { user: user.map(str::to_owned), ..problem.error_if(remaining_s < VALIDITY_ERROR_S) };
             (remaining_s < validity_min.as_secs_f64()).then_some(problem)
         })
     }

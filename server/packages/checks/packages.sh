@@ -68,6 +68,9 @@ mkdir "$home/former"
 dpkg-deb --raw-extract "dist/tenure_${version}_amd64.deb" "$home/former"
 previous="$(.ci/fetch/earlier-releases.sh "$latest_release")"
 cp "$previous/tenured" "$previous/tenure" "$home/former/usr/bin"
+# Up to version 0.4.0, the settings were a conffile of the package.
+mkdir -p "$home/former/etc/tenure"
+echo /etc/tenure/tenured.yml > "$home/former/DEBIAN/conffiles"
 git show "$latest_release:server/packages/tenured.yml" > "$home/former/etc/tenure/tenured.yml"
 # For dpkg, a version with a tilde precedes the same version without it.
 sed -i "s/^Version: .*/Version: $version~previous/" "$home/former/DEBIAN/control"
@@ -85,8 +88,7 @@ tenure lock jobs/nightly -- true
 stop
 
 say "the upgrade keeps data and settings"
-# If both the package and the operator have changed the settings, dpkg asks. This is its default answer.
-inside dpkg --force-confold --install /new.deb > /dev/null
+inside dpkg --install /new.deb < /dev/null > /dev/null
 start
 [ "$(tenure get colour)" = blue ]
 tenure lock jobs/nightly -- true
@@ -104,8 +106,12 @@ inside test -d /var/lib/tenure/data
 inside dpkg --purge tenure > /dev/null
 inside sh -c '! test -e /var/lib/tenure && ! test -e /etc/tenure && ! getent passwd tenure'
 
+say "a new installation gets the default settings"
+inside dpkg --install /new.deb > /dev/null
+cmp server/packages/tenured.yml "$root/etc/tenure/tenured.yml"
+
 say "the RPM package has the same files"
-diff <(rpm --query --queryformat '[%{FILEMODES:perms} %{FILENAMES}\n]' --package "dist/tenure-$version-1.x86_64.rpm" | sed -n 's/^-[^ ]* //p' | sort) \
+diff <(rpm --query --queryformat '[%{FILEMODES:perms} %{FILENAMES}\n]' --package "dist/tenure-$version-1.x86_64.rpm" | sed -n 's|^-[^ ]* \(/usr/\)|\1|p' | sort) \
   <(dpkg-deb --fsys-tarfile "dist/tenure_${version}_amd64.deb" | tar --list | sed -n 's|^\.\(/.*[^/]\)$|\1|p' | sort)
 
 say "name lookups on Debian 13"

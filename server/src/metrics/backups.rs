@@ -12,7 +12,7 @@ impl Backups {
     pub fn new(registry: &Registry) -> Backups {
         let descriptor = (
             "tenure_last_backup_timestamp_seconds",
-            "Unix time at which this member last sent a complete snapshot, confirmed by a quorum, to a client; 0 if none since its start.",
+            "Unix time at which this member last sent a complete snapshot, confirmed by a quorum, to a client; for `tenure snapshot save`, the time at which that had stored it. 0 if none since its start.",
         );
         Backups { last_sent: registry.gauge(descriptor, &[]) }
     }

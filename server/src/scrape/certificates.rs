@@ -31,6 +31,11 @@ impl CertificateMetrics {
         expiries.into_iter().filter_map(|(usage, expiry)| Some((usage, expiry?)))
     }
 
+    /// Returns the earliest expiry among the recent callers' certificates, with its user.
+    pub fn earliest_caller(&self, now_ms: u64) -> Option<(i64, String)> {
+        self.clients.as_ref()?.recent_callers.earliest(now_ms)
+    }
+
     pub fn update(&self) {
         let descriptor = (
             "tenure_certificate_expiry_timestamp_seconds",

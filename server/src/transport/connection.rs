@@ -37,6 +37,7 @@ pub struct ConnectionInfo {
     /// Set by the handshake.
     tls: OnceLock<()>,
     common_name: OnceLock<String>,
+    certificate_in_use: OnceLock<Arc<()>>,
     cached_token: Mutex<Option<CachedToken>>,
 }
 
@@ -85,6 +86,11 @@ impl ConnectionInfo {
     /// Records that the TLS handshake is complete.
     pub fn set_tls(&self) {
         self.tls.get_or_init(|| ());
+    }
+
+    /// Keeps the client's certificate among the recent ones for as long as the connection lasts.
+    pub fn hold_certificate(&self, in_use: Arc<()>) {
+        self.certificate_in_use.get_or_init(|| in_use);
     }
 
     /// Records the common name once the certificate was verified.

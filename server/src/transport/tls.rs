@@ -8,6 +8,7 @@
 //! | `material`    | the key pair, CAs and CRL of a port, and the configuration built from them    |
 //! | `callers`     | compares a member's address with its certificate                              |
 //! | `acceptor`    | TLS for accepted connections: the settings, and the limit of handshakes       |
+//! | `recent_callers` | the certificates of recent clients, for their expiry                       |
 //! | `socket`      | an accepted connection, which begins with a handshake                         |
 //! | `connector`   | TLS for calls to other members                                                |
 //! | `self_signed` | creates the certificates of `--auto-tls`                                      |
@@ -17,6 +18,7 @@ mod callers;
 mod connector;
 mod files;
 mod material;
+mod recent_callers;
 mod reload;
 mod self_signed;
 mod socket;

@@ -64,6 +64,20 @@ fn rotation_deletes_only_the_oldest_backups_of_the_same_cluster() {
 }
 
 #[test]
+fn backup_counts_only_once_it_is_copied() {
+    let member = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+    let save = format!("snapshot save {} --keep 2 --copy-command", home.path().display());
+
+    let (code, error) = member.err(&format!("{save} 'exit 3'"));
+    assert!(code == 1 && error.contains("--copy-command failed"), "{code}: {error}");
+    assert_eq!((file_names(home.path()).len(), last_backup(&member.server)), (1, 0.0));
+
+    member.ok(&format!("{save} 'test -s \"$1\"'"));
+    assert!(last_backup(&member.server) > 1e9);
+}
+
+#[test]
 fn rotation_keeps_the_new_backup_and_those_with_later_revisions_or_times() {
     let member = Single::start(&[]);
     let home = tempfile::tempdir().unwrap();

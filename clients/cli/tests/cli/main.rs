@@ -26,6 +26,7 @@ mod operating;
 mod own_ca;
 mod recovery;
 mod render;
+mod renewal;
 mod rollback;
 mod secured;
 mod snapshot;

@@ -17,10 +17,10 @@ use crate::fixture::{TIMEOUT, free_ports, run_err, run_ok, tenure};
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 /// A member that is started in its own folder, as the files there say.
-struct Member(Child);
+pub struct Member(Child);
 
 impl Member {
-    fn start(directory: &Path) -> Member {
+    pub fn start(directory: &Path) -> Member {
         let log = File::options().create(true).append(true).open(directory.join("log")).unwrap();
         let mut command = Command::new(Launch::program_under_test());
         command.args(["--config-file", "tenured.yml"]).current_dir(directory);

@@ -68,6 +68,11 @@ impl<'a> Certificate<'a> {
         self.0.validity().not_after.timestamp()
     }
 
+    /// Returns the length of the validity in seconds.
+    pub fn lifetime(&self) -> i64 {
+        self.expiry() - self.0.validity().not_before.timestamp()
+    }
+
     /// Describes why the certificate is not valid at `now`. Returns `None` if it is valid.
     pub fn date_problem(&self, now: UnixTime) -> Option<String> {
         let validity = self.0.validity();

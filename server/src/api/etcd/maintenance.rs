@@ -39,6 +39,8 @@ use crate::runtime::simulation;
 const SNAPSHOT_CHUNKS_MAX: usize = 8;
 /// Time after which a snapshot whose client reads nothing is aborted, to release its permit.
 const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(120);
+/// The metadata by which a backup counts only once it is stored.
+const BACKUP_STAGE: &str = "tenure-backup";
 
 pub struct MaintenanceService {
     pub headers: Headers,
@@ -186,10 +188,20 @@ impl Maintenance for MaintenanceService {
     ///
     /// The backup's head and the metadata `tenure-freshness` say whether a quorum confirmed that it
     /// is current. An unconfirmed backup is still sent, as in etcd, because it may be the only one.
+    ///
+    /// A backup that is requested with `tenure-backup: pending` counts only once a second request,
+    /// with `tenure-backup: stored`, has said so. That one gets no data.
     async fn snapshot(
         &self,
-        _request: Request<SnapshotRequest>,
+        request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
+        let stage = request.metadata().get(BACKUP_STAGE);
+        if stage.is_some_and(|stage| stage == "stored") {
+            self.backups.last_sent.set(self.clock.unix_seconds() as f64);
+            return Ok(Response::new(futures::stream::empty().boxed()));
+        }
+        let is_pending = stage.is_some_and(|stage| stage == "pending");
+
         let confirmation = tokio::time::timeout(2 * self.election_timeout, self.read_index.confirm()).await;
         let is_confirmed = matches!(confirmation, Ok(Ok(())));
         if !is_confirmed {
@@ -231,7 +243,7 @@ impl Maintenance for MaintenanceService {
         let clock = self.clock.clone();
         let last_sent = self.backups.last_sent.clone();
         let record_backup = move || {
-            if is_confirmed {
+            if is_confirmed && !is_pending {
                 last_sent.set(clock.unix_seconds() as f64);
             }
         };
@@ -239,6 +251,9 @@ impl Maintenance for MaintenanceService {
         let mut response = Response::new(on_success(stream, record_backup).boxed());
         let freshness = if is_confirmed { "confirmed" } else { "unconfirmed" };
         response.metadata_mut().insert("tenure-freshness", MetadataValue::from_static(freshness));
+        if is_pending {
+            response.metadata_mut().insert(BACKUP_STAGE, MetadataValue::from_static("pending"));
+        }
         Ok(response)
     }
 

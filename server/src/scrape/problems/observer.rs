@@ -134,6 +134,11 @@ impl Observer {
         );
         self.registry.gauge(recent, &[]).set(average_s);
         metrics.0.insert(recent.0.to_owned(), average_s);
+
+        // This stays out of the registry, because its page needs no login.
+        if let Some((expiry_s, user)) = state.metrics.certificates.earliest_caller(now_ms) {
+            members::add_caller(&mut metrics, &user, expiry_s);
+        }
         metrics
     }
 

@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 
 use super::material::{Expiry, LiveConfig, Material};
+use super::recent_callers::RecentCallers;
 use super::socket::{FirstByte, Opened, TlsSocket};
 use super::{Error, callers, crypto_provider, protocol_versions, resolve_key_pair};
 use crate::config::{Protocol, Tls};
@@ -34,6 +35,8 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: u64 = 1 << 17;
 /// Minimum interval between two warnings of refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+/// A client's certificate that lasts no longer is renewed automatically, and is always near its end.
+const SHORT_LIFETIME_S: i64 = 2 * 86_400;
 /// First byte of a TLS connection: the record type of a handshake.
 const HANDSHAKE_RECORD: u8 = 22;
 
@@ -54,6 +57,7 @@ pub struct Acceptor {
     common_name_is_user: bool,
     handshakes: Mutex<Handshakes>,
     warnings: Mutex<Warnings>,
+    pub recent_callers: RecentCallers,
 }
 
 /// The unfinished handshakes, the oldest first.
@@ -101,6 +105,7 @@ impl Acceptor {
             common_name_is_user: tls.common_name_is_user,
             handshakes: Mutex::default(),
             warnings: Mutex::default(),
+            recent_callers: RecentCallers::default(),
         })
     }
 
@@ -194,11 +199,15 @@ impl Acceptor {
             ));
         }
 
-        if self.common_name_is_user
-            && let Some(certificate) = certificate
-        {
+        if let Some(certificate) = certificate {
             let certificate = Certificate::parse(certificate).map_err(io::Error::other)?;
-            info.set_common_name(certificate.common_name().unwrap_or_default());
+            let name = certificate.common_name().unwrap_or_default();
+            if self.port == CLIENT_PORT && certificate.lifetime() > SHORT_LIFETIME_S {
+                info.hold_certificate(self.recent_callers.record(name.clone(), certificate.expiry()));
+            }
+            if self.common_name_is_user {
+                info.set_common_name(name);
+            }
         }
         info.set_tls();
         Ok(Opened::Tls(Box::new(stream)))

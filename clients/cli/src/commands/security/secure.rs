@@ -5,6 +5,9 @@
 //! bundle   adds backups, monitoring and an install script
 //! ca       loads or generates the CA, and signs
 //! data_dir chooses the data directory for new configuration files
+//! earlier  recalls the options of a bundle from its files
+//! renewal  issues existing certificates again
+//! rotation replaces the CA of a bundle
 //! verify   checks a certificate as a TLS handshake would
 //! files    reads existing files, and writes the new ones once all checks have passed
 //! ```
@@ -12,7 +15,10 @@
 mod bundle;
 mod ca;
 mod data_dir;
+mod earlier;
 mod files;
+mod renewal;
+mod rotation;
 mod verify;
 
 use std::collections::BTreeSet;
@@ -27,30 +33,37 @@ use crate::output::{print_line, warn};
 use bundle::{BACKUP_USER, Bundle, BundleArgs};
 use ca::Ca;
 use files::{KeyFiles, PendingFiles};
+use renewal::Renewed;
+use rotation::Step;
 use verify::Subject;
 
 const EXAMPLES: &str = "\
 Writes a CA, a directory for each host with its certificate and configuration file, and a client
 certificate for the administrator, root. The common name of a client certificate is its user name.
 
-Existing files are kept, so rerunning the command adds only missing ones. To renew a certificate,
-first remove it and its key; servers reload the files without a restart. To use your own CA, first
-put its ca.crt and ca.key into the output directory. Nothing is written unless all new and existing
-certificates verify against the CA.
+Rerunning the command adds missing files, and renews the certificates that expire within 30 days or
+the last tenth of their lifetime. To renew one earlier, first remove it and its key. Servers reload
+the files without a restart. To use your own CA, first put its ca.crt and ca.key into the output
+directory. Nothing is written unless all new and existing certificates verify against the CA.
 
 With --bundle, each directory also has a script that sets up its host, with hourly backups. To add
-or replace a host, rerun the command with all current members; it updates their lists.
+or replace a host, rerun the command with all current members; it updates their lists. To rotate to
+a CA of your own, put it into .next-ca.crt and .next-ca.key before --rotate-ca trust.
 
 Examples:
   tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --bundle --backup-to s3:backups --rclone-config rclone.conf
   tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3
   tenure secure --hosts a=db1.example:2379,b=db2.example:2379,c=db3.example:2379 --users patroni,deploy
-  tenure secure --users backup";
+  tenure secure --users backup
+  tenure secure                     # renew what is due
+  tenure secure --rotate-ca trust";
 
 const CLIENT_PORT: u16 = 2379;
 /// Common name of the members' certificates. Members accept no other one from each other, because a
 /// client's certificate comes from the same CA.
 const MEMBER_COMMON_NAME: &str = "tenure-member";
+const INSTALLED_IN_DEFAULT: &str = "/etc/tenure";
+const DAYS_DEFAULT: u32 = 1825;
 const ROOT: &str = "root";
 const CONFIG_FILE: &str = "tenured.yml";
 /// Names that are added to a member's certificate if the CA's name constraints permit, in the order
@@ -72,16 +85,19 @@ pub struct Secure {
     /// Output directory
     #[arg(long, value_name = "DIR", default_value = "tenure-secure")]
     out: PathBuf,
-    /// Directory in which a member's files will be installed on its host
-    #[arg(long, value_name = "DIR", default_value = "/etc/tenure")]
-    installed_in: PathBuf,
+    /// Directory in which a member's files will be installed on its host [default: /etc/tenure]
+    #[arg(long, value_name = "DIR")]
+    installed_in: Option<PathBuf>,
     /// Data directory on each host [default: that of earlier runs in the output directory, or
     /// /var/lib/tenure/data]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Lifetime of the certificates, in days
-    #[arg(long, value_name = "DAYS", default_value_t = 1825, value_parser = clap::value_parser!(u32).range(1..=i64::from(ca::VALIDITY_DAYS)))]
-    days: u32,
+    /// Lifetime of the certificates, in days; renewals and a bundle keep the earlier one [default: 1825]
+    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=i64::from(ca::VALIDITY_DAYS)))]
+    days: Option<u32>,
+    /// The lifetime of a bundle's earlier certificates.
+    #[arg(skip)]
+    earlier_days: Option<u32>,
     #[command(flatten)]
     bundle: BundleArgs,
 }
@@ -123,9 +139,11 @@ fn quote_yaml(text: &str) -> String {
 }
 
 impl Secure {
-    /// Generates the missing CA, certificates and configuration files, and prints how to install
-    /// them. Writes nothing until all new and existing files have been verified.
-    pub fn run(self) -> Result<(), Failure> {
+    /// Generates the missing CA, certificates and configuration files, renews what is due, and prints
+    /// how to install them. Writes nothing until all new and existing files have been verified.
+    pub async fn run(mut self) -> Result<(), Failure> {
+        let is_for_users = self.hosts.is_empty() && !self.users.is_empty();
+        self.recall_options()?;
         let bundle = Bundle::load(&self)?;
         self.check_arguments(if bundle.is_some() { 2 } else { 1 })?;
         let mut pending = PendingFiles::default();
@@ -140,7 +158,13 @@ impl Secure {
                 generated
             }
         };
+        let step = self.bundle.rotate_ca;
+        let ca_files = match step {
+            Some(step) => step.apply(&self.out, ca_files, &mut pending)?,
+            None => ca_files,
+        };
         let ca = Ca::parse(&self.out, &ca_files)?;
+        let renewed = renewal::renew(&self.out, &ca, self.days, step == Some(Step::Issue), &mut pending)?;
         let data_dir = data_dir::choose(&self.out, self.data_dir.as_deref(), &mut pending)?;
 
         // If an earlier run has set up any of the hosts, the new ones join that cluster.
@@ -153,7 +177,11 @@ impl Secure {
             let subject = Subject { common_name: MEMBER_COMMON_NAME.to_owned(), hosts };
 
             self.prepare_key_files(&directory.join("server"), &subject, &ca, &mut pending)?;
-            prepare_trust_file(&directory.join("ca.crt"), &ca, &ca_files.certificate, &mut pending)?;
+            if step == Some(Step::Retire) {
+                pending.add(directory.join("ca.crt"), &ca_files.certificate);
+            } else {
+                prepare_trust_file(&directory.join("ca.crt"), &ca, &ca_files.certificate, &mut pending)?;
+            }
             let generated = self.render_config(host, &data_dir, joins_existing && added.contains(&host));
             self.prepare_config(host, &generated, bundle.as_ref(), &mut pending)?;
         }
@@ -168,21 +196,69 @@ impl Secure {
             }
         }
 
+        if let Some(step) = step {
+            step.check_members(&self.out, &self.hosts, &pending).await?;
+        }
+        let changed: Vec<&Host> =
+            self.hosts.iter().filter(|host| pending.changes(&self.out.join(&host.name))).collect();
         pending.write()?;
-        let (_, requested_end) = ca::validity_period(self.days);
+
+        let (_, requested_end) = ca::validity_period(self.days());
         if ca.not_after.date() < requested_end.date() {
             warn(&format!(
                 "the CA expires on {}; the certificates that it signs expire no later than that",
                 ca.not_after.date()
             ));
         }
-        self.print_instructions(bundle.as_ref(), &added)
+        self.print_users(&renewed)?;
+        match &bundle {
+            Some(_) if is_for_users && changed.is_empty() => {}
+            Some(bundle) => bundle.print_instructions(&added, &changed)?,
+            None => self.print_instructions()?,
+        }
+
+        let Some(step) = step else { return Ok(()) };
+        let users = renewal::stems(&self.out).into_iter().filter_map(|(_, user)| user);
+        let users: Vec<String> = users.filter(|user| user != BACKUP_USER).collect();
+        print_line(&format!("\n{}", step.advice(&self.out, &users.join(", "))))
+    }
+
+    /// Takes the options that were not given from the files of a bundle.
+    fn recall_options(&mut self) -> Result<(), Failure> {
+        if !bundle::is_bundle(&self.out) {
+            return Ok(());
+        }
+
+        if self.hosts.is_empty() {
+            self.hosts = earlier::hosts(&self.out).unwrap_or_default();
+        }
+        if self.hosts.is_empty() && self.users.is_empty() {
+            return Err(Failure::failed("the bundle's hosts have changed; pass all members in --hosts"));
+        }
+
+        self.installed_in = self.installed_in.take().or_else(|| earlier::installed_in(&self.out));
+        if let Some((names, days)) = earlier::names_and_days(&self.out) {
+            self.earlier_days = Some(days);
+            if self.names.is_empty() {
+                self.names = names;
+            }
+        }
+        Ok(())
+    }
+
+    fn installed_in(&self) -> &Path {
+        self.installed_in.as_deref().unwrap_or(Path::new(INSTALLED_IN_DEFAULT))
+    }
+
+    /// Returns the lifetime of new certificates.
+    fn days(&self) -> u32 {
+        self.days.or(self.earlier_days).unwrap_or(DAYS_DEFAULT)
     }
 
     /// Rejects arguments from which no working cluster can result. Each member also uses the
     /// `extra_ports` after its own.
     fn check_arguments(&self, extra_ports: u16) -> Result<(), Failure> {
-        if self.hosts.is_empty() && self.users.is_empty() {
+        if self.hosts.is_empty() && self.users.is_empty() && !self.out.join("ca.key").exists() {
             return Err(Failure::failed("nothing to generate: pass --hosts or --users"));
         }
         for name in self.hosts.iter().map(|host| &host.address).chain(&self.names) {
@@ -222,7 +298,7 @@ impl Secure {
         ca: &Ca,
         pending: &mut PendingFiles,
     ) -> Result<KeyFiles, Failure> {
-        let Some(existing) = KeyFiles::read(stem, "remove it to regenerate both")? else {
+        let Some(existing) = KeyFiles::read_pending(stem, "remove it to regenerate both", pending)? else {
             let issued = self.issue(subject, ca)?;
             pending.add_key_files(stem, &issued);
             return Ok(issued);
@@ -245,7 +321,7 @@ impl Secure {
         // The CA's name constraints may forbid loopback names, so try each set of them in turn.
         let loopback_sets: &[&[&str]] = if is_member { &LOOPBACK_NAMES } else { &[&[]] };
         for loopback in loopback_sets {
-            let issued = ca.issue(certificate_parameters(subject, loopback)?, self.days)?;
+            let issued = ca.issue(certificate_parameters(subject, loopback)?, self.days())?;
             match ca.chain.chunks(1).try_for_each(|anchor| verify::check(&issued, subject, anchor)) {
                 Ok(()) => return Ok(issued),
                 Err(problem) => last_problem = problem,
@@ -295,7 +371,7 @@ impl Secure {
 
     /// Returns the contents of a member's `tenured.yml`.
     fn render_config(&self, host: &Host, data_dir: &str, joins_existing: bool) -> String {
-        let file = |name: &str| quote_yaml(&self.installed_in.join(name).to_string_lossy());
+        let file = |name: &str| quote_yaml(&self.installed_in().join(name).to_string_lossy());
         let wildcard = host.wildcard();
 
         let mut lines = vec![
@@ -326,7 +402,25 @@ impl Secure {
         lines.join("\n") + "\n"
     }
 
-    fn print_instructions(&self, bundle: Option<&Bundle<'_>>, added: &[&Host]) -> Result<(), Failure> {
+    /// Says where each renewed certificate must go, and how to add the named users.
+    fn print_users(&self, renewed: &[Renewed]) -> Result<(), Failure> {
+        let is_bundle = bundle::is_bundle(&self.out);
+        for Renewed { stem, user, former_end } in renewed {
+            let place = match user.as_deref() {
+                None | Some(BACKUP_USER) if is_bundle => "`install` puts them in place".to_owned(),
+                None => "copy them to that member's host".to_owned(),
+                Some(user) => format!("give them to every client that acts as {user}"),
+            };
+            let stem = stem.display();
+            print_line(&format!(
+                "renewed {stem}.crt and .key (former expiry {}); {place}",
+                former_end.date()
+            ))?;
+        }
+        if renewed.is_empty() && self.hosts.is_empty() && self.users.is_empty() {
+            print_line("no certificate is due for renewal")?;
+        }
+
         let out = self.out.display();
         for name in &self.users {
             print_line(&format!(
@@ -334,13 +428,13 @@ impl Secure {
                  --no-password` adds the user"
             ))?;
         }
+        Ok(())
+    }
 
-        if let Some(bundle) = bundle {
-            return bundle.print_instructions(added);
-        }
-
+    fn print_instructions(&self) -> Result<(), Failure> {
+        let out = self.out.display();
         let Some(first) = self.hosts.first() else { return Ok(()) };
-        let installed = self.installed_in.display();
+        let installed = self.installed_in().display();
         print_line("Copy each directory to its host and start the members:")?;
         for host in &self.hosts {
             print_line(&format!("  {out}/{}/ -> {}:{installed}/", host.name, host.address))?;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Args;
+use tokio::process::Command;
 
 use super::rotation::{BackupName, Rotation, Standing};
 use super::source::{self, Download, IDLE_TIMEOUT};
@@ -26,6 +27,9 @@ With --keep, FILE is an existing directory, and the backup is named after the cl
 time and the revision. Once it is verified, the cluster's oldest backups with such names are deleted.
 An unconfirmed backup does not count toward N, and replaces only earlier unconfirmed ones. The command
 fails rather than use the space that --reserve leaves for a member on the same file system.
+
+A backup ends the problem old-backup and its alert only once it is verified, and --copy-command has
+succeeded.
 
 With --data-dir, the backup is created offline from a stopped member, even if no other member
 survives. The directory is not modified. Writes that had not been replicated to this member are not
@@ -49,6 +53,9 @@ pub struct Save {
     /// Space to leave free with --keep [default: a tenth of the file system, from 64MiB to 16GiB]
     #[arg(long, value_name = "SIZE", requires = "keep", value_parser = tenure_units::parse_bytes)]
     reserve: Option<u64>,
+    /// Shell command that copies the saved backup elsewhere; it gets the file's path as $1
+    #[arg(long, value_name = "COMMAND")]
+    copy_command: Option<String>,
     /// Save from the data directory of a stopped member instead of from a running cluster
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -65,6 +72,8 @@ struct WrittenBackup {
     source: String,
     bytes: u64,
     standing: Standing,
+    /// The member waits to learn that the backup is stored.
+    is_pending: bool,
 }
 
 impl Save {
@@ -73,12 +82,13 @@ impl Save {
         let rotation =
             self.keep.map(|keep| Rotation::open(&self.file, keep as usize, self.reserve)).transpose()?;
 
-        // A member counts a backup once it is sent, so local problems must show before the request.
+        // A member of version 0.4.0 counts a backup once it is sent, so
+        // local problems must show before the request.
         let mut target = match &rotation {
             Some(rotation) => Target::unnamed(rotation.prepare_partial_file()?)?,
             None => Target::open(&self.file)?,
         };
-        let WrittenBackup { source, bytes, standing } = match &self.data_dir {
+        let WrittenBackup { source, bytes, standing, is_pending } = match &self.data_dir {
             Some(data_dir) => self.copy_directory(data_dir, &mut target, rotation.as_ref())?,
             None => self.download(&mut target, rotation.as_ref()).await?,
         };
@@ -105,6 +115,13 @@ impl Save {
             && let Some(name) = name
         {
             rotation.prune(&name)?;
+        }
+
+        if let Some(command) = &self.copy_command {
+            copy(command, &path).await?;
+        }
+        if is_pending && let Err(failure) = source::report_stored(&self.endpoints, &source).await {
+            warn(&format!("the backup is stored, but the cluster will not count it: {failure}"));
         }
         Ok(())
     }
@@ -139,7 +156,7 @@ impl Save {
         }
 
         let source = format!("the stopped member in {}", data_dir.display());
-        Ok(WrittenBackup { source, bytes, standing: Standing::Regular })
+        Ok(WrittenBackup { source, bytes, standing: Standing::Regular, is_pending: false })
     }
 
     /// Streams a backup from a running member to `target`.
@@ -148,7 +165,8 @@ impl Save {
         target: &mut Target,
         rotation: Option<&Rotation<'_>>,
     ) -> Result<WrittenBackup, Failure> {
-        let Download { address, header, is_confirmed, mut stream } = source::open(&self.endpoints).await?;
+        let Download { address, header, is_confirmed, is_pending, mut stream } =
+            source::open(&self.endpoints).await?;
         let standing = if is_confirmed { Standing::Regular } else { Standing::Unconfirmed };
         let upcoming = BackupName::new(header.cluster_id, header.revision, standing);
 
@@ -181,6 +199,13 @@ impl Save {
         }
 
         drop(bar);
-        Ok(WrittenBackup { source: address, bytes: received, standing })
+        Ok(WrittenBackup { source: address, bytes: received, standing, is_pending })
     }
+}
+
+async fn copy(command: &str, path: &Path) -> Result<(), Failure> {
+    let failure = |cause| Failure::failed(format!("the backup is saved, but --copy-command failed: {cause}"));
+    let status = Command::new("/bin/sh").args(["-c", command, "sh"]).arg(path).status().await;
+    let status = status.map_err(|error| failure(error.to_string()))?;
+    if status.success() { Ok(()) } else { Err(failure(status.to_string())) }
 }

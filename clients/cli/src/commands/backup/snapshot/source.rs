@@ -9,8 +9,9 @@ use tenure_proto::etcdserverpb::{
     RangeRequest, ResponseHeader, SnapshotRequest, SnapshotResponse, StatusRequest,
 };
 use tokio::time::timeout;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use crate::connection::{Endpoints, MemberChannel};
 use crate::failure::Failure;
@@ -22,6 +23,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Parts of the errors with which a login fails for lack of a quorum.
 const NO_QUORUM: [&str; 3] = ["request timed out", "no leader", "leader changed"];
 
+/// The metadata by which a backup counts only once it is stored.
+const BACKUP_STAGE: &str = "tenure-backup";
+
 /// A backup that a member has begun to send.
 pub struct Download {
     pub address: String,
@@ -29,6 +33,8 @@ pub struct Download {
     pub header: ResponseHeader,
     /// The backup has all writes that were acknowledged before this command started.
     pub is_confirmed: bool,
+    /// The member counts the backup only after [`report_stored`].
+    pub is_pending: bool,
     pub stream: Streaming<SnapshotResponse>,
 }
 
@@ -137,7 +143,7 @@ impl<'a> Member<'a> {
     /// Requests a backup.
     async fn download(&self) -> Result<Download, Failure> {
         let mut client = MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        let response = timeout(IDLE_TIMEOUT, client.snapshot(SnapshotRequest {})).await;
+        let response = timeout(IDLE_TIMEOUT, client.snapshot(snapshot_request("pending"))).await;
         let response = response.map_err(|_| no_response(self.address))?;
         let response = response.map_err(|status| request_failure(self.address, &status))?;
 
@@ -145,9 +151,33 @@ impl<'a> Member<'a> {
             Some(freshness) => freshness == "confirmed",
             None => self.read == Read::Confirmed,
         };
+        let is_pending = is_confirmed && response.metadata().contains_key(BACKUP_STAGE);
         let stream = response.into_inner();
-        Ok(Download { address: self.address.to_owned(), header: self.header, is_confirmed, stream })
+        Ok(Download {
+            address: self.address.to_owned(),
+            header: self.header,
+            is_confirmed,
+            is_pending,
+            stream,
+        })
     }
+}
+
+/// Tells the member at `address` that its backup is stored.
+pub async fn report_stored(endpoints: &Endpoints, address: &str) -> Result<(), Failure> {
+    let report = async {
+        let channel = endpoints.open_channel(address).await.map_err(|_| no_response(address))?;
+        let mut client = MaintenanceClient::new(endpoints.authenticate(channel).await?);
+        let response = client.snapshot(snapshot_request("stored")).await;
+        response.map(drop).map_err(|status| request_failure(address, &status))
+    };
+    timeout(IDLE_TIMEOUT, report).await.map_err(|_| no_response(address))?
+}
+
+fn snapshot_request(stage: &'static str) -> Request<SnapshotRequest> {
+    let mut request = Request::new(SnapshotRequest {});
+    request.metadata_mut().insert(BACKUP_STAGE, MetadataValue::from_static(stage));
+    request
 }
 
 /// Makes a linearizable read, after which the member has applied all acknowledged writes.

@@ -73,8 +73,12 @@ impl Listed {
                 self.unchecked.push(unchecked(format!("member {label}: {}", list.incomplete.join("; "))));
             }
 
-            let is_new =
-                |new: &Problem| !self.problems.iter().any(|old| old.code == new.code && old.name == new.name);
+            let is_new = |new: &Problem| {
+                !self
+                    .problems
+                    .iter()
+                    .any(|old| old.code == new.code && old.name == new.name && old.user == new.user)
+            };
             list.problems.retain(|new| is_first || is_of_cluster(new) && is_new(new));
             self.problems.extend(list.problems);
             self.incomplete.extend(list.incomplete.iter().map(|reason| format!("member {label}: {reason}")));
@@ -111,13 +115,16 @@ impl Listed {
                     member.is_waiting || code == Code::MemberUnhealthy && is_cut_off(report)
                 })
             }
+            // The metrics do not name callers.
+            _ if problem.user.is_some() => false,
             // Members can tell builds apart that report the same version.
             Some(Code::MixedVersions) => found.iter().any(|finding| finding.code == problem.code),
             code => code.is_some_and(|code| members::CODES.contains(&code)),
         };
         let uncovered = self.problems.iter().filter(|problem| !is_covered(problem));
-        let (errors, others): (Vec<_>, _) =
-            uncovered.partition(|problem| is_of_cluster(problem) && problem.severity == "error");
+        let (errors, others): (Vec<_>, _) = uncovered.partition(|problem| {
+            is_of_cluster(problem) && (problem.severity == "error" || problem.user.is_some())
+        });
         findings.extend(errors.into_iter().cloned().map(Finding::from));
         (findings, others)
     }

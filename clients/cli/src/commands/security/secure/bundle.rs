@@ -3,13 +3,13 @@
 //! Operators may edit `tenured.yml` and `backup.env`, so later runs replace only the lines that
 //! follow from the arguments.
 
-use std::fs;
 use std::path::{self, Path, PathBuf};
 
 use clap::Args;
 
 use super::files::{self, KeyFiles, PendingFiles};
-use super::{CONFIG_FILE, Host, ROOT, Secure, quote_yaml};
+use super::rotation::Step;
+use super::{Host, ROOT, Secure, earlier, quote_yaml};
 use crate::failure::Failure;
 use crate::output::{print_line, warn};
 
@@ -22,7 +22,7 @@ const RCLONE_FILE: &str = "rclone.conf";
 #[derive(Args)]
 pub struct BundleArgs {
     /// Also set up backups and metrics (on PORT plus 2), and write an install script for each host.
-    /// Later runs in the output directory keep this option and the next two
+    /// Later runs in the output directory keep the hosts and all options
     #[arg(long, requires = "hosts")]
     bundle: bool,
     /// Destination to which each host copies its backups with rclone: REMOTE:PATH, or the absolute
@@ -32,6 +32,17 @@ pub struct BundleArgs {
     /// Configuration file of rclone that defines the remote; each host gets a copy
     #[arg(long, value_name = "FILE", requires = "bundle")]
     rclone_config: Option<PathBuf>,
+    /// Let a bundle's alerts name their services, hosts, elections, locks and jobs. Anyone who reaches
+    /// the metrics port can then read those names
+    #[arg(long)]
+    metrics_protected_names: bool,
+    /// Take one step of replacing a bundle's CA; update all hosts and clients after each
+    #[arg(long, value_enum, value_name = "STEP")]
+    pub rotate_ca: Option<Step>,
+}
+
+pub fn is_bundle(out: &Path) -> bool {
+    out.join(MARKER_FILE).exists()
 }
 
 pub struct Bundle<'a> {
@@ -41,6 +52,7 @@ pub struct Bundle<'a> {
     /// Empty if backups stay on the hosts.
     backup_to: String,
     rclone_config: Option<String>,
+    has_protected_names: bool,
 }
 
 impl Bundle<'_> {
@@ -49,18 +61,26 @@ impl Bundle<'_> {
         let args = &flags.bundle;
         let recorded = files::read(&flags.out.join(MARKER_FILE))?;
         let is_new = recorded.is_none();
-        if flags.hosts.is_empty() || (is_new && !args.bundle) {
+        let has_bundle = !flags.hosts.is_empty() && (!is_new || args.bundle);
+        if (args.rotate_ca.is_some() && (is_new || !has_bundle))
+            || (args.metrics_protected_names && !has_bundle)
+        {
+            return Err(Failure::failed(format!(
+                "this option needs a bundle with all its hosts, but {} has none; check --out and --hosts",
+                flags.out.display()
+            )));
+        }
+        if !has_bundle {
             return Ok(None);
         }
 
         // A restore with an incomplete list would leave members out.
-        for entry in fs::read_dir(&flags.out).into_iter().flatten().flatten() {
-            let is_listed = flags.hosts.iter().any(|host| entry.file_name() == *host.name);
-            if !is_listed && entry.path().join(CONFIG_FILE).exists() {
+        for directory in earlier::host_directories(&flags.out) {
+            if !flags.hosts.iter().any(|host| directory.ends_with(&host.name)) {
                 return Err(Failure::failed(format!(
                     "--hosts must list all members, but lacks {}; if it has left the cluster, remove {}",
-                    entry.file_name().display(),
-                    entry.path().display()
+                    directory.file_name().unwrap_or_default().display(),
+                    directory.display()
                 )));
             }
         }
@@ -70,7 +90,8 @@ impl Bundle<'_> {
             return Err(Failure::failed(format!("--rclone-config {} does not exist", path.display())));
         }
         let backup_to = args.backup_to.clone().or(recorded).unwrap_or_default();
-        Ok(Some(Bundle { flags, is_new, backup_to, rclone_config }))
+        let has_protected_names = args.metrics_protected_names || earlier::has_protected_names(&flags.out);
+        Ok(Some(Bundle { flags, is_new, backup_to, rclone_config, has_protected_names }))
     }
 
     /// Returns a host's `tenured.yml` with the current members. One that is new to the bundle also
@@ -84,12 +105,16 @@ impl Bundle<'_> {
             let url = format!("http://{}", host.metrics_address(host.wildcard()));
             config += &format!("listen-metrics-urls: {}\n", quote_yaml(&url));
         }
+        if self.flags.bundle.metrics_protected_names || (is_generated && self.has_protected_names) {
+            config = set_line(&config, "metrics-protected-names:", " true");
+        }
         config
     }
 
     /// Adds the files of all hosts and of the administrator. `backup` belongs to [`BACKUP_USER`].
     pub fn prepare(&self, backup: &KeyFiles, pending: &mut PendingFiles) -> Result<(), Failure> {
-        let Secure { out, hosts, installed_in, .. } = self.flags;
+        let Secure { out, hosts, .. } = self.flags;
+        let installed_in = self.flags.installed_in();
         let directories: Vec<PathBuf> = hosts.iter().map(|host| out.join(&host.name)).collect();
 
         for directory in &directories {
@@ -147,15 +172,23 @@ impl Bundle<'_> {
         ]
     }
 
-    /// Prints the next steps. `added` are the hosts that had no directory before this run.
-    pub fn print_instructions(&self, added: &[&Host]) -> Result<(), Failure> {
+    /// Prints the next steps. `added` are the hosts that had no directory before this run, and
+    /// `changed` includes the others whose directory has changed.
+    pub fn print_instructions(&self, added: &[&Host], changed: &[&Host]) -> Result<(), Failure> {
         if self.backup_to.is_empty() {
             warn(
                 "backups stay on the members' hosts, and are lost with them; --backup-to copies them elsewhere",
             );
         } else if self.rclone_config.is_none() && !self.backup_to.starts_with(['/', ':']) {
-            let path = self.flags.installed_in.join(RCLONE_FILE);
+            let path = self.flags.installed_in().join(RCLONE_FILE);
             warn(&format!("without --rclone-config, {} must define the remote on each host", path.display()));
+        }
+
+        if self.is_new && !self.has_protected_names {
+            warn(
+                "alerts will not name their services, so a second failure raises no new one; if others may read \
+                 those names at the metrics port, add --metrics-protected-names",
+            );
         }
 
         let out = self.flags.out.display();
@@ -168,8 +201,12 @@ impl Bundle<'_> {
             ))?;
         }
 
-        print_line("Copy each directory to its host, which needs the package. Then, one host at a time:")?;
-        let others = self.flags.hosts.iter().filter(|host| !added.contains(host));
+        print_line(if changed.is_empty() {
+            "No host's directory has changed."
+        } else {
+            "Copy each directory to its host, which needs the package. Then, one host at a time:"
+        })?;
+        let others = changed.iter().copied().filter(|host| !added.contains(host));
         for (position, host) in added.iter().copied().chain(others).enumerate() {
             let Host { name, address, .. } = host;
             if !founds && position < added.len() {

@@ -274,13 +274,13 @@ impl PublicKeyData for CaKey {
     }
 }
 
-fn to_pem(certificate: &[u8]) -> String {
+pub fn to_pem(certificate: &[u8]) -> String {
     // 48 bytes give a line of 64 characters.
     let lines: Vec<String> = certificate.chunks(48).map(|chunk| STANDARD.encode(chunk)).collect();
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
-fn now() -> OffsetDateTime {
+pub fn now() -> OffsetDateTime {
     std::time::SystemTime::now().into()
 }
 

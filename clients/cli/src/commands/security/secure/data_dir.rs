@@ -2,13 +2,10 @@
 //! releases, and a member whose configuration names another directory than before finds no data.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::Path;
 
-use tenure_units::yaml::{self, Content};
-
 use super::files::{self, PendingFiles};
-use super::{CONFIG_FILE, ROOT};
+use super::{ROOT, earlier};
 use crate::failure::Failure;
 
 /// The data directory of the packages and the Helm chart.
@@ -18,8 +15,6 @@ const EARLIER_DEFAULT: &str = "/var/lib/tenure";
 /// File in the output directory that keeps its default when all configuration files are removed.
 /// Releases up to 0.2.0 did not write it. No host or user name starts with a dot.
 const DEFAULT_FILE: &str = ".data-dir";
-/// Deepest nesting in a configuration file, with a margin.
-const CONFIG_DEPTH_MAX: usize = 8;
 
 /// Returns `requested`, or else the directory on which the configuration files in `out` agree, or
 /// else the default of `out`. The first run in `out` records that default.
@@ -41,20 +36,8 @@ pub fn choose(out: &Path, requested: Option<&Path>, pending: &mut PendingFiles) 
 
 /// Returns the data directory of the hosts' configuration files, if they name exactly one.
 fn configured(out: &Path) -> Option<String> {
-    let entries = fs::read_dir(out).ok()?.flatten();
+    let hosts = earlier::host_directories(out);
     let mut dirs: BTreeSet<String> =
-        entries.filter_map(|entry| read_setting(&entry.path().join(CONFIG_FILE))).collect();
+        hosts.iter().filter_map(|host| earlier::setting(host, &["data-dir"])).collect();
     if dirs.len() == 1 { dirs.pop_first() } else { None }
-}
-
-/// Returns the setting `data-dir` of a configuration file, which the user may have edited.
-fn read_setting(path: &Path) -> Option<String> {
-    let text = files::read(path).ok()??;
-    let document = yaml::parse_document(&text, CONFIG_DEPTH_MAX).ok()??;
-    let Content::Mapping(settings) = document.content else { return None };
-
-    match settings.into_iter().find(|setting| setting.key == "data-dir")?.value.content {
-        Content::Scalar { text, .. } => Some(text),
-        _ => None,
-    }
 }

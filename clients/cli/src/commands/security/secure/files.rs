@@ -20,8 +20,17 @@ pub struct KeyFiles {
 impl KeyFiles {
     /// Reads both files. Returns `None` if neither exists; if only one does, fails with `advice`.
     pub fn read(stem: &Path, advice: &str) -> Result<Option<KeyFiles>, Failure> {
-        let certificate = read(&with_suffix(stem, "crt"))?;
-        let key = read(&with_suffix(stem, "key"))?;
+        KeyFiles::read_pending(stem, advice, &PendingFiles::default())
+    }
+
+    /// Like [`KeyFiles::read`], as `pending` would leave them.
+    pub fn read_pending(
+        stem: &Path,
+        advice: &str,
+        pending: &PendingFiles,
+    ) -> Result<Option<KeyFiles>, Failure> {
+        let certificate = pending.read(&with_suffix(stem, "crt"))?;
+        let key = pending.read(&with_suffix(stem, "key"))?;
 
         match (certificate, key) {
             (Some(certificate), Some(key)) => Ok(Some(KeyFiles { certificate, key })),
@@ -70,21 +79,44 @@ pub fn parse_key(pem: &str) -> Result<PrivateKeyDer<'static>, String> {
         .map_err(|_| "it has no PEM private key; `openssl pkey` converts other formats".to_owned())
 }
 
-/// Files that are yet to be written, with their contents and modes.
+/// Changes that are yet to be made.
 #[derive(Default)]
-pub struct PendingFiles(Vec<(PathBuf, String, u32)>);
+pub struct PendingFiles {
+    /// Each file with its content and mode.
+    written: Vec<(PathBuf, String, u32)>,
+    /// Removed last, so that an interrupted run can be repeated.
+    removed: Vec<PathBuf>,
+}
 
 impl PendingFiles {
+    /// Returns the text that a file will have.
+    pub fn read(&self, path: &Path) -> Result<Option<String>, Failure> {
+        match self.written.iter().rfind(|(written, ..)| written == path) {
+            Some((_, text, _)) => Ok(Some(text.clone())),
+            None => read(path),
+        }
+    }
+
+    /// Returns whether a file in `directory` will differ from what it is now.
+    pub fn changes(&self, directory: &Path) -> bool {
+        let mut files = self.written.iter().filter(|(path, ..)| path.parent() == Some(directory));
+        files.any(|(path, text, _)| read(path).ok().flatten().as_ref() != Some(text))
+    }
+
+    pub fn remove_key_files(&mut self, stem: &Path) {
+        self.removed.extend([with_suffix(stem, "key"), with_suffix(stem, "crt")]);
+    }
+
     pub fn add(&mut self, path: PathBuf, text: &str) {
-        self.0.push((path, text.to_owned(), 0o644));
+        self.written.push((path, text.to_owned(), 0o644));
     }
 
     pub fn add_secret(&mut self, path: PathBuf, text: &str) {
-        self.0.push((path, text.to_owned(), 0o600));
+        self.written.push((path, text.to_owned(), 0o600));
     }
 
     pub fn add_script(&mut self, path: PathBuf, text: &str) {
-        self.0.push((path, text.to_owned(), 0o755));
+        self.written.push((path, text.to_owned(), 0o755));
     }
 
     pub fn add_key_files(&mut self, stem: &Path, contents: &KeyFiles) {
@@ -94,9 +126,13 @@ impl PendingFiles {
 
     /// Writes all files, in directories that only their owner may read.
     pub fn write(self) -> Result<(), Failure> {
-        for (path, text, mode) in self.0 {
+        for (path, text, mode) in self.written {
             let written = write_atomically(&path, &text, mode);
             written.map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))?;
+        }
+        for path in self.removed {
+            let removed = fs::remove_file(&path);
+            removed.map_err(|error| Failure::failed(format!("cannot remove {}: {error}", path.display())))?;
         }
         Ok(())
     }

@@ -67,6 +67,29 @@ $lost_edits"
   done
 }
 
+# Refuses to overwrite a certificate, key or rclone.conf that was replaced only on this host. After a
+# rotation of the CA, that would bring the retired one back.
+check_installed_secrets() {
+  [ -f "$installed/tenured.yml" ] || return 0
+
+  changed=
+  for file in *.crt *.key rclone.conf; do
+    current="$config_dir/$file"
+    if [ ! -f "$file" ] || [ ! -f "$current" ] || cmp -s "$file" "$current"; then continue; fi
+
+    if [ -f "$installed/$file" ]; then
+      cmp -s "$installed/$file" "$current" || changed="$changed $file"
+    # Version 0.4.0 kept no copy, but wrote its record after these files.
+    elif [ -n "$(find -L "$current" -newercm "$installed/tenured.yml")" ]; then
+      changed="$changed $file"
+    fi
+  done
+
+  [ -z "$changed" ] || die "these files in $config_dir have changed since they were installed:$changed
+To keep them, copy them into this host's folder of the bundle, and a new CA with its key also into the
+bundle's ca.crt and ca.key. To discard them, remove them from $config_dir."
+}
+
 check_init() {
   [ ! -e "$data_dir/IDENTITY" ] ||
     die "$data_dir has data; run this script without --init, or stop tenured and move the data aside"
@@ -99,6 +122,7 @@ copy_files() {
   if [ ! -d "$installed" ] && [ -f "$config_dir/tenured.yml" ]; then
     cp -pn "$config_dir/tenured.yml" "$config_dir/tenured.yml.orig" || true
   fi
+  install -d -m 700 "$installed"
 
   for file in *.crt *.key backup.env rclone.conf tenured.yml; do
     [ -f "$file" ] || continue
@@ -106,6 +130,7 @@ copy_files() {
     install -o root -g tenure -m "$mode" "$file" "$config_dir/$file.new"
     [ "$file" != tenured.yml ] || as_tenure env -i PATH="$PATH" tenured config check "$config_dir/$file.new" > /dev/null
     mv "$config_dir/$file.new" "$config_dir/$file"
+    case $file in tenured.yml | backup.env) ;; *) cp "$file" "$installed" ;; esac
   done
 }
 
@@ -166,6 +191,7 @@ wal_dir="$(setting wal-dir)"
 
 check_host
 check_installed_files
+check_installed_secrets
 if $init; then check_init; fi
 former_state="$(member_state)"
 if [ "$former_state" = running ] && settings_changed; then check_restart; fi
@@ -180,7 +206,6 @@ if $init; then
 fi
 systemctl enable --quiet tenured.service tenure-backup.timer
 systemctl start --no-block tenured.service tenure-backup.timer
-install -d -m 700 "$installed"
 cp tenured.yml backup.env "$installed"
 
 if [ "$former_state" = running ]; then

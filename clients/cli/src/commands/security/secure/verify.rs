@@ -36,6 +36,16 @@ pub fn check(
     subject: &Subject,
     anchors: &[CertificateDer<'static>],
 ) -> Result<(), String> {
+    check_at(contents, subject, anchors, UnixTime::now())
+}
+
+/// Like [`check`], at another time.
+pub fn check_at(
+    contents: &KeyFiles,
+    subject: &Subject,
+    anchors: &[CertificateDer<'static>],
+    now: UnixTime,
+) -> Result<(), String> {
     let chain = files::parse_certificates(&contents.certificate)?;
     let (certificate, intermediates) = chain.split_first().ok_or("the file contains no certificate")?;
     let parsed = parse(certificate)?;
@@ -51,7 +61,6 @@ pub fn check(
 
     // Members are also clients of each other.
     let verifier = Verifier::new(Arc::new(TrustStore::from_certificates(anchors.to_vec())));
-    let now = UnixTime::now();
     verifier.verify_chain(certificate, intermediates, Usage::Client, now).map_err(describe)?;
     for host in &subject.hosts {
         verifier

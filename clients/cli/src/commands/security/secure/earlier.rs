@@ -1,0 +1,83 @@
+//! Recalls the options of a bundle from the files that earlier runs have written. There is no
+//! separate record that could disagree with them, and bundles of every release have them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use tenure_units::yaml::{self, Content};
+
+use super::files::{self, KeyFiles};
+use super::renewal::Issued;
+use super::{CONFIG_FILE, Host, parse_host};
+
+/// Deepest nesting in a configuration file, with a margin.
+const CONFIG_DEPTH_MAX: usize = 8;
+
+/// Returns the hosts' directories in `out`, sorted by name.
+pub fn host_directories(out: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(out).into_iter().flatten().flatten();
+    let mut directories: Vec<PathBuf> =
+        entries.map(|entry| entry.path()).filter(|path| path.join(CONFIG_FILE).exists()).collect();
+    directories.sort();
+    directories
+}
+
+/// Returns a setting of a host's configuration file, which the user may have edited. `keys` lead to
+/// it through its sections.
+pub fn setting(directory: &Path, keys: &[&str]) -> Option<String> {
+    let text = files::read(&directory.join(CONFIG_FILE)).ok()??;
+    let mut content = yaml::parse_document(&text, CONFIG_DEPTH_MAX).ok()??.content;
+    for key in keys {
+        let Content::Mapping(settings) = content else { return None };
+        content = settings.into_iter().find(|setting| setting.key == *key)?.value.content;
+    }
+
+    match content {
+        Content::Scalar { text, .. } => Some(text),
+        _ => None,
+    }
+}
+
+/// Returns the members, unless directories were added or removed since the last run.
+pub fn hosts(out: &Path) -> Option<Vec<Host>> {
+    let directories = host_directories(out);
+    let members = setting(directories.first()?, &["initial-cluster"])?;
+    let parse_member = |entry: &str| {
+        let peer = parse_host(&entry.replacen("=https://", "=", 1)).ok()?;
+        Some(Host { port: peer.port - 1, ..peer })
+    };
+
+    let hosts: Vec<Host> = members.split(',').map(parse_member).collect::<Option<_>>()?;
+    let has_directory = |host: &Host| directories.contains(&out.join(&host.name));
+    (hosts.len() == directories.len() && hosts.iter().all(has_directory)).then_some(hosts)
+}
+
+pub fn installed_in(out: &Path) -> Option<PathBuf> {
+    let file = setting(host_directories(out).first()?, &["client-transport-security", "trusted-ca-file"])?;
+    Some(Path::new(&file).parent()?.to_owned())
+}
+
+pub fn has_protected_names(out: &Path) -> bool {
+    let is_set =
+        |directory: &PathBuf| setting(directory, &["metrics-protected-names"]).as_deref() == Some("true");
+    host_directories(out).iter().any(is_set)
+}
+
+/// Returns the additional names that all members' certificates have, and the lifetime of one in days.
+pub fn names_and_days(out: &Path) -> Option<(Vec<String>, u32)> {
+    let read = |directory: PathBuf| {
+        let mut issued = Issued::parse(&KeyFiles::read(&directory.join("server"), "").ok()??)?;
+        let url = setting(&directory, &["advertise-client-urls"])?;
+        let own = parse_host(url.strip_prefix("https://")?).ok()?.address;
+        issued
+            .subject
+            .hosts
+            .retain(|name| ![own.as_str(), "localhost", "127.0.0.1"].contains(&name.as_str()));
+        Some((issued.subject.hosts, issued.days))
+    };
+
+    host_directories(out).into_iter().filter_map(read).reduce(|(mut names, days), (others, _)| {
+        names.retain(|name| others.contains(name));
+        (names, days)
+    })
+}

@@ -1,0 +1,175 @@
+//! Tests a bundle's later years: renewing its certificates, and rotating its CA.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Output;
+
+use tempfile::TempDir;
+use tenure_harness::eventually;
+
+use crate::fixture::single::printed;
+use crate::fixture::{TIMEOUT, free_ports, tenure};
+use crate::secured::Member;
+
+/// A bundle in the directory `bundle`, beside which its member `m` can run in `host`.
+struct Bundle {
+    home: TempDir,
+    port: u16,
+}
+
+impl Bundle {
+    fn new(flags: &str) -> Bundle {
+        let bundle = Bundle { home: tempfile::tempdir().unwrap(), port: free_ports(1) };
+        let hosts = format!("--hosts m=127.0.0.1:{}", bundle.port);
+        bundle.secure_ok(&format!("--bundle {hosts} --installed-in . --data-dir data {flags}"));
+        bundle
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path("bundle").join(name)).unwrap()
+    }
+
+    fn secure(&self, flags: &str) -> Output {
+        let line = format!("secure --out {} {flags}", self.path("bundle").display());
+        tenure(&line.split_whitespace().collect::<Vec<_>>())
+    }
+
+    fn secure_ok(&self, flags: &str) -> String {
+        let output = self.secure(flags);
+        assert!(output.status.success(), "{flags}: {}", printed(&output));
+        printed(&output)
+    }
+
+    /// Starts the member as a new cluster.
+    fn start(&self) -> Member {
+        self.install();
+        let config = self.read("m/tenured.yml").replace("state: wait", "state: new");
+        fs::write(self.path("host/tenured.yml"), config).unwrap();
+
+        let member = Member::start(&self.path("host"));
+        self.wait_until_admitted("bundle", true);
+        member
+    }
+
+    fn install(&self) {
+        copy_files(&self.path("bundle/m"), &self.path("host"));
+    }
+
+    /// Runs `tenure` with a user's files in `directory`, and the bundle's current CA file.
+    fn run_as(&self, directory: &str, user: &str, line: &str) -> Output {
+        let stem = self.path(directory).join(user);
+        let line = format!(
+            "--endpoints https://127.0.0.1:{} --cacert {} --cert {2}.crt --key {2}.key {line}",
+            self.port,
+            self.path("bundle/ca.crt").display(),
+            stem.display()
+        );
+        tenure(&line.split_whitespace().collect::<Vec<_>>())
+    }
+
+    fn wait_until_admitted(&self, directory: &str, expected: bool) {
+        let is_admitted = || self.run_as(directory, "root", "put key value").status.success();
+        eventually(&format!("{directory}: {expected}"), TIMEOUT, || {
+            (is_admitted() == expected).then_some(())
+        });
+    }
+}
+
+fn copy_files(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap).filter(|entry| entry.path().is_file()) {
+        fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+    }
+}
+
+#[test]
+fn one_run_renews_what_is_near_its_end_and_says_where_it_goes() {
+    let bundle = Bundle::new("--days 2 --users patroni");
+    bundle.secure_ok("--users young --days 2");
+    assert!(!bundle.secure_ok("").contains("renewed"), "a renewal would gain nothing");
+
+    let text = bundle.secure_ok("--days 365");
+    assert_eq!(text.matches("renewed ").count(), 5, "{text}");
+    assert!(text.contains("every client that acts as patroni") && text.contains("sudo m/install"), "{text}");
+    assert_eq!(bundle.read("m/backup.crt"), bundle.read("backup.crt"));
+    assert!(!bundle.secure_ok("--days 1000").contains("renewed"), "none is near its end");
+}
+
+#[test]
+fn added_host_gets_the_options_of_the_earlier_ones() {
+    let bundle = Bundle::new("--names balancer.test --metrics-protected-names");
+    let hosts = format!("--hosts m=127.0.0.1:{},n=n.test", bundle.port);
+    bundle.secure_ok(&hosts);
+
+    let config = bundle.read("n/tenured.yml");
+    assert!(config.contains("\"./ca.crt\"") && config.contains("metrics-protected-names: true"), "{config}");
+    // This verifies the names of all certificates.
+    bundle.secure_ok(&format!("{hosts} --names balancer.test"));
+
+    fs::remove_dir_all(bundle.path("bundle/n")).unwrap();
+    assert!(printed(&bundle.secure("")).contains("pass all members in --hosts"));
+}
+
+#[test]
+fn rotation_never_cuts_a_member_off_and_retires_the_old_root() {
+    let bundle = Bundle::new("");
+    let _member = bundle.start();
+    copy_files(&bundle.path("bundle"), &bundle.path("old"));
+    let refuses = |step: &str, cause: &str| {
+        let before = [bundle.read("ca.crt"), bundle.read("root.crt")];
+        let output = bundle.secure(&format!("--rotate-ca {step}"));
+        assert!(!output.status.success() && printed(&output).contains(cause), "{}", printed(&output));
+        assert_eq!([bundle.read("ca.crt"), bundle.read("root.crt")], before);
+    };
+    // A member reads its files again within a second.
+    let take = |step: &str| {
+        eventually(step, TIMEOUT, || {
+            bundle.secure(&format!("--rotate-ca {step}")).status.success().then_some(())
+        });
+    };
+
+    refuses("issue", "--rotate-ca trust` first");
+    take("trust");
+    take("trust");
+    assert_eq!(bundle.read("m/ca.crt").matches("BEGIN").count(), 2);
+    refuses("retire", "--rotate-ca issue` first");
+    refuses("issue", "m lacks the step `trust`");
+
+    bundle.install();
+    take("issue");
+    refuses("retire", "m lacks the step `issue`");
+
+    bundle.install();
+    take("retire");
+    bundle.wait_until_admitted("old", true);
+    bundle.install();
+    bundle.wait_until_admitted("old", false);
+    bundle.wait_until_admitted("bundle", true);
+}
+
+#[test]
+fn doctor_names_a_caller_whose_certificate_expires() {
+    let bundle = Bundle::new("");
+    let _member = bundle.start();
+    bundle.secure_ok("--users patroni --days 10");
+    let is_reported = || {
+        let text = printed(&bundle.run_as("bundle", "root", "doctor"));
+        text.lines().any(|line| line.contains("certificate-expiry") && line.contains("\"patroni\""))
+    };
+    assert!(!is_reported());
+
+    bundle.run_as("bundle", "patroni", "whoami");
+    eventually("the caller is reported", TIMEOUT, || is_reported().then_some(()));
+    let (_, metrics) = tenure_harness::http::get(bundle.port + 2, "/metrics");
+    assert!(metrics.contains("code=\"certificate-expiry\"") && !metrics.contains("patroni\""));
+
+    bundle.secure_ok("--days 365");
+    eventually("the renewal ends the problem", TIMEOUT, || {
+        bundle.run_as("bundle", "patroni", "whoami");
+        (!is_reported()).then_some(())
+    });
+}
