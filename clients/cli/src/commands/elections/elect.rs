@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use tenure_client::proto::tenure::v1::ElectionResignRequest;
-use tenure_client::{Client, Held, Term};
+use tenure_client::{Candidate, Client, Held, Term};
 
 use super::rank_command::RankCommand;
 use crate::child::options::StopOptions;
@@ -108,15 +108,8 @@ impl Elect {
             .candidate(id)
             .replaceable_session(&session)
             .nested_in(outer_sessions());
-        let mut candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
-        if let Some(script) = self.rank_command.clone() {
-            tokio::spawn(warn_of_missing_settling(client.clone(), self.name.clone()));
-            let command = Arc::new(RankCommand::new(script, self.ttl));
-            candidate = candidate.rank_with(move || {
-                let command = command.clone();
-                async move { Ok::<_, Infallible>(command.read().await) }
-            });
-        }
+        let candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
+        let candidate = self.with_rank(candidate, &client);
 
         let mut signals = Signals::listen().map_err(Failure::before_command)?;
         // Scripts wait for the start of this line.
@@ -176,6 +169,18 @@ impl Elect {
                 Err(Failure::not_acquired(format!("not elected in {} within --wait", self.name)))
             }
         }
+    }
+
+    /// Lets the candidate's rank follow `--rank-command`, if there is one.
+    fn with_rank(&self, candidate: Candidate, client: &Client) -> Candidate {
+        let Some(script) = self.rank_command.clone() else { return candidate };
+        tokio::spawn(warn_of_missing_settling(client.clone(), self.name.clone()));
+
+        let command = Arc::new(RankCommand::new(script, self.ttl));
+        candidate.rank_with(move || {
+            let command = command.clone();
+            async move { Ok::<_, Infallible>(command.read().await) }
+        })
     }
 
     /// Resigns with a note for the history. If that fails, the library resigns without one.
