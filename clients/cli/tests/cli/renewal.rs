@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use tempfile::TempDir;
-use tenure_harness::eventually;
+use tenure_harness::{eventually, free_ports};
 
 use crate::fixture::single::printed;
-use crate::fixture::{TIMEOUT, free_ports, tenure};
+use crate::fixture::{TIMEOUT, tenure};
 use crate::secured::Member;
 
 /// A bundle in the directory `bundle`, beside which its member `m` can run in `host`.
@@ -19,7 +19,7 @@ struct Bundle {
 
 impl Bundle {
     fn new(flags: &str) -> Bundle {
-        let bundle = Bundle { home: tempfile::tempdir().unwrap(), port: free_ports(1) };
+        let bundle = Bundle { home: tempfile::tempdir().unwrap(), port: free_ports(&[0, 1, 2]) };
         let hosts = format!("--hosts m=127.0.0.1:{}", bundle.port);
         bundle.secure_ok(&format!("--bundle {hosts} --installed-in . --data-dir data {flags}"));
         bundle

@@ -148,21 +148,8 @@ impl Secure {
         self.check_arguments(if bundle.is_some() { 2 } else { 1 })?;
         let mut pending = PendingFiles::default();
 
-        let ca_stem = self.out.join("ca");
-        let advice = "add the missing file, or remove the existing one to generate a new CA";
-        let ca_files = match KeyFiles::read(&ca_stem, advice)? {
-            Some(existing) => existing,
-            None => {
-                let generated = Ca::generate()?;
-                pending.add_key_files(&ca_stem, &generated);
-                generated
-            }
-        };
         let step = self.bundle.rotate_ca;
-        let ca_files = match step {
-            Some(step) => step.apply(&self.out, ca_files, &mut pending)?,
-            None => ca_files,
-        };
+        let ca_files = self.prepare_ca(&mut pending)?;
         let ca = Ca::parse(&self.out, &ca_files)?;
         let renewed = renewal::renew(&self.out, &ca, self.days, step == Some(Step::Issue), &mut pending)?;
         let data_dir = data_dir::choose(&self.out, self.data_dir.as_deref(), &mut pending)?;
@@ -221,6 +208,21 @@ impl Secure {
         let users = renewal::stems(&self.out).into_iter().filter_map(|(_, user)| user);
         let users: Vec<String> = users.filter(|user| user != BACKUP_USER).collect();
         print_line(&format!("\n{}", step.advice(&self.out, &users.join(", "))))
+    }
+
+    /// Returns the CA's files, after generating them or taking a step of their rotation.
+    fn prepare_ca(&self, pending: &mut PendingFiles) -> Result<KeyFiles, Failure> {
+        let stem = self.out.join("ca");
+        let advice = "add the missing file, or remove the existing one to generate a new CA";
+        match (KeyFiles::read(&stem, advice)?, self.bundle.rotate_ca) {
+            (Some(existing), Some(step)) => step.apply(&self.out, existing, pending),
+            (Some(existing), None) => Ok(existing),
+            (None, _) => {
+                let generated = Ca::generate()?;
+                pending.add_key_files(&stem, &generated);
+                Ok(generated)
+            }
+        }
     }
 
     /// Takes the options that were not given from the files of a bundle.
