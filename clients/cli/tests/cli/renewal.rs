@@ -107,6 +107,10 @@ fn added_host_gets_the_options_of_the_earlier_ones() {
 
     let config = bundle.read("n/tenured.yml");
     assert!(config.contains("\"./ca.crt\"") && config.contains("metrics-protected-names: true"), "{config}");
+    for file in ["m/server.crt", "m/server.key", "n/server.crt", "n/server.key"] {
+        fs::remove_file(bundle.path("bundle").join(file)).unwrap();
+    }
+    bundle.secure_ok("");
     // This verifies the names of all certificates.
     bundle.secure_ok(&format!("{hosts} --names balancer.test"));
 

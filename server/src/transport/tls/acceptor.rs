@@ -203,7 +203,12 @@ impl Acceptor {
             let certificate = Certificate::parse(certificate).map_err(io::Error::other)?;
             let name = certificate.common_name().unwrap_or_default();
             if self.port == CLIENT_PORT && certificate.lifetime() > SHORT_LIFETIME_S {
-                info.hold_certificate(self.recent_callers.record(name.clone(), certificate.expiry()));
+                let address = info.address.map(|address| address.ip());
+                info.hold_certificate(self.recent_callers.record(
+                    name.clone(),
+                    address,
+                    certificate.expiry(),
+                ));
             }
             if self.common_name_is_user {
                 info.set_common_name(name);

@@ -1,6 +1,7 @@
 //! Remembers the certificates of recent callers, so that their expiry is announced.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -13,9 +14,9 @@ const CERTIFICATES_MAX: usize = 1_024;
 /// Keeps a certificate recent for as long as its connection holds this value.
 pub type InUse = Arc<()>;
 
-/// The certificates by their expiry in Unix seconds, and their common name.
+/// The certificates by their expiry in Unix seconds, their common name, and the caller's address.
 #[derive(Default)]
-pub struct RecentCallers(Mutex<BTreeMap<(i64, String), Caller>>);
+pub struct RecentCallers(Mutex<BTreeMap<(i64, String, Option<IpAddr>), Caller>>);
 
 #[derive(Default)]
 struct Caller {
@@ -31,12 +32,17 @@ impl Caller {
 }
 
 impl RecentCallers {
-    /// Records a new connection. It replaces the user's older certificates that are not in use.
-    pub fn record(&self, name: String, expiry_s: i64) -> InUse {
+    /// Records a new connection. It replaces the user's older certificates from that address, unless
+    /// they are in use.
+    pub fn record(&self, name: String, address: Option<IpAddr>, expiry_s: i64) -> InUse {
         let mut callers = self.0.lock();
-        callers.retain(|key, caller| key.1 != name || key.0 >= expiry_s || caller.is_connected());
+        callers.retain(|(other_expiry_s, other_name, other_address), caller| {
+            (other_name, *other_address) != (&name, address)
+                || *other_expiry_s >= expiry_s
+                || caller.is_connected()
+        });
 
-        let caller = callers.entry((expiry_s, name)).or_default();
+        let caller = callers.entry((expiry_s, name, address)).or_default();
         caller.used_ms = None;
         let in_use = caller.connections.clone();
         if callers.len() > CERTIFICATES_MAX {
@@ -53,7 +59,7 @@ impl RecentCallers {
             caller.used_ms = Some(used_ms);
             now_ms.saturating_sub(used_ms) < RETENTION_MS
         });
-        callers.keys().next().cloned()
+        callers.keys().next().map(|(expiry_s, name, _)| (*expiry_s, name.clone()))
     }
 }
 
@@ -64,7 +70,7 @@ mod tests {
     #[test]
     fn certificate_counts_while_it_is_connected_and_for_an_hour_afterwards() {
         let callers = RecentCallers::default();
-        let connection = callers.record("patroni".into(), 100);
+        let connection = callers.record("patroni".into(), None, 100);
         assert_eq!(callers.earliest(0), Some((100, "patroni".into())));
         assert!(callers.earliest(2 * RETENTION_MS).is_some());
 
@@ -76,13 +82,16 @@ mod tests {
     #[test]
     fn renewed_certificate_replaces_only_one_that_is_not_in_use() {
         let callers = RecentCallers::default();
-        let forgotten_host = callers.record("patroni".into(), 100);
-        callers.record("app".into(), 150);
-        callers.record("patroni".into(), 200);
+        let forgotten_process = callers.record("patroni".into(), None, 100);
+        callers.record("app".into(), None, 150);
+        callers.record("patroni".into(), None, 200);
         assert_eq!(callers.earliest(0), Some((100, "patroni".into())));
 
-        drop(forgotten_host);
-        callers.record("patroni".into(), 200);
+        drop(forgotten_process);
+        callers.record("patroni".into(), None, 200);
         assert_eq!(callers.earliest(0), Some((150, "app".into())));
+
+        callers.record("app".into(), Some([10, 0, 0, 2].into()), 300);
+        assert_eq!(callers.earliest(0), Some((150, "app".into())), "another host was renewed");
     }
 }

@@ -42,9 +42,10 @@ Writes a CA, a directory for each host with its certificate and configuration fi
 certificate for the administrator, root. The common name of a client certificate is its user name.
 
 Rerunning the command adds missing files, and renews the certificates that expire within 30 days or
-the last tenth of their lifetime. To renew one earlier, first remove it and its key. Servers reload
-the files without a restart. To use your own CA, first put its ca.crt and ca.key into the output
-directory. Nothing is written unless all new and existing certificates verify against the CA.
+the last tenth of their lifetime. To renew one earlier, remove it and its key, and name its owner in
+--hosts or --users. Servers reload the files without a restart. To use your own CA, first put its
+ca.crt and ca.key into the output directory. Nothing is written unless all new and existing
+certificates verify against the CA.
 
 With --bundle, each directory also has a script that sets up its host, with hourly backups. To add
 or replace a host, rerun the command with all current members; it updates their lists. To rotate to
@@ -239,11 +240,10 @@ impl Secure {
         }
 
         self.installed_in = self.installed_in.take().or_else(|| earlier::installed_in(&self.out));
-        if let Some((names, days)) = earlier::names_and_days(&self.out) {
-            self.earlier_days = Some(days);
-            if self.names.is_empty() {
-                self.names = names;
-            }
+        let (names, days) = earlier::names_and_days(&self.out).unzip();
+        self.earlier_days = days;
+        if self.names.is_empty() {
+            self.names = names.unwrap_or_else(|| earlier::recorded_names(&self.out));
         }
         Ok(())
     }

@@ -53,8 +53,9 @@ pub struct Save {
     /// Space to leave free with --keep [default: a tenth of the file system, from 64MiB to 16GiB]
     #[arg(long, value_name = "SIZE", requires = "keep", value_parser = tenure_units::parse_bytes)]
     reserve: Option<u64>,
-    /// Shell command that copies the saved backup elsewhere; it gets the file's path as $1
-    #[arg(long, value_name = "COMMAND")]
+    /// Shell command that copies the saved backup elsewhere; it gets the file's path as $1. Only its
+    /// exit code counts, which for a pipeline is that of the last command
+    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     copy_command: Option<String>,
     /// Save from the data directory of a stopped member instead of from a running cluster
     #[arg(long, value_name = "DIR")]

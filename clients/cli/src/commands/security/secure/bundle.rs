@@ -156,6 +156,7 @@ impl Bundle<'_> {
             hosts.iter().map(|host| quote_yaml(&host.metrics_address(&host.address))).collect();
         let prometheus = include_str!("prometheus.yml").replace("TARGETS", &targets.join(", "));
         pending.add(out.join("prometheus.yml"), &prometheus);
+        earlier::record_names(out, &self.flags.names, pending);
         pending.add_secret(out.join(MARKER_FILE), &self.backup_to);
         Ok(())
     }

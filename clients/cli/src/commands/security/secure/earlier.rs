@@ -1,15 +1,17 @@
-//! Recalls the options of a bundle from the files that earlier runs have written. There is no
-//! separate record that could disagree with them, and bundles of every release have them.
+//! Recalls the options of a bundle from the files that earlier runs have written. Bundles of
+//! every release have them, and a separate record could disagree with them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use tenure_units::yaml::{self, Content};
 
-use super::files::{self, KeyFiles};
+use super::files::{self, KeyFiles, PendingFiles};
 use super::renewal::Issued;
 use super::{CONFIG_FILE, Host, parse_host};
 
+/// Keeps the members' additional names, one per line, for when all their certificates are removed.
+const NAMES_FILE: &str = ".names";
 /// Deepest nesting in a configuration file, with a margin.
 const CONFIG_DEPTH_MAX: usize = 8;
 
@@ -61,6 +63,15 @@ pub fn has_protected_names(out: &Path) -> bool {
     let is_set =
         |directory: &PathBuf| setting(directory, &["metrics-protected-names"]).as_deref() == Some("true");
     host_directories(out).iter().any(is_set)
+}
+
+pub fn record_names(out: &Path, names: &[String], pending: &mut PendingFiles) {
+    pending.add(out.join(NAMES_FILE), &names.join("\n"));
+}
+
+pub fn recorded_names(out: &Path) -> Vec<String> {
+    let text = files::read(&out.join(NAMES_FILE)).ok().flatten().unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
 }
 
 /// Returns the additional names that all members' certificates have, and the lifetime of one in days.
