@@ -70,6 +70,7 @@ release *flags:
 check-release: advisories
     server/packages/checks/packages.sh dist
     server/packages/checks/bundle.sh
+    server/packages/checks/bundle-lifetime.sh
     server/packages/checks/kubernetes-storage.sh dist
     server/packages/checks/install-from-git.py
     server/packages/checks/older-releases.sh

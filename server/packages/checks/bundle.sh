@@ -6,54 +6,17 @@
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 source .ci/lib.sh
+source server/packages/checks/bundle-lib.sh
 
 package="${1:-$(echo dist/tenure_*_amd64.deb)}"
-home="$(mktemp -d)"
-# The administrator's machine, which also stores the backups.
-admin=9
-bundle="$home/$admin/root/root/tenure-secure"
-
-say() { echo "bundle.sh: $*"; }
-hosts() { server/packages/checks/hosts.sh "$home" "$@"; }
-on() { hosts run "$@"; }
-tenure() { on "$admin" sh -c '. tenure-secure/admin.env && exec tenure "$@"' - "$@" < /dev/null; }
-
-boot() {
-  hosts up "$@"
-  cp "$package" "$home/shared/tenure.deb"
-  for number in "$@"; do on "$number" dpkg --install /mnt/tenure.deb > /dev/null; done
-}
-
-# Copies a member's folder to a host, and runs its script: deploy HOST MEMBER [--init].
-deploy() {
-  cp -r "$bundle/$2" "$home/$1/root/root"
-  on "$1" "$2/install" "${@:3}"
-}
 
 set_data_aside() {
   on "$1" sh -c 'systemctl stop tenured && mv /var/lib/tenure/data /var/lib/tenure/old'
 }
 
-# Requires that a command fails with this text: refused TEXT COMMAND...
-refused() {
-  if "${@:2}" > "$home/output" 2>&1 || ! grep -qF "$1" "$home/output"; then
-    die "expected '${*:2}' to fail with '$1', got: $(< "$home/output")"
-  fi
-}
-
-# Waits until the cluster has no findings, and checks its key and its number of voters.
-check_cluster() {
-  local doctor=(tenure doctor --max-fsync 10s --min-disk-space 0)
-  for _ in $(seq 30); do if "${doctor[@]}" > /dev/null; then break; else sleep 1; fi; done
-  "${doctor[@]}"
-  [ "$(tenure get colour)" = blue ] || die "the key is lost"
-  [ "$(tenure member ls | grep -c voter)" = "$1" ] || die "the cluster does not have $1 voters"
-}
-
 trap 'hosts destroy' EXIT
-boot "$admin" 1 2 3
-on "$admin" systemd-run --quiet rclone serve webdav /srv --addr :8080
-printf '[store]\ntype = webdav\nurl = http://10.0.0.%s:8080\n' "$admin" > "$home/shared/rclone.conf"
+boot "$package" "$admin" 1 2 3
+start_store
 
 say "three members wait for --init"
 members=m1=10.0.0.1,m2=10.0.0.2,m3=10.0.0.3
@@ -78,7 +41,7 @@ refused "could cost the quorum" deploy 1 m1
 on 3 systemctl start tenured
 
 say "five members"
-boot 4 5
+boot "$package" 4 5
 members+=,m4=10.0.0.4,m5=10.0.0.5
 tenure secure --hosts "$members"
 for number in 4 5; do
@@ -90,7 +53,7 @@ check_cluster 5
 
 say "the first member moves to a new host"
 hosts down 1
-boot 6
+boot "$package" 6
 rm -r "$bundle/m1"
 tenure secure --hosts "${members/10.0.0.1/10.0.0.6}"
 tenure member replace m1 --peer-urls https://10.0.0.6:2380

@@ -4,6 +4,7 @@
 #
 #   hosts.sh DIR up N...           boots hosts, with the files that they had before
 #   hosts.sh DIR run N COMMAND...  runs a command as root, in /root
+#   hosts.sh DIR net N COMMAND...  runs a command of this machine in the host's network
 #   hosts.sh DIR down N...         kills all their processes; remove DIR/N afterwards to lose the disk
 #   hosts.sh DIR destroy           removes all hosts, their network and DIR
 set -euo pipefail
@@ -98,6 +99,7 @@ case $action in
     for number in "$@"; do up "$number"; done
     ;;
   run) run "$@" ;;
+  net) exec nsenter --net="/run/netns/$network-$1" "${@:2}" ;;
   down) for number in "$@"; do down "$number"; done ;;
   destroy)
     [ -e "/run/netns/$network" ] || die "$home has no hosts"
@@ -105,5 +107,5 @@ case $action in
     ip netns delete "$network"
     rm -rf --one-file-system "$home"
     ;;
-  *) die "unknown action '$action'; expected up, run, down or destroy" ;;
+  *) die "unknown action '$action'; expected up, run, net, down or destroy" ;;
 esac

@@ -113,6 +113,8 @@ cmp server/packages/tenured.yml "$root/etc/tenure/tenured.yml"
 say "the RPM package has the same files"
 diff <(rpm --query --queryformat '[%{FILEMODES:perms} %{FILENAMES}\n]' --package "dist/tenure-$version-1.x86_64.rpm" | sed -n 's|^-[^ ]* \(/usr/\)|\1|p' | sort) \
   <(dpkg-deb --fsys-tarfile "dist/tenure_${version}_amd64.deb" | tar --list | sed -n 's|^\.\(/.*[^/]\)$|\1|p' | sort)
+[ "$(rpm --query --configfiles --package "dist/tenure-$version-1.x86_64.rpm")" = /etc/tenure/tenured.yml ] ||
+  die "the RPM package does not have the settings as a configuration file"
 
 say "name lookups on Debian 13"
 "${as_root[@]}" server/packages/checks/name-lookups.sh "dist/tenure_${version}_amd64.deb"
