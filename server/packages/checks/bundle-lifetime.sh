@@ -171,19 +171,21 @@ for number in 1 2 3; do as_old_root "$number"; done
 tenure secure --rotate-ca retire
 update_hosts
 give ca.crt
+for number in 1 2 3; do refused UnknownCA as_old_root "$number"; done
 
 say "a setting is changed, which restarts the members, so that the clients need their new files"
 for number in 1 2 3; do echo "quota-backend-bytes: 3000000000" >> "$bundle/m$number/tenured.yml"; done
 update_hosts
 [ "$(metric etcd_server_quota_backend_bytes | awk '$2 == 3e9' | wc -l)" = 3 ] || die "a member lacks the setting"
 check_cluster 3
-for number in 1 2 3; do refused "certificate" as_old_root "$number"; done
+for number in 1 2 3; do refused UnknownCA as_old_root "$number"; done
 
 say "a backup counts only once it is copied"
 for number in 1 2 3; do on "$number" systemctl stop tenure-backup.{timer,service}; done
 stored="$(metric tenure_last_backup_timestamp_seconds)"
 on 1 mv /etc/tenure/rclone.conf .
 refused "tenure-backup.service failed" on 1 systemctl start tenure-backup.service
+on 1 journalctl --unit=tenure-backup.service --output=cat | grep "saved, but --copy-command failed"
 [ "$(metric tenure_last_backup_timestamp_seconds)" = "$stored" ] || die "a backup counts although its copy failed"
 on 1 mv rclone.conf /etc/tenure
 on 1 systemctl start tenure-backup.service
