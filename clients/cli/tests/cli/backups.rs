@@ -73,7 +73,7 @@ fn backup_counts_only_once_it_is_copied() {
     assert!(code == 1 && error.contains("--copy-command failed"), "{code}: {error}");
     assert_eq!((file_names(home.path()).len(), last_backup(&member.server)), (1, 0.0));
 
-    member.ok(&format!("{save} 'test -s \"$1\"'"));
+    member.ok(&format!("{save} 'cmp - \"$1\"'"));
     assert!(last_backup(&member.server) > 1e9);
 }
 

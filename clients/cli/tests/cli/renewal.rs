@@ -114,6 +114,8 @@ fn added_host_gets_the_options_of_the_earlier_ones() {
     // This verifies the names of all certificates.
     bundle.secure_ok(&format!("{hosts} --names balancer.test"));
 
+    assert!(printed(&bundle.secure("--names other.test")).contains("will lack balancer.test"));
+
     fs::remove_dir_all(bundle.path("bundle/n")).unwrap();
     assert!(printed(&bundle.secure("")).contains("pass all members in --hosts"));
 }

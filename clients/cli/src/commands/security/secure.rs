@@ -42,10 +42,10 @@ Writes a CA, a directory for each host with its certificate and configuration fi
 certificate for the administrator, root. The common name of a client certificate is its user name.
 
 Rerunning the command adds missing files, and renews the certificates that expire within 30 days or
-the last tenth of their lifetime. To renew one earlier, remove it and its key, and name its owner in
---hosts or --users. Servers reload the files without a restart. To use your own CA, first put its
-ca.crt and ca.key into the output directory. Nothing is written unless all new and existing
-certificates verify against the CA.
+the last tenth of their lifetime. To renew one earlier, remove it and its key, and repeat the command
+that created it, with its --names or --users. Servers reload the files without a restart. To use your
+own CA, first put its ca.crt and ca.key into the output directory. Nothing is written unless all new
+and existing certificates verify against the CA.
 
 With --bundle, each directory also has a script that sets up its host, with hourly backups. To add
 or replace a host, rerun the command with all current members; it updates their lists. To rotate to
@@ -242,8 +242,16 @@ impl Secure {
         self.installed_in = self.installed_in.take().or_else(|| earlier::installed_in(&self.out));
         let (names, days) = earlier::names_and_days(&self.out).unzip();
         self.earlier_days = days;
+        let mut names = names.unwrap_or_else(|| earlier::recorded_names(&self.out));
         if self.names.is_empty() {
-            self.names = names.unwrap_or_else(|| earlier::recorded_names(&self.out));
+            self.names = names;
+            return Ok(());
+        }
+
+        names.retain(|name| !self.names.contains(name));
+        if !names.is_empty() {
+            let names = names.join(", ");
+            warn(&format!("--names replaces the earlier list, so new certificates will lack {names}"));
         }
         Ok(())
     }

@@ -53,8 +53,8 @@ pub struct Save {
     /// Space to leave free with --keep [default: a tenth of the file system, from 64MiB to 16GiB]
     #[arg(long, value_name = "SIZE", requires = "keep", value_parser = tenure_units::parse_bytes)]
     reserve: Option<u64>,
-    /// Shell command that copies the saved backup elsewhere; it gets the file's path as $1. Only its
-    /// exit code counts, which for a pipeline is that of the last command
+    /// Shell command that copies the saved backup elsewhere; it gets the file as its input, and its path as
+    /// $1. Only its exit code counts, which for a pipeline is that of the last command
     #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     copy_command: Option<String>,
     /// Save from the data directory of a stopped member instead of from a running cluster
@@ -206,7 +206,13 @@ impl Save {
 
 async fn copy(command: &str, path: &Path) -> Result<(), Failure> {
     let failure = |cause| Failure::failed(format!("the backup is saved, but --copy-command failed: {cause}"));
-    let status = Command::new("/bin/sh").args(["-c", command, "sh"]).arg(path).status().await;
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", command, "sh"]).arg(path);
+    if path.is_file() {
+        shell.stdin(std::fs::File::open(path).map_err(|error| failure(error.to_string()))?);
+    }
+
+    let status = shell.status().await;
     let status = status.map_err(|error| failure(error.to_string()))?;
     if status.success() { Ok(()) } else { Err(failure(status.to_string())) }
 }
