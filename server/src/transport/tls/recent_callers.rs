@@ -14,9 +14,11 @@ const CERTIFICATES_MAX: usize = 1_024;
 /// Keeps a certificate recent for as long as its connection holds this value.
 pub type InUse = Arc<()>;
 
-/// The certificates by their expiry in Unix seconds, their common name, and the caller's address.
+/// A certificate's expiry in Unix seconds, its common name, and the caller's address.
+type Key = (i64, String, Option<IpAddr>);
+
 #[derive(Default)]
-pub struct RecentCallers(Mutex<BTreeMap<(i64, String, Option<IpAddr>), Caller>>);
+pub struct RecentCallers(Mutex<BTreeMap<Key, Caller>>);
 
 #[derive(Default)]
 struct Caller {
