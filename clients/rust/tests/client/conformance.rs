@@ -33,7 +33,7 @@ struct CaseRunner {
     waiting: HashMap<String, JoinHandle<Result<Locked, Error>>>,
     tokens: HashMap<String, i64>,
     candidates: HashMap<String, RunningCandidate>,
-    /// What each client's rank function does.
+    /// The behaviour of each client's rank function, as the latest step has set it.
     ranks: HashMap<String, watch::Sender<Value>>,
     instances: HashMap<String, Registered>,
     resolvers: HashMap<String, Resolver>,

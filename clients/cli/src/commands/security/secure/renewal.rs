@@ -20,7 +20,7 @@ const REMAINING_MIN: Duration = Duration::days(30);
 /// A renewal that would gain less is not worth distributing.
 const GAIN_MIN: Duration = Duration::hours(1);
 
-/// What an existing certificate was issued with.
+/// The subject, lifetime and expiry of an existing certificate.
 pub struct Issued {
     pub subject: Subject,
     pub days: u32,
