@@ -43,6 +43,7 @@ impl AcquisitionKeys {
             let entries = self.0.get_or_insert_default();
             entries.by_id.insert((id, key.clone()));
             entries.by_key.insert(key.clone(), id);
+            debug_assert_eq!(entries.by_id.len(), entries.by_key.len());
         }
     }
 }

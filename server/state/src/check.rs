@@ -165,6 +165,7 @@ impl<'a> Deletes<'a> {
 
     /// Inserts a range, and merges it with all ranges that it overlaps or touches.
     fn add_range(&mut self, mut start: &'a [u8], mut end: &'a [u8]) {
+        debug_assert!(start < end);
         while let Some((&other_start, &other_end)) = self.ranges.range(..=end).next_back() {
             if other_end < start {
                 break;

@@ -355,6 +355,7 @@ impl Index {
         }
         self.record_bytes -= stored_bytes(&dropped);
         self.internal_history_bytes -= internal_bytes;
+        debug_assert!(self.live_bytes + self.internal_history_bytes <= self.record_bytes);
         self.history_sizes.trim(floors);
         (dropped.into_iter().map(|(record_id, _)| record_id).collect(), next_key)
     }

@@ -54,6 +54,7 @@ impl<V> KeyMap<V> {
 
     /// Inserts a key, which must not be in the map yet. `change` has created or deleted it.
     pub fn insert(&mut self, key: Key, value: V, change: RecordId) {
+        debug_assert!(self.slot(&key).is_none());
         let hash = hash(&key);
         let slot = self.entries.insert_with(|_| (key.clone(), value));
         let entries = &self.entries;
@@ -63,6 +64,7 @@ impl<V> KeyMap<V> {
 
     /// Records that `change` has deleted or recreated a key of the map.
     pub fn toggle(&mut self, key: &Key, change: RecordId) {
+        debug_assert!(self.slot(key).is_some());
         if let Some(slot) = self.slot(key) {
             self.order.set(key, slot, change);
         }
@@ -71,6 +73,7 @@ impl<V> KeyMap<V> {
     /// Removes a key that was deleted.
     pub fn remove(&mut self, key: &[u8]) {
         let Some(slot) = self.order.remove(key) else { return };
+        debug_assert_eq!(self.slot(key), Some(slot));
         let hash = hash(key);
         if let Ok(found) = self.tables[table(hash)].find_entry(hash, |other| *other == slot) {
             found.remove();

@@ -167,6 +167,7 @@ impl Node {
 
     /// Returns whether the key was live before. The caller splits this node if it has become full.
     fn set(&mut self, key: &Key, slot: u32, change: RecordId) -> bool {
+        debug_assert!(self.start <= *key);
         let is_live = !change.tombstone;
         let was_live = match &mut self.content {
             Content::Leaf(entries) => match entries.binary_search_by(|entry| entry.key.cmp(key)) {
@@ -199,7 +200,7 @@ impl Node {
                 let position = position_of(children, key);
                 let slot = children[position].remove(key);
 
-                // Every branch has at least two children, so there is a neighbour.
+                debug_assert!(children.len() >= 2, "a child needs a neighbour to merge with");
                 if children[position].width() < WIDTH_MIN {
                     let lower = position.saturating_sub(1);
                     let upper = children.remove(lower + 1);
@@ -233,6 +234,7 @@ impl Node {
     }
 
     fn merge(&mut self, upper: Node) {
+        debug_assert!(self.start < upper.start);
         self.live += upper.live;
         self.changed = self.changed.max(upper.changed);
 

@@ -155,6 +155,10 @@ impl Leases {
     }
 
     pub(crate) fn remove(&mut self, id: LeaseId) -> Option<Lease> {
+        debug_assert_eq!(
+            self.unused.contains(&id),
+            self.get(id).is_some_and(|lease| lease.ends_with_keys && lease.keys.is_empty())
+        );
         self.unused.remove(&id);
         self.leases.remove(&id)
     }

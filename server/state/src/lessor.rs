@@ -378,6 +378,7 @@ impl Lessor {
 
             let Some(id) = timers.deadlines.pop_due(now) else { break };
             let lease = timers.leases.get_mut(&id).expect("a queued lease has a timer");
+            debug_assert!(lease.queued.is_some_and(|queued| queued <= now));
             if lease.deadline > now {
                 // The lease was renewed since it was queued.
                 timers.deadlines.push(lease.deadline, id);
@@ -424,6 +425,7 @@ impl Lessor {
 
             let Some(id) = timers.checkpoints.pop_due(now) else { break };
             let lease = timers.leases.get_mut(&id).expect("a queued lease has a timer");
+            debug_assert!(lease.checkpoint_queued.is_some_and(|queued| queued <= now));
             lease.checkpoint_queued = None;
             // A renewal may have postponed the checkpoint since it was queued.
             if lease.checkpoint_due().is_some_and(|due_at| due_at <= now) {

@@ -224,6 +224,7 @@ impl Machine {
     }
 
     pub(crate) fn set_revision(&mut self, revision: Revision) {
+        debug_assert!(revision > self.revision);
         self.revision = revision;
     }
 

@@ -329,6 +329,8 @@ impl Scan {
         effort: &mut Effort,
         on_fetch: &mut dyn FnMut(Fetched),
     ) -> Result<bool, Fatal> {
+        debug_assert!(self.selection.spans.as_ref().is_some_and(Vec::is_empty), "`select` has not finished");
+        debug_assert!(!self.selection.has_overflowed, "the candidates were only measured");
         let is_first_call = self.loaded.capacity() == 0;
         if is_first_call {
             self.selection.drop_outranked();

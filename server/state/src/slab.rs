@@ -56,6 +56,7 @@ impl<T> Slab<T> {
 
         let slot =
             u32::try_from(chunk_index * CHUNK_SLOTS + offset).expect("a slab has fewer than 2^32 slots");
+        debug_assert!(offset < CHUNK_SLOTS && chunk.slots[offset].is_none());
         chunk.slots[offset] = Some(make(slot));
         if chunk.free.is_empty() && chunk.slots.len() == CHUNK_SLOTS {
             self.non_full.remove(&chunk_index);

@@ -70,11 +70,11 @@ pub fn scans(
     succeeded: bool,
     revision: Revision,
 ) -> Result<Vec<Scan>, Refusal> {
+    debug_assert!(is_read_only(txn));
     let branch = if succeeded { &txn.success } else { &txn.failure };
     let mut scans = Vec::with_capacity(branch.len());
 
     for op in branch {
-        // Unreachable, because `is_read_only` admits only ranges.
         let Some(Request::RequestRange(range)) = &op.request else { return Err(Refusal::KeyNotFound) };
         // `check_revision` uses the current revision, which may be later than `revision`.
         if range.revision > revision.0 {

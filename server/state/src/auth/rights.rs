@@ -45,6 +45,7 @@ impl Rights {
     /// range is unbounded. `key` must be permitted.
     pub(super) fn end_of_permission(&self, key: &[u8], for_write: bool) -> Option<&[u8]> {
         let spans = if for_write { &self.write } else { &self.read };
+        debug_assert!(spans.covers(key, &[]));
         spans.last_starting_at_or_before(key)?.end.as_deref()
     }
 }
@@ -102,6 +103,7 @@ impl Spans {
                 _ => merged.push(span),
             }
         }
+        debug_assert!(merged.is_sorted_by(|span, next| !span.reaches(&next.start)));
         Spans(merged.into())
     }
 

@@ -96,6 +96,7 @@ impl Actions {
     }
 
     pub fn finish(self) -> Finished {
+        debug_assert!(self.remaining.is_empty() && self.deletion.is_none(), "the command has steps left");
         let (response, deferred) = self.response.finish();
         let (applied, commit) = self.draft.finish(response);
         Finished { applied, deferred, commit }
@@ -211,6 +212,7 @@ impl Deletion {
     /// Returns as many keys as can be deleted within `effort`. If more remain, stores the last
     /// returned key in `self.after`.
     fn next_batch<'a>(&mut self, keys: impl Iterator<Item = &'a Key>, mut effort: Effort) -> Vec<Key> {
+        debug_assert!(!effort.is_spent(), "an empty batch would end the deletion");
         let mut taken: Vec<Key> = Vec::new();
         for key in keys {
             if effort.is_spent() {

@@ -54,6 +54,7 @@ impl Machine {
     /// drop, because dropping a lease with many keys is slow.
     pub fn commit(&mut self, commit: Commit) -> Vec<Lease> {
         if let Some(revision) = commit.revision {
+            debug_assert_eq!(revision, self.revision().next(), "another command was applied in between");
             self.set_revision(revision);
         }
         for (key, from, to, acquisition_id) in commit.moves {
@@ -164,6 +165,7 @@ impl Draft {
         effort: &mut Effort,
     ) {
         let record_id = RecordId { tombstone: kv.version == 0, ..self.next_record_id() };
+        debug_assert!(before.is_none_or(|before| before.record_id() < record_id));
         let record = changed_by::encode_record(kv, &self.user);
         effort.spend(effort::CHANGE + effort::of_bytes(record.len()));
 
@@ -216,6 +218,7 @@ impl Draft {
             machine.leases.move_key(&key, from, to, acquisition_id);
         }
         moves.push_back((key.clone(), from, to, acquisition_id));
+        debug_assert!(moves.len() <= MOVES_AT_COMMIT_MAX);
     }
 
     /// Assembles the command's effects and writes, and the commit that makes it visible.
@@ -232,6 +235,8 @@ impl Draft {
             events.extend(full_chunks.into_iter().flatten().chain(last));
         }
 
+        debug_assert_eq!(events.len(), count);
+        debug_assert_eq!(events.is_empty(), commit.revision.is_none());
         let record_writes =
             events.iter().map(|event| Write::Record { at: event.record_id, bytes: event.record.clone() });
         let lease_writes =

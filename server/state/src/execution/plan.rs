@@ -130,6 +130,7 @@ impl Planner {
             self.undecided = nested.map(|txn| (txn, Comparison::at(machine.revision())));
         }
 
+        debug_assert!(self.branches.is_empty());
         let actions = std::mem::take(&mut self.actions);
         let plan = check_actions(&actions, machine).map(|()| Plan { actions, response: None });
         Ok(Some(plan))

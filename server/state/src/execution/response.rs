@@ -35,6 +35,7 @@ impl ResponseBuilder {
     }
 
     pub fn end_txn(&mut self) {
+        debug_assert!(!self.open.is_empty());
         if let Some(txn) = self.open.pop() {
             self.push(OpResponse::ResponseTxn(txn));
         }
@@ -64,6 +65,7 @@ impl ResponseBuilder {
     }
 
     pub fn finish(self) -> (Response, DeferredReads) {
+        debug_assert!(self.open.is_empty());
         (self.complete.expect("every plan ends with a response"), self.deferred)
     }
 }
@@ -71,6 +73,7 @@ impl ResponseBuilder {
 impl DeferredReads {
     /// Inserts the results of the scans, in their order, into the command's response.
     pub fn fill(&self, response: &mut Response, ranges: Vec<RangeResponse>) {
+        debug_assert_eq!(ranges.len(), self.paths.len());
         for (path, range) in self.paths.iter().zip(ranges) {
             match response {
                 Response::DeleteRange(delete) => delete.prev_kvs = range.kvs,

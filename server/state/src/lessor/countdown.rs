@@ -102,6 +102,8 @@ impl Countdown {
     /// Restarts the timer with the full TTL. The deadline never moves earlier, because the expiry
     /// queue is updated lazily and would fire too late.
     pub fn restart(&mut self, now: Millis, limits: &LessorLimits) {
+        debug_assert!(!self.expiring, "removal excludes renewal");
+        debug_assert!(!self.checkpointed, "the next leader would count from the checkpoint");
         let end = now.plus(to_ms(self.ttl_s));
         self.deadline = self.deadline.max(end);
         self.base_deadline = self.base_deadline.max(end);
@@ -117,6 +119,7 @@ impl Countdown {
     /// Takes a checkpoint and schedules the next one. Returns the remaining seconds to replicate,
     /// rounded up, or `None` if the lease has expired or still has its full TTL.
     pub fn checkpoint(&mut self, now: Millis, limits: &LessorLimits) -> Option<i64> {
+        debug_assert!(!self.expiring && self.base_deadline <= self.deadline);
         let remaining_s = self.base_deadline.since(now).div_ceil(1_000) as i64;
         self.checkpoint_at_s = next_checkpoint_s(self.ttl_s, remaining_s, limits);
 

@@ -18,6 +18,7 @@ impl Queue {
     }
 
     pub fn remove(&mut self, due: Millis, id: LeaseId) {
+        debug_assert!(self.order.contains(&(due, id)));
         self.order.remove(&(due, id));
     }
 

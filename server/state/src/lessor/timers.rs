@@ -63,6 +63,7 @@ impl LeaseTimers {
     }
 
     pub(super) fn insert(&mut self, id: LeaseId, mut lease: Countdown) {
+        debug_assert!(lease.queued.is_none() && !self.leases.contains_key(&id));
         self.deadlines.push(lease.deadline, id);
         lease.queued = Some(lease.deadline);
         queue_checkpoint(&mut self.checkpoints, id, &mut lease);
@@ -106,6 +107,7 @@ impl LeaseTimers {
         for _ in 0..VISITS_MAX {
             let Some((due, id)) = self.deadlines.first() else { return };
             let lease = self.leases.get_mut(&id).expect("a queued lease has a timer");
+            debug_assert_eq!(lease.queued, Some(due));
             // The entry is up to date. A retried expiry is queued later than its deadline.
             if lease.deadline <= due {
                 return;
@@ -123,6 +125,7 @@ impl LeaseTimers {
         for _ in 0..VISITS_MAX {
             let Some((due, id)) = self.checkpoints.first() else { return };
             let lease = self.leases.get_mut(&id).expect("a queued lease has a timer");
+            debug_assert_eq!(lease.checkpoint_queued, Some(due));
             if lease.checkpoint_due().is_some_and(|at| at <= due) {
                 return;
             }

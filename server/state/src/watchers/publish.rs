@@ -57,6 +57,7 @@ impl Watchers {
         }
 
         let indexed = self.queued.pop_front().expect("there is a backlog");
+        debug_assert_eq!(indexed.change.revision, self.matched_upto.next());
         if let Some(matches) = self.index.matches(&indexed.change, self.limits.step_cost, &mut cost) {
             for (slot, kinds) in matches.watchers() {
                 let watcher = self.watchers.get_mut(slot).expect("an indexed watcher exists");
@@ -90,6 +91,7 @@ impl Watchers {
 
         self.next_slot = Some(slot + 1);
         let revision = self.ring.last();
+        debug_assert_eq!(revision, self.matched_upto.next());
         let Some(watcher) = self.watchers.get_mut(slot).filter(|watcher| watcher.expects(revision)) else {
             return 0;
         };

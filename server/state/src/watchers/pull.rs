@@ -114,6 +114,8 @@ impl Watchers {
         upto: Revision,
         changes: &[IndexedChange],
     ) {
+        debug_assert!((request.from..=request.upto).contains(&upto));
+        debug_assert!(changes.is_sorted_by(|a, b| a.change.revision < b.change.revision));
         let Some(slot) = self.finish_history_read(request) else { return };
         let watcher = self.watchers.get_mut(slot).expect("the watcher was just found");
         watcher.cursor = watcher.cursor.max(upto.next());
@@ -210,6 +212,7 @@ impl Watchers {
     /// changes. Marks the watcher as synced if it has caught up, and requeues it otherwise.
     fn scan_ring(&mut self, slot: u32, budget: &mut usize) -> Option<Pull> {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
+        debug_assert!(watcher.state == State::Behind && watcher.pending.is_empty());
         let interval = self.index.interval(watcher.group);
 
         let mut batch = Batch::new(&self.limits);
@@ -282,6 +285,7 @@ impl Watchers {
     /// Queues a response with these events, if there are any. Returns the slot of the stream. The
     /// events replace any periodic progress notification that is due for the watcher.
     fn push_to_outbox(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> u32 {
+        debug_assert!(pieces.iter().all(|piece| piece.revision() <= header_revision));
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         if !pieces.is_empty() {
             watcher.quiet = false;

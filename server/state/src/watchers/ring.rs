@@ -36,6 +36,7 @@ impl Ring {
 
     /// Appends a change, and evicts the oldest ones beyond the limits. The newest always stays.
     pub fn push(&mut self, change: IndexedChange) {
+        debug_assert_eq!(change.change.revision, self.last().next());
         self.bytes += change.bytes;
         self.changes.push_back(change);
 

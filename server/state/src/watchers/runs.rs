@@ -73,6 +73,7 @@ impl IndexedChange {
 
     /// Returns the positions of the matching events, in order. No range is empty.
     pub(super) fn find(&self, interval: &Interval, kinds: Kinds) -> impl Iterator<Item = Range<usize>> {
+        debug_assert!(self.is_complete());
         let starts = once(0).chain(self.starts.iter().copied());
         let ends = self.starts.iter().copied().chain(once(self.indexed));
 

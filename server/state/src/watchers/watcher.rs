@@ -67,6 +67,7 @@ impl Watcher {
             return false;
         }
 
+        debug_assert!(self.pending.back().is_none_or(|last| *last < revision));
         if self.pending.len() >= pending_max {
             self.fall_behind(revision);
         } else {
@@ -88,6 +89,7 @@ impl Watcher {
     /// Pops the first pending revision, and advances the cursor past it.
     pub fn take_pending(&mut self) -> Option<Revision> {
         let revision = self.pending.pop_front()?;
+        debug_assert!(self.state == State::Synced && revision >= self.cursor);
         self.cursor = revision.next();
         // Free the memory that a burst of changes has allocated.
         if self.pending.is_empty() && self.pending.capacity() > PENDING_KEPT {
