@@ -158,6 +158,7 @@ impl<F: FnMut(Bytes) -> bool> Stream<F> {
     fn finish(mut self) {
         let padding = (ALIGNMENT - self.written % ALIGNMENT) % ALIGNMENT;
         self.put(Bytes::from(vec![0; padding as usize]));
+        debug_assert!(self.written.is_multiple_of(ALIGNMENT));
         let digest = Bytes::copy_from_slice(&self.digest.clone().finalize());
         self.put(digest);
     }

@@ -52,6 +52,7 @@ impl Backlog {
         for pending in self.batches.drain(..count) {
             self.bytes -= pending.batch.weight();
         }
+        debug_assert!(!self.batches.is_empty() || self.bytes == 0);
     }
 
     /// Returns the latest pending change to a record: `Some(Some(bytes))` if it was written,

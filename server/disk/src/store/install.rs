@@ -317,6 +317,7 @@ impl Drop for Ingester {
 /// wait for those writes are woken as if the writes had been committed.
 fn activate(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
     let mut state = shared.state.lock();
+    debug_assert!(state.installing);
     let old = std::mem::replace(&mut state.engine, engine);
     let dropped = std::mem::take(&mut state.backlog);
     state.committed = state.written;

@@ -112,6 +112,7 @@ impl Copier<'_> {
         self.copy(old_meta, meta, |batch, last| batch.filtered(|_| true, |key| key <= last))?;
 
         self.catch_up(&target)?;
+        debug_assert!(self.missed.is_empty());
         if let Some(applied) = self.source.view().applied()? {
             target.seal(applied)?;
         }

@@ -42,6 +42,7 @@ impl Scan {
         from: RecordId,
         to: RecordId,
     ) -> Scan {
+        debug_assert!(pending.is_sorted_by(|(left, _), (right, _)| left < right));
         let iter = view.records(from, to);
         let committed = Committed { iter: Some(iter), peeked: None, engine };
         Scan { committed, pending: pending.into_iter().peekable(), pushed_back: None }

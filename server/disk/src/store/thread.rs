@@ -132,6 +132,7 @@ fn commit(shared: &Shared, engine: &Arc<Engine>, batches: &[Arc<Batch>]) {
     if outcome.is_ok() && Arc::ptr_eq(engine, &state.engine) {
         state.backlog.remove_committed(batches.len());
         state.committed += batches.len() as u64;
+        debug_assert_eq!(state.committed + state.backlog.len() as u64, state.written);
         state.applied_committed = batches.last().map(|batch| batch.applied.clone());
     }
 

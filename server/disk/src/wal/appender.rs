@@ -52,6 +52,7 @@ impl Appender {
     /// Writes a batch at `offset`, or stages it for a direct write. Call [`Appender::sync`] to make
     /// it durable. The remainder of the batch's last page may be overwritten with zeros.
     pub fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        debug_assert!(self.staged.is_none(), "the previous batch was not synced");
         // `start` and `end` are the batch's bounds, relative to the start of its first page.
         let start = (offset % PAGE as u64) as usize;
         let page_offset = offset - start as u64;

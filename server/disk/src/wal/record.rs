@@ -87,6 +87,7 @@ impl Batch {
     /// Appends an entry record and returns its offset in the batch. The offset counts only data
     /// bytes, and excludes the first sector, which is reserved for a checkpoint.
     pub fn push_entry(&mut self, id: LogId, payload: &[u8]) -> u32 {
+        debug_assert!(payload.len() <= super::PAYLOAD_BYTES_MAX);
         let full_sectors = self.bytes.len() / SECTOR - 1;
         let offset = full_sectors * DATA + self.bytes.len() % SECTOR - HEAD;
 
@@ -136,6 +137,7 @@ impl Batch {
         record.extend(segment.to_le_bytes());
         record.extend(end.to_le_bytes());
 
+        debug_assert!(!self.checkpointed && record.len() <= DATA);
         self.bytes[HEAD..HEAD + record.len()].copy_from_slice(&record);
         self.checkpointed = true;
     }
@@ -208,6 +210,7 @@ struct Decoder<'a> {
 impl Decoder<'_> {
     /// Decodes the record at the current offset, which must be `start`.
     fn read_record(&mut self, start: usize) -> Option<Record> {
+        debug_assert_eq!(self.offset, start);
         Some(match self.read_u8()? {
             ENTRY => {
                 let (id, length) = decode_entry_head(self.stream.get(start..start + ENTRY_HEAD)?)?;

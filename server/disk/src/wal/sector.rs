@@ -78,6 +78,7 @@ pub(super) fn seal(
     batch: u64,
     mut prev: u32,
 ) -> u32 {
+    debug_assert!(!bytes.is_empty() && bytes.len().is_multiple_of(SECTOR));
     let count = (bytes.len() / SECTOR) as u32;
     for (position, sector) in (0..count).zip(bytes.chunks_exact_mut(SECTOR)) {
         sector[4..8].copy_from_slice(&prev.to_le_bytes());

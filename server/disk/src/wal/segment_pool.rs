@@ -81,6 +81,7 @@ impl SegmentPool {
         }
 
         self.requested = true;
+        debug_assert!(self.ready.is_none());
         let number = self.next_number;
         self.next_number += 1;
         let wanted = Preparation { bytes, active: self.active };
@@ -153,6 +154,7 @@ impl SegmentPool {
 
     /// Waits for the result of the outstanding request.
     fn receive(&mut self) -> Prepared {
+        debug_assert!(self.requested);
         self.requested = false;
         if let Some(ready) = self.ready.take() {
             return ready;

@@ -183,6 +183,7 @@ impl State {
     /// Updates the position map after a batch was synced at position `base`, and evicts durable
     /// entries from the in-memory tail if it is over its limit.
     pub fn apply_durable(&mut self, changes: impl Iterator<Item = Change>, base: u32) {
+        debug_assert!(self.writing);
         self.batches += 1;
         for change in changes {
             if matches!(change, Change::Truncated(_)) {
@@ -349,6 +350,7 @@ fn take(state: &mut State, spare: &mut Vec<Work>) -> Option<WriteBatch> {
         return None;
     }
 
+    debug_assert!(spare.is_empty());
     let work = std::mem::replace(&mut state.queue, std::mem::take(spare));
     let committed = state.committed_unsaved.then_some(state.committed);
     state.committed_unsaved = false;

@@ -19,6 +19,7 @@ pub(super) struct Tail {
 
 impl Tail {
     pub fn push(&mut self, id: LogId, payload: Bytes) {
+        debug_assert!(self.entries.back().is_none_or(|(last, _)| last.index + 1 == id.index));
         self.bytes += entry_size(&payload);
         self.entries.push_back((id, payload));
     }
@@ -49,6 +50,7 @@ impl Tail {
         while self.bytes > bytes_max && self.first().is_some_and(|first| first < durable_end) {
             self.pop();
         }
+        debug_assert_eq!(self.entries.is_empty(), self.bytes == 0);
     }
 
     /// Appends the cached entries in `range` to `output`, up to `bytes_max` of payload. If `output`
