@@ -136,7 +136,8 @@ impl StateMachine {
     fn publish_applied(&mut self) {
         if let Some(log_id) = self.applied {
             self.enter_leader_term(&log_id);
-            self.applied_index.send_replace(log_id.index);
+            let previous = self.applied_index.send_replace(log_id.index);
+            debug_assert!(previous <= log_id.index);
         }
     }
 
@@ -187,6 +188,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 self.view.store().capacity().await.map_err(io::Error::other)?;
                 self.listener.wait_for_capacity().await;
                 let count = self.log.load_commands(&mut chunk).await?;
+                debug_assert!(count > 0);
                 let rest = chunk.split_off(count);
 
                 let stopwatch = Stopwatch::start();

@@ -90,6 +90,7 @@ impl Log {
 
         let count = loaded.len();
         for ((entry, _), loaded) in incomplete.iter_mut().zip(loaded) {
+            debug_assert_eq!(entry.log_id.index, loaded.log_id.index);
             *entry = loaded;
         }
         Ok(complete + count)
@@ -156,6 +157,7 @@ impl RaftLogReader<TypeConfig> for Log {
             let entries = log.read(next..batch_end, READ_BYTES_MAX).await?;
             // The byte limit may end a batch early, so continue after the last entry that was read.
             let Some(last) = entries.last() else { return Ok(None) };
+            debug_assert!((next..batch_end).contains(&last.log_id.index));
             let resume_at = last.log_id.index + 1;
             Ok(Some((stream::iter(entries.into_iter().map(without_command).map(Ok)), resume_at)))
         });

@@ -190,6 +190,7 @@ fn next_membership(roster: &Roster, change: Change) -> Result<Membership, String
         }
     }
 
+    debug_assert!(voters.len().abs_diff(roster.voters().count()) <= 1, "no joint majority is used");
     Membership::new(vec![voters], peers).map_err(|error| error.to_string())
 }
 

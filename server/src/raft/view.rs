@@ -239,6 +239,7 @@ pub struct Pin {
 impl Drop for Pin {
     fn drop(&mut self) {
         let mut pins = self.view.pins.lock();
+        debug_assert!(pins.held.contains_key(&self.revision));
         if let Some(reads) = pins.held.get_mut(&self.revision) {
             *reads -= 1;
             if *reads == 0 {

@@ -117,6 +117,7 @@ impl StateMachine {
         batch: &mut Batch<'_>,
         (entry, responder): EntryResponder<TypeConfig>,
     ) -> io::Result<Progress> {
+        debug_assert!(self.applied.is_none_or(|applied| applied.index < entry.log_id.index));
         let mut origin = Origin { log_id: entry.log_id, proposal: None, responder };
         let proposal = match entry.payload {
             EntryPayload::Normal(proposal) => proposal,
@@ -179,7 +180,8 @@ impl StateMachine {
         let mut machine = view.machine.write();
         let mut batch = Batch::new(&mut machine, view.store(), 1);
         if let Some(id) = origin.proposal {
-            batch.admit_proposal(id);
+            let admission = batch.admit_proposal(id);
+            debug_assert!(admission == Admission::First || planted::is(Bug::ApplyTwice));
         }
 
         self.applied = Some(origin.log_id);
@@ -198,6 +200,7 @@ impl StateMachine {
     /// a new leader first if this is its first entry.
     fn report(&mut self, Applied { origin, result }: Applied) {
         let Origin { log_id, proposal, responder } = origin;
+        debug_assert!(self.applied.is_some_and(|applied| applied.index >= log_id.index));
         self.enter_leader_term(&log_id);
         // A proposal that was made for another member has no caller here.
         let local_proposal = proposal.filter(|id| id.member == self.log.sole_voter.member);

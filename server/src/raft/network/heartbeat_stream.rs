@@ -90,6 +90,7 @@ impl HeartbeatStream {
                 biased;
                 response = self.responses.message() => {
                     let response = response?.ok_or_else(stream_closed)?;
+                    debug_assert!(responses_to_skip < self.unacked);
                     self.unacked -= 1;
 
                     if responses_to_skip == 0 {

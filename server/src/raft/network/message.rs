@@ -36,6 +36,7 @@ pub fn decode_leader_vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
 
 /// Encodes an append request, grouping consecutive entries from the same leader into runs.
 pub fn encode_append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendRequest {
+    debug_assert!(request.entries.is_sorted_by(|a, b| a.log_id.index + 1 == b.log_id.index));
     let mut runs: Vec<EntryRun> = Vec::with_capacity(1);
     let entry_count = request.entries.len();
     for entry in &request.entries {
