@@ -46,6 +46,7 @@ pub async fn read_between(
     from: Revision,
     upto: Revision,
 ) -> Result<(Vec<IndexedChange>, Revision), Fatal> {
+    debug_assert!(from <= upto);
     // A v2 event may be years old, so skip the records of other keys between two events.
     if is_v2_nodes(interval) {
         let next = view.machine().index().history_sizes().v2.next(from);
@@ -127,6 +128,7 @@ fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) 
         }
     };
 
+    debug_assert!((from..=upto).contains(&last_revision));
     let changes = decode_changes(view, interval, &records)?;
     Ok(ReadResult::Small(changes, last_revision))
 }
@@ -138,6 +140,7 @@ fn decode_changes(
     interval: &Interval,
     records: &[(RecordId, Bytes)],
 ) -> Result<Vec<IndexedChange>, Fatal> {
+    debug_assert!(records.is_sorted_by(|(a, _), (b, _)| a < b));
     let mut changes = Vec::new();
     for revision_records in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
         let mut events: Vec<Event> = Vec::new();

@@ -201,6 +201,7 @@ impl Leases {
             }
         };
 
+        debug_assert_eq!(ttls.len(), ids.len());
         let mut renewed = Renewed { completed: Vec::with_capacity(ids.len()), delayed: Vec::new() };
         for (id, ttl) in ids.iter().zip(ttls) {
             match ttl {

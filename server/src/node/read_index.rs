@@ -163,6 +163,7 @@ impl ReadIndex {
             // starts a new task.
             let (readers, index_requests) = {
                 let mut rounds = self.rounds.lock();
+                debug_assert!(rounds.in_flight && rounds.remote.is_none(), "one round runs at a time");
                 rounds.in_flight =
                     !batches.is_empty() || !rounds.readers.is_empty() || !rounds.index_requests.is_empty();
                 if !rounds.in_flight {

@@ -152,6 +152,7 @@ impl Reconciler {
                 jobs.push(self.reconcile(item, keys));
             }
 
+            debug_assert_eq!(jobs.len(), running.len(), "an item is reconciled by one job at a time");
             tokio::select! {
                 Some((item, is_done)) = jobs.next() => {
                     work_since_yield += EVENTS_PER_ITEM;

@@ -73,6 +73,7 @@ impl Sweeper {
     pub fn on_effect(&self, effect: &Effect) {
         match *effect {
             Effect::Compacted { revision, physical } => self.target.send_modify(|target| {
+                debug_assert!(revision > target.floors.all);
                 if physical {
                     target.hash = Some(HashRequest { above: target.floors.all, at: revision });
                 }

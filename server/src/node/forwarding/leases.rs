@@ -77,6 +77,7 @@ impl RemoteLeases {
             // task. That task reuses the stream.
             let batch = {
                 let mut queue = self.queue.lock();
+                debug_assert!(queue.in_flight);
                 let batch = queue.batch.take();
                 queue.in_flight = !batch.is_empty();
                 if batch.is_empty() {
@@ -193,6 +194,7 @@ fn to_unavailable(status: &Status) -> Unavailable {
 fn distribute(batch: Vec<Renewals<Ttls>>, response: Result<Vec<i64>, Unavailable>) {
     match response {
         Ok(ttls) => {
+            debug_assert_eq!(ttls.len(), batch.iter().map(|renewals| renewals.ids.len()).sum::<usize>());
             // A negative TTL marks a renewal that has to wait.
             let mut ttls = ttls.into_iter().map(|ttl| (ttl >= 0).then_some(ttl));
             for renewals in batch {

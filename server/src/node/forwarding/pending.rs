@@ -78,6 +78,7 @@ struct Slot {
 impl Slot {
     /// Replaces the proposal's trailer with `id`, which includes the run ID for deduplication.
     fn set_run(&mut self, id: ProposalId) {
+        debug_assert!(!self.has_run);
         let command = &self.proposal[..self.proposal.len() - ProposalTrailer::BYTES];
         let mut proposal = Vec::with_capacity(command.len() + ProposalTrailer::ID_BYTES);
         proposal.extend_from_slice(command);
@@ -251,6 +252,7 @@ impl PendingProposals {
     pub fn on_new_term(&self, leader_term: LeaderTerm) {
         let waker = {
             let mut table = self.table.lock();
+            debug_assert!(leader_term > table.applied_term);
             table.applied_term = leader_term;
 
             let first = table.first;
@@ -389,6 +391,8 @@ impl Table {
         }
 
         let end = self.next_number();
+        debug_assert!((self.first..=end).contains(&self.unsent));
+        debug_assert!(self.retries.front().is_none_or(|number| *number < self.unsent));
         while bytes < BATCH_BYTES {
             let number = match self.retries.pop_front() {
                 Some(number) => number,
@@ -408,6 +412,7 @@ impl Table {
             }
 
             let is_first_copy = slot.sent.is_none();
+            debug_assert!(is_first_copy || planted::is(Bug::SendTwice) || planted::is(Bug::ApplyTwice));
             slot.sent = Some(leader_term);
             let has_run = slot.has_run;
             bytes += slot.proposal.len();

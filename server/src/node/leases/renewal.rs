@@ -72,6 +72,7 @@ impl Leases {
                 } else if blockers.removals {
                     state_changed.await;
                 } else {
+                    debug_assert!(renewals.ttls.iter().all(Option::is_some));
                     return Ok(renewals.ttls.into_iter().flatten().collect());
                 }
             }

@@ -162,6 +162,7 @@ impl Backlog {
 
     /// Adds the changes of interest in a revision, or gaps for those beyond the limits.
     pub fn select(&mut self, change: &Change, ends_lease: impl Fn() -> bool, unix_ms: impl Fn() -> i64) {
+        debug_assert!(change.revision.0 > self.reached);
         self.reached = change.revision.0;
         let events = &change.events[..change.events.len().min(KEYS_MAX)];
         let unix_ms = LazyCell::new(unix_ms);
@@ -242,6 +243,7 @@ impl Backlog {
     pub fn drop_through(&mut self, cursor: Id) -> i64 {
         let count = self.changes.partition_point(|change| change.id() <= cursor);
         self.bytes -= self.changes.drain(..count).map(|change| change.bytes()).sum::<usize>();
+        debug_assert_eq!(self.changes.is_empty(), self.bytes == 0);
         self.gaps.retain(|(revision, _)| (*revision, u32::MAX) > cursor);
         self.start.revision
     }
@@ -270,6 +272,7 @@ impl Backlog {
     }
 
     pub fn pending(&self) -> Pending {
+        debug_assert!(self.changes.iter().is_sorted_by_key(|change| change.id()));
         let gaps = self.gaps.iter().map(|(_, gap)| gap.clone()).collect();
         Pending { changes: self.changes.iter().cloned().collect(), gaps, reached: self.reached }
     }

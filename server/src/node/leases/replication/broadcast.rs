@@ -265,6 +265,8 @@ impl Broadcaster {
     /// Starts a request with these renewals and the next part of the voter's sync, if there is one.
     /// `round` is the number of the renewals' round, or `None` for a request without renewals.
     fn send_to(&mut self, mut voter: Voter, renewed: Vec<i64>, round: Option<u64>) {
+        debug_assert!(!self.busy.contains(&voter.member) && !self.idle.contains_key(&voter.member));
+        debug_assert_eq!(voter.leader, self.leader);
         let sync = voter.next_sync(&self.broadcast);
         let request = WitnessRequest { term: voter.leader.term, renewed, sync };
         self.busy.insert(voter.member);
@@ -285,6 +287,7 @@ impl Broadcaster {
     /// round.
     fn on_response(&mut self, mut voter: Voter, round: Option<u64>, result: VoterResult) {
         let member = voter.member;
+        debug_assert!(self.busy.contains(&member));
         self.busy.remove(&member);
 
         let is_current_round = round == Some(self.round_number);
@@ -292,6 +295,7 @@ impl Broadcaster {
             Ok(response) => {
                 voter.update_sync(&response, *self.broadcast.consensus.applied().borrow());
                 if is_current_round && let Some(round) = &mut self.round {
+                    debug_assert!(round.sent_to.contains(&member) && round.acks < self.voters.len());
                     round.acks += 1;
                 }
                 self.complete_if_recorded();

@@ -70,6 +70,7 @@ pub async fn collect_reports(
         "collected lease deadlines from the voters"
     );
 
+    debug_assert!(reports.len() + 1 >= majority);
     let quorum_report = QuorumReport { others: reports, majority };
     apply_in_batches(shared_lessor, term, &quorum_report).await;
 }
