@@ -304,6 +304,7 @@ fn check_may_enter(keys: &Keys, state: &State, request: &CampaignRequest) -> Res
 /// waiting nor leading. Also stores the default policy if there is none, because elections are
 /// listed by their policy keys. Deletes the record of this candidate's earlier deposition.
 fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -> TxnRequest {
+    debug_assert!(state.candidate(&request.candidate_id, request.session_id).is_none());
     let candidate = Candidate {
         id: request.candidate_id.clone(),
         session_id: request.session_id,

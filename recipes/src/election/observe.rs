@@ -291,6 +291,7 @@ impl TermTracker {
         if self.running.as_ref().is_none_or(|running| running.epoch != term.epoch) {
             return false;
         }
+        debug_assert_eq!(term.epoch, self.epoch);
         self.running = None;
         events.push(Event::Ended(term.clone()));
         true

@@ -291,6 +291,7 @@ fn fill_vacancy(state: &State) -> Transition {
 /// Builds the transition that removes a deposed or killed leader. `by` names the requester. Elects
 /// a successor in the same transition if neither a revocation nor a lock delay has to be awaited.
 fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> Transition {
+    debug_assert!(state.has_leader);
     // The id 0 marks an untracked acquisition, for which no revocation is recorded.
     let tracked = state.last_leader().is_some_and(|leader| leader.acquisition_id != 0);
     let cause = if ending.end == End::Deposed { Cause::Deposed } else { Cause::Killed };

@@ -94,6 +94,9 @@ impl Transition {
     /// `self.timers`. With `strict_order`, electing the best candidate fails if any candidate was
     /// written after `state` was read.
     pub(super) fn txn(&self, keys: &Keys, state: &State, leases: &[i64], strict_order: bool) -> TxnRequest {
+        debug_assert!(self.start.is_none() || self.end.is_some() || !state.has_leader, "at most one leader");
+        debug_assert!(self.end.is_some() || (!self.stand_again && self.revocation.is_none()));
+        debug_assert!(self.start.iter().all(|start| state.policy.is_eligible(&start.candidate.value)));
         let mut success = Vec::new();
         self.end_term(keys, state, &mut success);
         self.start_term(keys, state, &mut success);
@@ -109,6 +112,7 @@ impl Transition {
     /// Appends the operations that start and stop timers. A timer runs while its key exists.
     /// `leases` has one lease id per entry of `self.timers`.
     fn update_timers(&self, keys: &Keys, state: &State, leases: &[i64], success: &mut Vec<RequestOp>) {
+        debug_assert_eq!(leases.len(), self.timers.len());
         let put_epoch = |key: Vec<u8>, lease: i64| ops::put_text(key, &state.epoch().to_string(), lease);
 
         for ((timer, _), lease) in self.timers.iter().zip(leases) {
@@ -191,6 +195,7 @@ impl Transition {
             return;
         };
 
+        debug_assert_ne!(*end, End::Running);
         let mut record = last.value.clone();
         record.set_end(*end);
         record.end_unix_ms = state.unix_ms;

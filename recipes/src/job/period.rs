@@ -59,6 +59,7 @@ impl Zone {
     /// Periods of up to an hour keep their length, so they continue through a repeated hour. Longer
     /// ones follow the local clock, so a day has 23 to 25 hours.
     pub(super) fn period_at(&self, unix_s: i64, period_s: i64) -> (i64, i64) {
+        debug_assert!(period_s > 0);
         let offset_s = Timestamp::from_second(unix_s).map_or(0, |time| self.rules.to_offset(time).seconds());
         let local_s = unix_s + i64::from(offset_s);
         let elapsed_s = local_s.rem_euclid(period_s);

@@ -186,6 +186,7 @@ impl Slot {
     }
 
     fn record_after(&self, last: Option<&Record>, runner: &Runner) -> Record {
+        debug_assert!(last.is_none_or(|run| run.slot <= self.start), "the recorded slot never decreases");
         let attempts = last.filter(|run| self.is_attempted_by(run)).map_or(0, |run| run.attempt.max(1));
         Record {
             slot: self.start,

@@ -72,6 +72,8 @@ pub async fn acquire_checked<P: Primitives>(
     request: &LockRequest,
     queue: bool,
 ) -> Result<Acquired, Error> {
+    debug_assert!((1..=super::request::LOCKS_MAX).contains(&request.locks.len()));
+    debug_assert!(request.locks.is_sorted_by(|a, b| a.name < b.name));
     let call = Call { primitives, root, queue };
 
     for attempt in 0..ATTEMPTS_MAX {
@@ -215,6 +217,7 @@ impl<P: Primitives> Call<'_, P> {
     /// policies are unchanged and that no mark key remains from the owner's previous grant, and it
     /// records the acquisition id as used.
     fn base_step(&self, request: &LockRequest, snapshot: &Snapshot) -> Step {
+        debug_assert_eq!(snapshot.locks.len(), request.locks.len());
         let mut step = Step::default();
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             let keys = Keys::new(self.root, &spec.name);
@@ -334,6 +337,7 @@ impl<P: Primitives> Call<'_, P> {
         request: &LockRequest,
         snapshot: &Snapshot,
     ) -> Result<Attempt<Acquired>, Error> {
+        debug_assert!(snapshot.slot.as_ref().is_none_or(|slot| slot.check_unused().is_ok()));
         let template = holding_template(request, snapshot);
         let label_bytes: usize = request.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
         self.primitives.check_space((template.encoded_len() + label_bytes) * request.locks.len()).await?;
@@ -429,6 +433,7 @@ impl<P: Primitives> Call<'_, P> {
         snapshot: &Snapshot,
         urgency: Urgency,
     ) -> Result<Attempt<Acquired>, Error> {
+        debug_assert!(snapshot.slot.as_ref().is_none_or(|slot| slot.check_unused().is_ok()));
         let owner = &request.owner;
         // The read revision becomes the position, so the queue is ordered by arrival.
         let number = hexadecimal(snapshot.revision);
@@ -481,6 +486,7 @@ impl<P: Primitives> Call<'_, P> {
 /// Adds the write that opens a lock's queue for its first waiter, who joins at `position`. The
 /// transaction fails if the lock's record has changed.
 fn open_queue(step: &mut Step, keys: &Keys<'_>, stored: &StoredRecord, spec: &LockSpec, position: i64) {
+    debug_assert!(stored.record.line.is_empty());
     let mut record = stored.record.clone();
     // The queue counts as served up to `line`, which must therefore precede the waiter.
     record.line = hexadecimal(position - 1);

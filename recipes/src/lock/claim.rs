@@ -135,6 +135,7 @@ pub(super) fn grant_message(
 /// Builds the API messages for the grants in `held`. Mode and permits come from the stored grants,
 /// because a conversion may have changed them since the request.
 pub(super) fn grant_messages(root: &Root, locks: &[LockSpec], held: &[Grant]) -> Vec<LockGrant> {
+    debug_assert_eq!(held.len(), locks.len());
     let grant = |(spec, held): (&LockSpec, &Grant)| {
         let spec = LockSpec { mode: held.holding.mode, permits: held.holding.permits, ..spec.clone() };
         grant_message(root, &held.owner, &spec, held.upgraded, held.token)

@@ -202,12 +202,16 @@ impl<'a, P: Primitives> Plan<'a, P> {
         labels: &BTreeMap<String, String>,
         upgraded: bool,
     ) {
+        let lock = self.lock_mut(&spec.name);
+        debug_assert!(admits(&lock.record, spec));
+        debug_assert!(!lock.is_granted, "two grants would have the same token");
+        lock.is_granted = true;
+
         let key = Keys::new(self.root, &spec.name).holder(owner, upgraded);
         let holding =
             LockHolding { mode: spec.mode, permits: spec.permits, labels: BTreeMap::new(), ..template };
         self.step.put_bytes(key, encode_holding(&holding, labels), owner.session);
         self.add_holder(&spec.name, owner, &holding, spec.capacity, upgraded);
-        self.lock_mut(&spec.name).is_granted = true;
     }
 
     /// Adds a holder to the lock's record. For a non-exclusive holder, also writes a mark key

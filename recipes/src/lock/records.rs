@@ -117,6 +117,7 @@ pub fn record_prefix(number: &str) -> Vec<u8> {
 /// keep their order, because a conversion compares the stored bytes with its own encoding.
 pub fn encode_holding(holding: &LockHolding, labels: &BTreeMap<String, String>) -> Vec<u8> {
     const LABELS_TAG: u32 = 4;
+    debug_assert!(holding.labels.is_empty());
 
     let LockHolding { mode, permits, delay_s, .. } = *holding;
     let before = LockHolding { mode, permits, delay_s, ..LockHolding::default() };

@@ -41,6 +41,7 @@ impl<P: Primitives> Registry<P> {
         for batch in beats.chunks(RECORDS_PER_READ) {
             instances.extend(self.read_local(batch).await?);
         }
+        debug_assert_eq!(instances.len(), beats.len());
         let ttls = self.renew(&instances).await?;
 
         // Fast path: the lease was renewed and the health is unchanged.

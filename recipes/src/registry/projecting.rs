@@ -121,6 +121,7 @@ impl<P: Primitives> Registry<P> {
     /// Returns those of `services` that have an unfinished change of their projections. Reads all
     /// markers in one transaction, so pass at most [`KEYS_PER_READ`] services.
     async fn find_changing_projections<'a>(&self, services: &[&'a str]) -> Result<Vec<&'a str>, Failure> {
+        debug_assert!(services.len() <= KEYS_PER_READ);
         let marker_keys: Vec<Vec<u8>> =
             services.iter().map(|service| self.keys.service_key(ServiceKey::Projecting, service)).collect();
         let Read { kvs, .. } = read(&self.primitives, &marker_keys, Freshness::Linearizable).await?;

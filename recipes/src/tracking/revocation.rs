@@ -52,6 +52,7 @@ impl Pending {
     /// because the session has ended. A conflict is not reported, so callers must read the record
     /// again.
     async fn start_timer<P: Primitives>(&self, primitives: &P, ttl_s: Option<i64>) -> Result<(), Failure> {
+        debug_assert_eq!(self.stored.lease, NO_LEASE, "a running timer is never restarted");
         let mut step = Step::default();
         if let Some(ttl_s) = ttl_s {
             // If the lease exists, another process has granted it for this revocation.
@@ -83,6 +84,7 @@ impl Pending {
 /// Adds the revocation record and a notice for the holder to `step`. The caller must write the
 /// barrier key without a lease, and call [`start_timers`] after the commit.
 pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord) {
+    debug_assert_ne!(record.acquisition_id, 0, "only tracked grants have a record");
     let name = record.revocation.as_ref().map_or("", |revocation| &revocation.name);
     step.put(key(root, record.session, record.acquisition_id, name), record, NO_LEASE);
     super::notify(step, root, record.session);

@@ -140,5 +140,6 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
 
 /// Returns the key of an acquisition id's slot. The high bits of the id are the slot number.
 fn key(root: &Root, session: i64, id: i64) -> Vec<u8> {
+    debug_assert!((1..=ID_MAX).contains(&id));
     root.key(&["slot", Hexadecimal::of(session).as_str(), Hexadecimal::of(id >> SEQUENCE_BITS).as_str()])
 }
