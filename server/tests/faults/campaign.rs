@@ -4,20 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_harness::history::check::{self, Finding, Guarantee, LeaseHeaders, Verdict};
+use tenure_harness::history::grpc::{connect, read_history};
+use tenure_harness::history::{Change, FinalHistory, Recorder, Recording};
 use tenure_proto::etcdserverpb::HashKvRequest;
 use tokio::time::{Instant, timeout};
 
-use crate::caller::connect;
-use crate::check::{self, Finding, Guarantee, Verdict};
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::fault::{Fault, facilities};
-use crate::final_history::{Change, FinalHistory};
-use crate::history::Recorder;
-use crate::load::{Load, open};
+use crate::load::Load;
 use crate::probe::{leader, wait_until_all_serve};
 
 /// Pause between two faults.
@@ -45,7 +43,7 @@ pub async fn run(plan: &Plan) -> Report {
     let mut rng = StdRng::seed_from_u64(plan.seed);
     let mut cluster = Cluster::start(&plan.config, &facilities(&plan.faults));
     let size = cluster.members.len();
-    let recorder = Arc::new(Recorder::start());
+    let recorder = Recorder::with_system_clock();
     let mut findings = Vec::new();
     let mut report = Report { verdict: Verdict::default(), faults_injected: 0 };
 
@@ -66,7 +64,7 @@ pub async fn run(plan: &Plan) -> Report {
         tokio::time::sleep(PAUSE_BETWEEN_FAULTS).await;
 
         let started = Instant::now();
-        let before = recorder.operation_count();
+        let before = recorder.read(|operations| operations.len());
         let leader = leader(&endpoints).await.unwrap_or(0);
         let description = fault.inject(&mut cluster, leader, plan.fault_duration, &mut rng).await;
         let fault_time = started.elapsed();
@@ -76,7 +74,7 @@ pub async fn run(plan: &Plan) -> Report {
         let recovery_time = started.elapsed() - fault_time;
 
         report.faults_injected += 1;
-        let operations = recorder.operation_count() - before;
+        let operations = recorder.read(|operations| operations.len()) - before;
         eprintln!(
             "  {fault:?} on {size}: {description}; {:.1} s, all members served {:.1} s later, {operations} operations{}",
             fault_time.as_secs_f32(),
@@ -109,24 +107,24 @@ async fn check_run(
     let histories = match wait_until_all_serve(cluster).await {
         Ok(revision) => {
             load.wait_for_delivery(revision).await;
-            compare_histories(endpoints, revision, &mut findings).await
+            compare_histories(endpoints, revision, recorder, &mut findings).await
         }
         Err(finding) => {
             findings.push(finding);
             Vec::new()
         }
     };
-    load.stop_watchers().await;
-    let recording = recorder.take();
+    let watches = load.stop_watchers().await;
+    let recording = Recording { operations: recorder.take(), watches };
 
     let Some(changes) = histories.into_iter().next() else {
         return Verdict { findings, ..Verdict::default() };
     };
 
-    let (history, inconsistencies) = FinalHistory::new(changes);
-    findings.extend(inconsistencies);
+    let history = FinalHistory::new(changes);
     findings.extend(check::unfinished(&recording, &history));
-    let mut verdict = check::all(&recording, &history);
+    // The server under test may be etcd.
+    let mut verdict = check::all(&recording, &history, LeaseHeaders::MayLag);
     findings.append(&mut verdict.findings);
 
     let unknown = recording.operations.iter().filter(|operation| operation.response().is_none()).count();
@@ -147,12 +145,13 @@ async fn check_run(
 async fn compare_histories(
     endpoints: &[String],
     revision: i64,
+    recorder: &Recorder,
     findings: &mut Vec<Finding>,
 ) -> Vec<Vec<Change>> {
     let mut histories: Vec<Vec<Change>> = Vec::new();
     for (number, endpoint) in endpoints.iter().enumerate() {
-        match timeout(HISTORY_TIMEOUT, read_history(endpoint, revision)).await {
-            Ok(Some(history)) => histories.push(history),
+        match timeout(HISTORY_TIMEOUT, read_history(endpoint, number, 1, revision, recorder)).await {
+            Ok(Some(watch)) => histories.push(watch.changes()),
             _ => findings.push(Finding {
                 guarantee: Guarantee::Recovery,
                 message: format!(
@@ -187,23 +186,4 @@ async fn hash(endpoint: &str, revision: i64) -> Option<u32> {
     let mut client = MaintenanceClient::new(connect(endpoint).await?);
     let result = timeout(HISTORY_TIMEOUT, client.hash_kv(HashKvRequest { revision })).await;
     Some(result.ok()?.ok()?.into_inner().hash)
-}
-
-async fn read_history(endpoint: &str, revision: i64) -> Option<Vec<Change>> {
-    let mut changes: Vec<Change> = Vec::new();
-    let all_keys = Bytes::from_static(b"\0");
-    let mut stream = open(endpoint, &all_keys, &all_keys, 1).await?;
-
-    while changes.last().map_or(1, |(last, _)| *last) < revision {
-        for mut event in stream.message().await.ok()??.events {
-            // Previous values are checked where clients received them.
-            event.prev_kv = None;
-            let event_revision = event.kv.as_ref()?.mod_revision;
-            match changes.last_mut() {
-                Some((last, events)) if *last == event_revision => events.push(event),
-                _ => changes.push((event_revision, vec![event])),
-            }
-        }
-    }
-    Some(changes)
 }

@@ -9,18 +9,12 @@ use std::time::Duration;
 use prost::bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tenure_grpc::etcdserverpb::watch_client::WatchClient;
-use tenure_proto::etcdserverpb::{
-    WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
-};
-use tenure_proto::mvccpb::{Event, KeyValue};
+use tenure_harness::history::grpc::resume_watch;
+use tenure_harness::history::{Delivery, Recorder, Request, Response, Watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_stream::StreamExt;
-use tonic::Streaming;
 
-use crate::caller::{Caller, connect};
-use crate::history::{Action, Delivery, Recorder, Response, SECOND, Segment, Timestamp, Watch};
+use crate::caller::Caller;
 
 const WORKERS: usize = 8;
 const HOLDERS: usize = 12;
@@ -28,7 +22,7 @@ const WATCHERS: usize = 4;
 /// Number of keys that all workers share during one epoch. New keys in every epoch keep each key's
 /// history short enough for the search.
 const KEYS: u32 = 6;
-const EPOCH: Timestamp = 5 * SECOND;
+const EPOCH_MS: u64 = 5_000;
 /// Upper limit of a worker's pause between operations. It keeps a run at thousands of operations
 /// instead of millions.
 const MAX_PAUSE_MS: u64 = 40;
@@ -47,13 +41,13 @@ pub struct Load {
     /// Ends the watchers. Set later than `stop`, once all events have been delivered.
     stop_watchers: Arc<AtomicBool>,
     clients: JoinSet<()>,
-    watchers: JoinSet<()>,
+    watchers: JoinSet<Watch>,
     /// Last revision that each watcher received.
     last_received: Vec<Arc<AtomicI64>>,
 }
 
 impl Load {
-    pub fn start(endpoints: &Arc<Vec<String>>, recorder: &Arc<Recorder>, seed: u64) -> Load {
+    pub fn start(endpoints: &Arc<Vec<String>>, recorder: &Recorder, seed: u64) -> Load {
         let mut load = Load {
             stop: Arc::default(),
             stop_watchers: Arc::default(),
@@ -112,11 +106,10 @@ impl Load {
         let _ = timeout(DELIVERY_TIMEOUT, caught_up).await;
     }
 
-    pub async fn stop_watchers(mut self) {
+    /// Ends the watchers, and returns what they have received.
+    pub async fn stop_watchers(self) -> Vec<Watch> {
         self.stop_watchers.store(true, Ordering::Relaxed);
-        while let Some(result) = self.watchers.join_next().await {
-            result.expect("a watcher panicked");
-        }
+        self.watchers.join_all().await
     }
 }
 
@@ -124,7 +117,7 @@ struct Client {
     number: usize,
     caller: Caller,
     rng: StdRng,
-    recorder: Arc<Recorder>,
+    recorder: Recorder,
     /// Number of values and leases made so far. Together with the client's number it makes each of
     /// them unique.
     sequence: u64,
@@ -136,20 +129,19 @@ impl Client {
         format!("{}.{}", self.number, self.sequence).into()
     }
 
-    fn key(&mut self) -> Bytes {
-        let epoch = self.recorder.now() / EPOCH;
-        format!("w/{epoch:04}/{}", self.rng.random_range(0..KEYS)).into()
-    }
-
     async fn work(mut self, stop: Arc<AtomicBool>) {
         while !stop.load(Ordering::Relaxed) {
-            let key = self.key();
+            let epoch = self.recorder.moment().ms / EPOCH_MS;
+            let key = Bytes::from(format!("w/{epoch:04}/{}", self.rng.random_range(0..KEYS)));
+
             match self.rng.random_range(0..100) {
-                0..30 => drop(self.put(key).await),
-                30..38 => drop(self.caller.call(Action::Delete { key }).await),
+                0..30 => self.put(key, 0).await,
+                30..36 => self.delete(key, Bytes::new()).await,
+                // Deletes this key and all later ones of the epoch.
+                36..38 => self.delete(key, format!("w/{epoch:04}0").into()).await,
                 38..58 => self.swap(key).await,
-                58..88 => drop(self.caller.call(Action::Get { key, serializable: false }).await),
-                _ => drop(self.caller.call(Action::Get { key, serializable: true }).await),
+                58..88 => drop(self.caller.call(Request::Get { key, serializable: false }).await),
+                _ => drop(self.caller.call(Request::Get { key, serializable: true }).await),
             }
 
             let pause = self.rng.random_range(0..=MAX_PAUSE_MS);
@@ -157,25 +149,23 @@ impl Client {
         }
     }
 
-    async fn put(&mut self, key: Bytes) -> Option<Response> {
+    async fn put(&mut self, key: Bytes, lease: i64) {
         let value = self.value();
-        let reply = self.caller.call(Action::Put { key, value, lease: 0 }).await;
-        reply.map(|(_, response)| response)
+        self.caller.call(Request::Put { key, value, lease }).await;
+    }
+
+    async fn delete(&mut self, key: Bytes, range_end: Bytes) {
+        self.caller.call(Request::Delete { key, range_end }).await;
     }
 
     /// Compares and swaps, based on a read that may be stale.
     async fn swap(&mut self, key: Bytes) {
-        let serializable = self.rng.random_bool(0.5);
-        let Some((_, Response::Got(read))) =
-            self.caller.call(Action::Get { key: key.clone(), serializable }).await
-        else {
-            return;
-        };
+        let get = Request::Get { key: key.clone(), serializable: self.rng.random_bool(0.5) };
+        let Some(Response::Got(read)) = self.caller.call(get).await else { return };
 
-        let unchanged_since = read.as_ref().map_or(0, |kv| kv.mod_revision);
-        let expected = read.map(|kv: KeyValue| kv.value);
+        let mod_revision = read.map_or(0, |kv| kv.mod_revision);
         let value = self.value();
-        self.caller.call(Action::Swap { key, unchanged_since, expected, value }).await;
+        self.caller.call(Request::swap(key, mod_revision, value)).await;
     }
 
     /// Repeatedly grants a lease, attaches keys to it, keeps it alive for a while, revokes it or
@@ -185,28 +175,26 @@ impl Client {
             self.sequence += 1;
             let lease = ((self.number as i64 + 1) << 32) | self.sequence as i64;
             let ttl_s = self.rng.random_range(TTLS_S);
-            if self.caller.call(Action::Grant { lease, ttl_s }).await.is_none() {
+            if self.caller.call(Request::Grant { lease, ttl_s }).await.is_none() {
                 continue;
             }
 
             for number in 0..3 {
-                let key = format!("lease/{lease:x}/{number}").into();
-                let value = self.value();
-                self.caller.call(Action::Put { key, value, lease }).await;
+                self.put(format!("lease/{lease:x}/{number}").into(), lease).await;
             }
 
             let renewals = self.rng.random_range(1..8);
             for _ in 0..renewals {
                 let pause = Duration::from_millis(ttl_s as u64 * self.rng.random_range(150..400));
                 tokio::time::sleep(pause).await;
-                let reply = self.caller.call(Action::Renew { lease }).await;
-                if let Some((_, Response::Renewed(0))) = reply {
+                let reply = self.caller.call(Request::Renew { lease }).await;
+                if let Some(Response::Renewed { ttl_s: 0 }) = reply {
                     break;
                 }
             }
 
             if self.rng.random_bool(0.15) {
-                self.caller.call(Action::Revoke { lease }).await;
+                self.caller.call(Request::Revoke { lease }).await;
             }
             self.wait_for_removal(lease).await;
         }
@@ -215,8 +203,8 @@ impl Client {
     async fn wait_for_removal(&mut self, lease: i64) {
         let removed = async {
             loop {
-                let reply = self.caller.call(Action::TimeToLive { lease }).await;
-                if let Some((_, Response::RemainingTtl(-1))) = reply {
+                let reply = self.caller.call(Request::TimeToLive { lease }).await;
+                if let Some(Response::TimeToLive { exists: false }) = reply {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
@@ -233,7 +221,7 @@ impl Client {
 struct Watcher {
     number: usize,
     endpoints: Arc<Vec<String>>,
-    recorder: Arc<Recorder>,
+    recorder: Recorder,
     last_received: Arc<AtomicI64>,
     rng: StdRng,
 }
@@ -243,46 +231,32 @@ fn watches_all_keys(number: usize) -> bool {
 }
 
 impl Watcher {
-    async fn run(mut self, stop: Arc<AtomicBool>) {
-        let (from, to) = if watches_all_keys(self.number) { ("\0", "\0") } else { ("w/", "w0") };
-        let mut watch = Watch {
-            name: format!("watch {}", self.number),
-            from: Bytes::from_static(from.as_bytes()),
-            to: Bytes::from_static(to.as_bytes()),
-            segments: Vec::new(),
+    async fn run(mut self, stop: Arc<AtomicBool>) -> Watch {
+        let mut watch = if watches_all_keys(self.number) {
+            Watch::new(b"\0", b"\0", 1)
+        } else {
+            Watch::new(b"w/", b"w0", 1)
         };
 
-        let mut next = 1;
         let mut member = self.number;
         while !stop.load(Ordering::Relaxed) {
             member = (member + 1) % self.endpoints.len();
             let duration = Duration::from_millis(self.rng.random_range(1_500..6_000));
-            if let Some(segment) = self.watch_segment(&watch, member, next, duration, &stop).await {
-                let events = segment.deliveries.iter().flat_map(|delivery| &delivery.events);
-                next = events.map(|event| revision(event) + 1).max().unwrap_or(next).max(next);
-                watch.segments.push(segment);
-            } else {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
+            self.watch_segment(&mut watch, member, duration, &stop).await;
         }
-
-        self.recorder.record_watch(watch);
+        watch
     }
 
     /// Watches over one connection until it ends, nothing arrives for a while, or slightly more
-    /// than `duration` has passed.
-    async fn watch_segment(
-        &self,
-        watch: &Watch,
-        member: usize,
-        from: i64,
-        duration: Duration,
-        stop: &AtomicBool,
-    ) -> Option<Segment> {
-        let opened = timeout(duration, open(&self.endpoints[member], &watch.from, &watch.to, from)).await;
-        let mut stream = opened.ok().flatten()?;
+    /// than `duration` has passed. Pauses briefly if the watch cannot be created.
+    async fn watch_segment(&self, watch: &mut Watch, member: usize, duration: Duration, stop: &AtomicBool) {
+        let resumed = timeout(duration, resume_watch(&self.endpoints[member], watch)).await;
+        let Ok(Some(mut stream)) = resumed else {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            return;
+        };
+        watch.start_segment(member);
 
-        let mut segment = Segment { member, from, deliveries: Vec::new() };
         let deadline = tokio::time::Instant::now() + duration;
         while tokio::time::Instant::now() < deadline {
             let idle_ms = if stop.load(Ordering::Relaxed) { 300 } else { 1_500 };
@@ -294,35 +268,8 @@ impl Watcher {
                 break;
             }
 
-            let header = response.header.into();
-            let events = response.events;
-            self.last_received.fetch_max(events.last().map_or(0, revision), Ordering::Relaxed);
-            segment.deliveries.push(Delivery { at: self.recorder.now(), header, events });
+            watch.record(Delivery::new(self.recorder.moment(), response));
+            self.last_received.fetch_max(watch.next_revision() - 1, Ordering::Relaxed);
         }
-        Some(segment)
     }
-}
-
-fn revision(event: &Event) -> i64 {
-    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
-}
-
-/// Opens a watch and consumes its first response. Returns `None` if the watch cannot be created.
-pub async fn open(endpoint: &str, from: &Bytes, to: &Bytes, start: i64) -> Option<Streaming<WatchResponse>> {
-    let create = WatchCreateRequest {
-        key: from.clone(),
-        range_end: to.clone(),
-        start_revision: start,
-        prev_kv: true,
-        ..WatchCreateRequest::default()
-    };
-    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-
-    let mut client = WatchClient::new(connect(endpoint).await?).max_decoding_message_size(usize::MAX);
-    // The request stream stays open, because its end would end the watch.
-    let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-    let mut stream = client.watch(requests).await.ok()?.into_inner();
-
-    let first = stream.message().await.ok()??;
-    (first.created && !first.canceled).then_some(stream)
 }

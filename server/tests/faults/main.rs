@@ -9,12 +9,9 @@
 
 mod caller;
 mod campaign;
-mod check;
 mod cluster;
 mod fault;
-mod final_history;
 mod health;
-mod history;
 mod load;
 mod network;
 mod planted;

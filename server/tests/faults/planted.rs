@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use tenure_harness::history::check::Guarantee;
+
 use crate::campaign::{Plan, run};
-use crate::check::Guarantee;
 use crate::cluster::ClusterConfig;
 use crate::fault::Fault;
 use crate::{ONE_AT_A_TIME, print_findings};
@@ -43,7 +44,7 @@ async fn renewal_without_leadership_proof_is_detected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a second build of the server, with planted bugs"]
 async fn proposal_applied_twice_is_detected() {
-    assert_detected("ApplyTwice", 3, &[], &[Guarantee::Linearizability]).await;
+    assert_detected("ApplyTwice", 3, &[], &[Guarantee::AtMostOnce]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use prost::bytes::Bytes;
 use tenure_grpc::etcdserverpb::{kv_client::KvClient, maintenance_client::MaintenanceClient};
+use tenure_harness::history::check::{Finding, Guarantee};
+use tenure_harness::history::grpc::connect;
 use tenure_proto::etcdserverpb::{RangeRequest, StatusRequest, StatusResponse};
 use tokio::time::timeout;
 
-use crate::caller::connect;
-use crate::check::{Finding, Guarantee};
 use crate::cluster::{Cluster, Member};
 
 /// Time limit for every member to serve again after the faults have ended.

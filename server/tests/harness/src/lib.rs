@@ -1,5 +1,6 @@
 //! Test support for all crates: real servers on loopback, the etcd binaries, an HTTP client, waiting
-//! for conditions, and the test suites that run against more than one implementation.
+//! for conditions, the recorder and checker of histories, and the test suites that run against more
+//! than one implementation.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,6 +16,7 @@ mod wait;
 
 pub mod commands;
 pub mod conformance;
+pub mod history;
 pub mod script;
 
 pub use certificates::CertificateAuthority;
