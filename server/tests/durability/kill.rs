@@ -1,7 +1,7 @@
 //! Tests that a server killed at any moment keeps its guarantees. In each round clients write,
 //! read, hold leases and watch while the process is killed (`kill -9`) and restarted on the same
-//! directory. Then the history since the last round is read back. Each revision in it must be
-//! exactly what one client requested:
+//! directory. Then the history since the last round is read back and checked, mostly by the
+//! harness. Each revision in it must be exactly what one client requested:
 //!
 //! - Every acknowledged write is complete and at the revision in its response. No revision
 //!   is used twice or left out.
@@ -14,20 +14,18 @@
 //! `TENURE_SEED` repeats the random choices of a run, but not its timing.
 
 pub mod audit;
-pub mod journal;
+mod leases;
 pub mod load;
-mod model;
 pub mod watcher;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use audit::Audit;
-use journal::Journal;
 use load::Worker;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tenure_harness::Server;
+use tenure_harness::history::Recorder;
 use watcher::Watcher;
 
 const WORKERS: usize = 8;
@@ -52,17 +50,17 @@ async fn check_kills(rounds: usize) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut server = tokio::task::block_in_place(start_with_frequent_snapshots);
     let mut workers: Vec<Worker> = (0..WORKERS).map(|number| Worker::new(number, rng.random())).collect();
-    let mut watchers = [Watcher::new(b"\0", b"\0"), Watcher::new(b"shared/", b"shared0")];
+    let recorder = Recorder::with_system_clock();
+    let mut watchers = Watcher::all_and_shared_keys(&recorder);
     let mut audit = Audit::new();
 
     for round in 1..=rounds {
-        let journal = Arc::new(Journal::default());
         for watcher in &mut watchers {
             watcher.resume(&server.endpoint()).await;
         }
         let load: Vec<_> = workers
             .drain(..)
-            .map(|worker| tokio::spawn(worker.run(server.endpoint(), journal.clone())))
+            .map(|worker| tokio::spawn(worker.run(server.endpoint(), recorder.clone())))
             .collect();
 
         let delay = Duration::from_millis(rng.random_range(0..1500));
@@ -81,7 +79,7 @@ async fn check_kills(rounds: usize) {
             watcher.resume(&server.endpoint()).await;
         }
 
-        let stats = audit.run(&server.endpoint(), &journal, &mut watchers).await;
+        let stats = audit.run(&server.endpoint(), &recorder, &mut watchers).await;
         eprintln!("round {round}, after {delay:?}: {stats}");
         if rng.random_bool(0.3) {
             audit.compact(&server.endpoint()).await;

@@ -14,19 +14,18 @@ mod files;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::time::Duration;
 
 use files::RecordedFiles;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tenure_disk::Loss;
+use tenure_harness::history::{Operation, Recorder};
 use tenure_harness::{Launch, Server};
 use tokio::task::{JoinHandle, block_in_place};
 
 use crate::durability::kill::TIMEOUT;
 use crate::durability::kill::audit::Audit;
-use crate::durability::kill::journal::Journal;
 use crate::durability::kill::load::Worker;
 use crate::durability::kill::watcher::Watcher;
 
@@ -103,8 +102,8 @@ impl Drop for Member {
     }
 }
 
-fn start_load(workers: &mut Vec<Worker>, endpoint: &str, journal: &Arc<Journal>) -> Vec<JoinHandle<Worker>> {
-    workers.drain(..).map(|worker| tokio::spawn(worker.run(endpoint.to_owned(), journal.clone()))).collect()
+fn start_load(workers: &mut Vec<Worker>, endpoint: &str, history: &Recorder) -> Vec<JoinHandle<Worker>> {
+    workers.drain(..).map(|worker| tokio::spawn(worker.run(endpoint.to_owned(), history.clone()))).collect()
 }
 
 async fn join_load(load: Vec<JoinHandle<Worker>>, workers: &mut Vec<Worker>) {
@@ -112,6 +111,10 @@ async fn join_load(load: Vec<JoinHandle<Worker>>, workers: &mut Vec<Worker>) {
         let result = tokio::time::timeout(TIMEOUT, worker).await.expect("a request outlived its server");
         workers.push(result.expect("a worker found a fault; see above"));
     }
+}
+
+fn acknowledged_writes(history: &Recorder) -> usize {
+    history.read(|operations| operations.iter().filter_map(Operation::acknowledged_revision).count())
 }
 
 fn new_workers(rng: &mut StdRng) -> Vec<Worker> {
@@ -138,7 +141,8 @@ async fn check_power_cuts(rounds: usize) {
     for first in (0..rounds).step_by(ROUNDS_PER_MEMBER) {
         let mut member = block_in_place(Member::new);
         let mut workers = new_workers(&mut rng);
-        let mut watchers = [Watcher::new(b"\0", b"\0"), Watcher::new(b"shared/", b"shared0")];
+        let history = Recorder::with_system_clock();
+        let mut watchers = Watcher::all_and_shared_keys(&history);
         let mut audit = Audit::new();
 
         // Half of the members lose power during their first start.
@@ -152,11 +156,10 @@ async fn check_power_cuts(rounds: usize) {
 
         for round in first + 1..=rounds.min(first + ROUNDS_PER_MEMBER) {
             let endpoint = member.server.endpoint();
-            let journal = Arc::new(Journal::default());
             for watcher in &mut watchers {
                 watcher.resume(&endpoint).await;
             }
-            let load = start_load(&mut workers, &endpoint, &journal);
+            let load = start_load(&mut workers, &endpoint, &history);
 
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..1000))).await;
             block_in_place(|| member.cut_power(&mut rng));
@@ -170,7 +173,7 @@ async fn check_power_cuts(rounds: usize) {
                 watcher.resume(&endpoint).await;
             }
 
-            let stats = audit.run(&endpoint, &journal, &mut watchers).await;
+            let stats = audit.run(&endpoint, &history, &mut watchers).await;
             eprintln!("round {round}: {stats}");
             if rng.random_bool(0.3) {
                 audit.compact(&endpoint).await;
@@ -200,11 +203,11 @@ async fn pages_of_failed_sync_are_not_trusted_after_restart() {
     let mut workers = new_workers(&mut rng);
     let mut audit = Audit::new();
     let endpoint = member.server.endpoint();
-    let journal = Arc::new(Journal::default());
+    let history = Recorder::with_system_clock();
     block_in_place(|| member.server.restart());
 
-    let load = start_load(&mut workers, &endpoint, &journal);
-    while journal.entries().acknowledged.len() < 200 {
+    let load = start_load(&mut workers, &endpoint, &history);
+    while acknowledged_writes(&history) < 200 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
@@ -216,10 +219,10 @@ async fn pages_of_failed_sync_are_not_trusted_after_restart() {
     member.files.replay();
 
     block_in_place(|| member.server.restart());
-    let before = journal.entries().acknowledged.len();
-    let load = start_load(&mut workers, &endpoint, &journal);
+    let before = acknowledged_writes(&history);
+    let load = start_load(&mut workers, &endpoint, &history);
     // The log is purged in steps of 1000 entries.
-    while journal.entries().acknowledged.len() < before + 4000 {
+    while acknowledged_writes(&history) < before + 4000 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
@@ -229,7 +232,7 @@ async fn pages_of_failed_sync_are_not_trusted_after_restart() {
     member.files.cut_power(Loss::Everything);
 
     block_in_place(|| member.server.restart());
-    eprintln!("{}", audit.run(&endpoint, &journal, &mut []).await);
+    eprintln!("{}", audit.run(&endpoint, &history, &mut []).await);
 }
 
 /// Checks that the recorder sees everything that the server writes. The other tests depend on it.
@@ -238,11 +241,11 @@ async fn recorder_captures_every_write() {
     let mut rng = StdRng::seed_from_u64(tenure_harness::seed());
     let mut member = block_in_place(Member::new);
     let mut workers = new_workers(&mut rng);
-    let journal = Arc::new(Journal::default());
+    let history = Recorder::with_system_clock();
 
     for _ in 0..2 {
         block_in_place(|| member.server.restart());
-        let load = start_load(&mut workers, &member.server.endpoint(), &journal);
+        let load = start_load(&mut workers, &member.server.endpoint(), &history);
         tokio::time::sleep(Duration::from_secs(2)).await;
         block_in_place(|| member.server.stop());
         join_load(load, &mut workers).await;

@@ -1,20 +1,12 @@
 //! The clients. Each sends requests of all kinds one after another, partly on keys shared with the
 //! others, until the server is gone, and records the responses.
 
-use std::sync::Arc;
-
 use prost::bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tenure_grpc::etcdserverpb::{kv_client::KvClient, lease_client::LeaseClient};
-use tenure_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, ResponseHeader,
-};
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Response, Status};
-
-use super::journal::{Journal, Read};
-use super::model::{self, Write};
+use tenure_harness::history::{Outcome, Recorder, Request, Response, grpc};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 /// Small enough that clients often use the same key.
 const SHARED_KEYS: u32 = 60;
@@ -34,9 +26,9 @@ pub struct Worker {
 struct Disconnected;
 
 struct RecordingClient {
-    kv: KvClient<Channel>,
-    lease: LeaseClient<Channel>,
-    journal: Arc<Journal>,
+    number: usize,
+    channel: Channel,
+    recorder: Recorder,
 }
 
 impl Worker {
@@ -44,36 +36,33 @@ impl Worker {
         Worker { number, rng: StdRng::seed_from_u64(seed), writes: 0, leases: Vec::new() }
     }
 
-    pub async fn run(mut self, endpoint: String, journal: Arc<Journal>) -> Worker {
-        let endpoint = Endpoint::from_shared(endpoint).expect("the endpoint is a valid URL");
+    pub async fn run(mut self, endpoint: String, recorder: Recorder) -> Worker {
         // The server may be killed before the first connection.
-        if let Ok(channel) = endpoint.connect().await {
-            let mut client = RecordingClient {
-                kv: KvClient::new(channel.clone()),
-                lease: LeaseClient::new(channel),
-                journal,
-            };
-            while self.send_random_request(&mut client).await.is_ok() {}
+        if let Some(channel) = grpc::connect(&endpoint).await {
+            let client = RecordingClient { number: self.number, channel, recorder };
+            while self.send_random_request(&client).await.is_ok() {}
         }
         self
     }
 
-    async fn send_random_request(&mut self, client: &mut RecordingClient) -> Result<(), Disconnected> {
-        match self.rng.random_range(0..100) {
-            0..40 => {
-                let write = self.put();
-                client.put(write).await
+    async fn send_random_request(&mut self, client: &RecordingClient) -> Result<(), Disconnected> {
+        let request = match self.rng.random_range(0..100) {
+            0..40 => self.put(),
+            40..50 => Request::Delete { key: self.shared_key(), range_end: Bytes::new() },
+            50..55 => Request::Delete {
+                key: format!("own/{}/", self.number).into(),
+                range_end: format!("own/{}0", self.number).into(),
+            },
+            55..75 => self.txn(client).await?,
+            75..85 => Request::Get { key: self.shared_key(), serializable: false },
+            85..95 if self.leases.len() < MAX_LEASES => self.put_with_new_lease(client).await?,
+            _ if self.leases.is_empty() => return Ok(()),
+            _ => {
+                let index = self.rng.random_range(0..self.leases.len());
+                Request::Revoke { lease: self.leases.swap_remove(index) }
             }
-            40..50 => client.delete(self.shared_key(), Bytes::new()).await,
-            50..55 => {
-                let worker = self.number;
-                client.delete(format!("own/{worker}/").into(), format!("own/{worker}0").into()).await
-            }
-            55..75 => self.txn(client).await,
-            75..85 => client.read(self.shared_key()).await.map(drop),
-            85..95 => self.grant(client).await,
-            _ => self.revoke(client).await,
-        }
+        };
+        client.call(request).await.map(drop)
     }
 
     fn shared_key(&mut self) -> Bytes {
@@ -111,152 +100,71 @@ impl Worker {
         }
     }
 
-    fn put(&mut self) -> Write {
+    fn put(&mut self) -> Request {
         let key = if self.rng.random_bool(0.5) { self.shared_key() } else { self.private_key() };
-        Write::Put { key, value: self.value(), lease: self.random_lease() }
+        Request::Put { key, value: self.value(), lease: self.random_lease() }
     }
 
-    /// Writes several keys in a transaction, whose condition another client may have invalidated.
-    async fn txn(&mut self, client: &mut RecordingClient) -> Result<(), Disconnected> {
+    /// Reads a shared key, and returns a transaction that writes several keys unless another client
+    /// has changed that key in the meantime.
+    async fn txn(&mut self, client: &RecordingClient) -> Result<Request, Disconnected> {
         let key = self.shared_key();
-        let unchanged_since = client.read(key.clone()).await?;
+        let mod_revision = match client.call(Request::Get { key: key.clone(), serializable: false }).await? {
+            Response::Got(Some(kv)) => kv.mod_revision,
+            _ => 0,
+        };
 
         let pairs = self.rng.random_range(1..5);
         let first = self.rng.random_range(0..PRIVATE_KEYS);
-        let mut then = vec![Write::Put { key: key.clone(), value: self.value(), lease: self.random_lease() }];
+        let mut then =
+            vec![Request::Put { key: key.clone(), value: self.value(), lease: self.random_lease() }];
         for next in 0..pairs {
             let private_key = format!("own/{}/{:02}", self.number, (first + next) % PRIVATE_KEYS).into();
-            then.push(Write::Put { key: private_key, value: self.value(), lease: self.random_lease() });
+            then.push(Request::Put { key: private_key, value: self.value(), lease: self.random_lease() });
         }
         let deleted_key = format!("own/{}/{:02}", self.number, (first + pairs) % PRIVATE_KEYS).into();
-        then.push(Write::Delete { from: deleted_key, to: Bytes::new() });
+        then.push(Request::Delete { key: deleted_key, range_end: Bytes::new() });
 
-        let otherwise = vec![Write::Put { key: "shared/lost".into(), value: self.value(), lease: 0 }];
-        client.txn(Write::Txn { key, unchanged_since, then, otherwise }).await
+        let otherwise = vec![Request::Put { key: "shared/lost".into(), value: self.value(), lease: 0 }];
+        Ok(Request::Txn { key, mod_revision, then, otherwise })
     }
 
-    async fn grant(&mut self, client: &mut RecordingClient) -> Result<(), Disconnected> {
-        if self.leases.len() >= MAX_LEASES {
-            return self.revoke(client).await;
-        }
-
+    /// Grants a lease that outlasts the test, and returns a put that attaches a key to it.
+    async fn put_with_new_lease(&mut self, client: &RecordingClient) -> Result<Request, Disconnected> {
         let id = if self.rng.random_bool(0.5) { self.rng.random_range(1..i64::MAX) } else { 0 };
-        let lease = client.grant(id, self.rng.random_range(3_000..9_000)).await?;
-        self.leases.push(lease);
-        client.put(Write::Put { key: self.private_key(), value: self.value(), lease }).await
-    }
+        let grant = Request::Grant { lease: id, ttl_s: self.rng.random_range(3_000..9_000) };
+        let Response::Granted { lease, .. } = client.call(grant).await? else {
+            unreachable!("a grant has no other response")
+        };
 
-    async fn revoke(&mut self, client: &mut RecordingClient) -> Result<(), Disconnected> {
-        if self.leases.is_empty() {
-            return Ok(());
-        }
-        let lease = self.leases.swap_remove(self.rng.random_range(0..self.leases.len()));
-        client.revoke(lease).await
+        self.leases.push(lease);
+        Ok(Request::Put { key: self.private_key(), value: self.value(), lease })
     }
 }
 
 impl RecordingClient {
-    async fn put(&mut self, write: Write) -> Result<(), Disconnected> {
-        let Write::Put { key, value, lease } = &write else { panic!("not a put: {write:?}") };
-        let Some(response) = response_if_known(self.kv.put(model::put(key, value, *lease)).await) else {
-            self.journal.record_unanswered(write);
-            return Err(Disconnected);
-        };
+    /// Sends a request and records it. Panics if it is refused, because these clients send no
+    /// request that a running server may refuse.
+    async fn call(&self, request: Request) -> Result<Response, Disconnected> {
+        let operation = self.recorder.start(self.number, 0, request.clone());
 
-        self.journal.acknowledge(revision(response.header), write);
-        Ok(())
-    }
-
-    async fn delete(&mut self, from: Bytes, to: Bytes) -> Result<(), Disconnected> {
-        let request = DeleteRangeRequest { key: from.clone(), range_end: to.clone(), ..Default::default() };
-        let write = Write::Delete { from, to };
-        let Some(response) = response_if_known(self.kv.delete_range(request).await) else {
-            self.journal.record_unanswered(write);
-            return Err(Disconnected);
-        };
-
-        if response.deleted > 0 {
-            self.journal.acknowledge(revision(response.header), write);
-        }
-        Ok(())
-    }
-
-    async fn txn(&mut self, write: Write) -> Result<(), Disconnected> {
-        let Write::Txn { key, unchanged_since, then, otherwise } = &write else {
-            panic!("not a txn: {write:?}")
-        };
-
-        let request = model::txn(key, *unchanged_since, then, otherwise);
-        let Some(response) = response_if_known(self.kv.txn(request).await) else {
-            self.journal.record_unanswered(write);
-            return Err(Disconnected);
-        };
-
-        self.journal.acknowledge(revision(response.header), write);
-        Ok(())
-    }
-
-    /// Returns the revision of the key's last change, or 0 if it does not exist.
-    async fn read(&mut self, key: Bytes) -> Result<i64, Disconnected> {
-        let request = RangeRequest { key: key.clone(), ..Default::default() };
-        let response = response_if_known(self.kv.range(request).await).ok_or(Disconnected)?;
-
-        let pair = response.kvs.into_iter().next();
-        let mod_revision = pair.as_ref().map_or(0, |pair| pair.mod_revision);
-        self.journal.entries().reads.push(Read { revision: revision(response.header), key, pair });
-        Ok(mod_revision)
-    }
-
-    async fn grant(&mut self, id: i64, ttl: i64) -> Result<i64, Disconnected> {
-        let Some(response) = response_if_known(self.lease.lease_grant(LeaseGrantRequest { ttl, id }).await)
-        else {
-            let mut entries = self.journal.entries();
-            if id == 0 {
-                entries.maybe_granted_without_id += 1;
-            } else {
-                entries.maybe_granted.insert(id, ttl);
+        match grpc::send(self.channel.clone(), &request).await {
+            Ok((header, response)) => {
+                self.recorder.complete(operation, Outcome::Done(header, response.clone()));
+                Ok(response)
             }
-            return Err(Disconnected);
-        };
-
-        assert!(id == 0 || response.id == id, "requested lease {id}, got {}", response.id);
-        let previous = self.journal.entries().granted.insert(response.id, response.ttl);
-        assert!(previous.is_none(), "lease {} was granted twice", response.id);
-        Ok(response.id)
-    }
-
-    async fn revoke(&mut self, lease: i64) -> Result<(), Disconnected> {
-        let response = response_if_known(self.lease.lease_revoke(LeaseRevokeRequest { id: lease }).await);
-
-        let mut entries = self.journal.entries();
-        if response.is_none() {
-            entries.maybe_revoked.push(lease);
-            return Err(Disconnected);
+            Err(status) => {
+                assert!(is_disconnection(&status), "unexpected error: {status:?}");
+                self.recorder.complete(operation, Outcome::Unknown(status.message().to_owned()));
+                Err(Disconnected)
+            }
         }
-        entries.revoked.push(lease);
-        Ok(())
     }
 }
 
-fn revision(header: Option<ResponseHeader>) -> i64 {
-    header.expect("the response has a header").revision
-}
-
-/// Returns the response, or `None` if the outcome is unknown. Panics on any other error, because
-/// these clients send no request that a running server may refuse.
-fn response_if_known<T>(outcome: Result<Response<T>, Status>) -> Option<T> {
-    match outcome {
-        Ok(response) => Some(response.into_inner()),
-        // A broken connection causes any of these codes, depending on where it broke. So does a
-        // server that is shutting down.
-        Err(status)
-            if matches!(
-                status.code(),
-                Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal
-            ) && !status.message().contains("mvcc") =>
-        {
-            None
-        }
-        Err(status) => panic!("unexpected error: {status:?}"),
-    }
+/// Returns true for the errors of a broken connection, whose code depends on where it broke, and of
+/// a server that is shutting down.
+fn is_disconnection(status: &Status) -> bool {
+    matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal)
+        && !status.message().contains("mvcc")
 }

@@ -1,41 +1,34 @@
-//! A client that watches across all kills and resumes after the last revision it saw. It checks at
-//! once what needs no knowledge of the history: the order of revisions, and that each revision
-//! arrives complete.
+//! A client that watches across all kills, and resumes after the last revision it saw.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_grpc::etcdserverpb::watch_client::WatchClient;
-use tenure_proto::etcdserverpb::{
-    WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
-};
-use tenure_proto::mvccpb::Event;
+use parking_lot::Mutex;
+use tenure_harness::history::check::first_missed;
+use tenure_harness::history::{Delivery, FinalHistory, Recorder, Watch, grpc};
+use tenure_proto::etcdserverpb::WatchResponse;
 use tokio::task::JoinHandle;
-use tokio_stream::StreamExt;
+use tokio::time::Instant;
 use tonic::Streaming;
 
 use super::TIMEOUT;
-use super::model::covers;
-
-/// A revision and its events, including the previous key-value pairs.
-pub type Change = (i64, Vec<Event>);
 
 pub struct Watcher {
-    from: &'static [u8],
-    to: &'static [u8],
-    received: Arc<Mutex<Received>>,
+    /// What has been received since the last audit.
+    watch: Arc<Mutex<Watch>>,
+    recorder: Recorder,
     task: Option<JoinHandle<()>>,
 }
 
-struct Received {
-    next_revision: i64,
-    changes: Vec<Change>,
-}
-
 impl Watcher {
-    pub fn new(from: &'static [u8], to: &'static [u8]) -> Watcher {
-        let received = Received { next_revision: 1, changes: Vec::new() };
-        Watcher { from, to, received: Arc::new(Mutex::new(received)), task: None }
+    /// Returns a watcher of all keys and one of the keys that the workers share.
+    pub fn all_and_shared_keys(recorder: &Recorder) -> [Watcher; 2] {
+        let watches = [Watch::new(b"\0", b"\0", 1), Watch::new(b"shared/", b"shared0", 1)];
+        watches.map(|watch| Watcher {
+            watch: Arc::new(Mutex::new(watch)),
+            recorder: recorder.clone(),
+            task: None,
+        })
     }
 
     /// Resumes the watch unless it is already running.
@@ -44,9 +37,10 @@ impl Watcher {
             return;
         }
 
-        let start = self.received.lock().unwrap_or_else(PoisonError::into_inner).next_revision;
-        let stream = open(endpoint, self.from, self.to, start).await;
-        self.task = Some(tokio::spawn(receive(stream, self.received.clone())));
+        let watch = self.watch.lock().clone();
+        let stream = grpc::resume_watch(endpoint, &watch).await.expect("the server creates the watch");
+        self.watch.lock().start_segment(0);
+        self.task = Some(tokio::spawn(receive(stream, self.watch.clone(), self.recorder.clone())));
     }
 
     /// Waits until the watch has noticed that the server is gone.
@@ -57,98 +51,32 @@ impl Watcher {
         }
     }
 
-    /// Checks that the events received since the last call are exactly those of `history` in this
-    /// watch's range.
-    pub async fn assert_received(&mut self, history: &[Change]) {
-        let expected: Vec<Change> =
-            history.iter().filter_map(|change| self.filter_to_range(change)).collect();
-        let last = expected.last().map_or(0, |(revision, _)| *revision);
-
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        while self.received.lock().unwrap_or_else(PoisonError::into_inner).next_revision <= last {
+    /// Waits until the watch has reached the end of `history`, and returns what it has received
+    /// since the last call.
+    pub async fn take_received(&mut self, history: &FinalHistory) -> Watch {
+        let deadline = Instant::now() + TIMEOUT;
+        while let Some(revision) = self.first_missed(history) {
             let task = self.task.as_ref().expect("the watch is running");
-            assert!(!task.is_finished(), "the watch of {:?} ended unexpectedly", self.from.escape_ascii());
-            assert!(tokio::time::Instant::now() < deadline, "the watch did not reach revision {last}");
+            assert!(!task.is_finished(), "the watch ended before revision {revision}");
+            assert!(Instant::now() < deadline, "the watch did not reach revision {revision}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
 
-        let received = {
-            let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
-            // There are no more events in range up to this point. The watch must not resume from
-            // before it, because the history may be compacted.
-            received.next_revision =
-                received.next_revision.max(history.last().map_or(0, |(revision, _)| revision + 1));
-            std::mem::take(&mut received.changes)
-        };
-
-        for (received, expected) in received.iter().zip(&expected) {
-            assert_eq!(received, expected, "the watch's events differ from the history");
-        }
-        assert_eq!(received.len(), expected.len(), "the watch received a wrong number of revisions");
+        // The watch must not resume from before the end of the history, which may be compacted.
+        let mut watch = self.watch.lock();
+        let mut continuation = Watch::new(&watch.key, &watch.range_end, history.last_revision() + 1);
+        continuation.start_segment(0);
+        std::mem::replace(&mut *watch, continuation)
     }
 
-    fn filter_to_range(&self, (revision, events): &Change) -> Option<Change> {
-        let in_range =
-            |event: &&Event| event.kv.as_ref().is_some_and(|pair| covers(self.from, self.to, &pair.key));
-        let events: Vec<Event> = events.iter().filter(in_range).cloned().collect();
-        (!events.is_empty()).then_some((*revision, events))
+    fn first_missed(&self, history: &FinalHistory) -> Option<i64> {
+        first_missed(&self.watch.lock(), history)
     }
 }
 
-/// Opens a watch from `start` with previous key-value pairs, and consumes its first response.
-pub async fn open(endpoint: &str, from: &[u8], to: &[u8], start: i64) -> Streaming<WatchResponse> {
-    let create = WatchCreateRequest {
-        key: from.to_vec().into(),
-        range_end: to.to_vec().into(),
-        start_revision: start,
-        prev_kv: true,
-        ..Default::default()
-    };
-    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-
-    let mut client = WatchClient::connect(endpoint.to_owned()).await.expect("the server is ready");
-    client = client.max_decoding_message_size(usize::MAX);
-    // The request stream stays open, because its end would end the watch.
-    let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-    let mut stream = client.watch(requests).await.expect("the server is ready").into_inner();
-
-    let first = stream.message().await.expect("the server is ready").expect("a watch is created first");
-    assert!(first.created && !first.canceled, "not created: {first:?}");
-    stream
-}
-
-/// Groups the events of one response by revision. Each revision must be complete in the response
-/// and higher than `last`, the highest one seen before.
-pub fn changes(response: WatchResponse, mut last: i64) -> Vec<Change> {
-    assert!(!response.canceled, "the watch was cancelled: {response:?}");
-
-    let mut changes: Vec<Change> = Vec::new();
-    let header_revision = response.header.as_ref().map_or(0, |header| header.revision);
-    for event in response.events {
-        let revision = event.kv.as_ref().expect("every event has its pair").mod_revision;
-        match changes.last_mut() {
-            Some((current, events)) if *current == revision => events.push(event),
-            _ => {
-                assert!(revision > last, "revision {revision} came after {last}");
-                assert!(
-                    revision <= header_revision,
-                    "revision {revision} is above the header's {header_revision}"
-                );
-                last = revision;
-                changes.push((revision, vec![event]));
-            }
-        }
-    }
-    changes
-}
-
-async fn receive(mut stream: Streaming<WatchResponse>, received: Arc<Mutex<Received>>) {
+async fn receive(mut stream: Streaming<WatchResponse>, watch: Arc<Mutex<Watch>>, recorder: Recorder) {
     while let Ok(Some(response)) = stream.message().await {
-        let mut received = received.lock().unwrap_or_else(PoisonError::into_inner);
-        let changes = changes(response, received.next_revision - 1);
-        if let Some((last, _)) = changes.last() {
-            received.next_revision = last + 1;
-        }
-        received.changes.extend(changes);
+        assert!(!response.canceled, "the watch was cancelled: {response:?}");
+        watch.lock().record(Delivery::new(recorder.moment(), response));
     }
 }
