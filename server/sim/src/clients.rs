@@ -5,10 +5,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use tenure_harness::history::{Outcome, Recorder, Request, Response};
 use tenured::runtime::ids::Rng;
 
 use crate::execute;
-use crate::journal::{ClientRequest, Journal, Reply};
+use crate::journal::Journal;
 use crate::member::{Member, MemberHandles};
 
 /// Prefix of keys that are put, swapped and deleted at random. There are few of them, so that
@@ -69,15 +70,15 @@ pub struct ClientBugs {
 const DUPLICATE_DELAY: Duration = Duration::from_millis(300);
 
 impl LeaseState {
-    /// Returns whether the client moves on to a new lease after `reply`, because this one has ended
-    /// or is being abandoned.
-    fn is_finished_by(&self, reply: &Reply) -> bool {
-        match reply {
-            Reply::Renewed { ttl_s } => *ttl_s <= 0,
-            Reply::Revoked { .. } => true,
+    /// Returns whether the client moves on to a new lease after `outcome`, because this one has
+    /// ended or is being abandoned.
+    fn is_finished_by(&self, outcome: &Outcome) -> bool {
+        match outcome {
+            Outcome::Done(_, Response::Renewed { ttl_s }) => *ttl_s <= 0,
+            Outcome::Done(_, Response::Revoked) => true,
             // These two refusals are temporary, and say nothing about the lease.
-            Reply::Refused(reason) => reason != "NoLeader" && reason != "Busy",
-            Reply::TimeToLive { granted_s, .. } => granted_s.is_none() || self.renewals == 0,
+            Outcome::Refused(reason) => reason != "NoLeader" && reason != "Busy",
+            Outcome::Done(_, Response::TimeToLive { exists }) => !exists || self.renewals == 0,
             _ => false,
         }
     }
@@ -108,13 +109,14 @@ impl Client {
     /// Processes the response, and sends the next request unless `draining` is set. Gives up on a
     /// request after 2 to 9 seconds, and switches members if the current one is not serving.
     pub fn tick(&mut self, now_ms: u64, members: &[Member], journal: &Journal, draining: bool) {
-        if let Some((exchange, deadline_ms)) = self.in_flight {
+        let recorder = &journal.recorder;
+        if let Some((operation, deadline_ms)) = self.in_flight {
             if now_ms >= deadline_ms {
-                journal.record_reply(exchange, Reply::Unknown("the client gave up".into()));
+                recorder.complete(operation, Outcome::Unknown("the client gave up".into()));
             }
-            let Some(reply) = journal.reply(exchange) else { return };
+            let Some(outcome) = recorder.outcome(operation) else { return };
             self.in_flight = None;
-            self.handle_reply(&reply, now_ms, members.len());
+            self.handle_outcome(&outcome, now_ms, members.len());
         }
 
         if draining || now_ms < self.next_ms {
@@ -129,45 +131,45 @@ impl Client {
         };
 
         let request = self.next_request();
-        let exchange = journal.record_request(self.number, self.member, member.runs, request.clone());
+        let operation = recorder.start(self.number, self.member, request.clone());
         let deadline_ms = now_ms + 2_000 + self.rng.below(7_000);
-        self.in_flight = Some((exchange, deadline_ms));
-        self.send(request, exchange, member, handles, journal);
+        self.in_flight = Some((operation, deadline_ms));
+        self.send(request, operation, member, handles, recorder);
     }
 
     /// Executes a request on the member's runtime, and records the response in the journal.
     fn send(
         &self,
-        request: ClientRequest,
-        exchange: usize,
+        request: Request,
+        operation: usize,
         member: &Member,
         handles: MemberHandles,
-        journal: &Journal,
+        recorder: &Recorder,
     ) {
         // Planted bugs alter the request that is sent, but not the one in the journal.
         let sent = match request {
-            ClientRequest::Get { key, serializable } => {
-                ClientRequest::Get { key, serializable: serializable || self.bugs.local_reads }
+            Request::Get { key, serializable } => {
+                Request::Get { key, serializable: serializable || self.bugs.local_reads }
             }
             request => request,
         };
 
-        let journal = journal.clone();
-        if self.bugs.duplicate_puts && matches!(sent, ClientRequest::Put { .. }) {
+        let recorder = recorder.clone();
+        if self.bugs.duplicate_puts && matches!(sent, Request::Put { .. }) {
             let handles = handles.clone();
-            let journal = journal.clone();
+            let recorder = recorder.clone();
             let duplicate = sent.clone();
             member.spawn(async move {
                 tokio::time::sleep(DUPLICATE_DELAY).await;
-                if journal.reply(exchange).is_none() {
+                if recorder.outcome(operation).is_none() {
                     execute::run(&handles, duplicate).await;
                 }
             });
         }
 
         member.spawn(async move {
-            let reply = execute::run(&handles, sent).await;
-            journal.record_reply(exchange, reply);
+            let outcome = execute::run(&handles, sent).await;
+            recorder.complete(operation, outcome);
         });
     }
 
@@ -178,42 +180,42 @@ impl Client {
     }
 
     /// Chooses the workload's next request, and advances the workload's state.
-    fn next_request(&mut self) -> ClientRequest {
+    fn next_request(&mut self) -> Request {
         match self.workload.clone() {
             Workload::Worker => self.next_key_request(),
             // Reads before each compaction, to learn the current revision.
             Workload::Compactor if self.sequence.is_multiple_of(2) => {
                 self.sequence += 1;
-                ClientRequest::Get { key: Bytes::from_static(b"k/a"), serializable: true }
+                Request::Get { key: Bytes::from_static(b"k/a"), serializable: true }
             }
             Workload::Compactor => {
                 self.sequence += 1;
                 let kept_revisions = self.rng.below(40) as i64;
-                ClientRequest::Compact { revision: (self.header_revision - kept_revisions).max(1) }
+                Request::Compact { revision: (self.header_revision - kept_revisions).max(1) }
             }
             Workload::Holder(state) => self.next_lease_request(state),
         }
     }
 
     /// Returns a random operation on a random one of the plain keys.
-    fn next_key_request(&mut self) -> ClientRequest {
+    fn next_key_request(&mut self) -> Request {
         let mut key = PLAIN.to_vec();
         key.push(b'a' + self.rng.below(PLAIN_KEYS) as u8);
         let key = Bytes::from(key);
 
         // 35 % puts, 25 % linearizable and 10 % serializable reads, 20 % swaps and 10 % deletions.
         match self.rng.below(20) {
-            0..=6 => ClientRequest::Put { key, value: self.unique_value(), lease: 0 },
-            7..=11 => ClientRequest::Get { key, serializable: false },
-            12..=13 => ClientRequest::Get { key, serializable: true },
-            14..=17 => ClientRequest::Swap { key, revision: self.key_revision, value: self.unique_value() },
-            _ => ClientRequest::Delete { key },
+            0..=6 => Request::Put { key, value: self.unique_value(), lease: 0 },
+            7..=11 => Request::Get { key, serializable: false },
+            12..=13 => Request::Get { key, serializable: true },
+            14..=17 => Request::swap(key, self.key_revision, self.unique_value()),
+            _ => Request::Delete { key, range_end: Bytes::new() },
         }
     }
 
     /// Returns the next request in a lease's life cycle: the grant, puts of its keys, renewals, and
     /// finally a revocation or a last query.
-    fn next_lease_request(&mut self, mut state: LeaseState) -> ClientRequest {
+    fn next_lease_request(&mut self, mut state: LeaseState) -> Request {
         let request = match state.lease {
             None => {
                 state = LeaseState {
@@ -222,25 +224,21 @@ impl Client {
                     ttl_s: 1 + self.rng.below(4) as i64,
                     lease: None,
                 };
-                ClientRequest::Grant { ttl_s: state.ttl_s }
+                Request::Grant { lease: 0, ttl_s: state.ttl_s }
             }
             Some(lease) if state.keys > 0 => {
                 state.keys -= 1;
                 let mut key = LEASED.to_vec();
                 key.extend_from_slice(format!("{lease:x}/{}", state.keys).as_bytes());
-                ClientRequest::Put { key: key.into(), value: self.unique_value(), lease }
+                Request::Put { key: key.into(), value: self.unique_value(), lease }
             }
             Some(lease) if state.renewals > 0 => {
                 state.renewals -= 1;
-                if self.rng.below(5) == 0 {
-                    ClientRequest::TimeToLive { lease }
-                } else {
-                    ClientRequest::Renew { lease }
-                }
+                if self.rng.below(5) == 0 { Request::TimeToLive { lease } } else { Request::Renew { lease } }
             }
-            Some(lease) if self.rng.below(3) == 0 => ClientRequest::Revoke { lease },
+            Some(lease) if self.rng.below(3) == 0 => Request::Revoke { lease },
             // The lease is abandoned, as if the client had died.
-            Some(lease) => ClientRequest::TimeToLive { lease },
+            Some(lease) => Request::TimeToLive { lease },
         };
 
         self.workload = Workload::Holder(state);
@@ -255,21 +253,16 @@ impl Client {
 
     /// Updates the client's state from a response, and schedules the next request. Switches members
     /// if the result is unknown or the member has no leader.
-    fn handle_reply(&mut self, reply: &Reply, now_ms: u64, member_count: usize) {
+    fn handle_outcome(&mut self, outcome: &Outcome, now_ms: u64, member_count: usize) {
         self.next_ms = now_ms + self.rng.below(60);
-        if let Some(revision) = reply.revision() {
-            self.header_revision = revision;
+        if let Outcome::Done(header, response) = outcome {
+            self.header_revision = header.revision;
             // The next swap compares against this revision.
-            self.key_revision = match reply {
-                Reply::Got { entry, .. } | Reply::Swapped { entry: entry @ Some(_), .. } => {
-                    entry.as_ref().map_or(0, |entry| entry.revision)
-                }
-                _ => revision,
-            };
+            self.key_revision = revision_read(response).unwrap_or(header.revision);
         }
 
-        let failed = matches!(reply, Reply::Unknown(_))
-            || matches!(reply, Reply::Refused(reason) if reason == "NoLeader");
+        let failed = matches!(outcome, Outcome::Unknown(_))
+            || matches!(outcome, Outcome::Refused(reason) if reason == "NoLeader");
         if failed {
             self.switch_member(now_ms, member_count);
         }
@@ -278,12 +271,12 @@ impl Client {
             Workload::Worker => {}
             Workload::Compactor => self.next_ms = now_ms + 500 + self.rng.below(1_500),
             Workload::Holder(state) => {
-                if let Reply::Granted { lease, ttl_s, .. } = reply {
+                if let Outcome::Done(_, Response::Granted { lease, ttl_s }) = outcome {
                     state.lease = Some(*lease);
                     state.ttl_s = *ttl_s;
                 }
 
-                if state.is_finished_by(reply) {
+                if state.is_finished_by(outcome) {
                     *state = LeaseState::default();
                 } else if state.keys == 0 && !failed {
                     // Renews after about a third of the TTL, with jitter.
@@ -292,5 +285,18 @@ impl Client {
                 }
             }
         }
+    }
+}
+
+/// Returns the modification revision of the key that a read or a failed swap found. A read of a
+/// missing key gives 0.
+fn revision_read(response: &Response) -> Option<i64> {
+    match response {
+        Response::Got(kv) => Some(kv.as_ref().map_or(0, |kv| kv.mod_revision)),
+        Response::Txn { responses, .. } => match responses.first() {
+            Some(Response::Got(Some(kv))) => Some(kv.mod_revision),
+            _ => None,
+        },
+        _ => None,
     }
 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tenure_harness::history::{Outcome, Request, Response};
 use tenured::runtime::ids::Rng;
 use tenured::runtime::simulation;
 use tokio::time::Instant;
 
-use crate::journal::{ClientRequest, Reply};
 use crate::member::{ClusterConfig, CrashKind, Member, MemberHandles};
 use crate::network::Network;
 use crate::{execute, time};
@@ -191,36 +191,37 @@ impl Cluster {
 /// Writes a key, reads it back and keeps a lease alive, repeatedly. Records each request's outcome
 /// in `observations`. Returns only if the lease is not granted.
 async fn run_client(handles: MemberHandles, number: usize, observations: Arc<Mutex<Observations>>) {
-    let send = async |request: ClientRequest| {
+    let send = async |request: Request| {
         let description = format!("{request:?}");
         let started = Instant::now();
-        let reply = execute::run(&handles, request).await;
+        let outcome = execute::run(&handles, request).await;
 
         let mut observations = observations.lock();
         observations.slowest = observations.slowest.max(started.elapsed());
-        match &reply {
-            Reply::Refused(reason) | Reply::Unknown(reason) => {
+        match &outcome {
+            Outcome::Refused(reason) | Outcome::Unknown(reason) => {
                 observations.failed.push(format!("{description}: {reason}"))
             }
-            Reply::Renewed { ttl_s } if *ttl_s <= 0 => {
+            Outcome::Done(_, Response::Renewed { ttl_s }) if *ttl_s <= 0 => {
                 observations.failed.push(format!("{description}: the lease expired"))
             }
             _ => observations.succeeded += 1,
         }
-        reply
+        outcome
     };
 
-    let Reply::Granted { lease, .. } = send(ClientRequest::Grant { ttl_s: TTL_S }).await else { return };
+    let grant = Request::Grant { lease: 0, ttl_s: TTL_S };
+    let Outcome::Done(_, Response::Granted { lease, .. }) = send(grant).await else { return };
     let key = bytes::Bytes::from(format!("client {number}"));
     for round in 0_u64.. {
         let value = bytes::Bytes::copy_from_slice(&round.to_be_bytes());
-        send(ClientRequest::Put { key: key.clone(), value: value.clone(), lease }).await;
-        let read = send(ClientRequest::Get { key: key.clone(), serializable: false }).await;
-        if !matches!(&read, Reply::Got { entry: Some(entry), .. } if entry.value == value) {
+        send(Request::Put { key: key.clone(), value: value.clone(), lease }).await;
+        let read = send(Request::Get { key: key.clone(), serializable: false }).await;
+        if !matches!(&read, Outcome::Done(_, Response::Got(Some(kv))) if kv.value == value) {
             observations.lock().failed.push(format!("a read after a write returned {read:?}"));
         }
 
-        send(ClientRequest::Renew { lease }).await;
+        send(Request::Renew { lease }).await;
         tokio::time::sleep(PAUSE).await;
     }
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tenure_harness::history::{Header, Outcome, Request};
 
 use crate::cluster::{Cluster, MEMBERS};
 use crate::execute;
-use crate::journal::{ClientRequest, Reply};
 use crate::member::MemberHandles;
 
 /// Number of clients that write, at each member.
@@ -90,9 +90,9 @@ async fn write(handles: MemberHandles, number: usize, last_revision: Arc<AtomicI
     let mut leadership = handles.consensus.leadership();
 
     while leadership.wait_for(|state| state.is_leader).await.is_ok() {
-        let put = ClientRequest::Put { key: key.clone(), value: Bytes::new(), lease: 0 };
+        let put = Request::Put { key: key.clone(), value: Bytes::new(), lease: 0 };
         match execute::run(&handles, put).await {
-            Reply::Put { revision } => {
+            Outcome::Done(Header { revision, .. }, _) => {
                 last_revision.fetch_max(revision, Ordering::Relaxed);
             }
             _ => tokio::time::sleep(PAUSE).await,
@@ -103,9 +103,9 @@ async fn write(handles: MemberHandles, number: usize, last_revision: Arc<AtomicI
 /// Performs one linearizable read, and records whether it missed an acknowledged write.
 async fn read(handles: MemberHandles, last_revision: Arc<AtomicI64>, reads: Arc<Mutex<Reads>>) {
     let acknowledged = last_revision.load(Ordering::Relaxed);
-    let get = ClientRequest::Get { key: Bytes::from_static(b"writer 0"), serializable: false };
+    let get = Request::Get { key: Bytes::from_static(b"writer 0"), serializable: false };
 
-    if let Reply::Got { revision, .. } = execute::run(&handles, get).await {
+    if let Outcome::Done(Header { revision, .. }, _) = execute::run(&handles, get).await {
         let mut reads = reads.lock();
         reads.succeeded += 1;
         if revision < acknowledged {

@@ -10,11 +10,11 @@ use std::thread::{self, JoinHandle};
 use bytes::Bytes;
 use tenure_disk::FakeDisk;
 use tenure_disk::store::Memory;
+use tenure_harness::history::{Outcome, Request, Response};
 use tenured::raft::{Consensus, Disk, Problem};
 
 use crate::cluster::{Cluster, MEMBERS};
 use crate::execute;
-use crate::journal::{ClientRequest, Reply};
 use crate::member::{DISK_MS, HUNG};
 use crate::network::{Block, HEALTHY_DELAY_MS};
 
@@ -30,8 +30,8 @@ fn simulate(scenario: impl FnOnce(&mut Cluster, [usize; 3]) + Send + 'static) {
     thread::spawn(run).join().unwrap();
 }
 
-fn put() -> ClientRequest {
-    ClientRequest::Put { key: "key".into(), value: Bytes::new(), lease: 0 }
+fn put() -> Request {
+    Request::Put { key: "key".into(), value: Bytes::new(), lease: 0 }
 }
 
 /// Keeps a store from committing until it is dropped, by occupying it with the callback of a sync.
@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     /// Starts a request without advancing the time, and returns a receiver for its response.
-    fn send(&self, member: usize, request: ClientRequest) -> mpsc::Receiver<Reply> {
+    fn send(&self, member: usize, request: Request) -> mpsc::Receiver<Outcome> {
         let (respond, response) = mpsc::sync_channel(1);
         self.spawn(
             member,
@@ -67,7 +67,7 @@ impl Cluster {
 
     /// Sends a request, and advances the time until its response arrives. Panics after `within_ms`.
     #[track_caller]
-    fn request(&mut self, member: usize, request: ClientRequest, within_ms: u64) -> Reply {
+    fn request(&mut self, member: usize, request: Request, within_ms: u64) -> Outcome {
         let response = self.send(member, request);
         let reply = (0..within_ms).find_map(|_| {
             self.advance(1);
@@ -79,12 +79,12 @@ impl Cluster {
     #[track_caller]
     fn write(&mut self, member: usize, within_ms: u64) {
         let reply = self.request(member, put(), within_ms);
-        assert!(matches!(reply, Reply::Put { .. }), "{reply:?}");
+        assert!(matches!(reply, Outcome::Done(_, Response::Put)), "{reply:?}");
     }
 
     fn grant(&mut self, member: usize) -> i64 {
-        let Reply::Granted { lease, .. } = self.request(member, ClientRequest::Grant { ttl_s: 5 }, 100)
-        else {
+        let grant = Request::Grant { lease: 0, ttl_s: 5 };
+        let Outcome::Done(_, Response::Granted { lease, .. }) = self.request(member, grant, 100) else {
             panic!("the grant failed")
         };
         lease
@@ -94,8 +94,8 @@ impl Cluster {
     /// Renews a lease once per second, and asserts that each renewal returns the full TTL.
     fn keep_alive(&mut self, member: usize, lease: i64, seconds: u64) {
         for _ in 0..seconds {
-            let reply = self.request(member, ClientRequest::Renew { lease }, 100);
-            assert!(matches!(reply, Reply::Renewed { ttl_s: 5 }), "{reply:?}");
+            let reply = self.request(member, Request::Renew { lease }, 100);
+            assert!(matches!(reply, Outcome::Done(_, Response::Renewed { ttl_s: 5 })), "{reply:?}");
             self.advance(1_000);
         }
     }
@@ -179,7 +179,7 @@ fn leader_with_a_hung_store_hands_over() {
 fn follower_with_hung_log_reports_it_and_fails_requests() {
     simulate(|cluster, [leader, follower, _]| {
         cluster.members[follower].set_disk_latency(HUNG);
-        assert!(matches!(cluster.request(follower, put(), 8_000), Reply::Unknown(_)));
+        assert!(matches!(cluster.request(follower, put(), 8_000), Outcome::Unknown(_)));
         assert_eq!(cluster.consensus(follower).health().borrow().hung_disk, Some(Disk::Log));
         assert!(cluster.consensus(follower).leadership().borrow().long_lost);
         assert_eq!(cluster.problem(leader), None);

@@ -10,7 +10,7 @@ use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_state::{RecordId, Revision};
 
-use crate::journal::{KeyState, Moment};
+use crate::journal::Moment;
 use crate::member::MemberHandles;
 
 #[derive(Default)]
@@ -34,9 +34,6 @@ pub struct Event {
     pub record: Bytes,
     pub kv: KeyValue,
 }
-
-/// All keys at some revision.
-pub type State = BTreeMap<Bytes, KeyState>;
 
 impl History {
     /// Records the revisions that a member has applied since the last call. Returns an error if
@@ -104,7 +101,7 @@ impl History {
     /// Checks that the events that a member still stores for a compacted revision are a subset of
     /// the revision's original events.
     fn compare_compacted(&self, member: usize, revision: i64, events: &[Event]) -> Result<(), String> {
-        let known = self.revisions.get(&revision).map_or(&[][..], |known| &known.events);
+        let known = self.at(revision).map_or(&[][..], |known| &known.events);
         match events.iter().find(|event| !known.contains(event)) {
             None => Ok(()),
             Some(event) => Err(format!(
@@ -127,21 +124,6 @@ impl History {
     /// Returns the latest revision. An empty store is at revision 1.
     pub fn last(&self) -> i64 {
         self.revisions.last_key_value().map_or(1, |(revision, _)| *revision)
-    }
-}
-
-impl Commit {
-    pub fn apply(&self, state: &mut State) {
-        for event in &self.events {
-            let kv = &event.kv;
-            if event.record_id.tombstone {
-                state.remove(&kv.key);
-            } else {
-                let entry =
-                    KeyState { revision: event.record_id.main, value: kv.value.clone(), lease: kv.lease };
-                state.insert(kv.key.clone(), entry);
-            }
-        }
     }
 }
 

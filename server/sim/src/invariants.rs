@@ -1,18 +1,15 @@
 //! The invariants, one per file. Some are checked at every step, others at the end of a run. They
 //! see only the state and the journal, not the faults.
 
-mod acknowledged_kept;
-mod applied_once;
+mod client_history;
 mod election_safety;
 mod lease_keys_together;
-mod linearizable;
 mod log_matching;
 mod monotonic_revisions;
 mod no_early_expiry;
 mod no_late_acknowledgement;
 mod no_late_end;
 mod replicas_agree;
-mod watch_complete;
 
 use prost::Message;
 use tenure_disk::wal::Wal;
@@ -114,14 +111,11 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(election_safety::ElectionSafety::default()),
         Box::new(log_matching::LogMatching::default()),
         Box::new(replicas_agree::ReplicasAgree::default()),
-        Box::new(applied_once::AppliedOnce::default()),
-        Box::new(acknowledged_kept::AcknowledgedKept),
         Box::new(monotonic_revisions::MonotonicRevisions::default()),
-        Box::new(linearizable::Linearizable),
-        Box::new(watch_complete::WatchComplete),
-        Box::new(lease_keys_together::LeaseKeysTogether::default()),
+        Box::new(lease_keys_together::LeaseKeysTogether),
         Box::new(no_early_expiry::NoEarlyExpiry),
         Box::new(no_late_acknowledgement::NoLateAcknowledgement),
+        Box::new(client_history::ClientHistory::default()),
         Box::new(no_late_end::NoLateEnd::default()),
     ]
 }

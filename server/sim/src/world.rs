@@ -8,6 +8,7 @@
 
 use std::fmt;
 
+use tenure_harness::history::{Operation, Outcome};
 use tenured::runtime::ids::Rng;
 use tenured::runtime::simulation;
 
@@ -15,7 +16,7 @@ use crate::clients::{Client, ClientBugs, LEASED, LeaseState, PLAIN, Workload};
 use crate::faults::Faults;
 use crate::history::History;
 use crate::invariants::{self, CheckContext, Invariant, MemberProbe};
-use crate::journal::{Journal, Reply};
+use crate::journal::Journal;
 use crate::member::{ClusterConfig, Member};
 use crate::network::Network;
 use crate::time;
@@ -263,7 +264,7 @@ impl World {
             client.tick(self.now_ms, &self.members, &self.journal, draining);
         }
         for watcher in &mut self.watchers {
-            watcher.tick(self.now_ms, &self.members);
+            watcher.tick(self.now_ms, &self.members, &self.journal);
         }
         for member in &mut self.members {
             member.step(self.now_ms);
@@ -343,14 +344,14 @@ impl World {
             }
         }
 
-        let last_reply = |client: usize| {
-            let is_from_client = |exchange: &&crate::journal::Exchange| exchange.client == client;
-            self.journal.read(|exchanges| {
-                exchanges.iter().rev().find(is_from_client).and_then(|exchange| exchange.reply.clone())
-            })
+        let recorder = &self.journal.recorder;
+        let last_outcome = |client: usize| {
+            let is_from_client = |operation: &Operation| operation.client == client;
+            let number = recorder.read(|operations| operations.iter().rposition(is_from_client))?;
+            recorder.outcome(number)
         };
         for client in 0..self.clients.len() {
-            if let Some((_, Reply::Unknown(reason))) = last_reply(client) {
+            if let Some(Outcome::Unknown(reason)) = last_outcome(client) {
                 return Err(format!("the last request of client {client} failed: {reason}"));
             }
         }
@@ -399,13 +400,10 @@ impl World {
         let leaders = self.invariants.iter().map(|invariant| invariant.leaders()).sum();
         let abandoned_leases = self.invariants.iter().map(|invariant| invariant.abandoned_leases()).sum();
 
-        let is_success = |reply: &Reply| !matches!(reply, Reply::Unknown(_) | Reply::Refused(_));
-        let succeeded = self.journal.read(|exchanges| {
-            exchanges
-                .iter()
-                .filter(|exchange| exchange.reply.as_ref().is_some_and(|(_, reply)| is_success(reply)))
-                .count()
-        });
+        let succeeded = self
+            .journal
+            .recorder
+            .read(|operations| operations.iter().filter_map(Operation::response).count());
 
         // Include the history in the hash by which two runs of one seed are compared.
         let revisions: Vec<i64> = self.history.revisions().map(|(revision, _)| revision).collect();
@@ -414,7 +412,7 @@ impl World {
         Ok(RunReport {
             hash: self.journal.hash(),
             faults: self.faults_injected,
-            exchanges: self.journal.len(),
+            exchanges: self.journal.recorder.read(|operations| operations.len()),
             succeeded,
             revisions: self.history.last(),
             leaders,

@@ -1,5 +1,4 @@
-//! The revision of a serving member never decreases, neither in its state nor in response headers,
-//! even after restarts.
+//! The revision of a serving member's state never decreases, even after restarts.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +8,6 @@ use super::{CheckContext, Invariant};
 pub struct MonotonicRevisions {
     /// Highest revision of each member's state while it was serving.
     applied: BTreeMap<usize, i64>,
-    /// Highest revision that each member has reported to a client.
-    reported: BTreeMap<usize, i64>,
-}
-
-/// The start or the end of an exchange.
-enum ExchangeEvent {
-    Sent,
-    Completed { revision: i64 },
 }
 
 impl Invariant for MonotonicRevisions {
@@ -35,41 +26,6 @@ impl Invariant for MonotonicRevisions {
                 ));
             }
             *highest = revision;
-        }
-        Ok(())
-    }
-
-    /// Checks that no response has a revision below one that the same member had reported before
-    /// the request was sent.
-    fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
-        // Order the requests and responses by time. `number` is an index into `exchanges`.
-        let exchanges = context.journal.exchanges();
-        let mut timeline = Vec::new();
-        for (number, exchange) in exchanges.iter().enumerate() {
-            timeline.push((exchange.sent, number, ExchangeEvent::Sent));
-            if let Some((moment, reply)) = &exchange.reply
-                && let Some(revision) = reply.revision()
-            {
-                timeline.push((*moment, number, ExchangeEvent::Completed { revision }));
-            }
-        }
-        timeline.sort_unstable_by_key(|(moment, ..)| *moment);
-
-        // A request's floor is the highest revision that its member had reported when it was sent.
-        let mut floors = vec![0; exchanges.len()];
-        for (_, number, event) in timeline {
-            let exchange = &exchanges[number];
-            let reported = self.reported.entry(exchange.member).or_insert(0);
-            match event {
-                ExchangeEvent::Sent => floors[number] = *reported,
-                ExchangeEvent::Completed { revision } if revision < floors[number] => {
-                    return Err(format!(
-                        "{exchange}; but the member had already reported revision {}",
-                        floors[number]
-                    ));
-                }
-                ExchangeEvent::Completed { revision } => *reported = revision.max(*reported),
-            }
         }
         Ok(())
     }

@@ -1,8 +1,9 @@
 //! A request sent after the end of a lease never returns that the lease still exists.
 
+use tenure_harness::history::{Operation, Request, Response};
+
 use super::no_early_expiry::{confirmed_ttl, lease_end_times};
 use super::{CheckContext, Invariant};
-use crate::journal::{ClientRequest, Exchange, Reply};
 
 pub struct NoLateAcknowledgement;
 
@@ -13,11 +14,11 @@ impl Invariant for NoLateAcknowledgement {
 
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         let ends = lease_end_times(context.history);
-        context.journal.read(|exchanges| {
-            for exchange in exchanges {
-                let end = lease_reported_alive(exchange).and_then(|lease| ends.get(&lease));
-                if let Some(end) = end.filter(|end| **end < exchange.sent) {
-                    return Err(format!("{exchange}; but the lease had ended at {} ms", end.ms));
+        context.journal.recorder.read(|operations| {
+            for operation in operations {
+                let end = lease_reported_alive(operation).and_then(|lease| ends.get(&lease));
+                if let Some(end) = end.filter(|end| **end < operation.sent_at) {
+                    return Err(format!("{operation}; but the lease had ended at {} ms", end.ms));
                 }
             }
             Ok(())
@@ -26,10 +27,9 @@ impl Invariant for NoLateAcknowledgement {
 }
 
 /// Returns the lease whose existence the response confirms, if any.
-fn lease_reported_alive(exchange: &Exchange) -> Option<i64> {
-    let (_, reply) = exchange.reply.as_ref()?;
-    match (&exchange.request, reply) {
-        (ClientRequest::TimeToLive { lease }, Reply::TimeToLive { granted_s: Some(_), .. }) => Some(*lease),
-        _ => confirmed_ttl(exchange).map(|(lease, _)| lease),
+fn lease_reported_alive(operation: &Operation) -> Option<i64> {
+    match (&operation.request, operation.response()?) {
+        (Request::TimeToLive { lease }, Response::TimeToLive { exists: true }) => Some(*lease),
+        _ => confirmed_ttl(operation).map(|(lease, _)| lease),
     }
 }

@@ -3,9 +3,10 @@
 //! all members were up and had complete records of renewals since the last use. A member that was
 //! paused learns of grants and renewals late and counts the TTL from its return.
 
+use tenure_harness::history::{Operation, Outcome, Request};
+
 use super::no_early_expiry::{confirmed_ttl, lease_end_times};
 use super::{CheckContext, Invariant};
-use crate::journal::{ClientRequest, Exchange, Reply};
 use crate::member::ELECTION;
 
 /// Deliberate delay of the leader after a lease's deadline, plus the interval at which it retries a
@@ -77,7 +78,9 @@ impl Invariant for NoLateEnd {
         let write_times_ms: Vec<u64> =
             context.history.revisions().map(|(_, commit)| commit.applied_at.ms).collect();
         for (lease, end) in lease_end_times(context.history) {
-            let Some((used_ms, ttl_s)) = context.journal.read(|exchanges| last_use(exchanges, lease)) else {
+            let Some((used_ms, ttl_s)) =
+                context.journal.recorder.read(|operations| last_use(operations, lease))
+            else {
                 continue;
             };
             let since_last_use = |ms: &u64| (used_ms..=end.ms).contains(ms);
@@ -135,21 +138,21 @@ fn steady_writes_start(write_times_ms: impl Iterator<Item = u64>) -> Option<u64>
 
 /// Returns the time of the lease's last acknowledged grant or renewal, and the TTL in seconds.
 /// Returns `None` if the lease was revoked, or if the outcome of a renewal is unknown.
-fn last_use(exchanges: &[Exchange], lease: i64) -> Option<(u64, i64)> {
+fn last_use(operations: &[Operation], lease: i64) -> Option<(u64, i64)> {
     let mut last = None;
-    for exchange in exchanges {
-        let is_outcome_unknown = matches!(exchange.reply, None | Some((_, Reply::Unknown(_))));
-        match &exchange.request {
-            ClientRequest::Revoke { lease: revoked } if *revoked == lease => return None,
-            ClientRequest::Renew { lease: renewed } if *renewed == lease && is_outcome_unknown => {
+    for operation in operations {
+        let is_outcome_unknown = matches!(operation.outcome, Outcome::Unknown(_));
+        match &operation.request {
+            Request::Revoke { lease: revoked } if *revoked == lease => return None,
+            Request::Renew { lease: renewed } if *renewed == lease && is_outcome_unknown => {
                 return None;
             }
             _ => {}
         }
 
-        if let Some((confirmed, ttl_s)) = confirmed_ttl(exchange)
+        if let Some((confirmed, ttl_s)) = confirmed_ttl(operation)
             && confirmed == lease
-            && let Some((received, _)) = &exchange.reply
+            && let Some(received) = operation.completed_at
         {
             last = last.max(Some((received.ms, ttl_s)));
         }
