@@ -11,6 +11,7 @@
 //! feed                             streams that reconnect
 //! lifecycle  tls                   connection states and closing; certificate files
 //! error  hint  clock               errors, and which calls may be repeated; this machine's clock
+//! simulation                       a simulated machine instead of the real one
 //! ```
 
 pub(crate) mod address;
@@ -31,6 +32,7 @@ pub(crate) mod options;
 pub(crate) mod pin;
 pub(crate) mod pool;
 pub(crate) mod probes;
+pub mod simulation;
 pub(crate) mod split;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;

@@ -95,6 +95,8 @@ pub use connection::dialer::connect_to_address;
 pub use connection::error::{CLUSTER_CHANGED, Error};
 pub use connection::lifecycle::{ConnectionEvent, ConnectionState};
 pub use connection::options::Options;
+#[doc(hidden)]
+pub use connection::simulation;
 #[cfg(feature = "tls")]
 pub use connection::tls::TlsFiles;
 pub use deprecated::*;

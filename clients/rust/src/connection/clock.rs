@@ -7,6 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 #[cfg(unix)]
 use rustix::time::{ClockId, clock_gettime};
 
+use super::simulation;
+
 /// Longest sleep before the clock is read again. The runtime's timers stop during suspend, but this
 /// clock does not.
 const MAX_SLEEP: Duration = Duration::from_millis(500);
@@ -26,8 +28,12 @@ const CLOCK: ClockId = ClockId::Monotonic;
 pub struct Moment(pub Duration);
 
 impl Moment {
-    #[cfg(unix)]
     pub fn now() -> Moment {
+        simulation::current().map_or_else(Moment::of_system, |process| Moment(process.started.elapsed()))
+    }
+
+    #[cfg(unix)]
+    fn of_system() -> Moment {
         let now = clock_gettime(CLOCK);
         // Never negative, as it counts from the machine's start.
         let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
@@ -36,7 +42,7 @@ impl Moment {
     }
 
     #[cfg(windows)]
-    pub fn now() -> Moment {
+    fn of_system() -> Moment {
         use std::sync::LazyLock;
         use std::time::Instant;
 

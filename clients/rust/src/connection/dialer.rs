@@ -20,6 +20,7 @@ use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::options::Options;
+use super::simulation::{self, Socket};
 
 /// Time after which the next address is tried beside one that has not responded (RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -112,6 +113,12 @@ impl Dialer {
         }
     }
 
+    async fn open(self) -> io::Result<Box<dyn Socket>> {
+        let Some(process) = simulation::current() else { return Ok(Box::new(self.connect().await?)) };
+        let addresses = self.resolve().await?;
+        timeout(self.connect_timeout, (process.connect)(addresses[0])).await?
+    }
+
     /// Resolves the name again, and connects to the first address that accepts.
     async fn connect(self) -> io::Result<TcpStream> {
         let addresses = self.resolve().await?;
@@ -188,9 +195,9 @@ async fn connect_first(addresses: &[SocketAddr]) -> io::Result<(usize, TcpStream
 }
 
 impl Service<Uri> for Dialer {
-    type Response = TokioIo<TcpStream>;
+    type Response = TokioIo<Box<dyn Socket>>;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<TokioIo<TcpStream>>>;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
@@ -198,7 +205,7 @@ impl Service<Uri> for Dialer {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         let dialer = self.clone();
-        Box::pin(async move { dialer.connect().await.map(TokioIo::new) })
+        Box::pin(async move { dialer.open().await.map(TokioIo::new) })
     }
 }
 

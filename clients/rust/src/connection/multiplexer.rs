@@ -2,7 +2,7 @@
 //! unary call for each. No call waits for the stream: until that is known to work, calls are unary.
 //! Timeouts and retries stay with the caller, so they are the same for both kinds.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -171,7 +171,7 @@ struct Calls {
     last_id: u64,
     sent_bytes: usize,
     /// Includes cancelled calls, because they count against the server's limit.
-    unanswered: HashMap<u64, oneshot::Sender<MultiplexedResponse>>,
+    unanswered: BTreeMap<u64, oneshot::Sender<MultiplexedResponse>>,
 }
 
 #[derive(Default, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! The bookkeeping of one session: its deadline, its acquisitions and the server's latest report.
 //! Implements the rules of `docs/internals/holder-protocol.md` without I/O.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use tenure_proto::tenure::v1::{Acquisition, SessionReport};
@@ -32,7 +32,7 @@ pub(crate) struct Ledger {
     loss: Option<Loss>,
     report: SessionReport,
     /// Unfinished acquisitions. Untracked ones have an id too, but never send it.
-    live: HashMap<i64, Entry>,
+    live: BTreeMap<i64, Entry>,
     /// The last id of each free slot.
     finished: Vec<i64>,
     slots: i64,
@@ -65,7 +65,7 @@ impl Ledger {
             closing_since: None,
             loss: None,
             report: SessionReport::default(),
-            live: HashMap::new(),
+            live: BTreeMap::new(),
             finished: Vec::new(),
             slots: 0,
         }

@@ -31,6 +31,7 @@ use crate::connection::error::Error;
 use crate::connection::lifecycle::{ConnectionState, Resource};
 use crate::connection::login::Channel;
 use crate::connection::pin::Generation;
+use crate::connection::simulation;
 
 /// The server's limit of labels per session, lock or candidate.
 const LABELS_MAX: usize = 32;
@@ -470,14 +471,23 @@ impl Resource for SessionCore {
     }
 }
 
-/// Adds the `host` and `pid` labels, without overwriting a label or exceeding [`LABELS_MAX`].
-pub(crate) fn with_process_labels(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+/// Returns the name of this machine and the id of this process.
+pub(crate) fn host_and_pid() -> (String, u32) {
+    if let Some(process) = simulation::current() {
+        return (process.host.clone(), process.pid);
+    }
+
     #[cfg(unix)]
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     #[cfg(windows)]
     let host = std::env::var("COMPUTERNAME").unwrap_or_default();
+    (host, std::process::id())
+}
 
-    for (key, value) in [("host", host), ("pid", std::process::id().to_string())] {
+/// Adds the `host` and `pid` labels, without overwriting a label or exceeding [`LABELS_MAX`].
+pub(crate) fn with_process_labels(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let (host, pid) = host_and_pid();
+    for (key, value) in [("host", host), ("pid", pid.to_string())] {
         if labels.len() < LABELS_MAX {
             labels.entry(key.to_owned()).or_insert(value);
         }

@@ -1,16 +1,15 @@
 //! Decides whether an instance runs on this machine.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
 
 use tenure_proto::tenure::v1::Registration;
 use tenure_recipes::registry::normalize_host;
 
-use crate::holder::session::with_process_labels;
+use crate::holder::session::host_and_pid;
 
 /// Names this machine in a registration, unless its first endpoint is elsewhere.
 pub(super) fn with_machine(mut registration: Registration) -> Registration {
-    let hostname = with_process_labels(BTreeMap::new()).remove("host").unwrap_or_default();
+    let (hostname, _) = host_and_pid();
     let is_here = registration.endpoints.first().is_none_or(|endpoint| is_local(&endpoint.host, &hostname));
     if is_here && registration.machine.is_empty() {
         registration.machine = hostname;

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use super::observer::Observer;
 use crate::connection::client::Client;
 use crate::connection::clock::{Moment, whole_seconds};
+use crate::connection::simulation;
 use crate::connection::split::report;
 
 /// Time between readings while the election is vacant.
@@ -25,7 +26,11 @@ const VACANT_PERIOD: Duration = Duration::from_millis(500);
 const QUICK_READING: Duration = Duration::from_millis(500);
 
 /// Numbers the updates of all candidacies, so that a delayed one cannot block those of a later one.
-static NEXT_SEQ: AtomicI64 = AtomicI64::new(1);
+fn next_seq() -> i64 {
+    static NEXT_SEQ: AtomicI64 = AtomicI64::new(1);
+    let process = simulation::current();
+    process.as_ref().map_or(&NEXT_SEQ, |process| &process.next_rank_seq).fetch_add(1, Ordering::Relaxed)
+}
 
 /// A rank, or `None` for an ineligible candidate.
 type Reading = Option<i64>;
@@ -115,7 +120,7 @@ impl LiveRank {
                 name: request.name.clone(),
                 session_id: request.session_id,
                 candidate_id: request.candidate_id.clone(),
-                seq: NEXT_SEQ.fetch_add(1, Ordering::Relaxed),
+                seq: next_seq(),
                 rank: reading,
                 ineligible: Some(reading.is_none()),
                 ..UpdateCandidateRequest::default()

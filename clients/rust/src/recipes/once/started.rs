@@ -1,6 +1,5 @@
 //! The part of a job that happens under its lock: recording the start, and later the result.
 
-use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use crate::connection::clock::unix_ms;
 use crate::connection::error::Error;
 use crate::holder::held::Held;
 use crate::holder::running::Running;
-use crate::holder::session::with_process_labels;
+use crate::holder::session::host_and_pid;
 use crate::recipes::lock::Locked;
 
 /// Time for which recording a result is retried. It covers several elections of a leader.
@@ -109,12 +108,8 @@ impl Started {
 /// the read and the write. Safe to repeat after an unknown outcome.
 async fn claim(held: &Held, slot: Slot) -> Result<Option<Claim>, Error> {
     let stored = record::read(&held.session().core().client, held.name()).await?;
-    let runner = Runner {
-        host: with_process_labels(BTreeMap::new()).remove("host").unwrap_or_default(),
-        pid: std::process::id().into(),
-        token: held.token(),
-        unix_ms: unix_ms(),
-    };
+    let (host, pid) = host_and_pid();
+    let runner = Runner { host, pid: pid.into(), token: held.token(), unix_ms: unix_ms() };
     let claim = slot.claim(stored.run, &runner);
     let Claim::Due(run) = &claim else { return Ok(Some(claim)) };
 
