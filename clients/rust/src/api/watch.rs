@@ -22,11 +22,10 @@ use tonic::{Request, Streaming};
 
 use super::key::{self, end_of_prefix};
 use crate::connection::backoff::Backoff;
-use crate::connection::client::Client;
+use crate::connection::client::{Client, OpenStream};
 use crate::connection::clock::Moment;
 use crate::connection::error::Error;
 use crate::connection::pin::Generation;
-use crate::connection::pool::Route;
 
 /// A watch under construction. Await it to start the watch.
 #[derive(Clone)]
@@ -132,7 +131,7 @@ pub struct Watch {
     /// The request for the next opening of the stream. Its start revision is the next one to
     /// report, once that is known.
     create: WatchCreateRequest,
-    stream: Option<(Route, Streaming<WatchResponse>)>,
+    stream: Option<OpenStream<Streaming<WatchResponse>>>,
     /// Events of a revision whose last fragment has not arrived.
     partial_events: Vec<Event>,
     ready: VecDeque<Change>,
@@ -270,13 +269,11 @@ impl Watch {
                 if is_responsive {
                     return;
                 }
-                let (route, _) = stream;
-                self.client.pool().fail_over(*route);
+                self.client.pool().fail_over(stream.route);
             }
             Ok(Ok(Some(response))) => {
                 // Only a watch without a start revision can arrive here in a new generation.
-                let (route, _) = stream;
-                self.generation = route.generation;
+                self.generation = stream.route.generation;
                 return self.handle_response(response);
             }
             // The stream broke, and is reopened by the next call.
@@ -305,7 +302,7 @@ impl Watch {
     }
 
     /// Opens a stream that sends the create request, and then progress requests on demand.
-    async fn open(&mut self) -> Result<(Route, Streaming<WatchResponse>), Error> {
+    async fn open(&mut self) -> Result<OpenStream<Streaming<WatchResponse>>, Error> {
         // The member refused the auth token on the previous stream.
         if self.logins > 0 {
             self.client.log_in().await?;

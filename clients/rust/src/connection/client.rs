@@ -5,6 +5,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::tenure_v1::members_client::MembersClient;
 use tenure_proto::etcdserverpb::{StatusRequest, StatusResponse};
@@ -64,6 +65,15 @@ pub struct MemberStatus {
     /// The address as it was given to the client.
     pub address: String,
     pub status: Result<StatusResponse, Error>,
+}
+
+/// A response stream, and the route to its member.
+pub(crate) struct OpenStream<T> {
+    pub route: Route,
+    messages: T,
+    /// The HTTP/2 library stops its pings when the last handle of a connection is dropped, which the
+    /// pool does when other calls move to another member.
+    _channel: Channel,
 }
 
 impl Client {
@@ -235,13 +245,17 @@ impl Client {
     }
 
     /// Opens a response stream, trying the members in turn. The timeout applies only to opening it.
-    /// Also returns the route to the member, for [`Client::receive`].
-    pub(crate) async fn open_stream<T, F, A>(&self, send: F) -> Result<(Route, T), Error>
+    pub(crate) async fn open_stream<T, F, A>(&self, send: F) -> Result<OpenStream<T>, Error>
     where
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_with_retries(Retry::Stateless, Duration::ZERO, |channel, _| send(channel)).await
+        let open = |channel: Channel, _| {
+            send(channel.clone()).map_ok(|response| response.map(|messages| (messages, channel)))
+        };
+        let (route, (messages, _channel)) =
+            self.call_with_retries(Retry::Stateless, Duration::ZERO, open).await?;
+        Ok(OpenStream { route, messages, _channel })
     }
 
     /// Sends a request that is safe to repeat to the current member, with the time limit `timeout`.
@@ -430,13 +444,13 @@ impl Client {
     /// or no message arrived before `deadline`. Cancel-safe.
     pub(crate) async fn receive<T>(
         &self,
-        (route, stream): &mut (Route, Streaming<T>),
+        OpenStream { route, messages, .. }: &mut OpenStream<Streaming<T>>,
         deadline: Moment,
     ) -> Result<Option<T>, Error> {
         let fault = tokio::select! {
             biased;
             _ = self.lifecycle().closed() => return Err(Error::Closed),
-            message = stream.message() => match message {
+            message = messages.message() => match message {
                 Ok(Some(message)) => return Ok(Some(message)),
                 Ok(None) => Fault::Lost("the member ended the stream".into()),
                 Err(status) => self.classify(&status, *route).await,

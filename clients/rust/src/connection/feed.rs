@@ -7,12 +7,11 @@ use futures::future::BoxFuture;
 use tonic::{Response, Status, Streaming};
 
 use super::backoff::Backoff;
-use super::client::Client;
+use super::client::{Client, OpenStream};
 use super::clock::Moment;
 use super::error::Error;
 use super::login::Channel;
 use super::pin::Generation;
-use super::pool::Route;
 
 /// Interval of the heartbeats on streams of locks, elections and the registry.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(10);
@@ -24,7 +23,7 @@ pub(crate) struct Feed<M, T> {
     /// The request for the next opening of the stream.
     pub request: M,
     open: fn(Channel, M) -> OpenFuture<T>,
-    stream: Option<(Route, Streaming<T>)>,
+    stream: Option<OpenStream<Streaming<T>>>,
     /// Number of times the stream was opened. Callers that keep state between messages must discard
     /// it when this increases.
     pub open_count: u64,

@@ -40,6 +40,27 @@ async fn waiter_leaves_a_silent_member_without_a_timeout() {
 }
 
 #[tokio::test]
+async fn stream_that_stays_behind_after_a_failover_notices_silence() {
+    let cluster = Cluster::single();
+    let left = Proxy::start(cluster.endpoint()).await;
+    let ping = Duration::from_millis(500);
+    let options = Options { ping_interval: ping, ping_timeout: ping, ..Options::default() };
+    let endpoints = format!("{},{}", left.endpoint, cluster.endpoint());
+    let client = Client::with_options(&endpoints, options).unwrap().ordered_endpoints();
+    let mut resolver = client.registry().resolve("web").await.unwrap();
+
+    // A session needs a second connection, so other calls move while the stream still works.
+    left.set(Mode::Refuse);
+    let _session = client.session(10 * TIMEOUT).await.unwrap();
+    left.set(Mode::BlackHole);
+
+    // Without pings, only the missing heartbeats would end the stream, after 25 s.
+    let _registered = client.registry().instance("web", "a").register().await.unwrap();
+    tokio::time::timeout(Duration::from_secs(15), resolver.changed()).await.unwrap().unwrap();
+    assert_eq!(resolver.instances().len(), 1);
+}
+
+#[tokio::test]
 async fn first_attempt_stays_open_beside_its_repetition() {
     let cluster = Cluster::single();
     let (client, used, other) = connect(&cluster).await;
