@@ -12,6 +12,7 @@ use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest};
 use tenure_proto::tenure::v1::Guard;
 
+use crate::planted::{self, Bug};
 use crate::primitives::{Failure, Primitives};
 
 /// Maximum number of guards per request.
@@ -104,6 +105,9 @@ fn parse_one(part: &str) -> Result<Compare, Malformed> {
     let key = unescape(name).ok_or_else(|| malformed(part, "the key is not correctly percent-encoded"))?;
     if key.is_empty() {
         return Err(malformed(part, "the key is empty"));
+    }
+    if planted::is(Bug::LaxGuard) {
+        return Ok(Compare { result: CompareResult::Less.into(), ..compare(&key, token + 1) });
     }
     Ok(compare(&key, token))
 }

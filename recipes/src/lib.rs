@@ -19,6 +19,8 @@ pub mod layout;
 pub mod lock;
 pub mod outage;
 pub mod patroni;
+#[doc(hidden)]
+pub mod planted;
 pub mod primitives;
 pub mod problems;
 mod reads;

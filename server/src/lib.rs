@@ -2,7 +2,7 @@
 
 pub mod api;
 pub mod budget;
-mod checks;
+pub mod checks;
 pub mod config;
 pub mod credentials;
 mod dns;

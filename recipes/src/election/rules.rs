@@ -12,6 +12,7 @@ use tenure_proto::tenure::v1::{
 use super::keys::Timer;
 use super::state::{DEADLINE_S, State, StoredValue};
 use super::transition::{Ending, HandoverChange, Start, Transition};
+use crate::planted::{self, Bug};
 
 /// Result of a rule: an outcome, or a transition with the outcome to return once it has succeeded.
 #[derive(Clone, Debug, PartialEq)]
@@ -240,7 +241,8 @@ fn due_preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
 /// after any pending revocation and the lock delay have ended.
 fn due_in_vacancy(state: &State) -> Option<Transition> {
     let delay_s = state.policy.lock_delay_s;
-    if state.is_running(Timer::Revocation) {
+    let is_forgotten = planted::is(Bug::ForgottenElection) && state.lost_term().is_some();
+    if state.is_running(Timer::Revocation) || is_forgotten {
         return None;
     }
     // The revocation has ended, so start the lock delay that was waiting for it.
@@ -307,7 +309,7 @@ fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> T
     // passes. The lock delay starts afterwards.
     let delay_s = state.policy.lock_delay_s;
     let has_delay = delay_s != 0;
-    let next = if skip_delay {
+    let next = if skip_delay || planted::is(Bug::NoBarrier) {
         succeed_at_once(state)
     } else if tracked {
         let open_timers =

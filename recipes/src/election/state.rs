@@ -13,6 +13,7 @@ use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, EndedTra
 
 use super::keys::{KeyRole, Keys, Timer};
 use super::ops;
+use crate::planted::{self, Bug};
 use crate::primitives::Failure;
 
 /// Default number of terms on record.
@@ -220,7 +221,9 @@ impl State {
 
     /// Returns the first eligible candidate.
     pub(super) fn best_candidate(&self) -> Option<&StoredValue<Candidate>> {
-        self.candidates.iter().find(|candidate| self.policy.is_eligible(&candidate.value))
+        let mut eligible =
+            self.candidates.iter().filter(|candidate| self.policy.is_eligible(&candidate.value));
+        if planted::is(Bug::WorstCandidate) { eligible.next_back() } else { eligible.next() }
     }
 
     /// Returns the first eligible candidate with this id and, unless it is 0, this session.

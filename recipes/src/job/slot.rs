@@ -5,6 +5,7 @@ use tenure_proto::tenure::v1::JobTrigger;
 
 use super::period::{Zone, format_time};
 use super::record::{Record, RunState, check_slot};
+use crate::planted::{self, Bug};
 use crate::refusal::{Reason, Refusal};
 
 /// Bounds of the time by which a trigger may precede its slot, which is a quarter of the period.
@@ -180,6 +181,9 @@ impl Slot {
                 RunState::Started => Claim::Recorded(run),
                 RunState::Succeeded | RunState::Failed => Claim::Done(run),
             },
+            Some(run) if run.slot == self.start && planted::is(Bug::UncheckedSlot) => {
+                Claim::Due(self.record_after(Some(&run), runner))
+            }
             Some(run) if self.is_done_by(&run) => Claim::Done(run),
             last => Claim::Due(self.record_after(last.as_ref(), runner)),
         }

@@ -19,6 +19,7 @@ use super::request::{LockRequest, admits, settle_capacity};
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::attempt::Attempt;
 use crate::key::Root;
+use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
@@ -436,7 +437,9 @@ impl<P: Primitives> Call<'_, P> {
         debug_assert!(snapshot.slot.as_ref().is_none_or(|slot| slot.check_unused().is_ok()));
         let owner = &request.owner;
         // The read revision becomes the position, so the queue is ordered by arrival.
-        let number = hexadecimal(snapshot.revision);
+        let first = &snapshot.locks[0].stored;
+        let is_stale = planted::is(Bug::StalePosition) && !first.record.line.is_empty();
+        let number = hexadecimal(if is_stale { first.mod_revision } else { snapshot.revision });
         let position = LockPlace { number: number.clone() };
         let queued = LockQueued {
             locks: request.locks.clone(),

@@ -34,6 +34,7 @@ use super::keys::{Keys, ORIGINAL, Owner};
 use super::records::{QueueEntry, StoredRecord, encode_holding, read_waiters};
 use super::request::{admits, exceeds_capacity};
 use crate::key::Root;
+use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::Freshness;
 use crate::step::Step;
@@ -204,7 +205,10 @@ impl<'a, P: Primitives> Plan<'a, P> {
     ) {
         let lock = self.lock_mut(&spec.name);
         debug_assert!(admits(&lock.record, spec));
-        debug_assert!(!lock.is_granted, "two grants would have the same token");
+        debug_assert!(
+            !lock.is_granted || planted::is(Bug::EqualTokens),
+            "two grants would have the same token"
+        );
         lock.is_granted = true;
 
         let key = Keys::new(self.root, &spec.name).holder(owner, upgraded);
@@ -304,7 +308,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             }
 
             // A second grant in this revision would get the token of the first.
-            if names.iter().any(|name| self.lock_mut(name).is_granted) {
+            if names.iter().any(|name| self.lock_mut(name).is_granted) && !planted::is(Bug::EqualTokens) {
                 self.record(name).more = true;
                 break;
             }

@@ -13,6 +13,7 @@ use super::records::{QueueEntry, StoredRecord, read_waiters};
 use super::request::exceeds_capacity;
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::key::Root;
+use crate::planted::{self, Bug};
 use crate::primitives::{Failure, Primitives, grant_timer_lease};
 use crate::reads::{Freshness, Reads};
 use crate::session;
@@ -84,7 +85,7 @@ async fn run_transitions_for<P: Primitives>(
 
     for _ in 0..ATTEMPTS_MAX {
         let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), freshness).await?;
-        if !stored.exists() {
+        if !stored.exists() || planted::is(Bug::ForgottenLock) {
             return Ok(changed);
         }
 

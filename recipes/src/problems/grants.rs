@@ -7,6 +7,7 @@ use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, LockQueu
 
 use super::{Code, PATIENCE_MS, Problem};
 use crate::election::ineligible_reason;
+use crate::planted::{self, Bug};
 
 #[derive(Default)]
 pub(super) struct Grants {
@@ -35,6 +36,7 @@ impl Grants {
 
     pub fn add_term(&mut self, name: &str, term: ElectionTerm) {
         let fate = match term.end() {
+            End::SessionExpired if planted::is(Bug::HiddenVacancy) => None,
             End::SessionExpired => Some("lost its session"),
             End::Deposed => Some("was deposed"),
             End::Resigned if term.failed => Some("resigned after a failure"),

@@ -15,6 +15,7 @@ use super::projection::PROJECTIONS_MAX;
 use super::survey::Survey;
 use super::transition::{Freshness, Read, Transition, read, read_keys};
 use super::{ATTEMPTS_MAX, Registry};
+use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 
 /// Number of instances per transaction: each needs two compares, four writes and one write per
@@ -129,7 +130,7 @@ impl<P: Primitives> Registry<P> {
         if survey.is_empty() {
             self.remove_if_empty(service).await?;
         }
-        if silent.is_empty() {
+        if silent.is_empty() || planted::is(Bug::ForgottenInstance) {
             return Ok(false);
         }
 

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 
 use crate::key::{Hexadecimal, Root};
+use crate::planted::{self, Bug};
 use crate::primitives::{Failure, Primitives, has_space};
 use crate::reads::{Freshness, ReadResults, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
@@ -97,7 +98,7 @@ impl Slot {
         let SlotKeys { session, id, slot, session_end } = &self.keys;
         step.require_absent(session_end.clone());
         step.require_unchanged(slot.clone(), self.mod_revision);
-        step.put(slot.clone(), id, *session);
+        step.put(slot.clone(), id, if planted::is(Bug::LeakedSlot) { 0 } else { *session });
     }
 }
 

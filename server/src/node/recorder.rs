@@ -21,6 +21,7 @@ use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{EventId, RecordEvents, StoredEvent};
 use tenure_proto::tenure::v1::history_entry::Kind;
 use tenure_proto::tenure::v1::{ListHistoryRequest, ListHistoryResponse};
+use tenure_recipes::planted::{self, Bug};
 use tenure_state::{Effect, Interval, Machine, Revision, level};
 use tokio::sync::watch;
 
@@ -154,6 +155,8 @@ impl Recorder {
             let is_last = changes.peek().is_none();
             let (revision, sub) =
                 batch.last().filter(|_| !is_last).map_or((reached, u32::MAX), |last| last.id());
+
+            let revision = revision + if planted::is(Bug::EarlyCursor) { 20 } else { 0 };
 
             let view = self.0.view.clone();
             let events =

@@ -56,8 +56,11 @@ impl Clock for SystemClock {
     }
 }
 
-/// Returns the CPU time that the calling thread has used.
+/// Returns the CPU time that the calling thread has used. Work takes no time in a simulation.
 pub fn thread_cpu_time() -> std::time::Duration {
+    if super::simulation::is_active() {
+        return std::time::Duration::ZERO;
+    }
     rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 

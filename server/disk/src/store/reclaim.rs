@@ -62,6 +62,8 @@ pub(super) fn run(shared: &Arc<Shared>, live_bytes: u64, serve: Serve) -> Result
     let _reclaiming = shared.reclaiming.lock();
     let old = shared.engine();
     let (Location::Directory(directory), Engine::Database(source)) = (&shared.location, &*old) else {
+        // A store in memory has nothing to copy, but becomes durable as a copy would.
+        old.persist()?;
         return Ok(Reclaimed::default());
     };
 
