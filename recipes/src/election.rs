@@ -29,6 +29,7 @@ mod transition;
 mod validate;
 
 use tenure_proto::etcdserverpb::{ResponseHeader, TxnRequest};
+use tenure_proto::tenure::v1::ended::How;
 use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
 
 use crate::attempt::Attempt;
@@ -138,6 +139,7 @@ impl<P: Primitives> Elections<P> {
             let ended = session::ended(&self.primitives, &self.root, leader.session_id).await?;
             state.session_end = ended.map_or_else(SessionEnd::default, |ended| SessionEnd {
                 waives_delay: session::waives_delay(&ended),
+                is_closed: ended.how() == How::Closed,
                 note: ended.reason,
             });
         }

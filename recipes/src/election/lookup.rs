@@ -47,7 +47,7 @@ impl<P: Primitives> Elections<P> {
         if state.lost_term().is_some()
             && let Some(term) = &mut response.term
         {
-            term.set_end(End::SessionExpired);
+            term.set_end(state.session_end.of_term());
         }
         if request.detail {
             response.candidates = state.candidates.into_iter().map(|candidate| candidate.value).collect();

@@ -257,7 +257,7 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
 
     // Record the end of a lost term, and start the lock delay unless it is waived.
     let end = state.lost_term().map(|_| Ending {
-        end: End::SessionExpired,
+        end: state.session_end.of_term(),
         note: state.session_end.note.clone(),
         ..Ending::default()
     });

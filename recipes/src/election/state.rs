@@ -68,7 +68,16 @@ pub(super) struct StoredValue<T> {
 pub(super) struct SessionEnd {
     /// The owner closed it, or an operator chose to skip the lock delay.
     pub waives_delay: bool,
+    /// A candidate can be elected while its owner closes the session. It then has no time to resign.
+    pub is_closed: bool,
     pub note: String,
+}
+
+impl SessionEnd {
+    /// Returns the end of a term that its session took with it.
+    pub fn of_term(&self) -> End {
+        if self.is_closed { End::Closed } else { End::SessionExpired }
+    }
 }
 
 /// The policy with defaults filled in.

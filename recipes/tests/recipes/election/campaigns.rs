@@ -513,6 +513,17 @@ fn closed_session_skips_lock_delay() {
 }
 
 #[test]
+fn leader_that_is_elected_while_its_session_closes_has_not_expired() {
+    let fixture = Fixture::with([1]);
+    fixture.stand("a", 1);
+
+    let store = fixture.store.clone();
+    run(async move { session::close(&store, &Root::server(), 77, 1, 0).await.unwrap() });
+    fixture.reconcile();
+    assert_eq!(fixture.ends(), [(1, "a".into(), End::Closed)]);
+}
+
+#[test]
 fn leaving_leader_is_replaced_in_same_revision() {
     let fixture = Fixture::with([1, 2]);
     fixture.stand("a", 1);
