@@ -287,9 +287,10 @@ impl Node {
         let machine = load_machine(store.clone(), settings.record_bytes_max).await?;
         let pending = Arc::new(pending_proposals(&settings, &machine));
         let view = Arc::new(View::new(machine, store));
-        let (sweeper, sweeper_task) = Sweeper::new(view.clone(), settings.sweep);
+        let recorder = Recorder::new(view.clone(), clock.clone(), &settings);
+        let (sweeper, sweeper_task) = Sweeper::new(view.clone(), recorder.clone(), settings.sweep);
         let listeners = Arc::new(ApplyListeners {
-            recorder: Recorder::new(view.clone(), clock.clone(), &settings),
+            recorder,
             watches: Watches::new(view.clone(), settings.recent_change_bytes_max),
             shared_lessor: Arc::new(SharedLessor::new(view.clone(), clock.clone(), settings.meters.clone())),
             sweeper: sweeper.clone(),

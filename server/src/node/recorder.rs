@@ -22,7 +22,7 @@ use tenure_proto::internal::{EventId, RecordEvents, StoredEvent};
 use tenure_proto::tenure::v1::history_entry::Kind;
 use tenure_proto::tenure::v1::{ListHistoryRequest, ListHistoryResponse};
 use tenure_recipes::planted::{self, Bug};
-use tenure_state::{Effect, Interval, Machine, Revision, level};
+use tenure_state::{Effect, Fatal, Interval, Machine, Revision, level};
 use tokio::sync::watch;
 
 use super::Settings;
@@ -139,6 +139,22 @@ impl Recorder {
         self.catch_up().await;
         offload::leave_runtime().await;
         query::run(&self.0.view, request, may_read, || self.0.backlog.lock().pending())
+    }
+
+    /// Describes the pending changes up to `floor`, because that needs the history which a compaction
+    /// is about to remove.
+    pub(super) async fn describe_through(&self, floor: Revision) -> Result<(), Fatal> {
+        let mut changes = self.0.backlog.lock().pending().changes;
+        changes.retain(|change| change.event.record_id.revision() <= floor);
+
+        for batch in changes.chunks(CHANGES_PER_PROPOSAL).map(<[_]>::to_vec) {
+            let view = self.0.view.clone();
+            history::step(move || {
+                Ok(batch.iter().flat_map(|change| describe::change(&view, change)).count())
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     /// Proposes what is pending, as the leader. An idle cluster writes nothing.

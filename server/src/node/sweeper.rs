@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use super::error::Error;
 use super::hash::{self, HistoryHash};
+use super::recorder::Recorder;
 use crate::raft::{Unavailable, View};
 use crate::runtime::bulk;
 
@@ -60,13 +61,13 @@ type Hashes = Arc<Mutex<VecDeque<HistoryHash>>>;
 
 impl Sweeper {
     /// Returns the handle, and the task to run.
-    pub fn new(view: Arc<View>, pace: Pace) -> (Sweeper, impl Future<Output = ()>) {
+    pub fn new(view: Arc<View>, recorder: Recorder, pace: Pace) -> (Sweeper, impl Future<Output = ()>) {
         let (target, targets) = watch::channel(SweepTarget { floors: view.machine().floors(), hash: None });
         let (progress, swept) = watch::channel(Revision(0));
         let hashes = Hashes::default();
 
         let sweeper = Sweeper { view: view.clone(), target: Arc::new(target), swept, hashes: hashes.clone() };
-        (sweeper, run(view, pace, targets, progress, hashes))
+        (sweeper, run(view, recorder, pace, targets, progress, hashes))
     }
 
     /// Moves the sweep target after a compaction. A physical one also requests a history hash.
@@ -122,6 +123,7 @@ impl Sweeper {
 /// Publishes each swept floor in `progress`. Ends after a store error, or when `targets` is closed.
 async fn run(
     view: Arc<View>,
+    recorder: Recorder,
     pace: Pace,
     mut targets: watch::Receiver<SweepTarget>,
     progress: watch::Sender<Revision>,
@@ -142,7 +144,11 @@ async fn run(
 
         // If the general floor has not moved, only internal keys have history to remove.
         let all_keys = swept_floor != Some(floors.all);
-        if let Err(fatal) = compact(&view, pace, floors, all_keys, new_request, &hashes).await {
+        let compacted = async {
+            recorder.describe_through(floors.all.max(floors.internal)).await?;
+            compact(&view, pace, floors, all_keys, new_request, &hashes).await
+        };
+        if let Err(fatal) = compacted.await {
             tracing::error!(%fatal, "cannot remove compacted history; check the disk, then restart this member");
             return;
         }

@@ -104,6 +104,19 @@ fn grants_have_the_reason_for_their_end_before_and_after_they_are_stored() {
 }
 
 #[test]
+fn compaction_keeps_the_details_of_changes_that_are_not_stored_yet() {
+    let server = Server::start();
+    let caller = Caller::anonymous(&server);
+    let grant = start_run(&caller, "job", 1);
+    caller.call("/v3/lease/revoke", &json!({"ID": grant["session_id"]}));
+    start_run(&caller, "job", 2);
+    caller.call("/v3/kv/compaction", &json!({"revision": revision(&caller), "physical": true}));
+
+    let runs = ["job INTERRUPTED the session expired", "job RUNNING"];
+    assert_eq!(story(&caller, json!({"kinds": ["JOB"]})), runs);
+}
+
+#[test]
 fn runs_and_instances_are_recorded_in_a_full_store_and_shown_by_permission() {
     let server = Server::start_with(&["--bcrypt-cost=4"]);
     let caller = Caller::anonymous(&server);

@@ -4,10 +4,11 @@
 use std::cell::LazyCell;
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use prost::Message;
 use tenure_proto::internal::EventGap;
+use tenure_proto::tenure::v1::HistoryEntry;
 use tenure_proto::tenure::v1::history_entry::Kind;
 use tenure_recipes::Root;
 use tenure_state::events::Id;
@@ -71,6 +72,8 @@ pub struct Selected {
     pub unix_ms: i64,
     /// The change was replayed, so it happened before `unix_ms`.
     pub is_late: bool,
+    /// Kept from the first description, which a compaction may make impossible to repeat.
+    pub entries: OnceLock<Vec<HistoryEntry>>,
 }
 
 /// The way in which a revision ends grants.
@@ -183,6 +186,7 @@ impl Backlog {
                     ending: ending.clone(),
                     unix_ms: *unix_ms,
                     is_late,
+                    entries: OnceLock::new(),
                 };
                 self.bytes += selected.bytes();
                 self.changes.push_back(Arc::new(selected));
@@ -304,7 +308,8 @@ fn split<'a>(key: &'a [u8], prefix: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
     Some(rest.split_at(rest.iter().position(|byte| *byte == b'/')?))
 }
 
-/// Every transition of a lock changes its `state`. The end of a lease leaves that for later.
+/// Every transition of a lock changes its `state`, or a `mark` if one holder of permits takes the place
+/// of another. The end of a lease leaves both for later.
 fn ending(events: &[Event]) -> Ending {
     let mut ending = Ending::WithSession;
     for event in events {
@@ -313,7 +318,7 @@ fn ending(events: &[Event]) -> Ending {
         if has_reason && !event.record_id.tombstone {
             return Ending::Revoked(Box::new(event.clone()));
         }
-        if role == b"/state" {
+        if role == b"/state" || role.starts_with(b"/mark/") {
             ending = Ending::Released;
         }
     }

@@ -26,6 +26,10 @@ const TEXT_BYTES_MAX: usize = 256;
 
 /// Returns the entries that a change gives: none, one, or a grant and the run that it interrupted.
 pub fn change(view: &View, change: &Selected) -> Vec<HistoryEntry> {
+    change.entries.get_or_init(|| read_change(view, change)).clone()
+}
+
+fn read_change(view: &View, change: &Selected) -> Vec<HistoryEntry> {
     let event = &change.event;
     let reader = Reader { view, revision: event.record_id.revision() };
     let previous = match &event.previous {
