@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::member::{ClusterConfig, CrashKind, Member, MemberHandles};
 use crate::network::Network;
-use crate::{execute, time};
+use crate::{execute, system};
 
 pub const MEMBERS: usize = 3;
 const HEARTBEAT: Duration = Duration::from_millis(100);
@@ -57,7 +57,7 @@ impl Cluster {
     /// A member did not begin to serve.
     pub fn start(seed: u64, delay_ms: (u64, u64)) -> Result<Cluster, String> {
         simulation::begin(seed);
-        time::set_now(0);
+        system::set_now(0);
         let mut rng = Rng::seeded(seed);
 
         let network = Network::new(MEMBERS, Rng::seeded(rng.next_u64()));
@@ -122,7 +122,7 @@ impl Cluster {
     pub fn advance(&mut self, ms: u64) {
         for _ in 0..ms {
             self.now_ms += 1;
-            time::set_now(self.now_ms);
+            system::set_now(self.now_ms);
             self.network.tick(self.now_ms);
 
             for member in &mut self.members {

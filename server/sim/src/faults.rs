@@ -4,7 +4,7 @@ use std::fmt;
 
 use tenured::runtime::ids::Rng;
 
-use crate::member::{CrashKind, DISK_MS, HUNG, Member, member_id};
+use crate::member::{CrashKind, DISK_MS, HUNG, Member};
 use crate::network::{Block, HEALTHY_DELAY_MS, Network};
 
 /// A single fault.
@@ -133,7 +133,7 @@ impl Faults {
         for member in members.iter_mut() {
             member.set_disk_latency(DISK_MS);
             if let Some(process) = &mut member.process {
-                process.frozen_until_ms = process.frozen_until_ms.min(now_ms);
+                process.executor.resume(now_ms);
             }
         }
 
@@ -247,7 +247,7 @@ impl Faults {
             }
             Fault::Freeze { member, ms } => {
                 if let Some(process) = &mut members[*member].process {
-                    process.frozen_until_ms = now_ms + ms;
+                    process.executor.frozen_until_ms = now_ms + ms;
                 }
             }
             Fault::Isolate { member, ms } => self.split(&[*member], now_ms + ms, members.len(), network),
@@ -276,7 +276,8 @@ impl Faults {
 
     /// Asks every member that considers itself the leader to hand over to one random member.
     fn transfer_leadership(&mut self, members: &[Member]) {
-        let to = member_id(self.rng.below(members.len() as u64) as usize).0;
+        let Some(target) = &members[self.rng.below(members.len() as u64) as usize].identity else { return };
+        let to = target.member.0;
         for member in members {
             let Some(consensus) = member.handles().map(|handles| handles.consensus) else { continue };
             if consensus.leadership().borrow().is_leader {

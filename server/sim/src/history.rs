@@ -47,7 +47,7 @@ impl History {
     ) -> Result<(), String> {
         let (current, compacted) = {
             let machine = handles.view.machine();
-            (machine.revision().0, machine.compacted().0)
+            (machine.revision().0, machine.compacted().max(machine.floors().internal).0)
         };
         // An empty store is at revision 1, which has no events.
         let checked = self.checked.entry((member, run)).or_insert(1);

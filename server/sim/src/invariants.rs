@@ -9,11 +9,13 @@ mod monotonic_revisions;
 mod no_early_expiry;
 mod no_late_acknowledgement;
 mod no_late_end;
+pub mod recipes;
 mod replicas_agree;
 
 use prost::Message;
 use tenure_disk::wal::Wal;
 
+use crate::applications::Record;
 use crate::history::History;
 use crate::journal::Journal;
 use crate::member::{Member, MemberHandles};
@@ -27,6 +29,8 @@ pub struct CheckContext<'a> {
     pub history: &'a History,
     pub journal: &'a Journal,
     pub watchers: &'a [Watcher],
+    /// Empty in a run without applications.
+    pub applications: &'a Record,
 }
 
 impl CheckContext<'_> {
@@ -96,6 +100,11 @@ pub trait Invariant {
 
     /// Returns the number of leaders seen, for the summary. 0 if the invariant does not count them.
     fn leaders(&self) -> usize {
+        0
+    }
+
+    /// Returns the number of stored grants and terms. 0 if the invariant does not count them.
+    fn grants(&self) -> usize {
         0
     }
 

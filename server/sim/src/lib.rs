@@ -5,7 +5,7 @@
 //! time.
 //!
 //! Two things outside the seed must not influence a run: the system time, which some libraries read
-//! (see `time.rs`), and the order in which a runtime drops its tasks.
+//! (see `system.rs`), and the order in which a runtime drops its tasks.
 //!
 //! Existing simulation libraries were not suitable. They drop segments that TCP would send again,
 //! and let all clocks run at the same rate. They also do more than is needed here, which is
@@ -14,10 +14,12 @@
 //! The server must not know about the simulation. It uses a `Net`, a `Clock`, a disk and a store as
 //! always.
 
+mod applications;
 mod clients;
 mod cluster;
 mod distance;
 mod execute;
+mod executor;
 mod faults;
 mod former_leader;
 #[cfg(test)]
@@ -27,8 +29,9 @@ mod invariants;
 mod journal;
 mod member;
 mod network;
+mod panics;
 mod replacement;
-mod time;
+mod system;
 mod watcher;
 mod world;
 

@@ -26,6 +26,12 @@ struct Options {
     /// Duration of fault injection, in simulated seconds.
     #[arg(long, default_value_t = 20)]
     trouble: u64,
+    /// Run only the clients of keys and leases, without applications.
+    #[arg(long)]
+    keys_only: bool,
+    /// Start no further seed after this many minutes.
+    #[arg(long)]
+    minutes: Option<u64>,
     /// Number of simulations to run in parallel [default: the number of CPUs].
     #[arg(long)]
     threads: Option<usize>,
@@ -55,13 +61,12 @@ fn main() -> ExitCode {
     });
 
     let results = results.into_inner().unwrap_or_default();
-    print_summary(&options, &results, started)
+    print_summary(&results, started)
 }
 
-/// Takes seeds from `next` and simulates them until none is left. A run that panics is reported,
-/// but adds nothing to `results`.
+/// Takes seeds from `next` and simulates them until none is left, or the time is over.
 fn run_seeds(options: &Options, next: &AtomicU64, results: &Results, started: Instant) {
-    loop {
+    while options.minutes.is_none_or(|minutes| started.elapsed().as_secs() < 60 * minutes) {
         let seed = next.fetch_add(1, Ordering::Relaxed);
         if seed >= options.from + options.seeds {
             return;
@@ -70,10 +75,12 @@ fn run_seeds(options: &Options, next: &AtomicU64, results: &Results, started: In
         // Each seed has its own thread, because libraries keep state per thread.
         let plan = plan(options, seed);
         let joined = std::thread::scope(|scope| scope.spawn(|| simulate(&plan)).join());
-        print_progress(options, &plan, joined.as_ref().ok(), results, started);
-        if let Ok(result) = joined
-            && let Ok(mut results) = results.lock()
-        {
+        let result = joined.unwrap_or_else(|_| {
+            Err(Violation { invariant: "no check panics", message: "see above".into(), at_ms: 0, hash: 0 })
+        });
+
+        print_progress(options, &plan, &result, results, started);
+        if let Ok(mut results) = results.lock() {
             results.push((plan, result));
         }
     }
@@ -84,22 +91,29 @@ fn plan(options: &Options, seed: u64) -> Plan {
     let members = options.members.unwrap_or([3, 1, 3, 5][(seed % 4) as usize]);
     let print_event: fn(u64, &str) = |ms, event| print_line(&format!("{ms:>7} ms  {event}"));
     let on_event = options.tell.then_some(print_event);
-    Plan { seed, members, faults_ms: options.trouble * 1_000, planted: None, on_event }
+    Plan {
+        seed,
+        members,
+        faults_ms: options.trouble * 1_000,
+        has_applications: !options.keys_only,
+        planted: None,
+        on_event,
+    }
 }
 
 type Results = Mutex<Vec<(Plan, Result<RunReport, Violation>)>>;
 
-/// Reports a finished run. `result` is `None` if the run panicked.
+/// Reports a finished run.
 fn print_progress(
     options: &Options,
     plan: &Plan,
-    result: Option<&Result<RunReport, Violation>>,
+    result: &Result<RunReport, Violation>,
     results: &Results,
     started: Instant,
 ) {
     match result {
-        Some(Ok(result)) if options.tell => print_line(&format!("seed {}: {result:?}", plan.seed)),
-        Some(Ok(_)) => {
+        Ok(result) if options.tell => print_line(&format!("seed {}: {result:?}", plan.seed)),
+        Ok(_) => {
             let done = results.lock().map_or(0, |results| results.len() + 1);
             if done.is_multiple_of(25) {
                 print_line(&format!(
@@ -109,26 +123,21 @@ fn print_progress(
                 ));
             }
         }
-        Some(Err(violation)) => print_line(&format!(
+        Err(violation) => print_line(&format!(
             "seed {} violates \"{}\": {}\n  {}",
             plan.seed,
             violation.invariant,
             violation.message,
             plan.repro_command()
         )),
-        None => print_line(&format!("seed {} panicked\n  {}", plan.seed, plan.repro_command())),
     }
 }
 
 /// Prints totals for each cluster size, and the command that repeats each failure. Returns success
 /// only if every seed has passed.
-fn print_summary(
-    options: &Options,
-    results: &[(Plan, Result<RunReport, Violation>)],
-    started: Instant,
-) -> ExitCode {
+fn print_summary(results: &[(Plan, Result<RunReport, Violation>)], started: Instant) -> ExitCode {
     print_line(
-        "members   seeds  failed   faults   requests succeeded  revisions  leaders   abandoned   simulated",
+        "members   seeds  failed   faults   requests succeeded  revisions  leaders   abandoned    grants   progress   simulated",
     );
     for members in [1, 3, 5, 7] {
         let runs: Vec<_> = results.iter().filter(|(plan, _)| plan.members == members).collect();
@@ -139,7 +148,7 @@ fn print_summary(
         let reports: Vec<&RunReport> = runs.iter().filter_map(|(_, result)| result.as_ref().ok()).collect();
         let sum = |field: fn(&RunReport) -> u64| reports.iter().map(|report| field(report)).sum::<u64>();
         print_line(&format!(
-            "{members:>7} {:>7} {:>7} {:>8} {:>10} {:>9} {:>10} {:>8} {:>11} {:>9} s",
+            "{members:>7} {:>7} {:>7} {:>8} {:>10} {:>9} {:>10} {:>8} {:>11} {:>9} {:>7} ms {:>9} s",
             runs.len(),
             runs.len() - reports.len(),
             sum(|report| report.faults as u64),
@@ -148,6 +157,8 @@ fn print_summary(
             sum(|report| report.revisions.unsigned_abs()),
             sum(|report| report.leaders as u64),
             sum(|report| report.abandoned_leases as u64),
+            sum(|report| report.grants as u64),
+            reports.iter().map(|report| report.slowest_progress_ms).max().unwrap_or(0),
             sum(|report| report.ms) / 1_000,
         ));
     }
@@ -160,8 +171,7 @@ fn print_summary(
         print_line(&format!("failed: {}", plan.repro_command()));
     }
 
-    let none_panicked = results.len() as u64 == options.seeds;
-    if failed.is_empty() && none_panicked { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn print_line(line: &str) {

@@ -1,4 +1,4 @@
-//! Simulates the network between members. Bytes arrive in order after a delay, or are held back
+//! Simulates the network between hosts. Bytes arrive in order after a delay, or are held back
 //! while a link is cut. A connection ends by a normal close, by a reset, or by silence. Time
 //! advances only through [`Network::tick`].
 //!
@@ -47,7 +47,8 @@ struct NetworkState {
 struct Host {
     /// True if the host responds at all, even if it only refuses connections.
     up: bool,
-    listener: Option<AcceptQueue>,
+    /// By port.
+    listeners: BTreeMap<u16, AcceptQueue>,
 }
 
 #[derive(Default)]
@@ -103,6 +104,7 @@ enum Packet {
 struct Dial {
     from: usize,
     to: usize,
+    port: u16,
     due_ms: u64,
     outcome: Option<io::Result<Socket>>,
     waker: Option<Waker>,
@@ -136,6 +138,10 @@ impl Network {
         SocketAddr::from(([10, 0, 0, 1 + member as u8], 2380))
     }
 
+    pub fn client_address(member: usize) -> SocketAddr {
+        SocketAddr::new(Network::address(member).ip(), 2379)
+    }
+
     /// Advances the time and delivers everything that is due.
     pub fn tick(&self, now_ms: u64) {
         let wakers = {
@@ -154,12 +160,12 @@ impl Network {
 
     /// Brings a host up. The host refuses connections until its member listens.
     pub fn power_on(&self, member: usize) {
-        self.replace_host(member, Host { up: true, listener: None });
+        self.replace_host(member, Host { up: true, ..Host::default() });
     }
 
     /// Makes a host stop responding.
     pub fn power_off(&self, member: usize) {
-        self.replace_host(member, Host { up: false, listener: None });
+        self.replace_host(member, Host::default());
     }
 
     fn replace_host(&self, member: usize, host: Host) {
@@ -236,12 +242,18 @@ impl Network {
         }
     }
 
-    fn dial(&self, from: usize, to: usize) -> PendingDial {
+    /// Opens a connection from the host `from` to `port` at the IP address `ip`.
+    pub fn dial(&self, from: usize, ip: &str, port: u16) -> BoxFuture<'static, io::Result<Socket>> {
         let mut state = self.state.lock();
+        let Some(to) = (0..state.hosts.len()).find(|host| Network::address(*host).ip().to_string() == ip)
+        else {
+            return Box::pin(async { Err(io::ErrorKind::NotFound.into()) });
+        };
+
         let id = state.next_id();
         let due_ms = state.arrival_ms(from, to);
-        state.dials.insert(id, Dial { from, to, due_ms, outcome: None, waker: None });
-        PendingDial { network: self.clone(), id }
+        state.dials.insert(id, Dial { from, to, port, due_ms, outcome: None, waker: None });
+        Box::pin(PendingDial { network: self.clone(), id })
     }
 }
 
@@ -263,9 +275,8 @@ impl NetworkState {
             self.dials.iter().filter(|(_, dial)| self.can_complete(dial)).map(|(id, _)| *id).collect();
 
         for id in due {
-            let from = self.dials[&id].from;
-            let to = self.dials[&id].to;
-            let outcome = self.answer_dial(network, from, to, wakers);
+            let Dial { from, to, port, .. } = self.dials[&id];
+            let outcome = self.answer_dial(network, from, to, port, wakers);
 
             let dial = self.dials.get_mut(&id).expect("the id was just read from the map");
             dial.outcome = Some(outcome);
@@ -291,18 +302,19 @@ impl NetworkState {
         network: &Network,
         from: usize,
         to: usize,
+        port: u16,
         wakers: &mut Vec<Waker>,
     ) -> io::Result<Socket> {
         let block = self.links[from][to].block;
         if block == Some(Block::UnknownName) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        if block.is_some() || self.hosts[to].listener.is_none() {
+        if block.is_some() || !self.hosts[to].listeners.contains_key(&port) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
 
         let (caller, callee) = self.connect(network, from, to);
-        if let Some(listener) = &mut self.hosts[to].listener {
+        if let Some(listener) = self.hosts[to].listeners.get_mut(&port) {
             listener.pending.push_back(callee);
             wakers.extend(listener.waker.take());
         }
@@ -438,21 +450,21 @@ impl fmt::Debug for Endpoint {
 
 impl Net for Endpoint {
     fn dial(&self, url: Url) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>> {
-        let hosts = self.network.state.lock().hosts.len();
-        let to = (0..hosts).find(|member| Network::address(*member).ip().to_string() == url.host());
-        let Some(to) = to else {
-            return Box::pin(async { Err(io::ErrorKind::NotFound.into()) });
-        };
-
-        let pending = self.network.dial(self.member, to);
+        let pending = self.network.dial(self.member, url.host(), url.port());
         Box::pin(async move { pending.await.map(|socket| Box::new(socket) as Box<dyn PeerStream>) })
     }
 
-    fn listen(&self, _: SocketAddr, _: Schemes) -> BoxFuture<'static, io::Result<Box<dyn PeerListener>>> {
-        let previous = self.network.state.lock().hosts[self.member].listener.replace(AcceptQueue::default());
+    fn listen(
+        &self,
+        address: SocketAddr,
+        _: Schemes,
+    ) -> BoxFuture<'static, io::Result<Box<dyn PeerListener>>> {
+        let port = address.port();
+        let previous =
+            self.network.state.lock().hosts[self.member].listeners.insert(port, AcceptQueue::default());
         // Dropped outside the lock, because dropping a socket takes it.
         drop(previous);
-        let listener = SimulatedListener { network: self.network.clone(), member: self.member };
+        let listener = SimulatedListener { network: self.network.clone(), member: self.member, port };
         Box::pin(async move { Ok(Box::new(listener) as Box<dyn PeerListener>) })
     }
 }
@@ -495,13 +507,16 @@ impl Drop for PendingDial {
 struct SimulatedListener {
     network: Network,
     member: usize,
+    port: u16,
 }
 
 impl PeerListener for SimulatedListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn PeerStream>>> {
         Box::pin(std::future::poll_fn(|context| {
             let mut state = self.network.state.lock();
-            let Some(listener) = &mut state.hosts[self.member].listener else { return Poll::Pending };
+            let Some(listener) = state.hosts[self.member].listeners.get_mut(&self.port) else {
+                return Poll::Pending;
+            };
             match listener.pending.pop_front() {
                 Some(socket) => Poll::Ready(Ok(Box::new(socket) as Box<dyn PeerStream>)),
                 None => {
@@ -515,14 +530,14 @@ impl PeerListener for SimulatedListener {
 
 impl Drop for SimulatedListener {
     fn drop(&mut self) {
-        let listener = self.network.state.lock().hosts[self.member].listener.take();
+        let listener = self.network.state.lock().hosts[self.member].listeners.remove(&self.port);
         // Dropped outside the lock, because dropping a socket takes it.
         drop(listener);
     }
 }
 
 /// One end of a connection.
-struct Socket {
+pub struct Socket {
     network: Network,
     reads: u64,
     writes: u64,

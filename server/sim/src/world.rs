@@ -3,15 +3,19 @@
 //! run can be repeated.
 //!
 //! ```text
-//!   start ─ all members serve ─ faults under load ─ repair ─ load ─ quiescence ─ final checks
+//!   start ─ all members serve ─ faults under load ─ repair ─ load ─ aftermath ─ quiescence ─ final checks
 //! ```
+
+mod aftermath;
 
 use std::fmt;
 
 use tenure_harness::history::{Operation, Outcome};
+use tenure_recipes::planted::{self, Bug};
 use tenured::runtime::ids::Rng;
 use tenured::runtime::simulation;
 
+use crate::applications::{self, Applications, Record};
 use crate::clients::{Client, ClientBugs, LEASED, LeaseState, PLAIN, Workload};
 use crate::faults::Faults;
 use crate::history::History;
@@ -19,8 +23,8 @@ use crate::invariants::{self, CheckContext, Invariant, MemberProbe};
 use crate::journal::Journal;
 use crate::member::{ClusterConfig, Member};
 use crate::network::Network;
-use crate::time;
 use crate::watcher::Watcher;
+use crate::{panics, system};
 
 /// Maximum time until the members of a new cluster serve.
 const START_TIMEOUT_MS: u64 = 10_000;
@@ -31,8 +35,13 @@ const FINAL_LOAD_MS: u64 = 1_500;
 /// Maximum time until all requests have ended and abandoned leases have expired. Longer than the
 /// longest TTL that clients use.
 const QUIESCE_TIMEOUT_MS: u64 = 15_000;
+/// Leases with at least this TTL outlast a run.
+const LASTING_TTL_S: i64 = 60;
 const WORKERS: usize = 4;
 const HOLDERS: usize = 3;
+/// The quota of the runs in which no client compacts. With it, the members compact their own keys and
+/// shorten the event history several times.
+const SMALL_QUOTA_BYTES: u64 = 2 << 20;
 
 /// Parameters of a run.
 #[derive(Clone, Debug)]
@@ -41,6 +50,8 @@ pub struct Plan {
     pub members: usize,
     /// Duration of the period with faults.
     pub faults_ms: u64,
+    /// Applications use locks, elections, jobs and the registry, beside the clients of keys and leases.
+    pub has_applications: bool,
     pub planted: Option<Planted>,
     /// Receives the time and a description of each event.
     pub on_event: Option<fn(u64, &str)>,
@@ -50,8 +61,9 @@ impl Plan {
     /// Returns the command that repeats the run.
     pub fn repro_command(&self) -> String {
         let Plan { seed, members, faults_ms, .. } = self;
+        let workload = if self.has_applications { "" } else { " --keys-only" };
         format!(
-            "cargo sim --seeds 1 --from {seed} --members {members} --trouble {} --tell",
+            "cargo sim --seeds 1 --from {seed} --members {members} --trouble {}{workload} --tell",
             faults_ms / 1_000
         )
     }
@@ -70,6 +82,8 @@ pub enum Planted {
     FastClock,
     /// A put without a quick response is proposed again as a new proposal.
     DuplicateProposal,
+    /// A bug in the server's locks, elections, jobs or registry.
+    Recipe(Bug),
 }
 
 /// Result of a run without violations.
@@ -84,6 +98,10 @@ pub struct RunReport {
     pub leaders: usize,
     /// Number of leases that were abandoned before a change of leader, and whose end was checked.
     pub abandoned_leases: usize,
+    /// Number of grants and terms.
+    pub grants: usize,
+    /// The longest time until the invariants of progress held.
+    pub slowest_progress_ms: u64,
     pub ms: u64,
 }
 
@@ -105,7 +123,12 @@ impl fmt::Display for Violation {
 /// Runs one simulation. Returns its statistics, or the first invariant violation.
 pub fn simulate(plan: &Plan) -> Result<RunReport, Violation> {
     simulation::begin(plan.seed);
-    time::set_now(0);
+    system::set_now(0);
+    system::set_seed(plan.seed);
+    panics::watch();
+    if let Some(Planted::Recipe(bug)) = plan.planted {
+        planted::select(bug);
+    }
     World::new(plan).run()
 }
 
@@ -124,6 +147,10 @@ struct World {
     members: Vec<Member>,
     clients: Vec<Client>,
     watchers: Vec<Watcher>,
+    /// `None` until the members serve.
+    applications: Option<Applications>,
+    no_applications: Record,
+    slowest_progress_ms: u64,
     faults: Faults,
     faults_injected: usize,
     journal: Journal,
@@ -133,8 +160,14 @@ struct World {
 }
 
 /// Creates the plan's members, with random clock rates and any planted bug of a clock or disk.
-fn create_members(plan: &Plan, network: &Network, mut clock_rng: Rng) -> Vec<Member> {
-    let config = ClusterConfig::new(plan.members);
+fn create_members(
+    plan: &Plan,
+    quota_bytes: Option<u64>,
+    network: &Network,
+    mut clock_rng: Rng,
+) -> Vec<Member> {
+    let config =
+        ClusterConfig { is_complete: plan.has_applications, quota_bytes, ..ClusterConfig::new(plan.members) };
     let mut members = Vec::new();
     for index in 0..plan.members {
         // Rates differ by at most 0.5 %, which the grace period of leases compensates for.
@@ -158,8 +191,9 @@ impl World {
     fn new(plan: &Plan) -> World {
         let mut rng = Rng::seeded(plan.seed);
         let mut fork_rng = || Rng::seeded(rng.next_u64());
-        let network = Network::new(plan.members, fork_rng());
-        let members = create_members(plan, &network, fork_rng());
+        let network = Network::new(plan.members + applications::HOSTS, fork_rng());
+        let quota_bytes = (plan.has_applications && fork_rng().below(4) == 0).then_some(SMALL_QUOTA_BYTES);
+        let members = create_members(plan, quota_bytes, &network, fork_rng());
 
         let bugs = ClientBugs {
             local_reads: plan.planted == Some(Planted::LocalReads),
@@ -167,7 +201,7 @@ impl World {
         };
         let workloads = std::iter::repeat_n(Workload::Worker, WORKERS)
             .chain(std::iter::repeat_n(Workload::Holder(LeaseState::default()), HOLDERS))
-            .chain([Workload::Compactor]);
+            .chain(quota_bytes.is_none().then_some(Workload::Compactor));
         let clients = workloads
             .enumerate()
             .map(|(number, workload)| Client::new(number, workload, fork_rng(), bugs))
@@ -187,6 +221,9 @@ impl World {
             members,
             clients,
             watchers,
+            applications: None,
+            no_applications: Record::default(),
+            slowest_progress_ms: 0,
             faults,
             faults_injected: 0,
             journal: Journal::default(),
@@ -197,24 +234,28 @@ impl World {
 
     /// Starts the cluster, injects faults under load, repairs them, and runs the final checks.
     fn run(mut self) -> Result<RunReport, Violation> {
-        for index in 0..self.members.len() {
-            let rng = Rng::seeded(self.rng.next_u64());
-            self.members[index].start(0, rng);
-        }
+        (0..self.members.len()).for_each(|index| self.start_member(index));
         self.run_until("start serving", START_TIMEOUT_MS, Load::Off, World::check_serving)?;
+        if self.plan.has_applications {
+            self.start_applications();
+        }
 
         let faults_end_ms = self.now_ms + self.plan.faults_ms;
         while self.now_ms < faults_end_ms {
-            let injected = self.faults.tick(self.now_ms, &mut self.members, &self.network);
-            if let Some(fault) = injected {
+            let of_members = self.faults.tick(self.now_ms, &mut self.members, &self.network);
+            let of_applications = self.applications.as_mut().and_then(|all| all.inject_faults(self.now_ms));
+            for fault in of_members.map(|fault| fault.to_string()).into_iter().chain(of_applications) {
                 self.faults_injected += 1;
-                self.trace(&fault.to_string());
+                self.trace(&fault);
             }
             self.tick(Load::On)?;
         }
 
         self.trace("all faults are repaired");
         self.faults.repair_all(self.now_ms, &mut self.members, &self.network);
+        if let Some(applications) = &mut self.applications {
+            applications.calm_down(self.now_ms);
+        }
         self.run_until("recover", RECOVERY_TIMEOUT_MS, Load::On, World::check_serving)?;
 
         let load_end_ms = self.now_ms + FINAL_LOAD_MS;
@@ -223,8 +264,24 @@ impl World {
         }
 
         self.trace("clients stop");
+        if self.plan.has_applications {
+            self.check_applications()?;
+        }
         self.run_until("become quiescent", QUIESCE_TIMEOUT_MS, Load::Off, World::check_quiescent)?;
         self.finish()
+    }
+
+    fn start_member(&mut self, index: usize) {
+        let rng = Rng::seeded(self.rng.next_u64());
+        self.members[index].start(self.now_ms, rng);
+    }
+
+    fn start_applications(&mut self) {
+        let Plan { members, faults_ms, .. } = self.plan;
+        let rng = Rng::seeded(self.rng.next_u64());
+        self.applications =
+            Some(Applications::start(self.now_ms, faults_ms, members, &self.network, &self.journal, rng));
+        self.invariants.extend(invariants::recipes::all());
     }
 
     /// Advances the simulation, restarting members when due, until `condition` returns `Ok`. After
@@ -255,7 +312,7 @@ impl World {
     /// Advances the simulation by one millisecond, and checks the invariants.
     fn tick(&mut self, load: Load) -> Result<(), Violation> {
         self.now_ms += 1;
-        time::set_now(self.now_ms);
+        system::set_now(self.now_ms);
         self.journal.tick(self.now_ms);
         self.network.tick(self.now_ms);
 
@@ -269,6 +326,11 @@ impl World {
         for member in &mut self.members {
             member.step(self.now_ms);
         }
+        if let Some(event) =
+            self.applications.as_mut().and_then(|all| all.step(self.now_ms, &mut self.members))
+        {
+            self.trace(&event);
+        }
 
         self.check_step()
     }
@@ -276,6 +338,10 @@ impl World {
     /// Refreshes the probes, adds newly applied revisions to the history, and checks all members
     /// and invariants.
     fn check_step(&mut self) -> Result<(), Violation> {
+        if let Some(panic) = panics::take() {
+            return Err(self.violation("no task panics", panic));
+        }
+
         for (member, probe) in self.members.iter().zip(&mut self.probes) {
             MemberProbe::refresh(probe, member);
         }
@@ -313,7 +379,9 @@ impl World {
         now_ms: u64,
         check: impl Fn(&mut dyn Invariant, &CheckContext<'_>) -> Result<(), String>,
     ) -> Result<(), Violation> {
+        let record = self.applications.as_ref().map(Applications::record);
         let context = CheckContext {
+            applications: record.as_deref().unwrap_or(&self.no_applications),
             now_ms,
             probes: &self.probes,
             history: &self.history,
@@ -332,8 +400,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that all members serve, and that no client's latest request has an unknown result.
-    fn check_serving(&self) -> Result<(), String> {
+    fn check_members_serve(&self) -> Result<(), String> {
         for member in &self.members {
             if !member.serving() {
                 let state = member.handles().map(|handles| {
@@ -343,6 +410,12 @@ impl World {
                 return Err(format!("member {} is not serving: {state:?}", member.index + 1));
             }
         }
+        Ok(())
+    }
+
+    /// Checks that all members serve, and that no client's latest request has an unknown result.
+    fn check_serving(&self) -> Result<(), String> {
+        self.check_members_serve()?;
 
         let recorder = &self.journal.recorder;
         let last_outcome = |client: usize| {
@@ -374,8 +447,10 @@ impl World {
                     machine.revision()
                 ));
             }
-            if !machine.leases().is_empty() {
-                return Err(format!("member {} has {} leases", probe.member + 1, machine.leases().len()));
+            // The ends of sessions and the departures of instances are kept for minutes and days.
+            let leases = machine.leases().iter().filter(|(_, lease)| lease.ttl_s < LASTING_TTL_S).count();
+            if leases > 0 {
+                return Err(format!("member {} has {leases} leases", probe.member + 1));
             }
         }
 
@@ -417,6 +492,8 @@ impl World {
             revisions: self.history.last(),
             leaders,
             abandoned_leases,
+            grants: self.invariants.iter().map(|invariant| invariant.grants()).sum(),
+            slowest_progress_ms: self.slowest_progress_ms,
             ms: self.now_ms,
         })
     }

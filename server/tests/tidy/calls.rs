@@ -18,10 +18,8 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             "server/src/metrics/",
             "server/disk/src/",
             "server/src/raft/network.rs",
-            "server/sim/src/cluster.rs",
-            "server/sim/src/member.rs",
-            "server/sim/src/main.rs",
-            "server/sim/src/time.rs",
+            // The clocks of its threads show the simulated time.
+            "server/sim/",
             "clients/rust/src/connection/clock.rs",
             "clients/cli/",
             "bench/",
@@ -83,7 +81,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
     },
     RestrictedCall {
         patterns: &["unsafe_code"],
-        allowed: &["server/sim/src/time.rs", "server/shared/nss/src/lib.rs"],
+        allowed: &["server/sim/src/system.rs", "server/shared/nss/src/lib.rs"],
         advice: "use safe code",
     },
     RestrictedCall {

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tenure_sim::{Plan, Planted, RunReport, Violation, simulate};
 
 fn plan(seed: u64, members: usize, faults_ms: u64) -> Plan {
-    Plan { seed, members, faults_ms, planted: None, on_event: None }
+    Plan { seed, members, faults_ms, has_applications: false, planted: None, on_event: None }
 }
 
 /// Runs on a separate thread, because libraries keep state per thread.
-fn run(plan: Plan) -> Result<RunReport, Violation> {
+pub fn run(plan: Plan) -> Result<RunReport, Violation> {
     thread::spawn(move || simulate(&plan)).join().unwrap()
 }
 
@@ -44,32 +44,37 @@ fn three_members_keep_invariants_with_further_seeds() {
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs a seeded runtime: run `cargo sim-test`")]
 fn same_seed_gives_same_run() {
-    assert_repeatable(&[(7, 1), (303, 3), (202, 5)]);
+    for (seed, members) in [(7, 1), (303, 3), (202, 5)] {
+        assert_repeatable(plan(seed, members, 5_000));
+    }
 }
 
-/// Checks that each pair of seed and cluster size gives the same result regardless of other
-/// simulations in the process and of the machine's speed.
-fn assert_repeatable(seeds: &[(u64, usize)]) {
+#[test]
+#[ignore = "needs a seeded runtime: run `cargo sim-test -- --include-ignored`"]
+#[cfg(tokio_unstable)]
+fn same_seed_gives_same_run_with_applications() {
+    assert_repeatable(Plan { has_applications: true, ..plan(4, 3, 3_000) });
+}
+
+/// Checks that a plan gives the same result regardless of other simulations in the process and of the
+/// machine's speed.
+fn assert_repeatable(plan: Plan) {
     fn stall(_: u64, _: &str) {
         // Longer than the second for which the HTTP/2 library keeps a reset stream.
         thread::sleep(Duration::from_millis(1_100));
     }
 
-    for &(seed, members) in seeds {
-        let plan = plan(seed, members, 5_000);
-        let first = run(plan.clone()).unwrap();
+    let first = run(plan.clone()).unwrap();
+    let repeated = thread::scope(|scope| {
+        let slow = Plan { on_event: Some(stall), ..plan.clone() };
+        let other = Plan { seed: plan.seed + 1, ..plan.clone() };
+        let other = scope.spawn(|| run(other));
+        let slow = run(slow);
+        assert_ne!(other.join().unwrap().unwrap().hash, first.hash);
+        slow.unwrap()
+    });
 
-        let repeated = thread::scope(|scope| {
-            let slow = Plan { on_event: Some(stall), ..plan.clone() };
-            let other = Plan { seed: seed + 1, ..plan.clone() };
-            let other = scope.spawn(|| run(other));
-            let slow = run(slow);
-            assert_ne!(other.join().unwrap().unwrap().hash, first.hash);
-            slow.unwrap()
-        });
-
-        assert_eq!(first, repeated, "{}", plan.repro_command());
-    }
+    assert_eq!(first, repeated, "{}", plan.repro_command());
 }
 
 /// Runs seeds with a planted bug until an invariant is violated.

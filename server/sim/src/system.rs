@@ -3,11 +3,16 @@
 //! stream after a second, and the HTTP library writes the date into responses. With the real time,
 //! the bytes sent would depend on the machine's load, and a seed would not repeat.
 //!
-//! This program's `clock_gettime` takes precedence over that of a dynamically linked C library.
+//! The system's random numbers are replaced too, because the client library draws its jitter and its
+//! ids from them.
+//!
+//! This program's `clock_gettime` and `getrandom` take precedence over those of a dynamically linked C library.
 //! Functions that wait are not replaced, so nothing may wait for a time on a simulation thread.
 
 use std::cell::Cell;
 use std::time::Duration;
+
+use tenured::runtime::ids::Rng;
 
 /// System time at the start of a simulation.
 pub const START_UNIX_TIME: Duration = Duration::from_secs(1_800_000_000);
@@ -18,6 +23,12 @@ const UPTIME: Duration = Duration::from_secs(1_000_000);
 thread_local! {
     /// Simulated time since the start, on a simulation thread.
     static ELAPSED: Cell<Option<Duration>> = const { Cell::new(None) };
+    static SEED: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+/// Makes the system's random numbers on the current thread follow from `seed`.
+pub fn set_seed(seed: u64) {
+    SEED.set(Some(seed));
 }
 
 /// Sets the simulated time of the current thread. After the first call, the thread's system clocks
@@ -57,6 +68,28 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
         // SAFETY: the caller guarantees that `time` is valid for writes.
         None => unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) as libc::c_int },
     }
+}
+
+/// Fills `buffer` like the C library's function. On a simulation thread, the bytes depend only on
+/// the seed and the time, and so not on what earlier simulations in this process have initialised.
+///
+/// # Safety
+/// `buffer` must be valid for writes of `length` bytes, as for the C library's function.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "overrides a C function, and makes the same system call")]
+#[unsafe(no_mangle)]
+unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: libc::c_uint) -> isize {
+    let Some((seed, elapsed)) = SEED.get().zip(ELAPSED.get()) else {
+        // SAFETY: the caller guarantees that `buffer` is valid for writes.
+        return unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) as isize };
+    };
+
+    let mut rng = Rng::seeded(seed.rotate_left(32) ^ elapsed.as_millis() as u64);
+    for offset in 0..length {
+        // SAFETY: the caller guarantees that `buffer` is valid for writes.
+        unsafe { buffer.add(offset).write(rng.next_u64() as u8) };
+    }
+    length as isize
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -1,0 +1,257 @@
+//! The main task of a simulated member. It starts and stops the server's parts in the order of
+//! `tenured::serve`, which itself needs real files, sockets and signals.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tenure_data::data_dir::{Identity, Origin};
+use tenure_disk::store::{Memory, Store, StoreOptions};
+use tenure_disk::wal::{Wal, WalOptions, Workers};
+use tenure_disk::{Disk, FakeDisk};
+use tenured::joining;
+use tenured::metrics::{Meters, Registry};
+use tenured::node::{Node, Pace, Retention, Rules, Settings};
+use tenured::peers::incarnations::Stage;
+use tenured::peers::{self, Peers};
+use tenured::runtime::clock::Clock;
+use tenured::runtime::ids::Rng;
+use tenured::transport::net::Net;
+use tenured::transport::tls::Schemes;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+use super::client_port::ClientPort;
+use super::{ClusterConfig, DISK_MS, HUNG, MemberHandles, PublishedState};
+use crate::network::Network;
+
+/// Low enough that snapshots are taken and sent in every run.
+const SNAPSHOT_ENTRIES: u64 = 150;
+const KEPT_ENTRIES: u64 = 40;
+/// Reached before a batch of entries is due to be purged, but not in a short outage.
+const KEPT_BYTES: u64 = 256 << 10;
+/// The server's limit for the calls in progress when it stops.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+const PLAIN: Schemes = Schemes { plain: true, tls: false };
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// The member's clock, which follows the time of its runtime.
+pub struct LocalClock {
+    pub base: Instant,
+    pub unix_ms: u64,
+}
+
+impl Clock for LocalClock {
+    fn now_ms(&self) -> u64 {
+        self.base.elapsed().as_millis() as u64
+    }
+
+    fn unix_ms(&self) -> u64 {
+        self.unix_ms + self.now_ms()
+    }
+}
+
+pub struct MemberTask {
+    pub index: usize,
+    pub config: ClusterConfig,
+    pub identity: Identity,
+    pub is_claimed: Arc<AtomicBool>,
+    pub flags: Option<Arc<tenured::config::Config>>,
+    pub disk: FakeDisk,
+    pub memory: Memory,
+    pub net: Arc<dyn Net>,
+    pub clock: Arc<dyn Clock>,
+    pub(super) published: Arc<Mutex<PublishedState>>,
+    pub disk_ms: Arc<AtomicU64>,
+}
+
+impl MemberTask {
+    /// Starts the node and its servers, and runs them until `stopped` fires.
+    pub async fn run(&self, rng: Rng, stopped: oneshot::Receiver<()>) -> Result<(), String> {
+        self.serve(rng, stopped).await.map_err(|error| error.to_string())
+    }
+
+    async fn serve(&self, rng: Rng, mut stopped: oneshot::Receiver<()>) -> Result<(), Failure> {
+        let registry = Arc::new(Registry::default());
+        let node = self.start_node(rng, &registry).await?;
+        self.published.lock().handles = Some(handles(&node));
+
+        let mut clients =
+            self.flags.clone().map(|flags| ClientPort::new(flags, &node, &self.identity, registry));
+        let port = peers::Port::new(self.clock.clone(), self.config.election);
+        port.open(node.peer_services(clients.iter().flat_map(ClientPort::peer_services)), node.peers.clone());
+        let listener = self.net.listen(Network::address(self.index), PLAIN).await?;
+        let peer_server = tokio::spawn(port.serve(listener, std::future::pending()));
+
+        // An error of `stopped` also means that the member must stop: the sender was dropped.
+        let is_ready = tokio::select! {
+            biased;
+            _ = &mut stopped => false,
+            ready = self.wait_until_ready(&node) => ready.map(|()| true)?,
+        };
+
+        if let Some(clients) = clients.take_if(|_| is_ready) {
+            self.serve_clients(&node, clients, stopped).await?;
+        } else if is_ready {
+            self.published.lock().serving = true;
+            let _ = stopped.await;
+        }
+
+        self.published.lock().serving = false;
+        peer_server.abort();
+        node.stop().await;
+        Ok(())
+    }
+
+    async fn start_node(&self, mut rng: Rng, registry: &Arc<Registry>) -> Result<Node, Failure> {
+        let settings = self.settings(rng.next_u64(), registry);
+        let wal = Wal::open(Arc::new(self.disk.clone()), Path::new("/wal"), log_options())?;
+        self.published.lock().wal = Some(wal.clone());
+        let store = Store::in_memory(&self.memory, StoreOptions::default());
+        let Identity { cluster, member, .. } = self.identity;
+        let peers = Peers::new(cluster, member, self.net.clone(), self.config.election);
+
+        let incarnation = self.config.is_complete.then(|| rng.next_u64());
+        tokio::spawn(drive_wal(wal.clone(), self.disk_ms.clone(), rng));
+        if let Some(incarnation) = incarnation {
+            self.open_incarnations(&peers, &wal, &store, incarnation).await?;
+        }
+        Ok(Node::start(settings, self.clock.clone(), peers, wal, store).await?)
+    }
+
+    async fn open_incarnations(
+        &self,
+        peers: &Peers,
+        wal: &Wal,
+        store: &Store,
+        new: u64,
+    ) -> Result<(), Failure> {
+        let dir = Path::new("/data");
+        self.disk.create_dir(dir)?;
+        let disk = Arc::new(self.disk.clone());
+        let is_claimed = self.is_claimed.load(Ordering::Relaxed);
+        tokio::spawn(joining::open_incarnations(peers, disk, dir, wal, store, is_claimed, new).await?);
+
+        if self.identity.first_members.len() == 1 {
+            peers.incarnations().set_stage(Stage::Admitted);
+        }
+        Ok(())
+    }
+
+    async fn wait_until_ready(&self, node: &Node) -> Result<(), Failure> {
+        let claim = || {
+            self.is_claimed.store(true, Ordering::Relaxed);
+            Ok::<(), joining::Error>(())
+        };
+        node.join_cluster(&self.identity, &self.net, self.config.election, claim).await?;
+        Ok(node.ready(self.identity.member).await?)
+    }
+
+    /// Serves the API until `stopped` fires, then hands over the leadership and drains the calls.
+    async fn serve_clients(
+        &self,
+        node: &Node,
+        clients: ClientPort,
+        stopped: oneshot::Receiver<()>,
+    ) -> Result<(), Failure> {
+        let listener = self.net.listen(Network::client_address(self.index), PLAIN).await?;
+        let (stop, stopping) = watch::channel(false);
+        let server = tokio::spawn(clients.serve(node, &self.identity, listener, stopping));
+        node.readiness.set_serving();
+        self.published.lock().serving = true;
+
+        let _ = stopped.await;
+        self.published.lock().serving = false;
+        node.members.hand_over_leadership().await;
+        stop.send_replace(true);
+        node.watches.stop();
+
+        // Calls that take longer end with the process.
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, server).await;
+        Ok(())
+    }
+
+    fn settings(&self, first_proposal_number: u64, registry: &Arc<Registry>) -> Settings {
+        Settings {
+            member: self.identity.member,
+            name: format!("m{}", self.index + 1),
+            client_urls: vec![format!("http://{}", Network::client_address(self.index))],
+            founders: match self.identity.origin {
+                Origin::Founded => self.identity.first_members.clone(),
+                Origin::Joined => BTreeMap::new(),
+            },
+            heartbeat: self.config.heartbeat,
+            election: self.config.election,
+            snapshot_entries: SNAPSHOT_ENTRIES,
+            kept_entries: KEPT_ENTRIES,
+            kept_bytes: KEPT_BYTES,
+            pre_vote: true,
+            sweep: Pace { keys_per_step: 16, step_delay: Duration::from_millis(10) },
+            // Small, so that most records come from the store, as in a large cluster.
+            record_bytes_max: 512,
+            recent_change_bytes_max: 16 << 20,
+            request_bytes_max: 1 << 20,
+            quota_bytes_max: self.config.quota_bytes,
+            retention: Retention::Everything,
+            compact_when_full: self.config.quota_bytes.is_some(),
+            event_history: true,
+            watch_progress_interval: Duration::from_secs(2),
+            first_proposal_number,
+            readiness: tenured::process::readiness::Readiness::default(),
+            meters: Arc::new(Meters::new(registry, Duration::MAX)),
+            // Disabled, because the simulation's invariants compare more than this check does.
+            corruption_check_interval: Duration::ZERO,
+            token: self.identity.token.clone(),
+            membership: Rules { strict: true, learners_max: 1 },
+            feature_level_max: tenure_state::level::LATEST,
+            leader_priority: 0,
+        }
+    }
+}
+
+fn handles(node: &Node) -> MemberHandles {
+    MemberHandles {
+        view: node.view.clone(),
+        writer: node.writer.clone(),
+        reader: node.reader.clone(),
+        leases: node.leases.clone(),
+        #[cfg(test)]
+        store: node.local_store(),
+        watches: node.watches.clone(),
+        consensus: node.consensus.clone(),
+    }
+}
+
+/// Stands in for the WAL's writer thread: repeatedly processes the queued writes after a random
+/// disk latency of up to `max_ms`.
+async fn drive_wal(wal: Wal, max_ms: Arc<AtomicU64>, mut rng: Rng) {
+    loop {
+        let latency_ms = match max_ms.load(Ordering::Relaxed) {
+            HUNG => DISK_MS,
+            max_ms => rng.below(max_ms + 1),
+        };
+        tokio::time::sleep(Duration::from_millis(latency_ms)).await;
+
+        // Loaded again, because the disk may have hung or recovered during the sleep.
+        if max_ms.load(Ordering::Relaxed) != HUNG {
+            wal.work();
+        }
+    }
+}
+
+/// Returns WAL options with small segments, so that segments are often created, purged and reused.
+fn log_options() -> WalOptions {
+    WalOptions {
+        segment_bytes: 32 << 10,
+        first_segment_bytes: 8 << 10,
+        tail_bytes_max: 64 << 10,
+        workers: Workers::Manual,
+        ..WalOptions::default()
+    }
+}
