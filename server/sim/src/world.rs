@@ -402,7 +402,8 @@ impl World {
 
     fn check_members_serve(&self) -> Result<(), String> {
         for member in &self.members {
-            if !member.serving() {
+            // A paused member still serves after it was asked to stop.
+            if !member.serving() || member.is_stopping() {
                 let state = member.handles().map(|handles| {
                     let leadership = *handles.consensus.leadership().borrow();
                     format!("{leadership:?}, {:?}", handles.consensus.progress())

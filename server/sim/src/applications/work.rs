@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tenure_client::{Error, Held};
+use tenure_grpc::etcdserverpb::kv_client::KvClient;
+use tenure_proto::etcdserverpb::PutRequest;
 use tokio::time::Instant;
+use tonic::{Code, Request};
 
 use super::context::Context;
 use super::record::{Holding, Mode};
@@ -97,11 +100,26 @@ async fn keep_writing(context: &Context, held: &Held) -> Infallible {
     }
 }
 
+/// Writes with the guard as the condition of a transaction, or as text in the call's metadata.
 async fn write(context: &Context, held: &Held) {
     let holder_key = holder_key(held);
     let value = [format!("{} ", held.token()).as_bytes(), &holder_key].concat();
+    let key = format!("{GUARDED}{}", held.name());
 
-    if let Err(Error::Stale(_)) = held.kv().put(format!("{GUARDED}{}", held.name()), value).await {
+    let is_refused = if context.one_in(4) {
+        let Some(channel) = context.channel().await else { return };
+        let mut request =
+            Request::new(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() });
+        request.metadata_mut().insert("tenure-guard", held.guard().text.parse().expect("a guard is ASCII"));
+        KvClient::new(channel)
+            .put(request)
+            .await
+            .is_err_and(|status| status.code() == Code::FailedPrecondition)
+    } else {
+        matches!(held.kv().put(key, value).await, Err(Error::Stale(_)))
+    };
+
+    if is_refused {
         context.record().stale_guards.push((holder_key, held.token()));
     }
 }
