@@ -1,11 +1,11 @@
-//! Simulates a cluster that runs the server's own code. Each member has its own runtime. This crate
-//! controls their network, clocks and disks from one thread and one seed. A second thread only
-//! reads a store ahead when a member starts, and the simulation waits for it. Faults follow from
-//! the seed, and invariants are checked throughout. A seed that violates an invariant does so every
-//! time.
+//! Simulates a cluster that runs the server's own code, and applications that run the Rust library.
+//! Each process has its own runtime. This crate controls their network, clocks and disks from one
+//! thread and one seed. A second thread only reads a store ahead when a member starts, and the
+//! simulation waits for it. Faults follow from the seed, and invariants are checked throughout. A
+//! seed that violates an invariant does so every time.
 //!
-//! Two things outside the seed must not influence a run: the system time, which some libraries read
-//! (see `system.rs`), and the order in which a runtime drops its tasks.
+//! Three things outside the seed must not influence a run: the system's time and random numbers,
+//! which some libraries read (see `system.rs`), and the order in which a runtime drops its tasks.
 //!
 //! Existing simulation libraries were not suitable. They drop segments that TCP would send again,
 //! and let all clocks run at the same rate. They also do more than is needed here, which is

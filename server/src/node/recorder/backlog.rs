@@ -352,6 +352,19 @@ mod tests {
     }
 
     #[test]
+    fn permit_that_passes_on_without_a_change_of_the_record_is_released() {
+        let delete = |role: &str| Event {
+            record_id: RecordId { main: 2, sub: 0, tombstone: true },
+            key: Root::server().key(&["lock", "pool", role, "1", "o"]).into(),
+            record: Default::default(),
+            previous: Previous::Nothing,
+        };
+
+        assert!(matches!(ending(&[delete("holder"), delete("mark")]), Ending::Released));
+        assert!(matches!(ending(&[delete("holder")]), Ending::WithSession));
+    }
+
+    #[test]
     fn busy_lock_leaves_room_for_others_and_has_the_only_gap() {
         let mut backlog = Backlog::after(10, 0);
         for _ in 0..1_000 {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_proto::tenure::v1::history_entry::State;
-use tenure_proto::tenure::v1::{InstanceRecord, Session};
+use tenure_proto::tenure::v1::{Health, InstanceRecord, Session};
 
 use super::event_history::instance_state;
 use super::problems;
@@ -131,8 +131,9 @@ fn count_failures(change: &Change<'_>, failures: &mut BTreeMap<String, usize>) {
         else {
             continue;
         };
-        let is_failing =
-            |kv| instance_state(kv) == State::Lost || decode::<InstanceRecord>(kv).health == CRITICAL;
+        let is_failing = |kv| {
+            instance_state(kv) == State::Lost || decode::<InstanceRecord>(kv).health() == Health::Critical
+        };
         let has_failed =
             is_failing(kv) && (!is_failing(before) || instance_state(before) != instance_state(kv));
         if has_failed || incarnation(kv) != incarnation(before) {
@@ -140,8 +141,6 @@ fn count_failures(change: &Change<'_>, failures: &mut BTreeMap<String, usize>) {
         }
     }
 }
-
-const CRITICAL: i32 = tenure_proto::tenure::v1::Health::Critical as i32;
 
 fn check_waiters(record: &Record) -> Result<(), String> {
     match record.waits.iter().find(|((pid, _), _)| record.is_live(*pid)) {
