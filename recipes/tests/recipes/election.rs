@@ -1,5 +1,5 @@
 //! Tests of elections on a server in memory. They cover the failures of other systems, E1 to E15 in
-//! docs/internals/known-failures.md, each as a sequence of steps with its outcome.
+//! recipes/tests/known-failures.md, each as a sequence of steps with its outcome.
 
 mod campaigns;
 mod costs;

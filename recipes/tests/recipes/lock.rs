@@ -1,5 +1,5 @@
 //! Tests of locks on a server in memory: results of each call, failures of other lock services
-//! (docs/internals/known-failures.md names these tests), and random and exhaustive interleavings.
+//! (recipes/tests/known-failures.md names these tests), and random and exhaustive interleavings.
 
 mod acquiring;
 mod costs;

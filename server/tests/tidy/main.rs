@@ -332,7 +332,7 @@ fn documents_name_files_that_exist() {
 
 #[test]
 fn known_failures_cite_existing_tests_or_reasons() {
-    const PAGE: &str = "docs/internals/known-failures.md";
+    const PAGE: &str = "recipes/tests/known-failures.md";
     let mut violations = Violations::new(
         "each row names a test or an invariant as it is called now, or another row that does, or why it \"cannot occur\"",
     );

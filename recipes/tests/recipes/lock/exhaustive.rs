@@ -3,7 +3,7 @@
 //! free lock, no owner appears twice, and every client with a live session gets its turn.
 //!
 //! With TENURE_LONG=1, other clients may also write between a client's reads while sessions end.
-//! docs/internals/known-failures.md lists the numbers of states.
+//! recipes/tests/known-failures.md lists the numbers of states.
 
 use std::time::Instant;
 

@@ -1,5 +1,5 @@
 //! Failures that other lock services have had. They are listed in
-//! docs/internals/known-failures.md.
+//! recipes/tests/known-failures.md.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Tests of the registry on a server in memory, one for each failure of other registries.
-//! They are listed in docs/internals/known-failures.md.
+//! They are listed in recipes/tests/known-failures.md.
 
 use std::sync::atomic::Ordering;
 
