@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests Patroni and vip-manager on the v2 API, after a migration from etcd. docs/etcd-compatibility.md
+# Tests Patroni and vip-manager on the v2 API, after a migration from etcd. examples/patroni/README.md
 # has the long form.
 #
 #   patroni-v2.sh [TENURED]    uses this server instead of the debug build
