@@ -43,6 +43,8 @@ VARYING = [
 BUILD = "cargo build --workspace --bin tenured --bin tenure && "
 # Members in the examples of the client libraries. Each namespace has them on its loopback device.
 EXAMPLE_ADDRESSES = ["10.0.0.7", "10.0.0.8"]
+# The gRPC guide names no versions, but a new release must not change the result of CI.
+GRPC_VERSIONS = "grpcio==1.86.1 grpcio-tools==1.86.1 grpcio-status==1.86.1"
 
 
 class Failure(Exception):
@@ -117,9 +119,11 @@ class Program:
 class Page:
     # Actions by a text that occurs in exactly one block.
     actions: dict[str, Skip | Shell | Install | Save | InstallAndRun | Serve | Program]
-    # The page assumes a running member.
+    # The page assumes a running member, and `tenure` in the PATH.
     needs_member: bool = True
     environment: dict[str, str] = field(default_factory=dict)
+    # A script in this folder that tests the page's code further. It gets the member's process ID.
+    test: str = ""
 
 
 PYTHON_WITH_REQUESTS = """
@@ -323,6 +327,16 @@ PAGES = {
         {
             "new WebSocket": Program("events:", trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/foo"),
         }
+    ),
+    "docs/grpc.md": Page(
+        {
+            "pip install": Install(before=f"printf '%s\\n' {GRPC_VERSIONS} > constraints"),
+            "# lock.py": Save("lock.py"),
+            "# report.py": Save("report.py"),
+            "# errors.py": Save("errors.py"),
+        },
+        environment={"PIP_CONSTRAINT": "constraints"},
+        test="lock_client.py",
     ),
     "docs/elect-a-primary.md": Page(
         {"--listen-dns": Serve(), "kill -KILL": Shell("survives")},
@@ -650,11 +664,18 @@ def check_page(binaries: Path, name: str) -> bool:
             if page.needs_member:
                 urls = ",".join(f"http://{host}:2379" for host in ["127.0.0.1", *EXAMPLE_ADDRESSES])
                 flags = f"--listen-client-urls {urls} --advertise-client-urls {urls}"
-                machine.serve(f"target/debug/tenured {flags}", (2379,))
+                machine.serve(f"exec target/debug/tenured {flags}", (2379,))
+                machine.type("export PATH=$PWD/target/debug:$PATH")
 
             for block in blocks:
                 place = f"{name}:{block.line}"
                 sys.stdout.write(f"{place}: {run_block(machine, page, block)}\n")
+
+            if page.test:
+                assert machine.server
+                place = f"{name}: {page.test}"
+                machine.type(shlex.join([str(ROOT / ".ci/steps" / page.test), str(machine.server.pid)]))
+                sys.stdout.write(f"{place}: ok\n")
     except Failure as failure:
         sys.stdout.write(f"{place}: FAILED: {failure}\n")
         return False

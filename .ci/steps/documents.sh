@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the commands and code of the README and the tutorials with the debug binaries. Needs root for
-# network namespaces, Go, and Node.js 20.10 or later.
+# network namespaces, Go, micromamba, and Node.js 20.10 or later.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
@@ -8,4 +8,6 @@ source .ci/lib.sh
 # The host in the Go client's module path is a placeholder, so Go must not contact it.
 GOPROXY="$(go env GOPROXY | sed 's/[,|]direct//')"
 export GOPROXY
-.ci/steps/documents.py "$binaries" "$@"
+
+grpcurl="$(.ci/fetch/grpcurl.sh)"
+PATH="$grpcurl:$PATH" .ci/steps/documents.py "$binaries" "$@"
