@@ -328,6 +328,7 @@ PAGES = {
             "new WebSocket": Program("events:", trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/foo"),
         }
     ),
+    "docs/keys-and-leases.md": Page({}),
     "docs/grpc.md": Page(
         {
             "pip install": Install(before=f"printf '%s\\n' {GRPC_VERSIONS} > constraints"),
