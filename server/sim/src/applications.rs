@@ -144,7 +144,9 @@ async fn run_application(context: Context) {
     for service in SERVICES.iter().filter(|service| service.hosts.contains(&context.index)) {
         tasks.spawn(instances::register(context.clone(), service.name));
     }
-    tasks.spawn(instances::resolve(context.clone()));
+    if context.index % 3 == 2 {
+        tasks.spawn(instances::resolve(context.clone()));
+    }
     tasks.spawn(jobs::run(context.clone()));
 
     context.stop.notified().await;

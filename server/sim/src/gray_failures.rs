@@ -329,7 +329,8 @@ fn pauses_below_the_election_timeout_cause_no_election() {
             // Pauses the leader three times, then one follower, both followers and all members.
             for paused in [0..1, 0..1, 0..1, 1..2, 1..3, 0..3] {
                 for member in &members[paused] {
-                    cluster.members[*member].process.as_mut().unwrap().frozen_until_ms = cluster.now_ms + 980;
+                    cluster.members[*member].process.as_mut().unwrap().executor.frozen_until_ms =
+                        cluster.now_ms + 980;
                 }
                 cluster.advance(1_530);
             }

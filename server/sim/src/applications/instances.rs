@@ -50,24 +50,19 @@ async fn change_health(context: &Context, registered: &Registered) {
     registered.set_health(Health::Passing, "");
 }
 
-/// Follows the routable instances of the first service, on every third host.
+/// Follows the routable instances of the first service.
 pub async fn resolve(context: Context) {
-    while context.index % 3 == 2 {
-        context.record().resolved.entry(context.pid).or_default();
-        let resolver = context.client.registry().resolve(SERVICES[0].name).await;
+    context.record().resolved.entry(context.pid).or_default();
+    let resolver = context.client.registry().resolve(SERVICES[0].name).await;
+    let Some(mut resolver) = context.expect("a resolver", resolver) else { return };
 
-        if let Some(mut resolver) = context.expect("a resolver", resolver) {
-            loop {
-                let instances = resolver.instances();
-                let ids =
-                    instances.iter().flat_map(|instance| &instance.registration).map(|own| own.id.clone());
-                context.record().resolved.insert(context.pid, ids.collect());
+    loop {
+        let instances = resolver.instances();
+        let ids = instances.iter().flat_map(|instance| &instance.registration).map(|own| own.id.clone());
+        context.record().resolved.insert(context.pid, ids.collect());
 
-                if context.expect("a resolver", resolver.changed().await).is_none() {
-                    return;
-                }
-            }
+        if context.expect("a resolver", resolver.changed().await).is_none() {
+            return;
         }
-        context.pause(500).await;
     }
 }

@@ -50,7 +50,7 @@ fn false_alarms_do_not_shorten_the_election_timeout() {
             cluster.advance(2_000);
         }
 
-        cluster.members[leader].process.as_mut().unwrap().frozen_until_ms = cluster.now_ms + 980;
+        cluster.members[leader].process.as_mut().unwrap().executor.frozen_until_ms = cluster.now_ms + 980;
         cluster.advance(3_000);
         cluster.assert_elections(0);
     });
