@@ -40,6 +40,7 @@ const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
             "server/src/retry.rs",
             "server/src/serve",
             "server/src/transport/",
+            "server/sim/src/applications/",
             "proto/grpc/",
             "clients/",
             "bench/",
