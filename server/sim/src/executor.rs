@@ -1,11 +1,20 @@
 //! The runtime of one simulated process. Its clock runs at a rate of its own, and only while the
 //! simulation advances it.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use tenured::runtime::ids::Rng;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
+
+/// Number of times that tasks may run in one step. A busy step takes a few thousand.
+#[cfg(tokio_unstable)]
+const POLLS_MAX: u32 = 500_000;
+
+thread_local! {
+    static POLLS: Cell<u32> = const { Cell::new(0) };
+}
 
 pub struct Executor {
     runtime: Runtime,
@@ -22,7 +31,8 @@ pub struct Executor {
 
 impl Executor {
     /// Creates a single-threaded runtime with a paused clock. With `--cfg tokio_unstable` (set by
-    /// `cargo sim`), also seeds Tokio's random number generator, to make scheduling deterministic.
+    /// `cargo sim`), also seeds Tokio's random number generator, to make scheduling deterministic, and
+    /// detects busy loops.
     pub fn new(now_ms: u64, rate_ppm: u64, rng: &mut Rng) -> Executor {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_time().start_paused(true);
@@ -30,7 +40,15 @@ impl Executor {
         // Drawn in every build, so that later random numbers do not depend on `tokio_unstable`.
         let seed = rng.next_u64();
         #[cfg(tokio_unstable)]
-        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
+        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes())).on_before_task_poll(
+            |_| {
+                POLLS.set(POLLS.get() + 1);
+                assert!(
+                    POLLS.get() < POLLS_MAX,
+                    "a process loops without waiting, so its time never advances"
+                );
+            },
+        );
         let _ = seed;
 
         let runtime = builder.build().expect("a runtime without I/O drivers always builds");
@@ -52,6 +70,7 @@ impl Executor {
         let target = self.base + Duration::from_millis(until_ms);
         let missed_ms = until_ms - self.uptime_ms;
         let was_frozen = self.frozen_until_ms > 0;
+        POLLS.set(0);
         self.runtime.block_on(async {
             if was_frozen {
                 // After a suspension, the clock has jumped.

@@ -6,6 +6,7 @@ mod slow_apply;
 
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tenure_disk::FakeDisk;
@@ -15,8 +16,8 @@ use tenured::raft::{Consensus, Disk, Problem};
 
 use crate::cluster::{Cluster, MEMBERS};
 use crate::execute;
-use crate::member::{DISK_MS, HUNG};
-use crate::network::{Block, HEALTHY_DELAY_MS};
+use crate::member::{DISK_MS, HUNG, MemberHandles, member_id};
+use crate::network::{Block, HEALTHY_DELAY_MS, Network};
 
 /// Runs a scenario with the leader and the two followers of a new cluster. It gets its own thread,
 /// because libraries keep state per thread.
@@ -127,6 +128,27 @@ impl Cluster {
         assert_eq!(observations.terms.len(), 1 + count, "{observations:?}");
         assert!(observations.failed.is_empty(), "{observations:?}");
     }
+}
+
+/// A busy loop would keep the leader's time from advancing.
+#[test]
+fn membership_change_waits_for_an_uncommitted_one() {
+    simulate(|cluster, [leader, one, other]| {
+        let (respond, response) = mpsc::sync_channel(1);
+        [one, other].iter().for_each(|follower| cluster.members[*follower].set_disk_latency(HUNG));
+        let changes = |handles: MemberHandles| async move {
+            let urls = [format!("http://{}", Network::address(one))];
+            let update = || handles.members.update(member_id(one).0, &urls);
+            assert!(tokio::time::timeout(Duration::from_millis(300), update()).await.is_err());
+            respond.send(update().await.map(|members| members.len())).unwrap();
+        };
+        cluster.spawn(leader, changes).unwrap();
+        cluster.advance(700);
+
+        [one, other].iter().for_each(|follower| cluster.members[*follower].set_disk_latency(DISK_MS));
+        cluster.advance(500);
+        assert!(matches!(response.try_recv(), Ok(Ok(MEMBERS))));
+    });
 }
 
 #[test]

@@ -114,6 +114,8 @@ pub struct MemberHandles {
     pub leases: Leases,
     #[cfg(test)]
     pub store: tenured::node::LocalStore,
+    #[cfg(test)]
+    pub members: tenured::node::Members,
     pub watches: Watches,
     pub consensus: Consensus,
 }

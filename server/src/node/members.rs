@@ -401,7 +401,9 @@ impl Members {
 
             match consensus.change(&roster, step).await {
                 Ok(index) if is_last => return Ok((index, self.list_at(index).await)),
-                Ok(_) | Err(ChangeError::Retry) => {}
+                Ok(_) => {}
+                // An earlier change, or this leader's first entry, is not committed yet.
+                Err(ChangeError::Retry) => tokio::time::sleep(POLL_INTERVAL).await,
                 Err(ChangeError::Unavailable(unavailable)) => return Err(unavailable.into()),
                 Err(ChangeError::Rejected(reason)) => {
                     tracing::warn!(why = reason, "Raft rejected the membership change");

@@ -223,6 +223,8 @@ fn handles(node: &Node) -> MemberHandles {
         leases: node.leases.clone(),
         #[cfg(test)]
         store: node.local_store(),
+        #[cfg(test)]
+        members: node.members.clone(),
         watches: node.watches.clone(),
         consensus: node.consensus.clone(),
     }
