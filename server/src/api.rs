@@ -54,6 +54,7 @@ use crate::node::Node;
 use crate::scrape::Problems;
 use crate::transport::{ServiceEntry, Services};
 pub use claims::confirm as confirm_claims;
+pub use etcd::kv::GUARDS as GUARD_HEADERS;
 pub use etcd::lease::LeaseForKeys;
 use etcd::{auth, cluster, election, kv, lease, lock, maintenance, watch};
 use header::Headers;

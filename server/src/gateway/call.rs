@@ -21,21 +21,20 @@ use super::routes::Route;
 use super::split::{Malformed, Splitter};
 use super::text::Text;
 use super::{errors, typed_response, unknown, with_hints};
-use crate::api::{Api, Head};
+use crate::api::{Api, GUARD_HEADERS, Head};
 use crate::budget::{Charge, Exhausted};
 use crate::methods::{self, Rpc};
 use crate::retry::{self, ErrorKind};
 use crate::runtime::{bulk, simulation};
 use crate::transport::{Paced, RequestOrigin};
 
-/// HTTP headers that become metadata under the same name. Other metadata needs the prefix
+/// HTTP headers that become metadata under the same name, like guards. Other metadata needs the prefix
 /// [`METADATA_PREFIX`].
-const FORWARDED_HEADERS: [HeaderName; 5] = [
+const FORWARDED_HEADERS: [HeaderName; 4] = [
     AUTHORIZATION,
     HeaderName::from_static("user-agent"),
     HeaderName::from_static("grpc-timeout"),
     HeaderName::from_static("tenure-cluster-id"),
-    HeaderName::from_static("tenure-guard"),
 ];
 const METADATA_PREFIX: &str = "grpc-metadata-";
 const JSON: &str = "application/json";
@@ -126,10 +125,10 @@ pub fn local_head(head: &Parts) -> Head {
 }
 
 /// Returns the credentials and the metadata among the headers of an HTTP request.
-fn metadata(head: &Parts) -> HeaderMap {
+pub(super) fn metadata(head: &Parts) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in &head.headers {
-        if FORWARDED_HEADERS.contains(name) {
+        if FORWARDED_HEADERS.contains(name) || GUARD_HEADERS.contains(name) {
             metadata.append(name.clone(), value.clone());
         } else if let Some(rest) = name.as_str().strip_prefix(METADATA_PREFIX)
             && let Ok(name) = HeaderName::try_from(rest)

@@ -91,20 +91,22 @@ async fn release_grants_next_waiter_and_invalidates_guard() {
     let waiting = client.spawn_acquire(exclusive("jobs/nightly", 1, "b"));
     client.wait_for_waiters("jobs/nightly", 1).await;
 
-    let put = |guard: &Guard| {
+    let put = |header: &'static str, guard: &Guard| {
         let mut request = Request::new(PutRequest { key: "set".into(), ..PutRequest::default() });
-        request.metadata_mut().insert("tenure-guard", guard.text.parse().unwrap());
+        request.metadata_mut().insert(header, guard.text.parse().unwrap());
         let mut kv = client.kv.clone();
         async move { kv.put(request).await }
     };
     let guard = first.guard.clone().unwrap();
-    put(&guard).await.unwrap();
-    let late = put(&guard);
+    put("tenure-guard", &guard).await.unwrap();
+    let late = put("tenure-guard", &guard);
+    let late_with_underscore = put("tenure_guard", &guard);
 
     assert_eq!(client.release("jobs/nightly", first.token).await, Released::Released);
     let second = tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap();
     assert!(second.token > first.token);
     assert_eq!(late.await.unwrap_err().code(), Code::FailedPrecondition);
+    assert_eq!(late_with_underscore.await.unwrap_err().code(), Code::FailedPrecondition);
     assert_eq!(client.release("jobs/nightly", first.token).await, Released::NotCurrent);
     assert_eq!(client.release("jobs/nightly", second.token).await, Released::Released);
 }

@@ -23,8 +23,10 @@ use crate::node::{Read, Sweeper};
 use crate::retry::ErrorKind;
 use crate::runtime::bulk;
 
-/// Name of the metadata that carries guards. Static, because parsing it costs more than the lookup.
-static GUARD: HeaderName = HeaderName::from_static("tenure-guard");
+/// Names of the metadata that carries guards. The second is spelt like the variable `TENURE_GUARD`, and
+/// ignoring it would leave a write unfenced. Static, because parsing costs more than the lookup.
+pub static GUARDS: [HeaderName; 2] =
+    [HeaderName::from_static("tenure-guard"), HeaderName::from_static("tenure_guard")];
 
 pub struct KvService {
     pub headers: Headers,
@@ -61,7 +63,7 @@ impl KvService {
 /// Parses the metadata `tenure-guard`. The request takes effect only if all guards hold.
 fn parse_guards(metadata: &MetadataMap) -> Result<Vec<Compare>, Status> {
     let mut guards = Vec::new();
-    for value in metadata.as_ref().get_all(&GUARD) {
+    for value in GUARDS.iter().flat_map(|name| metadata.as_ref().get_all(name)) {
         let text = value
             .to_str()
             .map_err(|_| reason::invalid("tenure: the tenure-guard metadata must be printable ASCII"))?;

@@ -21,6 +21,7 @@ use super::error::{Error, INVALID_FIELD, INVALID_FORM};
 use super::form::Operation;
 use super::{JSON, PATIENCE, WRITES_MAX};
 use crate::api;
+use crate::api::GUARD_HEADERS;
 use crate::budget::{Refused, Reservation};
 use crate::gateway::body::{self, Unread};
 use crate::gateway::{Shared, call};
@@ -42,7 +43,7 @@ pub async fn handle(
 ) -> Result<Response<Body>, Error> {
     // The form holds its share of the request budget until this function returns.
     let form = read_form(shared, head, body).await?;
-    if head.headers.contains_key("tenure-guard") || head.headers.contains_key("grpc-metadata-tenure-guard") {
+    if call::metadata(head).keys().any(|name| GUARD_HEADERS.contains(name)) {
         return Err(INVALID_FIELD.because("the v2 API does not support tenure-guard"));
     }
     let query = head.uri.query().unwrap_or_default().to_owned();
