@@ -19,7 +19,7 @@ require_binary "$TENURE_BIN/tenure"
 require_commit "$latest_release"
 
 rm -rf clients/node/dist
-bench/node/run --check
+bench/node/build --check
 
 cd clients/node
 npm run --silent lint

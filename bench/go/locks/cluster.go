@@ -25,12 +25,18 @@ type cluster struct {
 	roundTrip time.Duration
 	// allEndpoints gives the clients of a workload all members instead of one.
 	allEndpoints bool
+	// driver, if set, takes the place of the Go clients in workloads.
+	driver *driver
 }
 
 // usage is the user and system CPU time of both sides.
 type usage struct {
 	servers time.Duration
 	clients time.Duration
+}
+
+func (u usage) since(earlier usage) usage {
+	return usage{servers: u.servers - earlier.servers, clients: u.clients - earlier.clients}
 }
 
 // start starts the members below dir and waits until each grants a lock. It calls fail when a member
@@ -138,8 +144,8 @@ func (c *cluster) addresses(ctx context.Context) ([]string, error) {
 	return nil, errors.New("the cluster has no leader")
 }
 
-// usage returns the CPU time that the members and this process have used.
-func (c *cluster) usage() (total usage, err error) {
+// usage returns the CPU time that the members and the clients' process have used.
+func (c *cluster) usage(clientPid int) (total usage, err error) {
 	for _, member := range c.members {
 		used, err := servers.CPUTime(member.Pid())
 		if err != nil {
@@ -148,7 +154,7 @@ func (c *cluster) usage() (total usage, err error) {
 		total.servers += used
 	}
 
-	total.clients, err = servers.CPUTime(os.Getpid())
+	total.clients, err = servers.CPUTime(clientPid)
 	return total, err
 }
 

@@ -45,6 +45,12 @@ func compare(ctx context.Context, s *settings, progress io.Writer) (_ *report, e
 		if err := c.start(ctx, dir, s.members, fail); err != nil {
 			return nil, err
 		}
+		if s.driver != "" {
+			if c.driver, err = startDriver(ctx, s.driver, c); err != nil {
+				return nil, err
+			}
+			defer c.driver.stop()
+		}
 		if err := warmUp(ctx, c, s.workloads); err != nil {
 			return nil, err
 		}

@@ -72,6 +72,33 @@ func TestAllWorkloadsRunOnTenure(t *testing.T) {
 	}
 }
 
+func TestDriverRunsItsWorkloads(t *testing.T) {
+	server := filepath.Join(os.Getenv("TENURE_BIN"), "tenured")
+	s := briefSettings(t, "--systems=tenure", "--tenured", server, "--driver", "python3 ../../python/locks.py")
+
+	report, err := compare(t.Context(), s, io.Discard)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for i, workload := range driverWorkloads {
+		if got := report.Workloads[i].Systems[0].Median; min(got.Rate, got.ServerCPU, got.ClientCPU) <= 0 {
+			t.Errorf("%s: %+v", workload, got)
+		}
+	}
+	requireNoData(t, s)
+}
+
+func TestFailedDriverEndsTheComparison(t *testing.T) {
+	server := filepath.Join(os.Getenv("TENURE_BIN"), "tenured")
+	s := briefSettings(t, "--systems=tenure", "--tenured", server, "--driver=false")
+
+	if _, err := compare(t.Context(), s, io.Discard); err == nil || !strings.Contains(err.Error(), "the driver has failed") {
+		t.Errorf("got %v", err)
+	}
+	requireNoData(t, s)
+}
+
 func TestSitesShowDistanceAndHangs(t *testing.T) {
 	server := filepath.Join(os.Getenv("TENURE_BIN"), "tenured")
 	s := briefSettings(t, "--systems=tenure", "--sites", "--round-trip=20ms", "--tenured", server)
@@ -155,7 +182,7 @@ func TestBadFlagsAreRejected(t *testing.T) {
 	for _, line := range []string{
 		"--members=2", "--rounds=0", "--duration=0", "--warmup=-1s", "--redis-retry=0", "--systems=",
 		"--systems=tenure,consul", "--workloads=all", "--systems=redis --members=3", "tenure",
-		"--round-trip=0", "--hang=0", "--systems=redis --sites",
+		"--round-trip=0", "--hang=0", "--systems=redis --sites", "--driver=node --sites",
 	} {
 		if _, err := parseFlags(strings.Fields(line), io.Discard); err == nil {
 			t.Errorf("%s was accepted", line)

@@ -21,6 +21,7 @@ type settings struct {
 	warmup     time.Duration
 	jvmWarmup  time.Duration
 	redisRetry time.Duration
+	driver     string
 
 	allEndpoints bool
 	sites        bool
@@ -46,8 +47,9 @@ func parseFlags(arguments []string, output io.Writer) (*settings, error) {
 	flags.SetOutput(io.Discard)
 
 	systemNames := flags.String("systems", "tenure,etcd,zookeeper,redis", "systems to compare; redis is skipped with three members")
-	workloadNames := flags.String("workloads", "own,goroutines,single,shared",
-		"own: 64 clients, a lock each; goroutines: the same through one client; single: one client; shared: 16 clients, one lock")
+	workloadNames := flags.String("workloads", "",
+		"own: 64 clients, a lock each; goroutines: the same through one client; single: one client; shared: 16 clients, one lock (default all)")
+	flags.StringVar(&s.driver, "driver", "", "command that takes the locks through the libraries of another language; see bench/README.md")
 	flags.IntVar(&s.members, "members", 1, "members per cluster: 1 or 3")
 	flags.IntVar(&s.rounds, "rounds", 6, "measurements per system and workload")
 	flags.DurationVar(&s.duration, "duration", 2*time.Second, "length of one measurement")
@@ -83,8 +85,14 @@ func parseFlags(arguments []string, output io.Writer) (*settings, error) {
 	if s.systems, err = choose("system", *systemNames, allSystems(s)); err != nil {
 		return nil, err
 	}
-	if s.workloads, err = choose("workload", *workloadNames, allWorkloads); err != nil {
-		return nil, err
+	s.workloads = slices.Clone(allWorkloads)
+	if s.driver = strings.TrimSpace(s.driver); s.driver != "" {
+		s.workloads = driverWorkloads
+	}
+	if *workloadNames != "" {
+		if s.workloads, err = choose("workload", *workloadNames, s.workloads); err != nil {
+			return nil, err
+		}
 	}
 	if s.members > 1 || s.sites {
 		s.systems = slices.DeleteFunc(s.systems, func(candidate system) bool { return candidate.isLeader == nil })
@@ -98,6 +106,8 @@ func (s *settings) validate() error {
 		return fmt.Errorf("--members must be 1 or 3, got %d", s.members)
 	case len(s.systems) == 0:
 		return errors.New("redis runs with one member only; use --members 1")
+	case s.driver != "" && s.sites:
+		return errors.New("--sites measures only the Go libraries; remove --driver")
 	case s.rounds < 1:
 		return fmt.Errorf("--rounds must be at least 1, got %d", s.rounds)
 	case s.duration <= 0:

@@ -88,7 +88,11 @@ func (r *report) writeTable(output io.Writer) error {
 			}
 
 			m := system.Median
-			fmt.Fprintf(table, "%s\t%.0f\t%s\t%.2f\t%.2f\t%.1f\t%.0f\t%.0f\t\n", system.Name, m.Rate, comparison, m.P50, m.P99, m.Max, m.ServerCPU, m.ClientCPU)
+			latencies := "-\t-\t-"
+			if m.Max > 0 {
+				latencies = fmt.Sprintf("%.2f\t%.2f\t%.1f", m.P50, m.P99, m.Max)
+			}
+			fmt.Fprintf(table, "%s\t%.0f\t%s\t%s\t%.0f\t%.0f\t\n", system.Name, m.Rate, comparison, latencies, m.ServerCPU, m.ClientCPU)
 		}
 	}
 	return table.Flush()

@@ -10,9 +10,9 @@ import (
 // sample is the result of one measurement. A latency covers acquisition and release; CPU is per lock.
 type sample struct {
 	Rate      float64 `json:"locks_per_second"`
-	P50       float64 `json:"p50_ms"`
-	P99       float64 `json:"p99_ms"`
-	Max       float64 `json:"max_ms"`
+	P50       float64 `json:"p50_ms,omitempty"`
+	P99       float64 `json:"p99_ms,omitempty"`
+	Max       float64 `json:"max_ms,omitempty"`
 	ServerCPU float64 `json:"server_cpu_us"`
 	ClientCPU float64 `json:"client_cpu_us"`
 }
@@ -20,15 +20,19 @@ type sample struct {
 // newSample summarizes a measurement. It sorts latencies, which must not be empty.
 func newSample(latencies []time.Duration, elapsed time.Duration, used usage) sample {
 	slices.Sort(latencies)
-	locks := float64(len(latencies))
 
+	s := newRateSample(len(latencies), elapsed, used)
+	s.P50 = in(time.Millisecond, percentile(latencies, 50))
+	s.P99 = in(time.Millisecond, percentile(latencies, 99))
+	s.Max = in(time.Millisecond, percentile(latencies, 100))
+	return s
+}
+
+func newRateSample(locks int, elapsed time.Duration, used usage) sample {
 	return sample{
-		Rate:      locks / elapsed.Seconds(),
-		P50:       in(time.Millisecond, percentile(latencies, 50)),
-		P99:       in(time.Millisecond, percentile(latencies, 99)),
-		Max:       in(time.Millisecond, percentile(latencies, 100)),
-		ServerCPU: in(time.Microsecond, used.servers) / locks,
-		ClientCPU: in(time.Microsecond, used.clients) / locks,
+		Rate:      float64(locks) / elapsed.Seconds(),
+		ServerCPU: in(time.Microsecond, used.servers) / float64(locks),
+		ClientCPU: in(time.Microsecond, used.clients) / float64(locks),
 	}
 }
 

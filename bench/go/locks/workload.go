@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"runtime"
 	"slices"
 	"strings"
@@ -39,6 +40,10 @@ var allWorkloads = []workload{
 
 // measure runs the workload with new clients. The first error of any client ends it.
 func (w workload) measure(ctx context.Context, c *cluster, round int, duration time.Duration) (sample, error) {
+	if c.driver != nil {
+		return c.driver.measure(w, c, duration)
+	}
+
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 
@@ -83,17 +88,16 @@ func (w workload) measure(ctx context.Context, c *cluster, round int, duration t
 
 	// Keep the garbage of the previous system out of this one's CPU time.
 	runtime.GC()
-	before, errBefore := c.usage()
+	before, errBefore := c.usage(os.Getpid())
 	start := time.Now()
 	latencies := w.load(ctx, fail, clients, start.Add(duration))
 	elapsed := time.Since(start)
-	after, errAfter := c.usage()
+	after, errAfter := c.usage(os.Getpid())
 	if err := errors.Join(context.Cause(ctx), errBefore, errAfter); err != nil {
 		return sample{}, err
 	}
 
-	used := usage{servers: after.servers - before.servers, clients: after.clients - before.clients}
-	return newSample(slices.Concat(latencies...), elapsed, used), nil
+	return newSample(slices.Concat(latencies...), elapsed, after.since(before)), nil
 }
 
 // load makes each goroutine lock at least once, and then until end. It returns their latencies.

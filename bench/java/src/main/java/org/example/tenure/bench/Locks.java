@@ -22,8 +22,8 @@ import org.apache.curator.retry.RetryOneTime;
 import org.example.tenure.Tenure;
 
 /**
- * The client process of locks.py, for one library. For each input line "THREADS LOCKS
- * MILLISECONDS", it prints the number of acquisitions and the nanoseconds that they took.
+ * Takes locks through Tenure's library, Curator or jetcd, for {@code bench-locks --driver}.
+ * bench/go/locks/driver.go describes the protocol.
  */
 public final class Locks {
   private static final int TTL_SECONDS = 15;
@@ -50,9 +50,9 @@ public final class Locks {
     Library library =
         switch (arguments[0]) {
           case "tenure" -> tenure(arguments[1]);
-          case "curator" -> curator(arguments[1]);
-          case "jetcd" -> jetcd(arguments[1]);
-          default -> throw new IllegalArgumentException("unknown library " + arguments[0]);
+          case "zookeeper" -> curator(arguments[1]);
+          case "etcd" -> jetcd(arguments[1]);
+          default -> throw new IllegalArgumentException("no library for " + arguments[0]);
         };
 
     ExecutorService pool = Executors.newCachedThreadPool();
@@ -134,8 +134,8 @@ public final class Locks {
     };
   }
 
-  private static Library jetcd(String address) {
-    Client client = Client.builder().endpoints("http://" + address).build();
+  private static Library jetcd(String addresses) {
+    Client client = Client.builder().target("ip:///" + addresses).build();
     List<Long> leases = new ArrayList<>();
 
     return (thread, name) -> {
