@@ -122,7 +122,10 @@ fn describe_gap(gap: &HistoryGap) -> String {
 
     match gap.cause() {
         Cause::NotRecorded => {
-            format!("Gap {period}: nothing was recorded (an upgrade, a restore or --event-history=false).")
+            format!(
+                "Gap {period}: nothing was recorded (an upgrade, a restore, --event-history=false, or all \
+                 members stopped just after a compaction)."
+            )
         }
         Cause::Overload => format!("Gap {period}: some {what} were omitted, because there were too many."),
         Cause::Removed | Cause::Unspecified => format!("Gap {period}: older {what} may have been removed."),

@@ -79,6 +79,28 @@ fn piped_watch_prints_one_line_per_event() {
 }
 
 #[test]
+fn watch_warns_when_the_cluster_stops_responding() {
+    let home = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
+    let endpoint = cluster.endpoint(0);
+    run_ok(&["put", "k", "one", "--endpoints", &endpoint]);
+
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+    command.args(["watch", "k", "--from", "1", "--timeout", "1s", "--endpoints", &endpoint]);
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut events = BufReader::new(child.stdout.take().unwrap()).lines();
+    assert!(events.next().unwrap().unwrap().ends_with("put  k = one"));
+
+    cluster.kill(0);
+    let warning = BufReader::new(child.stderr.take().unwrap()).lines().next().unwrap().unwrap();
+    assert!(warning.contains("the watch may be outdated"), "{warning}");
+    assert!(child.try_wait().unwrap().is_none(), "the watch continues");
+
+    child.kill().unwrap();
+    child.wait().unwrap();
+}
+
+#[test]
 fn member_list_and_status_report_each_member() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));

@@ -3,8 +3,10 @@
 //! printed on its own line.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, Write};
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
@@ -20,6 +22,9 @@ use crate::commands::keys::{key_bytes, pair_json};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Format, instances, print_json, print_line, warn};
+
+/// Interval of the calls that detect an outage.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Runs until Ctrl-C or until standard output is closed, as by `| head -n 1`. A watch of keys
@@ -65,12 +70,32 @@ pub struct Watch {
     endpoints: Endpoints,
 }
 
+/// Warns while the cluster does not respond, because watches wait for it silently. The calls also make
+/// an idle client leave a member that hangs.
+async fn report_outages(client: &Client) -> Infallible {
+    let mut was_unavailable = false;
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let failure = client.members().list().await.err().map(Failure::from).filter(Failure::had_no_response);
+
+        match &failure {
+            Some(failure) if !was_unavailable => {
+                warn(&format!("the watch may be outdated: {failure}; retrying"))
+            }
+            None if was_unavailable => warn("the cluster responds again"),
+            _ => {}
+        }
+        was_unavailable = failure.is_some();
+    }
+}
+
 impl Watch {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         tokio::select! {
             result = self.follow(&client) => result,
             () = output::stdout_closed() => Ok(()),
+            never = report_outages(&client) => match never {},
         }
     }
 
