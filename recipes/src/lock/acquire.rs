@@ -405,8 +405,8 @@ impl<P: Primitives> Call<'_, P> {
     }
 
     /// Joins the queue of an exclusive lock that already has waiters, without a linearizable read.
-    /// The snapshot may be stale, so the transaction verifies the policy, and that no waiter has a
-    /// later position. Returns [`Attempt::Retry`] for any other request or state of the lock.
+    /// The snapshot may be stale, so the transaction verifies the policy, and that the new entry is
+    /// the last. Returns [`Attempt::Retry`] for any other request or state of the lock.
     async fn enqueue_behind(
         &self,
         mut step: Step,
@@ -419,9 +419,11 @@ impl<P: Primitives> Call<'_, P> {
             return Ok(Attempt::Retry);
         }
 
+        // A waiter with the same position may have joined long ago, if this member is behind.
         let keys = Keys::new(self.root, &spec.name);
-        let (from, to) = keys.queue_from(&hexadecimal(snapshot.revision + 1));
-        step.require_empty(from, to);
+        let position = hexadecimal(snapshot.revision);
+        let (_, end) = keys.queue_from(&position);
+        step.require_empty(keys.queued(&position, &request.owner), end);
         self.enqueue(step, request, snapshot, Urgency::Deferrable).await
     }
 

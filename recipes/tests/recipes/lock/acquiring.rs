@@ -315,6 +315,22 @@ fn stale_reads_preserve_queue_order_and_policy() {
 }
 
 #[test]
+fn stale_read_does_not_pass_the_waiter_that_read_the_same_revision() {
+    let fixture = Fixture::with_sessions(&[1]);
+    fixture.hold(request(1, "holder", &[exclusive("x")]));
+    let wait = |id| fixture.queue(request(1, id, &[exclusive("x")]));
+    wait("w1");
+    let stale_revision = fixture.store.revision();
+    wait("w2");
+
+    fixture.store.fall_behind(stale_revision);
+    wait("a");
+
+    let waiters = fixture.snapshot("x").waiters;
+    assert_eq!(waiters.iter().map(|(owner, _)| &*owner.id).collect::<Vec<_>>(), ["w1", "w2", "a"]);
+}
+
+#[test]
 fn leaving_queue_unblocks_later_waiters() {
     let mut fixture = Fixture::with_sessions(&[1]);
     fixture.hold(request(1, "r1", &[shared("x")]));
