@@ -14,6 +14,7 @@ use tenure_client::{
     Start, Started, slot_at,
 };
 
+use crate::fixture::grpc_proxy::{GrpcProxy, Streams};
 use crate::fixture::proxy::{Mode, Proxy};
 use crate::fixture::{Cluster, TIMEOUT, wait_until, with_timeout};
 
@@ -323,6 +324,21 @@ async fn record_has_the_documented_format_and_deleting_it_resets_the_job() {
     kv.delete("once/reset").await.unwrap();
     assert!(started.record_result(Ok(())).await.is_err());
     assert_eq!(client.lock("reset").last_run().await, Ok(None));
+}
+
+#[tokio::test]
+async fn result_after_an_unnoticed_loss_reports_the_loss_and_not_a_changed_record() {
+    let cluster = Cluster::single();
+    let proxy = GrpcProxy::start(cluster.endpoint(), Streams::RefusedWithoutReports).await;
+    let client = Client::with_options(&proxy.endpoint, Options::default()).unwrap();
+    let started = start(job_at(&client, "job", SLOT)).await;
+
+    let other = cluster.client();
+    other.leases().revoke(started.session().id()).await.unwrap();
+    other.kv().delete("once/job").await.unwrap();
+
+    let result = started.record_result(Ok(())).await;
+    assert!(matches!(result, Err(Error::Stale(_) | Error::Lost(_))), "{result:?}");
 }
 
 #[tokio::test]

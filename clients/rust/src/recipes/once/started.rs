@@ -94,7 +94,11 @@ impl Started {
                 Some(run) if run == started => {
                     Ok(record::write(self, &finished, stored.mod_revision).await?.then_some(()))
                 }
-                _ => Err(Error::refused(format!("{key} was changed or deleted while the job ran"))),
+                _ => {
+                    // A successor changes the key too. The guard then shows a loss that is not known yet.
+                    self.kv().txn().commit().await?;
+                    Err(Error::refused(format!("{key} was changed or deleted while the job ran")))
+                }
             }
         };
         let recorded = tokio::time::timeout(RECORD_TIMEOUT, retry_while_held(self, attempt)).await;
