@@ -137,7 +137,7 @@ fn membership_change_waits_for_an_uncommitted_one() {
         let (respond, response) = mpsc::sync_channel(1);
         [one, other].iter().for_each(|follower| cluster.members[*follower].set_disk_latency(HUNG));
         let changes = |handles: MemberHandles| async move {
-            let urls = [format!("http://{}", Network::address(one))];
+            let urls = [format!("http://{}", Network::address(one)), "http://unused:2380".to_owned()];
             let update = || handles.members.update(member_id(one).0, &urls);
             assert!(tokio::time::timeout(Duration::from_millis(300), update()).await.is_err());
             respond.send(update().await.map(|members| members.len())).unwrap();

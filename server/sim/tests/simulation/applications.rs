@@ -34,13 +34,11 @@ mod planted {
 
     #[track_caller]
     fn assert_found(bug: Bug, invariant: &str) {
-        let finds = |seed: &u64| {
-            let plan = Plan { planted: Some(Planted::Recipe(bug)), ..plan(*seed, 1, 8_000) };
+        let finds = |seed: u64| {
+            let plan = Plan { planted: Some(Planted::Recipe(bug)), ..plan(seed, 1, 8_000) };
             run(plan).is_err_and(|violation| violation.invariant == invariant)
         };
-        let seed =
-            (1..=SEEDS_MAX).find(finds).unwrap_or_else(|| panic!("\"{invariant}\" has missed {bug:?}"));
-        println!("seed {seed} finds {bug:?}");
+        assert!((1..=SEEDS_MAX).any(finds), "\"{invariant}\" has missed {bug:?}");
     }
 
     macro_rules! planted_bugs {
