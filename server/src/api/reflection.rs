@@ -39,12 +39,14 @@ pub fn v1alpha_service() -> v1alpha::ServerReflectionServer<impl v1alpha::Server
         .expect(VALID_DESCRIPTORS)
 }
 
-/// Returns the encoded descriptor set without the internal packages.
+/// Returns the encoded descriptor set without the internal packages. It includes the details of
+/// errors, which no method names, so that tools can decode an error's reason.
 fn public_descriptors() -> Vec<u8> {
     let mut files = Files::decode(tenure_proto::DESCRIPTORS).expect(VALID_DESCRIPTORS);
     files.files.retain(|file| {
         let descriptor = FileDescriptorProto::decode(file.as_ref()).expect(VALID_DESCRIPTORS);
         !descriptor.package().starts_with(INTERNAL_PACKAGE)
     });
+    files.merge(tonic_types::pb::FILE_DESCRIPTOR_SET).expect(VALID_DESCRIPTORS);
     files.encode_to_vec()
 }

@@ -43,6 +43,31 @@ async fn health_service_reports_serving_until_shutdown() {
     stopped.await.unwrap();
 }
 
+/// Loads the file of a symbol and all its imports, as grpcurl does.
+async fn load(channel: &Channel, symbol: &str) -> DescriptorPool {
+    let mut files = vec![file(channel.clone(), FileQuery::Symbol(symbol)).await.unwrap()];
+    let mut index = 0;
+    while index < files.len() {
+        for import in files[index].dependency.clone() {
+            if !files.iter().any(|file| file.name() == import) {
+                files.push(file(channel.clone(), FileQuery::File(&import)).await.unwrap());
+            }
+        }
+        index += 1;
+    }
+
+    let mut pool = DescriptorPool::new();
+    pool.add_file_descriptor_protos(files).unwrap();
+    pool
+}
+
+#[tokio::test]
+async fn reflection_describes_the_reason_of_errors() {
+    let server = Server::start();
+    let pool = load(&channel(&server).await, "google.rpc.ErrorInfo").await;
+    assert!(pool.get_message_by_name("google.rpc.ErrorInfo").unwrap().get_field_by_name("reason").is_some());
+}
+
 #[tokio::test]
 async fn services_are_found_by_reflection() {
     let server = Server::start();
@@ -55,20 +80,7 @@ async fn services_are_found_by_reflection() {
     }
     assert!(!names.iter().any(|name| name.starts_with("tenure.internal")), "{names:?}");
 
-    // Loads the file of a service and all its imports, as grpcurl does.
-    let mut pool = DescriptorPool::new();
-    let mut files = vec![file(channel.clone(), FileQuery::Symbol("etcdserverpb.KV")).await.unwrap()];
-    let mut index = 0;
-    while index < files.len() {
-        for import in files[index].dependency.clone() {
-            if !files.iter().any(|file| file.name() == import) {
-                files.push(file(channel.clone(), FileQuery::File(&import)).await.unwrap());
-            }
-        }
-        index += 1;
-    }
-
-    pool.add_file_descriptor_protos(files).unwrap();
+    let pool = load(&channel, "etcdserverpb.KV").await;
     let kv = pool.get_service_by_name("etcdserverpb.KV").unwrap();
     let put = kv.methods().find(|method| method.name() == "Put").unwrap();
     assert_eq!(put.input().full_name(), "etcdserverpb.PutRequest");
