@@ -87,6 +87,8 @@ fn names_in_source() -> BTreeSet<String> {
     for path in rust_files("server/src") {
         names.extend(literals(&code(&path), is_in_name).into_iter().filter(is_metric).map(str::to_owned));
     }
+    // This is the name of a header.
+    names.remove("tenure_guard");
     names
 }
 
