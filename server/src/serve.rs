@@ -311,7 +311,7 @@ fn log_ready(config: &Config, identity: &Identity, node: &Node) {
 
     // With TLS, the command would also need files that only the client knows.
     if let Some(url) = urls.iter().find(|url| url.starts_with("http://")) {
-        tracing::info!("try: etcdctl --endpoints={url} put hello world");
+        tracing::info!("try: tenure lock demo --endpoints {url} -- echo hello");
     }
     if let Some(url) = unprotected_url(config) {
         tracing::warn!(
