@@ -592,7 +592,7 @@ type LockGrant struct {
 	Mode    LockMode               `protobuf:"varint,2,opt,name=mode,proto3,enum=tenure.client.tenure.v1.LockMode" json:"mode,omitempty"`
 	Permits uint32                 `protobuf:"varint,3,opt,name=permits,proto3" json:"permits,omitempty"`
 	// Fencing token: the revision of the grant. Each later grant of the same lock has a greater
-	// token. Servers up to 0.3.0 give equal tokens to the shared holders that they admit together.
+	// token.
 	Token         int64  `protobuf:"varint,4,opt,name=token,proto3" json:"token,omitempty"`
 	Guard         *Guard `protobuf:"bytes,5,opt,name=guard,proto3" json:"guard,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -867,7 +867,7 @@ type ReleaseLockRequest struct {
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Token int64                  `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
 	// Optional. The grant must match each of `session_id` and `owner_id` that is set. Sending both
-	// avoids a search among many holders, and servers up to 0.3.0 need both for a shared grant.
+	// avoids a search among many holders.
 	SessionId int64  `protobuf:"varint,3,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	OwnerId   string `protobuf:"bytes,4,opt,name=owner_id,json=ownerId,proto3" json:"owner_id,omitempty"`
 	// Sent by the holder of a tracked grant. Without it, the holder is notified of the release.
@@ -1638,7 +1638,7 @@ type LockPolicy struct {
 	Capacity uint32 `protobuf:"varint,1,opt,name=capacity,proto3" json:"capacity,omitempty"`
 	// Lock delay in seconds for acquisitions that do not specify one.
 	DelayS int64 `protobuf:"varint,2,opt,name=delay_s,json=delayS,proto3" json:"delay_s,omitempty"`
-	// Maximum queue length; 0: 100,000. Concurrent requests may exceed it slightly.
+	// Maximum queue length; 0: 100,000.
 	QueueMax      uint32 `protobuf:"varint,3,opt,name=queue_max,json=queueMax,proto3" json:"queue_max,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -3232,10 +3232,10 @@ type Protection struct {
 	Instances uint32 `protobuf:"varint,2,opt,name=instances,proto3" json:"instances,omitempty"`
 	// Start, as Unix milliseconds of a member's clock. For display only.
 	SinceUnixMs int64 `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
-	// Latest end, likewise. 0 if version 0.2.0 has started the protection.
+	// Latest end, likewise. 0 if unknown.
 	UntilUnixMs int64 `protobuf:"varint,4,opt,name=until_unix_ms,json=untilUnixMs,proto3" json:"until_unix_ms,omitempty"`
 	// The protection ends as soon as `alive` reaches this number: the instances that were routable
-	// before the loss, less `max_loss_percent`. 0 if version 0.2.0 has started the protection.
+	// before the loss, less `max_loss_percent`. 0 if unknown.
 	Needed uint32 `protobuf:"varint,5,opt,name=needed,proto3" json:"needed,omitempty"`
 	// Current number of instances that send heartbeats and receive traffic, including replacements.
 	// Not stored.
@@ -3788,8 +3788,7 @@ type InstanceRecord struct {
 	// Projections by which the instance's keys in other formats were written. They differ from the
 	// policy's until a change has reached this instance.
 	Projections []*Projection `protobuf:"bytes,11,rep,name=projections,proto3" json:"projections,omitempty"`
-	// The instance has been only STARTING or CRITICAL so far. Version 0.2.0 drops the field, after
-	// which a warning makes the instance routable.
+	// The instance has been only STARTING or CRITICAL so far.
 	NeverPassed bool `protobuf:"varint,12,opt,name=never_passed,json=neverPassed,proto3" json:"never_passed,omitempty"`
 	// It was registered as STARTING, so its check may fail until it first passes.
 	BeganStarting bool `protobuf:"varint,13,opt,name=began_starting,json=beganStarting,proto3" json:"began_starting,omitempty"`
