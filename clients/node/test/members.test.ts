@@ -130,7 +130,11 @@ test("a client moves to the fastest member and follows the leader, unless endpoi
 test("a client with one address sends no probes", async (t) => {
   const only = await fake(t, { callMs: 400 });
   const cluster = clusterOf(t, [only]);
-  for (let calls = 0; calls < 6; calls++, only.callMs = 20) await cluster.call("/read", {});
+  await cluster.call("/read", {});
+
+  // With several addresses, such a change of latency would start a probe.
+  only.callMs = 20;
+  for (let calls = 0; calls < 5; calls++) await cluster.call("/read", {});
   assert.equal(only.probes, 0);
 });
 

@@ -29,6 +29,9 @@ use std::fmt;
 use tenure_proto::internal::{ClusterDescription, Node, SeedDescription, StoredMember, Timeline};
 
 use crate::ids::{ClusterId, MemberId};
+
+/// The fingerprint with `--force-new-cluster`, whose members need not have the same data.
+pub const FORCED_FINGERPRINT: u64 = 0;
 use crate::urls::Address;
 pub use search::{INVITERS_MAX, Search};
 
@@ -250,7 +253,7 @@ impl Candidate {
             theirs.members.iter().map(|node| Address::parse(&node.peer_urls)).collect();
         let is_same_list =
             members.len() == self.members.len() && members.iter().all(|member| self.members.contains(member));
-        let is_forced = ours.fingerprint == 0;
+        let is_forced = ours.fingerprint == FORCED_FINGERPRINT;
         if ours.fingerprint != theirs.fingerprint || (is_forced && !is_same_list) {
             return Some(Wait::OtherData { address, ours: ours.source, theirs: theirs.source.clone() });
         }

@@ -1,6 +1,7 @@
 //! Metrics of the cluster's origin, of calls from other clusters, and of flags that no longer fit
 //! the membership. The members' rules turn them into problems.
 
+use tenure_data::founding::FORCED_FINGERPRINT;
 use tenure_data::ids::ClusterId;
 use tenure_data::urls::Address;
 use tenure_proto::internal::Timeline;
@@ -86,7 +87,7 @@ fn register_origin(timeline: Option<&Timeline>, registry: &Registry) {
     let origin = match timeline {
         None => "flags",
         Some(timeline) if timeline.is_initial => "init",
-        Some(timeline) if timeline.fingerprint == 0 => "force",
+        Some(timeline) if timeline.fingerprint == FORCED_FINGERPRINT => "force",
         Some(_) => "restore",
     };
     let source = timeline.map(source_of).filter(|source| source.0 != 0);

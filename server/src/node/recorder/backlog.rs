@@ -364,27 +364,50 @@ mod tests {
         assert!(matches!(ending(&[delete("holder")]), Ending::WithSession));
     }
 
+    /// The first revision of [`busy_backlog`]. Each revision is also its time in milliseconds.
+    const FIRST: i64 = 11;
+    const RELEASES: i64 = 1_000;
+
+    /// Returns a backlog in which one lock has used up the rate of brief grants.
+    fn busy_backlog() -> Backlog {
+        let mut backlog = Backlog::after(FIRST - 1, 0);
+        for _ in 0..RELEASES {
+            release(&mut backlog, "a/busy", FIRST);
+        }
+        backlog
+    }
+
     #[test]
     fn busy_lock_leaves_room_for_others_and_has_the_only_gap() {
-        let mut backlog = Backlog::after(10, 0);
-        for _ in 0..1_000 {
-            release(&mut backlog, "a/busy", 11);
-        }
-        release(&mut backlog, "quiet", 11);
+        let rate = Class::BriefGrants.rate();
+        let mut backlog = busy_backlog();
+        release(&mut backlog, "quiet", FIRST);
 
         let Pending { changes, gaps, .. } = backlog.pending();
-        assert_eq!((changes.len(), gaps.len()), (101, 1));
-        assert_eq!((gaps[0].start_unix_ms, gaps[0].end_unix_ms), (111, 1_010));
+        assert_eq!((changes.len(), gaps.len()), (rate + 1, 1));
+        assert_eq!((gaps[0].start_unix_ms, gaps[0].end_unix_ms), (FIRST + rate as i64, FIRST + RELEASES - 1));
         assert_eq!(
             ["a/busy", "quiet"].map(|name| Class::BriefGrants.is_affected(&gaps[0], name)),
             [true, false]
         );
+    }
 
+    #[test]
+    fn stored_backlog_starts_the_next_second_empty() {
+        let mut backlog = busy_backlog();
         backlog.drop_through((backlog.reached, u32::MAX));
-        assert_eq!((backlog.bytes, backlog.gaps.len()), (0, 0));
         backlog.tick(0, true);
         release(&mut backlog, "a/busy", i64::MAX);
-        assert_eq!(backlog.changes.len(), 1);
+
+        let Pending { changes, gaps, .. } = backlog.pending();
+        assert_eq!((changes.len(), gaps.len()), (1, 0));
+    }
+
+    #[test]
+    fn stored_changes_free_their_memory() {
+        let mut backlog = busy_backlog();
+        backlog.drop_through((backlog.reached, u32::MAX));
+        assert_eq!(backlog.bytes, 0);
     }
 
     #[test]

@@ -371,7 +371,11 @@ class Cluster:
             member.give_back(connection, not self.is_closed)
 
     async def _send_until_answered(self, call: _Call) -> _Answer | None:
-        """Retry the copy of an attempt, whose end cancels this. Return `None` if the timeline ends."""
+        """Send copies of a call to the current member until one succeeds, or else return `None`.
+
+        Faults are not reported, because the original attempt is still open and decides the call's
+        failure. Its end cancels this task.
+        """
         backoff = Backoff()
         while not call.timeline.ended.reason:
             with contextlib.suppress(Fault):
