@@ -12,3 +12,17 @@ pub mod locks;
 pub mod registry;
 mod revocation;
 pub mod security;
+
+use clap::Args;
+
+use crate::connection::Endpoints;
+use crate::output::Output;
+
+/// The flags of a subcommand that only reads and prints.
+#[derive(Args)]
+pub struct Query {
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}

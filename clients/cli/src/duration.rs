@@ -2,15 +2,23 @@
 
 use std::time::Duration;
 
-/// Parses a duration such as `1500ms`, `15s` or `1h30m`. A number without a unit is in seconds.
+/// Parses a duration such as `1500ms`, `15s`, `1h30m` or `1w2d`. A number without a unit is in seconds.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let has_no_unit = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let duration = if has_no_unit {
-        tenure_units::parse_duration(&format!("{text}s"))
-    } else {
-        tenure_units::parse_duration(text)
-    };
-    duration.map_err(|_| syntax_error())
+    let mut rest = text;
+
+    // Go's notation ends at hours, so leading weeks and days are converted.
+    let mut hours = String::new();
+    for (unit, unit_hours) in [('w', 7 * 24), ('d', 24)] {
+        if let Some((count, tail)) = rest.split_once(unit) {
+            let count: u32 = count.parse().map_err(|_| syntax_error())?;
+            hours += &format!("{}h", u64::from(count) * unit_hours);
+            rest = tail;
+        }
+    }
+
+    let unit = if has_no_unit { "s" } else { "" };
+    tenure_units::parse_duration(&format!("{hours}{rest}{unit}")).map_err(|_| syntax_error())
 }
 
 /// Parses a TTL. It is rounded up to whole seconds and must be at least 1 s.
@@ -30,7 +38,7 @@ pub fn parse_seconds(text: &str) -> Result<u64, String> {
 }
 
 fn syntax_error() -> String {
-    "expected a number with the unit ms, s, m or h, such as 15s or 10m".into()
+    "expected a number with the unit ms, s, m, h, d or w, such as 15s or 10m".into()
 }
 
 /// Formats a duration in its two largest units, such as `4m12s`.
@@ -94,7 +102,18 @@ mod tests {
             assert_eq!(parse(text), Ok(Duration::from_millis(ms)));
         }
         assert_eq!(parse("1h30m"), parse("5400"));
-        for text in ["", "s", "-1s", "1d", "99999999999999999999s", "99999999999999999999"] {
+        assert_eq!(["1d", "1w2d3h"].map(parse), ["24h", "219h"].map(parse));
+        for text in [
+            "",
+            "s",
+            "d",
+            "-1s",
+            "1d5",
+            "1h1d",
+            "4000000000w",
+            "99999999999999999999s",
+            "99999999999999999999",
+        ] {
             assert!(parse(text).is_err(), "{text}");
         }
 

@@ -35,7 +35,7 @@ enum Kind {
 
 /// Server errors that do not say what to do, each with its remedy. The server keeps etcd's texts,
 /// because clients match them.
-const REMEDIES: [(&str, &str); 9] = [
+const REMEDIES: [(&str, &str); 10] = [
     (
         "etcdserver: permission denied",
         "`tenure whoami` shows this user's permissions; a lease or session may also be another user's",
@@ -54,6 +54,10 @@ const REMEDIES: [(&str, &str); 9] = [
         "the change could cost the quorum; `tenure doctor` shows the members to start or remove first",
     ),
     ("unknown service etcdserverpb.", "the endpoint may be a peer port; use the member's client URL"),
+    (
+        "unknown service tenure.v1.",
+        "the endpoint may be a peer port, or belong to etcd or an older Tenure; use the member's client URL",
+    ),
 ];
 
 /// Distinguishes errors that a member returned from calls without a response.

@@ -7,6 +7,7 @@
 //! connection   endpoints, certificates and credentials; why no member responds
 //! arguments    parsing, help, tips and docs/cli.md
 //! output       text, JSON, warnings and progress bars
+//! pages        listings that take several requests
 //! failure      errors and exit codes
 //! duration     durations as people write them
 //! labels       how processes describe themselves to other clients
@@ -22,6 +23,7 @@ mod failure;
 mod labels;
 mod moment;
 mod output;
+mod pages;
 mod signals;
 
 use std::ffi::OsString;

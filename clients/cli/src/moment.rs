@@ -23,11 +23,7 @@ fn parse_at(text: &str, now_ms: i64, zone: impl Fn() -> Result<Zone, String>) ->
     if let Ok(unix_s @ UNIX_S_MIN..) = text.trim_start_matches('@').parse::<i64>() {
         return Ok(unix_s.saturating_mul(1_000));
     }
-    let age = text.trim_end_matches(" ago");
-    let days = age.strip_suffix('d').and_then(|days| days.parse::<u16>().ok());
-    if let Ok(age) = days
-        .map_or_else(|| duration::parse(age), |days| duration::parse(&format!("{}h", 24 * u32::from(days))))
-    {
+    if let Ok(age) = duration::parse(text.trim_end_matches(" ago")) {
         return Ok(now_ms.saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX)));
     }
 

@@ -1,17 +1,21 @@
 //! Prints results as text for people or as JSON for programs. Text from other clients is escaped
 //! before it reaches the terminal.
 
+pub mod elections;
 pub mod events;
 pub mod hosts;
 pub mod instances;
 pub mod jobs;
+pub mod locks;
 pub mod problems;
 pub mod progress;
+pub mod table;
 
+use std::fmt::LowerHex;
 use std::io::{ErrorKind, Write};
 use std::os::fd::AsFd;
 
-use clap::ValueEnum;
+use clap::{Args, ValueEnum};
 use serde_json::{Map, Value};
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
@@ -24,6 +28,14 @@ use crate::failure::Failure;
 pub enum Format {
     Table,
     Json,
+}
+
+/// The flag `--output`.
+#[derive(Args, Clone, Copy)]
+pub struct Output {
+    /// Output format
+    #[arg(id = "output", short, long, value_name = "OUTPUT", value_enum, default_value_t = Format::Table)]
+    pub format: Format,
 }
 
 /// One property of a result.
@@ -135,7 +147,7 @@ impl Columns {
 }
 
 /// Returns a row without column alignment, for output to a pipe.
-pub fn format_row(cells: &[String]) -> String {
+fn format_row(cells: &[String]) -> String {
     cells.iter().map(|cell| escape(cell)).collect::<Vec<_>>().join("  ")
 }
 
@@ -184,10 +196,14 @@ pub fn bytes_json(bytes: &[u8]) -> Value {
     }
 }
 
-/// Encodes a lease ID as a hexadecimal JSON string, because many JSON parsers round large numbers.
-/// ID 0 (no lease) is encoded as the number 0.
+/// Encodes an ID as a hexadecimal JSON string, because many JSON parsers round large numbers.
+pub fn hex(id: impl LowerHex) -> Value {
+    format!("{id:x}").into()
+}
+
+/// Encodes a lease ID. ID 0 (no lease) is encoded as the number 0.
 pub fn lease_json(id: i64) -> Value {
-    if id == 0 { 0.into() } else { format!("{id:x}").into() }
+    if id == 0 { 0.into() } else { hex(id) }
 }
 
 /// Writes a line to standard output. A reader that has closed the pipe, such as `| head`, is not an

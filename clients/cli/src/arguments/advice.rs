@@ -11,6 +11,15 @@ const SUBCOMMAND_TIPS: &[(&[&str], &str)] = &[
         "`lock` and `elect` release the lock or leadership when their command exits; `tenure break` revokes \
          another client's lock",
     ),
+    (
+        &["leader", "lookup", "resolve"],
+        "`tenure show NAME` shows the leader of an election, or the instances of a service",
+    ),
+    (&["depose"], "use `tenure break`, or `tenure transfer` for a planned switchover"),
+    (
+        &["locks", "jobs", "elections", "services", "hosts", "sessions"],
+        "use `tenure ls`, as in `tenure ls services`",
+    ),
     (&["status", "health"], "use `tenure endpoint status` or `tenure endpoint health`"),
     (&["backup", "save", "restore"], "see `tenure snapshot save` and `tenure snapshot restore`"),
     (&["kv"], "omit `kv`: the subcommands are `tenure get`, `tenure put` and `tenure del`"),

@@ -209,7 +209,9 @@ fn documented_commands_parse() {
         for command in
             text.lines().filter_map(|line| line.strip_prefix("$ ")).filter(|line| line.starts_with("tenure "))
         {
-            let words = shell_words::split(command).unwrap();
+            let mut words = shell_words::split(command).unwrap();
+            // A number is a valid token, ID and name.
+            words.iter_mut().filter(|word| word.starts_with('$')).for_each(|variable| *variable = "1".into());
             // The rest belongs to the shell.
             let tenure_args = words
                 .iter()

@@ -1,16 +1,40 @@
 //! Reads the event history, and formats it as rows, JSON and sentences.
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tenure_client::proto::tenure::v1::history_entry::{Kind, State};
 use tenure_client::proto::tenure::v1::history_gap::Cause;
 use tenure_client::proto::tenure::v1::{HistoryEntry, HistoryGap, ListHistoryRequest, ListHistoryResponse};
 use tenure_client::{Client, Error};
 use tonic::Code;
 
+use super::table::{Column, Table};
 use crate::duration::{self, format_utc};
 use crate::failure::Failure;
 
-pub const HEADER: &[&str] = &["STARTED", "DURATION", "KIND", "NAME", "WHO", "TOKEN", "STATE", "REASON"];
+pub const ENTRIES: Table<HistoryEntry> = Table(&[
+    Column::text("STARTED", |entry| json!(format_start(entry))),
+    Column::text("DURATION", |entry| json!(format_length(entry))),
+    Column::both("KIND", "kind", |entry| json!(entry.kind().as_str_name().to_lowercase())),
+    Column::both("NAME", "name", |entry| json!(entry.name)),
+    Column::text("WHO", |entry| json!(who(entry))),
+    Column::text("TOKEN", |entry| json!((entry.token != 0).then_some(entry.token))),
+    Column::both("STATE", "state", |entry| json!(state(entry))),
+    Column::both("REASON", "reason", |entry| json!(entry.reason)),
+    Column::json("id", |entry| json!(entry.id)),
+    Column::json("host", |entry| json!(entry.host)),
+    Column::json("pid", |entry| json!(entry.pid)),
+    Column::json("token", |entry| json!(entry.token)),
+    Column::json("startUnixMs", |entry| json!(entry.start_unix_ms)),
+    Column::json("endUnixMs", |entry| json!(entry.end_unix_ms)),
+    Column::json("approximate", |entry| json!(entry.approximate)),
+    Column::json("revision", |entry| json!(entry.revision)),
+    Column::json("epoch", |entry: &HistoryEntry| json!(entry.epoch))
+        .only(|entry| entry.kind() == Kind::Election),
+    Column::json("slot", |entry: &HistoryEntry| json!(entry.slot)).only(is_run),
+    Column::json("attempt", |entry: &HistoryEntry| json!(entry.attempt)).only(is_run),
+    Column::json("exitCode", |entry: &HistoryEntry| json!(entry.exit_code)).only(is_run),
+]);
+
 /// Maximum number of entries that `why` examines.
 const EXAMINED_MAX: u32 = 1_000;
 /// Maximum number of entries that `why --at` describes.
@@ -49,52 +73,26 @@ pub fn without_grants_of_runs(entries: &[HistoryEntry]) -> impl Iterator<Item = 
         .filter(move |entry| entry.kind() != Kind::Lock || !entries.iter().any(|run| is_run_of(run, entry)))
 }
 
-pub fn row(entry: &HistoryEntry) -> Vec<String> {
-    let is_instance = entry.kind() == Kind::Service;
-    let bound = if entry.approximate { "<" } else { "" };
-    let length = match (entry.start_unix_ms, entry.end_unix_ms) {
-        (start, end) if is_instance && (end == 0 || end == start) => "-".to_owned(),
-        (0, _) => "?".to_owned(),
-        (start, 0) => format!("{}+", duration::format_age(start)),
-        (start, end) => duration::format_seconds(end.saturating_sub(start).max(0) / 1_000),
-    };
-
-    vec![
-        format!("{}{}", if is_instance { bound } else { "" }, format_utc(entry.start_unix_ms)),
-        format!("{}{length}", if is_instance { "" } else { bound }),
-        entry.kind().as_str_name().to_lowercase(),
-        entry.name.clone(),
-        who(entry),
-        if entry.token == 0 { "-".to_owned() } else { entry.token.to_string() },
-        state(entry),
-        entry.reason.clone(),
-    ]
+fn is_run(entry: &HistoryEntry) -> bool {
+    entry.kind() == Kind::Job
 }
 
-pub fn json(entry: &HistoryEntry) -> Value {
-    let mut json = json!({
-        "kind": entry.kind().as_str_name().to_lowercase(),
-        "name": entry.name,
-        "state": state(entry),
-        "reason": entry.reason,
-        "id": entry.id,
-        "host": entry.host,
-        "pid": entry.pid,
-        "token": entry.token,
-        "startUnixMs": entry.start_unix_ms,
-        "endUnixMs": entry.end_unix_ms,
-        "approximate": entry.approximate,
-        "revision": entry.revision,
-    });
+fn format_start(entry: &HistoryEntry) -> String {
+    let bound = if entry.approximate && entry.kind() == Kind::Service { "<" } else { "" };
+    format!("{bound}{}", format_utc(entry.start_unix_ms))
+}
 
-    if entry.kind() == Kind::Election {
-        json["epoch"] = entry.epoch.into();
-    } else if entry.kind() == Kind::Job {
-        json["slot"] = entry.slot.into();
-        json["attempt"] = entry.attempt.into();
-        json["exitCode"] = entry.exit_code.into();
+fn format_length(entry: &HistoryEntry) -> String {
+    let is_instance = entry.kind() == Kind::Service;
+    let bound = if entry.approximate && !is_instance { "<" } else { "" };
+    match (entry.start_unix_ms, entry.end_unix_ms) {
+        (start, end) if is_instance && (end == 0 || end == start) => "-".to_owned(),
+        (0, _) => format!("{bound}?"),
+        (start, 0) => format!("{bound}{}+", duration::format_age(start)),
+        (start, end) => {
+            format!("{bound}{}", duration::format_seconds(end.saturating_sub(start).max(0) / 1_000))
+        }
     }
-    json
 }
 
 /// Describes the gaps. For a name that has entries, omits those of its other kinds.

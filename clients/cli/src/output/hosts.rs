@@ -4,16 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use tenure_client::{Client, Error};
-use tenure_proto::tenure::v1::service_range::Which;
-use tenure_proto::tenure::v1::{
-    Drain, HostDrain, Instance, ListHostDrainsRequest, LookupRequest, Registration, ServiceRange,
-};
+use tenure_proto::tenure::v1::{Drain, HostDrain, Instance, ListHostDrainsRequest, Registration};
 use tenure_recipes::registry::{HostIndex, host_names};
 use tonic::Code;
 
-use crate::duration;
+use super::table::{Column, Listing, Table};
+use crate::{duration, pages};
 
-pub const HEADER: &[&str] = &["HOST", "ALIASES", "INSTANCES", "ROUTABLE", "KEPT-DRAIN"];
+/// Each host has its name.
+const HOSTS: Table<(String, Host)> = Table(&[
+    Column::both("HOST", "name", |(name, _)| json!(name)),
+    Column::text("ALIASES", |(_, host)| join(host.aliases.iter().cloned().collect())),
+    Column::both("INSTANCES", "instances", |(_, host)| json!(host.instances)),
+    Column::both("ROUTABLE", "routable", |(_, host)| json!(host.routable)),
+    Column::text("KEPT-DRAIN", |(_, host)| join(host.drains.iter().map(describe_drain).collect())),
+    Column::json("aliases", |(_, host)| json!(host.aliases)),
+    Column::json("keptDrains", |(_, host)| host.drains.iter().map(drain_json).collect()),
+]);
 
 /// An instance with its host.
 pub struct Placed {
@@ -30,30 +37,22 @@ pub struct Placed {
 
 /// Returns the instances of one service or of all, with the failed ones.
 pub async fn place_instances(client: &Client, service: Option<String>) -> Result<Vec<Placed>, Error> {
-    let services = Some(ServiceRange { which: service.map(Which::Service) });
-    let mut request = LookupRequest { services, detail: true, ..LookupRequest::default() };
     let mut index = HostIndex::default();
     let mut placed = Vec::new();
 
-    loop {
-        let page = client.admin().lookup(request.clone()).await?;
-        for Instance { registration, drain, routable, absent, .. } in page.instances {
-            let registration = registration.unwrap_or_default();
-            let names = host_names(&registration);
-            index.add(&names);
-            placed.push(Placed {
-                registration,
-                drain,
-                is_routable: routable,
-                is_absent: absent,
-                names,
-                host: String::new(),
-            });
-        }
-        request.after = page.next;
-        if request.after.is_none() {
-            break;
-        }
+    let found = pages::instances(client, service.as_deref(), true).await?;
+    for Instance { registration, drain, routable, absent, .. } in found.instances {
+        let registration = registration.unwrap_or_default();
+        let names = host_names(&registration);
+        index.add(&names);
+        placed.push(Placed {
+            registration,
+            drain,
+            is_routable: routable,
+            is_absent: absent,
+            names,
+            host: String::new(),
+        });
     }
 
     for instance in &mut placed {
@@ -79,8 +78,8 @@ struct Host {
     drains: Vec<HostDrain>,
 }
 
-/// Returns the table rows and the JSON of the hosts that have instances or a kept drain.
-pub async fn list(client: &Client, prefix: &str) -> Result<(Vec<Vec<String>>, Vec<Value>), Error> {
+/// Returns the hosts that have instances or a kept drain.
+pub async fn list(client: &Client, prefix: &str) -> Result<Listing, Error> {
     let mut hosts: BTreeMap<String, Host> = BTreeMap::new();
     for instance in place_instances(client, None).await? {
         let host = hosts.entry(instance.host.clone()).or_default();
@@ -96,38 +95,19 @@ pub async fn list(client: &Client, prefix: &str) -> Result<(Vec<Vec<String>>, Ve
     }
 
     hosts.retain(|name, _| !name.is_empty() && name.starts_with(prefix));
-    Ok(hosts.iter().map(|(name, host)| (host.row(name), host.json(name))).unzip())
+    Ok(HOSTS.list(&Vec::from_iter(hosts)))
 }
 
-impl Host {
-    fn row(&self, name: &str) -> Vec<String> {
-        let cell = |items: Vec<String>| if items.is_empty() { "-".to_owned() } else { items.join(", ") };
-        let drains = self.drains.iter().map(|HostDrain { host, service, reason, since_unix_ms }| {
-            let service = if service.is_empty() { "all services" } else { service };
-            let reason = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
-            format!("{service} on {host} for {}{reason}", duration::format_age(*since_unix_ms))
-        });
+fn join(items: Vec<String>) -> Value {
+    if items.is_empty() { Value::Null } else { items.join(", ").into() }
+}
 
-        let aliases = cell(self.aliases.iter().cloned().collect());
-        vec![
-            name.to_owned(),
-            aliases,
-            self.instances.to_string(),
-            self.routable.to_string(),
-            cell(drains.collect()),
-        ]
-    }
+fn describe_drain(HostDrain { host, service, reason, since_unix_ms }: &HostDrain) -> String {
+    let service = if service.is_empty() { "all services" } else { service };
+    let reason = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
+    format!("{service} on {host} for {}{reason}", duration::format_age(*since_unix_ms))
+}
 
-    fn json(&self, name: &str) -> Value {
-        let drains = self.drains.iter().map(|HostDrain { host, service, reason, since_unix_ms }| {
-            json!({ "host": host, "service": service, "reason": reason, "sinceUnixMs": since_unix_ms })
-        });
-        json!({
-            "name": name,
-            "aliases": self.aliases,
-            "instances": self.instances,
-            "routable": self.routable,
-            "keptDrains": drains.collect::<Vec<_>>(),
-        })
-    }
+fn drain_json(HostDrain { host, service, reason, since_unix_ms }: &HostDrain) -> Value {
+    json!({ "host": host, "service": service, "reason": reason, "sinceUnixMs": since_unix_ms })
 }

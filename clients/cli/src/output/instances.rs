@@ -1,34 +1,49 @@
 //! Shows the instances of a service.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use prost::Message;
 use serde_json::{Value, json};
-use tenure_client::proto::tenure::v1::service_range::Which;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, Error};
 use tenure_recipes::Root;
 use tenure_recipes::registry::traffic_shares;
 use tonic::Code;
 
-use crate::duration;
 use crate::failure::Failure;
-use crate::output::{self, escape};
+use crate::output::table::{Column, Table};
+use crate::output::{escape, hex};
+use crate::{duration, pages};
 
 /// Maximum number of instances whose checks are requested at a time.
 const CHECKS_MAX: usize = 10_000;
 
-pub const HEADER: &[&str] = &["INSTANCE", "ENDPOINTS", "HEALTH", "WEIGHT", "ROUTABLE", "STATE"];
+pub const INSTANCES: Table<Instance> = Table(&[
+    Column::both("INSTANCE", "id", |instance| json!(id(instance))),
+    Column::text("ENDPOINTS", |instance| {
+        registration(instance).endpoints.iter().map(format_endpoint).collect()
+    }),
+    Column::both("HEALTH", "health", |instance| json!(health_name(instance.health()))),
+    Column::both("WEIGHT", "weight", |instance| json!(instance.weight)),
+    Column::both("ROUTABLE", "routable", |instance| json!(instance.routable)),
+    Column::text("STATE", |instance| json!(state(instance))),
+    Column::json("endpoints", |instance| {
+        registration(instance).endpoints.iter().map(endpoint_json).collect()
+    }),
+    Column::json("machine", |instance| json!(registration(instance).machine)),
+    Column::json("labels", |instance| json!(registration(instance).labels)),
+    Column::json("version", |instance| json!(registration(instance).version)),
+    Column::json("zone", |instance| json!(registration(instance).zone)),
+    Column::json("note", |instance| json!(instance.note)),
+    Column::json("draining", |instance| json!(instance.drain.is_some())),
+    Column::json("drainReason", |instance| json!(instance.drain.as_ref().map_or("", |drain| &drain.reason))),
+    Column::json("maintenance", |instance| json!(instance.maintenance)),
+    Column::json("stale", |instance| json!(instance.stale)),
+]);
 
 /// Maximum number of instances that [`explain`] names; there may be more.
 const EXPLAINED_MAX: usize = 5;
-
-/// Returns the cell of an optional column.
-type Cell = fn(&Instance) -> String;
-
-/// Columns that `show` adds if any instance has a value for them.
-const OPTIONAL_COLUMNS: [(&str, Cell); 4] =
-    [("HOST", host), ("VERSION", version), ("LABELS", labels), ("NOTE", note)];
 
 /// Returns the registered instances of a service.
 pub async fn list(client: &Client, service: &str) -> Result<Vec<Instance>, Error> {
@@ -37,17 +52,8 @@ pub async fn list(client: &Client, service: &str) -> Result<Vec<Instance>, Error
 
 /// Returns a service's instances with the failed ones, and its mass-loss protection if that is active.
 pub async fn lookup(client: &Client, service: &str) -> Result<(Vec<Instance>, Option<Protection>), Error> {
-    let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
-    let mut request = LookupRequest { services, detail: true, ..LookupRequest::default() };
-    let mut instances = Vec::new();
-    loop {
-        let page = client.admin().lookup(request.clone()).await?;
-        instances.extend(page.instances);
-        match page.next {
-            Some(next) => request.after = Some(next),
-            None => return Ok((instances, page.protections.first().and_then(|entry| entry.protection))),
-        }
-    }
+    let found = pages::instances(client, Some(service), true).await?;
+    Ok((found.instances, found.protections.last().and_then(|entry| entry.protection)))
 }
 
 /// Returns whether an ID is registered, has failed or has saved overrides. Returns true if the user
@@ -60,7 +66,7 @@ pub async fn may_exist(client: &Client, service: &str, id: &str) -> Result<bool,
     }
 
     let (instances, _) = lookup(client, service).await?;
-    Ok(instances.iter().flat_map(|instance| &instance.registration).any(|registration| registration.id == id))
+    Ok(instances.iter().any(|instance| self::id(instance) == id))
 }
 
 /// Returns the IDs that are not among `instances` but will be drained or in maintenance when they
@@ -81,8 +87,8 @@ async fn list_absent(
 
     let mut absent: BTreeMap<String, InstanceOverrides> = response.pairs.iter().filter_map(decode).collect();
     absent.retain(|_, overrides| overrides.drain.is_some() || overrides.maintenance);
-    for registration in instances.iter().filter_map(|instance| instance.registration.as_ref()) {
-        absent.remove(&registration.id);
+    for instance in instances {
+        absent.remove(id(instance));
     }
     Ok(absent)
 }
@@ -96,21 +102,26 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
     }
 
     let checks = latest_checks(client, name, &instances).await?;
-    let mut rows: Vec<Vec<String>> = instances.iter().map(row).collect();
-    let mut objects: Vec<Value> = instances.iter().map(to_json).collect();
-    let mut header = HEADER.to_vec();
-    if !checks.is_empty() {
-        header.push("LATEST-CHECK");
-        for (row, object) in rows.iter_mut().zip(&mut objects) {
-            // The first cell is the instance ID.
-            let check = row.first().and_then(|id| checks.get(id));
-            row.push(check.map_or_else(|| "-".into(), format_check));
+    let checks: Vec<_> = instances.iter().map(|instance| checks.get(id(instance))).collect();
+    let mut listing = INSTANCES.list(&instances);
+    listing
+        .add_optional("LATEST-CHECK", checks.iter().map(|check| check.map(format_check).unwrap_or_default()));
+    listing.add_optional(
+        "HOST",
+        instances.iter().map(|instance| instance.hosts.first().cloned().unwrap_or_default()),
+    );
+    listing.add_optional("VERSION", instances.iter().map(|instance| registration(instance).version.clone()));
+    listing.add_optional("LABELS", instances.iter().map(labels));
+    listing.add_optional("NOTE", instances.iter().map(note));
+
+    let mut objects = std::mem::take(&mut listing.objects);
+    if checks.iter().any(Option::is_some) {
+        for (object, check) in objects.iter_mut().zip(checks) {
             object["check"] = check.map_or(Value::Null, check_json);
         }
     }
-    add_optional_columns(&mut header, &mut rows, &instances);
 
-    let mut text = format!("service {}\n{}", escape(name), output::format_table(&header, rows));
+    let mut text = format!("service {}\n{}", escape(name), listing.text());
     let mut absent_objects = Vec::new();
     for (id, InstanceOverrides { drain, maintenance, .. }) in &absent {
         let state = if *maintenance { "in maintenance" } else { "drained" };
@@ -130,33 +141,18 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
     Ok(Some((text, json)))
 }
 
-/// Appends each of [`OPTIONAL_COLUMNS`] for which any instance has a value. `rows` has one row per
-/// instance, in the same order.
-fn add_optional_columns(header: &mut Vec<&'static str>, rows: &mut [Vec<String>], instances: &[Instance]) {
-    for (title, format_cell) in OPTIONAL_COLUMNS {
-        let cells: Vec<String> = instances.iter().map(format_cell).collect();
-        if cells.iter().all(String::is_empty) {
-            continue;
-        }
-
-        header.push(title);
-        for (row, cell) in rows.iter_mut().zip(cells) {
-            row.push(if cell.is_empty() { "-".into() } else { cell });
-        }
-    }
+fn registration(instance: &Instance) -> &Registration {
+    static NONE: LazyLock<Registration> = LazyLock::new(Registration::default);
+    instance.registration.as_ref().unwrap_or(&NONE)
 }
 
-fn host(instance: &Instance) -> String {
-    instance.hosts.first().cloned().unwrap_or_default()
-}
-
-fn version(instance: &Instance) -> String {
-    instance.registration.as_ref().map(|registration| registration.version.clone()).unwrap_or_default()
+pub fn id(instance: &Instance) -> &str {
+    &registration(instance).id
 }
 
 /// Formats the labels as `KEY=VALUE`, and tags by their name alone.
 fn labels(instance: &Instance) -> String {
-    let labels = instance.registration.iter().flat_map(|registration| &registration.labels);
+    let labels = registration(instance).labels.iter();
     let labels =
         labels.map(|(key, value)| if value.is_empty() { key.clone() } else { format!("{key}={value}") });
     labels.collect::<Vec<_>>().join(",")
@@ -194,7 +190,7 @@ pub fn explain(name: &str, instances: &[Instance], protection: Option<&Protectio
     }
 
     for instance in excluded.iter().take(EXPLAINED_MAX) {
-        let id = instance.registration.as_ref().map_or("", |registration| &registration.id);
+        let id = id(instance);
         let state = if instance.maintenance {
             "in maintenance".to_owned()
         } else if instance.drain.is_some() {
@@ -243,7 +239,7 @@ pub fn protection_json(protection: &Protection) -> Value {
 
 /// Lists the first [`EXPLAINED_MAX`] IDs, and counts the others.
 fn format_ids<'a>(instances: impl Iterator<Item = &'a Instance>) -> String {
-    let mut ids = instances.filter_map(|instance| Some(instance.registration.as_ref()?.id.as_str()));
+    let mut ids = instances.map(id);
     let listed = ids.by_ref().take(EXPLAINED_MAX).collect::<Vec<_>>().join(", ");
     match ids.count() {
         0 => listed,
@@ -289,60 +285,31 @@ fn check_json(check: &LatestCheck) -> Value {
         "health": health_name(check.health()),
         "reason": check.reason,
         "latencyUs": check.latency_us,
-        "member": format!("{:x}", check.member_id),
+        "member": hex(check.member_id),
         "unixMs": check.unix_ms,
     })
 }
 
-/// Returns the cells for the columns of [`HEADER`].
-pub fn row(instance: &Instance) -> Vec<String> {
-    let registration = instance.registration.clone().unwrap_or_default();
-    let endpoints = registration.endpoints.iter().map(|endpoint| {
-        let name = if endpoint.name.is_empty() { String::new() } else { format!("{}=", endpoint.name) };
-        name + &tenure_health::format_authority(&endpoint.host, endpoint.port)
-    });
-    let state = match &instance.drain {
+fn format_endpoint(endpoint: &Endpoint) -> String {
+    let name = if endpoint.name.is_empty() { String::new() } else { format!("{}=", endpoint.name) };
+    name + &tenure_health::format_authority(&endpoint.host, endpoint.port)
+}
+
+fn endpoint_json(endpoint: &Endpoint) -> Value {
+    json!({ "name": endpoint.name, "host": endpoint.host, "port": endpoint.port })
+}
+
+fn state(instance: &Instance) -> &'static str {
+    match &instance.drain {
         _ if instance.absent => "absent",
         Some(drain) if drain.over => "drained",
         Some(_) => "draining",
         None if instance.maintenance => "maintenance",
         None if instance.stale => "stale",
         None => "-",
-    };
-
-    vec![
-        registration.id.clone(),
-        endpoints.collect::<Vec<_>>().join(","),
-        health_name(instance.health()),
-        instance.weight.to_string(),
-        if instance.routable { "yes".into() } else { "no".into() },
-        state.into(),
-    ]
+    }
 }
 
 pub fn health_name(health: Health) -> String {
     health.as_str_name().trim_start_matches("HEALTH_").to_lowercase()
-}
-
-pub fn to_json(instance: &Instance) -> Value {
-    let registration = instance.registration.clone().unwrap_or_default();
-    let endpoint_json =
-        |endpoint: &Endpoint| json!({ "name": endpoint.name, "host": endpoint.host, "port": endpoint.port });
-
-    json!({
-        "id": registration.id,
-        "endpoints": registration.endpoints.iter().map(endpoint_json).collect::<Vec<_>>(),
-        "machine": registration.machine,
-        "labels": registration.labels,
-        "version": registration.version,
-        "zone": registration.zone,
-        "health": health_name(instance.health()),
-        "note": instance.note,
-        "weight": instance.weight,
-        "routable": instance.routable,
-        "draining": instance.drain.is_some(),
-        "drainReason": instance.drain.as_ref().map_or("", |drain| &drain.reason),
-        "maintenance": instance.maintenance,
-        "stale": instance.stale,
-    })
 }

@@ -1,17 +1,40 @@
 //! Reads and formats the latest runs of jobs, which `tenure lock --once-per` records.
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tenure_client::{Client, INVALID_RUN, Run, RunState, end_of_prefix};
 use tenure_recipes::job::Record;
 
+use super::table::{Column, Table};
 use super::{escape, warn};
-use crate::duration;
 use crate::failure::Failure;
+use crate::{duration, pages};
 
-pub const HEADER: &[&str] = &["JOB", "SLOT", "STARTED", "PROCESS", "RESULT"];
-
-/// Number of records per request.
-const PAGE_SIZE: i64 = 500;
+pub const JOBS: Table<LastRun> = Table(&[
+    Column::both("JOB", "name", |job| json!(job.name)),
+    Column::text("SLOT", |job| json!(format_slot(job.run.slot))),
+    Column::text("STARTED", |job| json!(format_started(&job.run))),
+    Column::text("PROCESS", |job| json!(process(&job.run))),
+    Column::text("RESULT", |job| {
+        let mark = if job.is_overdue() { " (overdue)" } else { "" };
+        json!(format_result(&job.run, job.is_interrupted) + mark)
+    }),
+    Column::json("state", |job| json!(state(&job.run, job.is_interrupted))),
+    Column::json("slot", |job| json!(job.run.slot)),
+    Column::json("periodSeconds", |job| json!(job.run.period_s)),
+    Column::json("host", |job| json!(job.run.host)),
+    Column::json("pid", |job| json!(job.run.pid)),
+    Column::json("token", |job| json!(job.run.token)),
+    Column::json("attempt", |job| json!(job.run.attempt)),
+    Column::json("startedUnixMs", |job| json!(job.run.started_unix_ms)),
+    Column::json("finishedUnixMs", |job| json!(job.run.finished_unix_ms)),
+    Column::json("exitCode", |job| json!(job.run.exit_code)),
+    Column::json("error", |job| json!(job.run.error)),
+    Column::json("timeZone", |job| json!(job.run.time_zone)),
+    Column::json("lastSuccessUnixMs", |job| json!(job.run.last_success_unix_ms)),
+    Column::json("failing", |job| json!(job.run.is_failing(job.is_interrupted))),
+    Column::json("overdue", |job| json!(job.is_overdue())),
+    Column::json("overdueUnixMs", |job| json!(job.run.overdue_unix_ms())),
+]);
 
 /// The latest run of the job under one lock.
 pub struct LastRun {
@@ -41,25 +64,18 @@ impl LastRun {
     /// an application may store its own data below `once/`.
     pub async fn list(client: &Client, prefix: &str) -> Result<Vec<LastRun>, Failure> {
         let key_prefix = Run::key("");
-        let mut from = Run::key(prefix).into_bytes();
-        let end = end_of_prefix(&from);
+        let start = Run::key(prefix).into_bytes();
+        let end = end_of_prefix(&start);
 
         let mut jobs = Vec::new();
-        loop {
-            let page = client.kv().get(&from).to(&end).limit(PAGE_SIZE).await?;
-            for pair in &page.pairs {
-                if let Ok(name) = std::str::from_utf8(&pair.key[key_prefix.len()..])
-                    && let Ok(run) = Run::decode(name, &pair.value)
-                {
-                    jobs.push(LastRun::new(client, name, run).await?);
-                }
-            }
-
-            match page.pairs.last() {
-                Some(last) if page.more => from = [&last.key[..], &[0]].concat(),
-                _ => return Ok(jobs),
+        for pair in pages::keys(client, start, &end).await? {
+            if let Ok(name) = std::str::from_utf8(&pair.key[key_prefix.len()..])
+                && let Ok(run) = Run::decode(name, &pair.value)
+            {
+                jobs.push(LastRun::new(client, name, run).await?);
             }
         }
+        Ok(jobs)
     }
 
     /// Queries the cluster to find out whether the run was interrupted.
@@ -75,22 +91,6 @@ impl LastRun {
     /// Returns whether the job is overdue by this machine's clock.
     fn is_overdue(&self) -> bool {
         self.run.is_overdue(duration::now_unix_ms())
-    }
-
-    fn is_failing(&self) -> bool {
-        self.run.is_failing(self.is_interrupted)
-    }
-
-    /// Returns the cells for the columns of [`HEADER`].
-    pub fn row(&self) -> Vec<String> {
-        let mark = if self.is_overdue() { " (overdue)" } else { "" };
-        vec![
-            self.name.clone(),
-            format_slot(self.run.slot),
-            format_started(&self.run),
-            process(&self.run),
-            format_result(&self.run, self.is_interrupted) + mark,
-        ]
     }
 
     /// Returns the lines that `tenure show` prints.
@@ -134,29 +134,6 @@ impl LastRun {
             format_result(&self.run, self.is_interrupted),
             self.last_success()
         )
-    }
-
-    pub fn json(&self) -> Value {
-        let run = &self.run;
-        json!({
-            "name": self.name,
-            "state": state(run, self.is_interrupted),
-            "slot": run.slot,
-            "periodSeconds": run.period_s,
-            "host": run.host,
-            "pid": run.pid,
-            "token": run.token,
-            "attempt": run.attempt,
-            "startedUnixMs": run.started_unix_ms,
-            "finishedUnixMs": run.finished_unix_ms,
-            "exitCode": run.exit_code,
-            "error": run.error,
-            "timeZone": run.time_zone,
-            "lastSuccessUnixMs": run.last_success_unix_ms,
-            "failing": self.is_failing(),
-            "overdue": self.is_overdue(),
-            "overdueUnixMs": run.overdue_unix_ms(),
-        })
     }
 
     fn last_success(&self) -> String {

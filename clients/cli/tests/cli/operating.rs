@@ -361,6 +361,8 @@ fn show_includes_the_latest_remote_check() {
 #[test]
 fn peer_port_as_endpoint_prints_a_hint() {
     let server = tenure_harness::Server::start();
-    let (code, stderr) = run_err(&["get", "x", "--endpoints", &server.launch.peer_url()]);
-    assert!(code == 1 && stderr.contains("may be a peer port"), "{code}: {stderr}");
+    for subcommand in ["get", "show"] {
+        let (code, stderr) = run_err(&[subcommand, "x", "--endpoints", &server.launch.peer_url()]);
+        assert!(code == 1 && stderr.contains("may be a peer port"), "{subcommand}: {code}: {stderr}");
+    }
 }

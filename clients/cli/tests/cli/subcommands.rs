@@ -5,6 +5,8 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
+use crate::fixture::running::until;
+use crate::fixture::single::Single;
 use crate::fixture::{Cluster, free_ports, run_err, run_ok, tenure};
 
 fn json_of(args: &[&str]) -> Value {
@@ -86,7 +88,7 @@ fn watch_warns_when_the_cluster_stops_responding() {
     run_ok(&["put", "k", "one", "--endpoints", &endpoint]);
 
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-    command.args(["watch", "k", "--from", "1", "--timeout", "1s", "--endpoints", &endpoint]);
+    command.args(["watch", "k", "--from", "1", "--endpoints", &endpoint]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut events = BufReader::new(child.stdout.take().unwrap()).lines();
     assert!(events.next().unwrap().unwrap().ends_with("put  k = one"));
@@ -181,4 +183,54 @@ fn ui_prints_the_console_search_url() {
 
     assert_eq!(run_ok(&["ui", "app", "--endpoints", endpoint]), format!("http://{endpoint}/ui/#/find/app\n"));
     cluster.stop();
+}
+
+#[test]
+fn likely_subcommands_lead_to_the_right_ones() {
+    for (slip, tip) in [
+        ("leader", "tenure show"),
+        ("lookup", "tenure show"),
+        ("depose", "tenure break"),
+        ("services", "tenure ls"),
+    ] {
+        let (code, stderr) = run_err(&[slip]);
+        assert!(code == 2 && stderr.contains(tip) && !stderr.contains("similar"), "{slip}: {stderr}");
+    }
+}
+
+#[test]
+fn why_says_that_a_name_is_unknown_until_it_was_used() {
+    let member = Single::start(&[]);
+    assert!(member.ok("why nosuch").contains("`tenure ls` lists the names"));
+
+    member.ok("lock nosuch --wait 1d --timeout 1d -- true");
+    until("the grant is in the history", || !member.ok("why nosuch").contains("`tenure ls`"));
+}
+
+#[test]
+fn both_policies_take_both_names_of_the_delay() {
+    let member = Single::start(&[]);
+    assert!(member.ok("policy election db --delay 7s").contains('7'));
+    assert!(member.ok("policy lock db --lock-delay 9s").contains('9'));
+}
+
+#[test]
+fn listings_continue_after_their_first_page() {
+    const JOBS: usize = 1_001;
+    let member = Single::start(&[]);
+    member.ok("lock job --once-per 1d -- true");
+    let record = member.ok("get once/job -o raw");
+
+    let puts: Vec<String> =
+        (1..JOBS).map(|number| format!("--then=put once/job{number} '{record}'")).collect();
+    let address = member.address();
+    for batch in puts.chunks(100) {
+        let mut args = vec!["txn", "--endpoints", &address];
+        args.extend(batch.iter().map(String::as_str));
+        run_ok(&args);
+    }
+    assert_eq!(
+        json_of(&["ls", "jobs", "-o", "json", "--endpoints", &address])["jobs"].as_array().unwrap().len(),
+        JOBS
+    );
 }

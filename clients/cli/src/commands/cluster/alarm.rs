@@ -1,14 +1,16 @@
 //! The `alarm` subcommands, which list and clear alarms.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 
+use crate::commands::Query;
 use crate::connection::{Endpoints, status_failure};
 use crate::failure::Failure;
-use crate::output::{self, Format, print_line};
+use crate::output::table::{Column, Table};
+use crate::output::{self, print_line};
 
 const EXAMPLES: &str = "\
 NOSPACE: the data has reached --quota-backend-bytes, and writes are refused. CORRUPT: members hold different data.
@@ -17,23 +19,19 @@ Examples:
   tenure alarm list
   tenure alarm disarm";
 
+const ALARMS: Table<AlarmMember> = Table(&[
+    Column::both("MEMBER", "member", |alarm| output::hex(alarm.member_id)),
+    Column::both("ALARM", "alarm", |alarm| json!(alarm_name(alarm))),
+]);
+
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub enum Alarm {
     /// List active alarms
     #[command(visible_alias = "list")]
-    Ls(AlarmLs),
+    Ls(Query),
     /// Clear all alarms; resolve their causes first
     Disarm(Disarm),
-}
-
-#[derive(Args)]
-pub struct AlarmLs {
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
-    #[command(flatten)]
-    endpoints: Endpoints,
 }
 
 #[derive(Args)]
@@ -46,13 +44,7 @@ impl Alarm {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
             Alarm::Ls(ls) => {
-                let alarms = request_alarms(&ls.endpoints, AlarmAction::Get).await?;
-                let rows =
-                    alarms.iter().map(|alarm| vec![format!("{:x}", alarm.member_id), alarm_name(alarm)]);
-                let json = alarms.iter().map(
-                    |alarm| json!({ "member": format!("{:x}", alarm.member_id), "alarm": alarm_name(alarm) }),
-                );
-                output::print_all(ls.output, &["MEMBER", "ALARM"], rows.collect(), json.collect::<Value>())
+                ALARMS.list(&request_alarms(&ls.endpoints, AlarmAction::Get).await?).print(ls.output.format)
             }
             Alarm::Disarm(disarm) => {
                 let alarms = request_alarms(&disarm.endpoints, AlarmAction::Deactivate).await?;

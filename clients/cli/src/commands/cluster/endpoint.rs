@@ -14,7 +14,8 @@ use super::member;
 use crate::commands::diagnosis::doctor;
 use crate::connection::{Endpoints, describe_waiting, waiting_reason_of};
 use crate::failure::Failure;
-use crate::output::{self, Format, warn};
+use crate::output::table::{Column, Table};
+use crate::output::{self, Output, warn};
 
 const HEALTH: &str = "\
 A member is healthy if it can serve a linearizable read and no alarm is active. A learner cannot
@@ -53,9 +54,8 @@ pub struct EndpointArgs {
     /// Query all cluster members, not only those in --endpoints
     #[arg(long)]
     cluster: bool,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -118,7 +118,7 @@ impl EndpointArgs {
         let describe =
             |(member, metadata): (_, Option<_>)| describe_status(member, &metadata.unwrap_or_default());
         let (rows, json) = statuses.iter().zip(metadata).map(describe).unzip();
-        output::print_all(self.output, header, rows, Value::Array(json))?;
+        output::print_all(self.output.format, header, rows, Value::Array(json))?;
         require_statuses(&statuses)
     }
 
@@ -151,15 +151,12 @@ impl EndpointArgs {
             statuses.iter().zip(clients).map(|(member, member_client)| Health::check(member, member_client));
         let checks = futures::future::join_all(probes).await;
 
-        let header = &["ENDPOINT", "HEALTHY", "TOOK", "ERROR"];
-        let rows = checks.iter().map(|check| check.table_row()).collect();
-        let json = checks.iter().map(|check| check.json()).collect();
-        output::print_all(self.output, header, rows, Value::Array(json))?;
+        CHECKS.list(&checks).print(self.output.format)?;
 
         require_statuses(&statuses)?;
 
         let failed = checks.iter().filter(|check| check.error.is_some());
-        let unhealthy: Vec<&str> = failed.map(|check| check.address).collect();
+        let unhealthy: Vec<&str> = failed.map(|check| &*check.address).collect();
         if !unhealthy.is_empty() {
             return Err(Failure::failed(format!("not healthy: {}", unhealthy.join(", "))));
         }
@@ -263,17 +260,26 @@ fn describe_errors(errors: &str) -> String {
     described.collect::<Vec<_>>().join("; ")
 }
 
+const CHECKS: Table<Health> = Table(&[
+    Column::both("ENDPOINT", "endpoint", |check| json!(check.address)),
+    Column::both("HEALTHY", "health", |check| json!(check.error.is_none())),
+    Column::text("TOOK", |check| json!(format!("{:.1} ms", check.elapsed_ms))),
+    Column::text("ERROR", |check| json!(check.error.as_deref().map(describe_errors).unwrap_or_default())),
+    Column::json("tookMs", |check| json!(check.elapsed_ms)),
+    Column::json("error", |check| json!(check.error)),
+]);
+
 /// The result of one member's health check.
-struct Health<'a> {
-    address: &'a str,
-    elapsed: Duration,
+struct Health {
+    address: String,
+    elapsed_ms: f64,
     /// The reason why the member is not healthy.
     error: Option<String>,
 }
 
-impl Health<'_> {
+impl Health {
     /// Checks that a member reports no errors and can serve a linearizable read.
-    async fn check(member: &MemberStatus, member_client: Client) -> Health<'_> {
+    async fn check(member: &MemberStatus, member_client: Client) -> Health {
         let started = Instant::now();
         let error = match &member.status {
             Err(error) => Some(error.to_string()),
@@ -289,22 +295,6 @@ impl Health<'_> {
             },
         };
 
-        Health { address: &member.address, elapsed: started.elapsed(), error }
-    }
-
-    fn table_row(&self) -> Vec<String> {
-        let healthy = if self.error.is_none() { "yes" } else { "no" };
-        let elapsed = format!("{:.1} ms", self.elapsed.as_secs_f64() * 1e3);
-        let error = self.error.as_deref().map(describe_errors).unwrap_or_default();
-        vec![self.address.to_owned(), healthy.into(), elapsed, error]
-    }
-
-    fn json(&self) -> Value {
-        json!({
-            "endpoint": self.address,
-            "health": self.error.is_none(),
-            "tookMs": self.elapsed.as_secs_f64() * 1e3,
-            "error": self.error,
-        })
+        Health { address: member.address.clone(), elapsed_ms: started.elapsed().as_secs_f64() * 1e3, error }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use futures::future::join_all;
-use serde_json::{Value, json};
+use serde_json::json;
 use tenure_client::proto::etcdserverpb::Member as MemberInfo;
 use tenure_client::proto::etcdserverpb::{MemberListRequest, MemberListResponse};
 use tenure_client::{Client, Error};
@@ -14,10 +14,12 @@ use tenure_data::urls::Address;
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tonic::Response;
 
+use crate::commands::Query;
 use crate::commands::diagnosis::doctor;
 use crate::connection::{Endpoints, describe_waiting};
 use crate::failure::Failure;
-use crate::output::{self, Format, print_line, warn};
+use crate::output::table::{Column, Table};
+use crate::output::{self, print_line, warn};
 
 /// Time limit for each call that reads a member's own list.
 const OWN_LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -26,11 +28,21 @@ const OWN_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const UPDATE_LISTS: &str = "after the last change, update --initial-cluster on all members, because a restore \
                             depends on it; `tenure doctor` prints the value";
 
+const MEMBERS: Table<MemberInfo> = Table(&[
+    Column::both("ID", "id", |member| output::hex(member.id)),
+    Column::text("NAME", |member| json!(if member.name.is_empty() { "(not started)" } else { &member.name })),
+    Column::both("PEER-URLS", "peerUrls", |member| json!(member.peer_urls)),
+    Column::both("CLIENT-URLS", "clientUrls", |member| json!(member.client_urls)),
+    Column::text("ROLE", |member| json!(if member.is_learner { "learner" } else { "voter" })),
+    Column::json("name", |member| json!(member.name)),
+    Column::json("learner", |member| json!(member.is_learner)),
+]);
+
 #[derive(Subcommand)]
 pub enum Member {
     /// List the cluster members
     #[command(visible_alias = "list")]
-    Ls(Ls),
+    Ls(Query),
     /// Add a member and print the command that starts it
     Add(Add),
     /// Remove a member
@@ -41,15 +53,6 @@ pub enum Member {
     Update(Update),
     /// Promote a learner to a voting member
     Promote(MemberArgs),
-}
-
-#[derive(Args)]
-pub struct Ls {
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
-    #[command(flatten)]
-    endpoints: Endpoints,
 }
 
 #[derive(Args)]
@@ -88,13 +91,7 @@ pub struct MemberArgs {
 impl Member {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
-            Member::Ls(ls) => {
-                let members = list(&ls.endpoints).await?;
-                let rows = members.iter().map(table_row).collect();
-                let json = members.iter().map(member_json).collect();
-                let header = &["ID", "NAME", "PEER-URLS", "CLIENT-URLS", "ROLE"];
-                output::print_all(ls.output, header, rows, Value::Array(json))
-            }
+            Member::Ls(ls) => MEMBERS.list(&list(&ls.endpoints).await?).print(ls.output.format),
             Member::Add(add) => {
                 for problem in doctor::find_stale_addresses(&add.endpoints).await {
                     warn(&problem);
@@ -262,28 +259,6 @@ pub fn initial_cluster(members: &[MemberInfo], added: u64, name: &str) -> String
         member.peer_urls.iter().map(|url| format!("{}={url}", name_of(member))).collect::<Vec<_>>()
     });
     pairs.collect::<Vec<_>>().join(",")
-}
-
-fn table_row(member: &MemberInfo) -> Vec<String> {
-    let name = if member.name.is_empty() { "(not started)" } else { &member.name };
-    let role = if member.is_learner { "learner" } else { "voter" };
-    vec![
-        format!("{:x}", member.id),
-        name.to_owned(),
-        member.peer_urls.join(","),
-        member.client_urls.join(","),
-        role.to_owned(),
-    ]
-}
-
-fn member_json(member: &MemberInfo) -> Value {
-    json!({
-        "id": format!("{:x}", member.id),
-        "name": member.name,
-        "peerUrls": member.peer_urls,
-        "clientUrls": member.client_urls,
-        "learner": member.is_learner,
-    })
 }
 
 #[cfg(test)]

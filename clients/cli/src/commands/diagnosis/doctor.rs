@@ -24,7 +24,7 @@ use self::survey::{Member, Overview};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::problems::with_age;
-use crate::output::{self, Format, escape};
+use crate::output::{self, Format, Output, escape};
 
 const HELP: &str = "\
 Reads the status and the metrics of every member, also without a quorum, and changes nothing. The
@@ -65,9 +65,8 @@ pub struct Doctor {
     /// Do not report late, overdue or failed jobs
     #[arg(long)]
     ignore_jobs: bool,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -81,7 +80,7 @@ impl Doctor {
         let (findings, others) = self.examine(&overview, &listed);
         let clusters = overview.clusters.iter().filter(|survey| !survey.members.is_empty());
 
-        match self.output {
+        match self.output.format {
             Format::Table => {
                 output::print_line(&format_report(&overview, &findings, &others, &listed.incomplete))?;
                 if listed.is_restricted {

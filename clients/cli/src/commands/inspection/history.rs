@@ -1,16 +1,13 @@
 //! The subcommand `history`, which lists grants, terms, job runs and changes of instances.
 
 use clap::{Args, ValueEnum};
-use serde_json::Value;
-use tenure_client::proto::tenure::v1::{
-    ElectionTerm, ListHistoryRequest, ListHistoryResponse, election_term, history_entry,
-};
+use tenure_client::proto::tenure::v1::{ListHistoryRequest, ListHistoryResponse, history_entry};
 
 use super::denials::Denials;
-use super::ls::{leader_id, term_json};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Format, events};
+use crate::output::elections::TERMS;
+use crate::output::{self, Format, Output, events};
 use crate::{duration, moment};
 
 const EXAMPLES: &str = "\
@@ -43,9 +40,8 @@ pub struct History {
     /// Maximum number of entries to show, newest first
     #[arg(long, value_name = "N", default_value_t = 50)]
     limit: i64,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -87,12 +83,12 @@ impl History {
 
         match history {
             Some(history) if terms.is_empty() => self.print_entries(&history),
-            Some(history) if !history.entries.is_empty() && self.output == Format::Table => {
-                self.print_terms(&terms)?;
+            Some(history) if !history.entries.is_empty() && self.output.format == Format::Table => {
+                TERMS.list(&terms).print(self.output.format)?;
                 output::print_line("")?;
                 self.print_entries(&history)
             }
-            _ => self.print_terms(&terms),
+            _ => TERMS.list(&terms).print(self.output.format),
         }
     }
 
@@ -120,11 +116,10 @@ impl History {
     fn print_entries(&self, history: &ListHistoryResponse) -> Result<(), Failure> {
         let mut all = events::without_grants_of_runs(&history.entries);
         let shown = all.by_ref().take(usize::try_from(self.limit.max(1)).unwrap_or(usize::MAX));
-        let (rows, json) = shown.map(|entry| (events::row(entry), events::json(entry))).unzip();
-        output::print_all(self.output, events::HEADER, rows, Value::Array(json))?;
+        events::ENTRIES.list(shown).print(self.output.format)?;
 
         for note in events::gap_notes(history, self.name.is_some()) {
-            match self.output {
+            match self.output.format {
                 Format::Table => output::print_line(&note)?,
                 Format::Json => output::warn(&note),
             }
@@ -133,42 +128,5 @@ impl History {
             output::warn("there are older entries; raise --limit, or pass --until");
         }
         Ok(())
-    }
-
-    fn print_terms(&self, terms: &[ElectionTerm]) -> Result<(), Failure> {
-        let row = |term: &ElectionTerm| {
-            let end = match term.end() {
-                election_term::End::Running => "(current)".to_owned(),
-                end => end.as_str_name().to_lowercase().replace('_', " "),
-            };
-            vec![
-                term.epoch.to_string(),
-                leader_id(term),
-                term.token.to_string(),
-                end,
-                term.note.clone(),
-                duration::format_utc(term.start_unix_ms),
-                term_length(term),
-            ]
-        };
-
-        let rows = terms.iter().map(row).collect();
-        let json = terms.iter().map(term_json).collect();
-        output::print_all(
-            self.output,
-            &["EPOCH", "LEADER", "TOKEN", "ENDED", "NOTE", "STARTED", "DURATION"],
-            rows,
-            Value::Array(json),
-        )
-    }
-}
-
-/// Formats how long a term lasted, or has lasted so far. Returns `?` if a time was not recorded.
-fn term_length(term: &ElectionTerm) -> String {
-    match (term.end(), term.start_unix_ms, term.end_unix_ms) {
-        (election_term::End::Running, start, _) => duration::format_age(start),
-        (_, 0, _) | (_, _, 0) => "?".into(),
-        // The two times may come from the clocks of different members.
-        (_, start, end) => duration::format_seconds(end.saturating_sub(start).max(0) / 1_000),
     }
 }

@@ -16,7 +16,7 @@ use crate::connection::Endpoints;
 use crate::duration;
 use crate::failure::Failure;
 use crate::labels::parse_label;
-use crate::output::{self, Field, Format};
+use crate::output::{self, Field, Format, Output};
 
 const LOCK: &str = "\
 Without flags, prints the current policy.
@@ -65,14 +65,13 @@ pub struct Lock {
     #[arg(long, value_name = "N")]
     capacity: Option<u32>,
     /// Time for which the lock stays unavailable after a holder is lost
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long, alias = "lock-delay", value_name = "DURATION", value_parser = duration::parse)]
     delay: Option<Duration>,
     /// Maximum length of the queue; 0 means 100,000
     #[arg(long, value_name = "N")]
     queue_max: Option<u32>,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -86,7 +85,7 @@ pub struct Election {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     settle: Option<Duration>,
     /// Delay before the next election after a leader is lost
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long, visible_alias = "delay", value_name = "DURATION", value_parser = duration::parse)]
     lock_delay: Option<Duration>,
     /// Minimum term length before a higher-priority candidate can preempt the leader
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
@@ -107,9 +106,8 @@ pub struct Election {
     /// Remove all required labels
     #[arg(long, conflicts_with = "required_label")]
     no_required_labels: bool,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -173,9 +171,8 @@ pub struct Service {
     /// Remove the health check; remote instances are then marked as lost
     #[arg(long, conflicts_with_all = ["check", "check_endpoint", "check_every", "check_timeout"])]
     no_check: bool,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -213,10 +210,10 @@ impl Lock {
             with_default(
                 Field::new("queueMax", "maximum queue length", policy.queue_max),
                 default_queue_max,
-                self.output,
+                self.output.format,
             ),
         ];
-        output::print(self.output, fields)
+        output::print(self.output.format, fields)
     }
 }
 
@@ -247,7 +244,7 @@ impl Election {
             policy = admin.election_policy(request(Some(policy))).await?.policy.unwrap_or_default();
         }
 
-        output::print(self.output, election_fields(&policy, self.output))
+        output::print(self.output.format, election_fields(&policy, self.output.format))
     }
 }
 
@@ -273,9 +270,9 @@ impl Service {
             set_service(&client, &self.name, policy.clone(), revision).await?;
         }
 
-        let mut fields = service_fields(&policy, self.output);
+        let mut fields = service_fields(&policy, self.output.format);
         fields.extend(check_fields(policy.check.as_ref()));
-        output::print(self.output, fields)
+        output::print(self.output.format, fields)
     }
 
     /// Applies `--no-check` and the `--check*` flags to the policy's health check.

@@ -7,12 +7,13 @@ use tenure_client::proto::tenure::v1::*;
 use tenure_recipes::election::ineligible_reason;
 
 use super::denials::Denials;
-use super::ls::{holder_json, leader_id, leader_value, lock_json, term_json};
 use super::why;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::jobs::LastRun;
-use crate::output::{self, Format, escape, instances, print_json, print_line, problems};
+use crate::output::elections::{CANDIDATES, TERMS, leader_id, leader_value};
+use crate::output::jobs::{JOBS, LastRun};
+use crate::output::locks::{self, HOLDERS, LOCKS};
+use crate::output::{Format, Output, escape, instances, print_json, print_line, problems};
 use crate::{duration, labels};
 
 const SHOW: &str = "\
@@ -28,9 +29,8 @@ Examples:
 pub struct Show {
     /// The name of a lock, an election or a service
     name: String,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -77,7 +77,7 @@ impl Show {
             return Err(Failure::failed(format!("no lock, election or service named {}{note}", self.name)));
         }
 
-        match self.output {
+        match self.output.format {
             Format::Json => {
                 let object: serde_json::Map<String, Value> =
                     sections.into_iter().map(|section| (section.kind.to_owned(), section.json)).collect();
@@ -107,32 +107,19 @@ async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Va
 
     let mut text = format!("lock {}\n", escape(name));
     text.push_str(&if is_free { "free".to_owned() } else { lock_text(&state, &summary) });
-    let mut json = lock_json(&summary);
-    json["holders"] = state.holders.iter().map(holder_json).collect();
-    json["waiters"] = queue_json(&state.waiters);
+    let mut json = LOCKS.object(&summary);
+    json["holders"] = HOLDERS.array(&state.holders);
+    json["waiters"] = locks::queue(&state.waiters).objects.into();
 
     if let Some(last_run) = last_run {
         text.push_str(&format!("\n\n{}", last_run.text()));
-        json["lastRun"] = last_run.json();
+        json["lastRun"] = JOBS.object(&last_run);
     }
     Ok(Some((text, json)))
 }
 
 /// Formats the delay, the holders and the queue of a lock that is not free.
 fn lock_text(state: &InspectLockResponse, summary: &LockSummary) -> String {
-    let holders = state.holders.iter().map(|holder| {
-        let holder_name = labels::display_name(&holder.labels, &holder.owner_id);
-        let token = holder.token.to_string();
-        let since = duration::format_age(holder.since_unix_ms);
-        vec![
-            holder_name,
-            format!("{:x}", holder.session_id),
-            token,
-            since,
-            duration::format_seconds(holder.remaining_s),
-        ]
-    });
-
     let mut text = String::new();
     if let Some(delay) = &summary.delay {
         let remaining = duration::format_seconds(delay.remaining_s);
@@ -144,13 +131,10 @@ fn lock_text(state: &InspectLockResponse, summary: &LockSummary) -> String {
     for holder in &summary.revoked {
         text.push_str(&format!("{}\n", escape(&why::describe_revoked(holder))));
     }
-    text.push_str(&output::format_table(
-        &["HOLDER", "SESSION", "TOKEN", "HELD", "LEASE-LEFT"],
-        holders.collect(),
-    ));
+    text.push_str(&HOLDERS.list(&state.holders).text());
     if !state.waiters.is_empty() {
         text.push_str("\n\n");
-        text.push_str(&queue_table(&state.waiters));
+        text.push_str(&locks::queue(&state.waiters).text());
     }
     text
 }
@@ -158,35 +142,6 @@ fn lock_text(state: &InspectLockResponse, summary: &LockSummary) -> String {
 pub async fn inspect_lock(client: &Client, name: &str) -> Result<InspectLockResponse, Failure> {
     let request = InspectLockRequest { name: name.to_owned(), limit: 1_000 };
     Ok(client.admin().inspect_lock(request).await?)
-}
-
-pub fn queue_table(waiters: &[LockWaiter]) -> String {
-    let rows = waiters.iter().enumerate().map(|(position, waiter)| {
-        let requested = waiter.locks.iter().map(|spec| match spec.mode() {
-            LockMode::Exclusive => spec.name.clone(),
-            LockMode::Shared => format!("{} (shared)", spec.name),
-            LockMode::Permits => format!("{} ({} permits)", spec.name, spec.permits.max(1)),
-        });
-        vec![
-            (position + 1).to_string(),
-            labels::display_name(&waiter.labels, &waiter.owner_id),
-            duration::format_age(waiter.since_unix_ms),
-            requested.collect::<Vec<_>>().join(", "),
-        ]
-    });
-    output::format_table(&["POSITION", "WAITER", "WAITED", "REQUESTED"], rows.collect())
-}
-
-pub fn queue_json(waiters: &[LockWaiter]) -> Value {
-    let to_json = |waiter: &LockWaiter| {
-        json!({
-            "session": format!("{:x}", waiter.session_id),
-            "owner": waiter.owner_id,
-            "labels": waiter.labels,
-            "sinceUnixMs": waiter.since_unix_ms,
-        })
-    };
-    waiters.iter().map(to_json).collect()
 }
 
 /// Returns the election as text and JSON, or `None` if it has never had a leader and has no
@@ -200,7 +155,7 @@ async fn describe_election(client: &Client, name: &str) -> Result<Option<(String
     let mut text = leadership_text(name, &state);
     if !state.candidates.is_empty() {
         text.push_str("\n\n");
-        text.push_str(&candidate_table(&state.candidates));
+        text.push_str(&CANDIDATES.list(&state.candidates).text());
     }
 
     let ineligible = state.candidates.iter().filter(|candidate| !candidate.ineligible_reason.is_empty());
@@ -208,7 +163,7 @@ async fn describe_election(client: &Client, name: &str) -> Result<Option<(String
     let json = json!({
         "vacant": state.vacant,
         "pause": state.pause().as_str_name(),
-        "term": state.term.as_ref().map(term_json),
+        "term": state.term.as_ref().map(|term| TERMS.object(term)),
         "candidates": state.candidates.iter().map(|candidate| candidate.id.clone()).collect::<Vec<_>>(),
         "ineligible": ineligible.collect::<Vec<_>>(),
         "handoverTo": state.handover.as_ref().map(|handover| handover.to_candidate_id.clone()),
@@ -237,22 +192,6 @@ fn leadership_text(name: &str, state: &ElectionLeaderResponse) -> String {
         text.push_str(&format!("\nhandover to {} requested", escape(&handover.to_candidate_id)));
     }
     text
-}
-
-/// Formats the waiting candidates as a table.
-fn candidate_table(candidates: &[Candidate]) -> String {
-    let rows = candidates.iter().map(|candidate| {
-        let reason = &candidate.ineligible_reason;
-        let eligible = if reason.is_empty() { "yes".to_owned() } else { format!("no ({reason})") };
-        vec![
-            candidate.id.clone(),
-            candidate.priority.to_string(),
-            candidate.rank.to_string(),
-            eligible,
-            candidate.value.clone(),
-        ]
-    });
-    output::format_table(&["CANDIDATE", "PRIORITY", "RANK", "ELIGIBLE", "VALUE"], rows.collect())
 }
 
 pub async fn inspect_election(client: &Client, name: &str) -> Result<ElectionLeaderResponse, Failure> {

@@ -16,12 +16,14 @@ use tenure_client::proto::tenure::v1::watch_instances_response::Event;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, ObserverEvent};
 
-use super::ls::{LOCK_HEADER, leader_id, leader_value, lock_json, lock_row, term_json};
 use super::show::inspect_lock;
 use crate::commands::keys::{key_bytes, pair_json};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Format, instances, print_json, print_line, warn};
+use crate::output::elections::{TERMS, format_end, leader_id, leader_value};
+use crate::output::instances::{self, INSTANCES};
+use crate::output::locks::LOCKS;
+use crate::output::{self, Format, Output, print_json, print_line, warn};
 
 /// Interval of the calls that detect an outage.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
@@ -63,9 +65,8 @@ pub struct Watch {
     /// Watch the instances of a service
     #[arg(long, value_name = "NAME", conflicts_with_all = ["key", "locks", "election"])]
     service: Option<String>,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -126,7 +127,7 @@ impl Watch {
                 let revision = change.revision;
                 let key = output::escape_bytes(&pair.key);
 
-                let line = match self.output {
+                let line = match self.output.format {
                     Format::Json if is_put => {
                         output::json_line(&json!({ "revision": revision, "put": pair_json(&pair) }))
                     }
@@ -145,7 +146,7 @@ impl Watch {
 
     /// Returns whether the output is a table that is redrawn.
     fn is_interactive(&self) -> bool {
-        self.output == Format::Table && std::io::stdout().is_terminal()
+        self.output.format == Format::Table && std::io::stdout().is_terminal()
     }
 
     /// Watches all locks whose names start with `prefix`. If this user may read only the lock with
@@ -192,7 +193,7 @@ impl Watch {
             }
 
             for lock in response.locks {
-                self.print_lock(&lock)?;
+                self.print_change(&LOCKS.line(self.output.format, &lock))?;
                 let is_free = lock.holder_count == 0 && lock.waiter_count == 0 && lock.delay.is_none();
                 if is_free {
                     locks.remove(&lock.name);
@@ -203,21 +204,14 @@ impl Watch {
 
             has_full_state |= response.complete;
             if has_full_state && self.is_interactive() {
-                redraw(&output::format_table(LOCK_HEADER, locks.values().map(lock_row).collect()))?;
+                redraw(&LOCKS.list(locks.values()).text())?;
             }
         }
     }
 
-    /// Prints the new state of a lock on one line, unless the output is a table that is redrawn.
-    fn print_lock(&self, lock: &LockSummary) -> Result<(), Failure> {
-        if self.is_interactive() {
-            return Ok(());
-        }
-        let line = match self.output {
-            Format::Json => output::json_line(&lock_json(lock)),
-            Format::Table => output::format_row(&lock_row(lock)),
-        };
-        print_line(&line)
+    /// Prints a line, unless the output is a table that is redrawn.
+    fn print_change(&self, line: &str) -> Result<(), Failure> {
+        if self.is_interactive() { Ok(()) } else { print_line(line) }
     }
 
     /// Observes an election and prints one line per event.
@@ -225,7 +219,7 @@ impl Watch {
         let mut observer = client.election(name).observe();
         loop {
             let event = observer.next().await?;
-            if self.output == Format::Json {
+            if self.output.format == Format::Json {
                 print_json(&election_json(&event))?;
                 continue;
             }
@@ -241,7 +235,7 @@ impl Watch {
                     )
                 }
                 ObserverEvent::Ended(term) => {
-                    let cause = term.end().as_str_name().to_lowercase().replace('_', " ");
+                    let cause = format_end(term);
                     format!("epoch {}  ended: {cause} {}", term.epoch, term.note).trim_end().to_owned()
                 }
                 ObserverEvent::Proclaimed(proclamation) => {
@@ -277,7 +271,9 @@ impl Watch {
             match event {
                 Some(Event::SnapshotPart(part)) => {
                     snapshot.extend(
-                        part.instances.into_iter().map(|instance| (instance_id(&instance), instance)),
+                        part.instances
+                            .into_iter()
+                            .map(|instance| (instances::id(&instance).to_owned(), instance)),
                     );
                     continue;
                 }
@@ -287,13 +283,13 @@ impl Watch {
                     }
                     instances = std::mem::take(&mut snapshot);
                     for instance in instances.values() {
-                        self.print_instance(instance)?;
+                        self.print_change(&INSTANCES.line(self.output.format, instance))?;
                     }
                 }
                 Some(Event::Delta(delta)) => {
                     for instance in delta.upserts {
-                        self.print_instance(&instance)?;
-                        instances.insert(instance_id(&instance), instance);
+                        self.print_change(&INSTANCES.line(self.output.format, &instance))?;
+                        instances.insert(instances::id(&instance).to_owned(), instance);
                     }
                     for removal in delta.removals {
                         self.print_removal(&removal.id)?;
@@ -304,41 +300,23 @@ impl Watch {
             }
 
             if self.is_interactive() {
-                redraw(&output::format_table(
-                    instances::HEADER,
-                    instances.values().map(instances::row).collect(),
-                ))?;
+                redraw(&INSTANCES.list(instances.values()).text())?;
             }
         }
     }
 
-    /// Prints that an instance was removed, unless the output is a redrawn table.
     fn print_removal(&self, id: &str) -> Result<(), Failure> {
-        match self.output {
-            _ if self.is_interactive() => Ok(()),
-            Format::Json => print_line(&output::json_line(&json!({ "removed": id }))),
-            Format::Table => print_line(&format!("{}  removed", output::escape(id))),
-        }
+        self.print_change(&match self.output.format {
+            Format::Json => output::json_line(&json!({ "removed": id })),
+            Format::Table => format!("{}  removed", output::escape(id)),
+        })
     }
-
-    /// Prints a new or changed instance, unless the output is a redrawn table.
-    fn print_instance(&self, instance: &Instance) -> Result<(), Failure> {
-        match self.output {
-            _ if self.is_interactive() => Ok(()),
-            Format::Json => print_json(&instances::to_json(instance)),
-            Format::Table => print_line(&output::format_row(&instances::row(instance))),
-        }
-    }
-}
-
-fn instance_id(instance: &Instance) -> String {
-    instance.registration.as_ref().map(|registration| registration.id.clone()).unwrap_or_default()
 }
 
 fn election_json(event: &ObserverEvent) -> serde_json::Value {
     match event {
-        ObserverEvent::Started(term) => json!({ "started": term_json(term) }),
-        ObserverEvent::Ended(term) => json!({ "ended": term_json(term) }),
+        ObserverEvent::Started(term) => json!({ "started": TERMS.object(term) }),
+        ObserverEvent::Ended(term) => json!({ "ended": TERMS.object(term) }),
         ObserverEvent::Proclaimed(proclamation) => {
             json!({ "proclaimed": proclamation.value, "epoch": proclamation.epoch })
         }

@@ -11,10 +11,10 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::denials::Denials;
-use super::ls::{leader_id, leader_value};
 use super::show::{inspect_election, inspect_lock, leader_process};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
+use crate::output::elections::{leader_id, leader_value};
 use crate::output::jobs::LastRun;
 use crate::output::{escape, events, instances, print_line, problems};
 use crate::{duration, labels, moment};
@@ -26,6 +26,10 @@ const EXAMPLES: &str = "\
 Examples:
   tenure why jobs/nightly
   tenure why db/schema --at 03:00";
+
+/// Follows the report of a free lock if nothing else was found, because any misspelt name is a free lock.
+const UNKNOWN_NAME: &str =
+    "No election, service, job or earlier grant of this name was found; `tenure ls` lists the names in use.";
 
 /// Maximum number of holders that the paragraph names; there may be more.
 const LISTED_HOLDERS_MAX: usize = 3;
@@ -75,6 +79,7 @@ impl Why {
         let is_free = lock.as_ref().is_some_and(|lock| lock.holders.is_empty());
         // If the name is that of something else, a free lock is not mentioned.
         let is_other = !paragraphs.is_empty() || problems.iter().any(|problem| problem.kind != "job");
+        let is_unused = !is_other && lock.as_ref().is_some_and(|lock| !is_in_use(lock));
         if let Some(lock) = lock.filter(|lock| !is_other || is_in_use(lock)) {
             paragraphs.push(explain_lock(&self.name, &lock));
         }
@@ -89,6 +94,9 @@ impl Why {
         paragraphs.extend(job.as_ref().map(LastRun::explain));
         paragraphs.extend(problems.iter().map(problems::describe));
         paragraphs.extend(events::explain_past(&client, &self.name).await?);
+        if is_unused && paragraphs.len() == 1 {
+            paragraphs.push(UNKNOWN_NAME.to_owned());
+        }
         print_paragraphs(&paragraphs)
     }
 }

@@ -15,6 +15,7 @@ use super::{key_bytes, pair_json};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Columns, print_line};
+use crate::pages;
 
 const EXAMPLES: &str = "\
 For a single key, prints its value, or exits with 1 if the key does not exist. For a range, prints a
@@ -165,14 +166,12 @@ impl Get {
             printer.print_page(&response.pairs)?;
             remaining -= limit;
 
-            let has_next_page = response.more && (self.limit == 0 || remaining > 0);
-            let last = match response.pairs.last() {
-                Some(last) if has_next_page => last,
-                _ => return printer.finish(),
+            let Some(next) = pages::next_key(&response).filter(|_| self.limit == 0 || remaining > 0) else {
+                return printer.finish();
             };
 
-            // Continue at the smallest key after `last`, and at the revision of the first page.
-            from = [&last.key[..], &[0]].concat();
+            // Continue at the revision of the first page.
+            from = next;
             if revision == 0 {
                 revision = response.revision;
             }

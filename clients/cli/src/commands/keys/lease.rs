@@ -4,10 +4,12 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use crate::arguments::parse_id;
+use crate::commands::Query;
 use crate::connection::Endpoints;
 use crate::duration;
 use crate::failure::Failure;
-use crate::output::{self, Field, Format, print_line};
+use crate::output::table::Listing;
+use crate::output::{self, Field, Format, Output, print_line};
 
 #[derive(Subcommand)]
 pub enum Lease {
@@ -22,7 +24,7 @@ pub enum Lease {
     Show(LeaseArgs),
     /// List all leases
     #[command(visible_alias = "list")]
-    Ls(Ls),
+    Ls(Query),
 }
 
 #[derive(Args)]
@@ -39,18 +41,8 @@ pub struct LeaseArgs {
     /// Lease ID in hexadecimal
     #[arg(value_parser = parse_id)]
     id: i64,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
     #[command(flatten)]
-    endpoints: Endpoints,
-}
-
-#[derive(Args)]
-pub struct Ls {
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -80,9 +72,7 @@ impl Lease {
             Lease::Show(args) => args.show().await,
             Lease::Ls(ls) => {
                 let ids = ls.endpoints.client()?.leases().list().await?;
-                let rows = ids.iter().map(|id| vec![format!("{id:x}")]).collect();
-                let json = ids.iter().map(|id| Value::from(format!("{id:x}"))).collect();
-                output::print_all(ls.output, &["LEASE"], rows, Value::Array(json))
+                Listing::of_names("LEASE", ids.iter().map(|id| format!("{id:x}"))).print(ls.output.format)
             }
         }
     }
@@ -93,7 +83,7 @@ impl LeaseArgs {
         let lease = self.endpoints.client()?.leases().time_to_live(self.id).await?;
         let lease = lease.ok_or_else(|| not_found(self.id))?;
 
-        let keys = match self.output {
+        let keys = match self.output.format {
             Format::Json => lease.keys.iter().map(|key| output::bytes_json(key)).collect::<Value>(),
             Format::Table => {
                 let keys: Vec<String> = lease.keys.iter().map(|key| output::escape_bytes(key)).collect();
@@ -107,7 +97,7 @@ impl LeaseArgs {
             Field::new("granted", "granted TTL", lease.granted_s).note("s"),
             Field::new("keys", "keys", keys),
         ];
-        output::print(self.output, fields)
+        output::print(self.output.format, fields)
     }
 }
 

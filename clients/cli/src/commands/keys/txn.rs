@@ -17,7 +17,7 @@ use self::grammar::{Keys, Operation};
 use super::{GuardArgs, pair_json};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Format, print_json, print_line};
+use crate::output::{self, Format, Output, print_json, print_line};
 
 const EXAMPLES: &str = "\
 Conditions: absent(KEY), present(KEY), or one of value(KEY), version(KEY), created(KEY),
@@ -49,9 +49,8 @@ pub struct Txn {
     /// Operation to run otherwise; repeatable
     #[arg(long = "else", value_name = "OPERATION")]
     otherwise: Vec<OsString>,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     guarded: GuardArgs,
     #[command(flatten)]
@@ -86,7 +85,7 @@ impl Txn {
     }
 
     fn print(&self, outcome: &Outcome) -> Result<(), Failure> {
-        if self.output == Format::Json {
+        if self.output.format == Format::Json {
             let responses: Vec<Value> = outcome.responses.iter().map(response_json).collect();
             let json = json!({ "succeeded": outcome.succeeded, "revision": outcome.revision, "responses": responses });
             return print_json(&json);

@@ -20,7 +20,7 @@ use tenure_client::Error;
 use super::key_bytes;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Format, print_line, warn};
+use crate::output::{self, Format, Output, print_line, warn};
 use plan::{Action, Step};
 use scope::Scope;
 
@@ -58,9 +58,8 @@ pub struct Undo {
     /// Write the changes instead of only listing them
     #[arg(short, long)]
     yes: bool,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -83,14 +82,14 @@ impl Undo {
             )));
         }
 
-        if self.output == Format::Table {
+        if self.output.format == Format::Table {
             let rows = steps.iter().map(table_row).collect();
             print_line(&output::format_table(&["ACTION", "KEY", "DETAIL"], rows))?;
         }
         let written_at =
             if self.yes { apply::write(&client, &mut steps, revision).await? } else { Vec::new() };
 
-        match self.output {
+        match self.output.format {
             Format::Table => print_line(&self.summary(&steps, &written_at))?,
             Format::Json => {
                 let keys: Vec<Value> = steps.iter().map(step_json).collect();

@@ -2,10 +2,10 @@
 
 use clap::Args;
 
-use crate::commands::inspection::show::{inspect_lock, queue_json, queue_table};
+use crate::commands::inspection::show::inspect_lock;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{Format, print_json, print_line};
+use crate::output::{Output, locks};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -16,9 +16,8 @@ Examples:
 pub struct Queue {
     /// The lock's name
     name: String,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -26,9 +25,6 @@ pub struct Queue {
 impl Queue {
     pub async fn run(self) -> Result<(), Failure> {
         let state = inspect_lock(&self.endpoints.client()?, &self.name).await?;
-        match self.output {
-            Format::Json => print_json(&queue_json(&state.waiters)),
-            Format::Table => print_line(&queue_table(&state.waiters)),
-        }
+        locks::queue(&state.waiters).print(self.output.format)
     }
 }

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use tenure_client::proto::etcdserverpb::{AuthDisableRequest, AuthEnableRequest, AuthStatusRequest};
 
-use super::user::OutputArgs;
+use crate::commands::Query;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Field, print_line};
@@ -18,7 +18,7 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub enum Auth {
     /// Show whether authentication is enabled
-    Status(OutputArgs),
+    Status(Query),
     /// Enable authentication; the user root must exist and have the role root
     Enable(ConnectionArgs),
     /// Disable authentication
@@ -40,7 +40,7 @@ impl Auth {
                     Field::new("enabled", "authentication enabled", status.enabled),
                     Field::new("revision", "auth revision", status.auth_revision),
                 ];
-                output::print(args.output, fields)
+                output::print(args.output.format, fields)
             }
             Auth::Enable(args) => {
                 args.endpoints.client()?.users().enable(AuthEnableRequest {}).await?;

@@ -7,15 +7,17 @@ use tenure_client::proto::authpb::Permission;
 use tenure_client::proto::authpb::permission::Type;
 use tenure_client::proto::etcdserverpb::*;
 
+use crate::commands::Query;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Format, print_line};
+use crate::output::table::Listing;
+use crate::output::{self, print_line};
 
 #[derive(Subcommand)]
 pub enum Role {
     /// List all roles
     #[command(visible_alias = "list")]
-    Ls(Ls),
+    Ls(Query),
     /// Show the permissions of a role
     Show(Show),
     /// Add a role
@@ -30,20 +32,11 @@ pub enum Role {
 }
 
 #[derive(Args)]
-pub struct Ls {
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
-    #[command(flatten)]
-    endpoints: Endpoints,
-}
-
-#[derive(Args)]
 pub struct Show {
     /// Name of the role
     role: String,
     #[command(flatten)]
-    ls: Ls,
+    ls: Query,
 }
 
 #[derive(Args)]
@@ -193,14 +186,13 @@ impl Role {
         match self {
             Role::Ls(ls) => {
                 let roles = ls.endpoints.client()?.users().roles(AuthRoleListRequest {}).await?.roles;
-                let rows = roles.iter().map(|name| vec![name.clone()]).collect();
-                output::print_all(ls.output, &["ROLE"], rows, roles.into())
+                Listing::of_names("ROLE", roles).print(ls.output.format)
             }
             Role::Show(Show { role, ls }) => {
                 let response = ls.endpoints.client()?.users().role(AuthRoleGetRequest { role }).await?;
                 let rows = response.perm.iter().map(permission_row).collect();
                 let json = response.perm.iter().map(self::permission_json).collect();
-                output::print_all(ls.output, &["ACCESS", "KEYS"], rows, Value::Array(json))
+                output::print_all(ls.output.format, &["ACCESS", "KEYS"], rows, Value::Array(json))
             }
             Role::Add(RoleArgs { role, endpoints }) => {
                 endpoints.client()?.users().add_role(AuthRoleAddRequest { name: role }).await?;

@@ -7,9 +7,11 @@ use tenure_client::proto::authpb::UserAddOptions;
 use tenure_client::proto::etcdserverpb::*;
 
 use super::role;
+use crate::commands::Query;
 use crate::connection::Endpoints;
 use crate::connection::login::prompt_password;
 use crate::failure::Failure;
+use crate::output::table::Listing;
 use crate::output::{self, Format, print_line, warn};
 
 const USER_ADD: &str = "\
@@ -20,20 +22,11 @@ Examples:
   tenure user add deploy --ask
   tenure user add db1.example --no-password --role patroni";
 
-#[derive(Args)]
-pub struct OutputArgs {
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    pub output: Format,
-    #[command(flatten)]
-    pub endpoints: Endpoints,
-}
-
 #[derive(Subcommand)]
 pub enum User {
     /// List all users
     #[command(visible_alias = "list")]
-    Ls(OutputArgs),
+    Ls(Query),
     /// Show the roles and permissions of a user
     Show(ShowArgs),
     /// Add a user
@@ -63,7 +56,7 @@ pub struct ShowArgs {
     /// Name of the user
     name: String,
     #[command(flatten)]
-    args: OutputArgs,
+    args: Query,
 }
 
 #[derive(Args)]
@@ -155,12 +148,11 @@ impl User {
         match self {
             User::Ls(args) => {
                 let users = args.endpoints.client()?.users().list(AuthUserListRequest {}).await?.users;
-                let rows = users.iter().map(|name| vec![name.clone()]).collect();
-                output::print_all(args.output, &["USER"], rows, users.into())
+                Listing::of_names("USER", users).print(args.output.format)
             }
             User::Show(ShowArgs { name, args }) => {
                 let users = args.endpoints.client()?.users();
-                show(&users, &name, args.output).await
+                show(&users, &name, args.output.format).await
             }
             User::Add(add) => add.run().await,
             User::Remove(RemoveArgs { name, endpoints }) => {

@@ -4,22 +4,23 @@ use clap::Args;
 use serde_json::json;
 use tenure_client::proto::etcdserverpb::AuthStatusRequest;
 
-use super::user::{OutputArgs, show};
+use super::user::show;
+use crate::commands::Query;
 use crate::failure::Failure;
 use crate::output::{self, Format, print_line};
 
 #[derive(Args)]
 pub struct Whoami {
     #[command(flatten)]
-    args: OutputArgs,
+    args: Query,
 }
 
 impl Whoami {
     pub async fn run(self) -> Result<(), Failure> {
         let users = self.args.endpoints.client()?.users();
         match users.whoami().await? {
-            Some(name) => show(&users, &name, self.args.output).await,
-            None if self.args.output == Format::Json => output::print_json(&json!({ "user": null })),
+            Some(name) => show(&users, &name, self.args.output.format).await,
+            None if self.args.output.format == Format::Json => output::print_json(&json!({ "user": null })),
             None => {
                 let status = users.status(AuthStatusRequest {}).await?;
                 print_line(if status.enabled {

@@ -12,10 +12,9 @@ use super::rules::{CopyError, Existing};
 use super::source::{Source, with_retries};
 use crate::failure::Failure;
 use crate::output::print_line;
+use crate::pages;
 
 const SUBJECT: &str = "policies";
-const PAGE_KEYS: i64 = 1000;
-
 #[derive(Clone, PartialEq)]
 enum Policy {
     Lock(LockPolicy),
@@ -128,22 +127,13 @@ async fn read(client: &Client) -> Result<Policies, Error> {
     let mut policies = Policies::new();
 
     for directory in ["lock", "elections", "services"] {
-        let (mut start, end) = root.below(&[directory]);
-        loop {
-            let get = client.kv().get(&start).to(&end).limit(PAGE_KEYS);
-            let page = with_retries(|| get.clone().into_future()).await?;
-
-            for pair in &page.pairs {
-                let segments = root.segments(&pair.key).unwrap_or_default();
-                if let Some((id, policy)) = decode(&segments, &pair.value)
-                    && policy != policy.reset()
-                {
-                    policies.insert(id, policy);
-                }
-            }
-            match page.pairs.last() {
-                Some(last) if page.more => start = [&last.key[..], &[0]].concat(),
-                _ => break,
+        let (start, end) = root.below(&[directory]);
+        for pair in with_retries(|| pages::keys(client, start.clone(), &end)).await? {
+            let segments = root.segments(&pair.key).unwrap_or_default();
+            if let Some((id, policy)) = decode(&segments, &pair.value)
+                && policy != policy.reset()
+            {
+                policies.insert(id, policy);
             }
         }
     }

@@ -13,6 +13,7 @@ use tenure_client::{Client, Error, end_of_prefix};
 use super::etcd_file::EtcdFile;
 use crate::failure::Failure;
 use crate::output::warn;
+use crate::pages::key_after;
 
 /// Prefix of the Tenure server's internal keys, which are never copied.
 pub const RESERVED: &[u8] = b"/_tenure/";
@@ -202,8 +203,7 @@ impl Scan {
         self.limit = scaled_limit.clamp(1, (self.limit * 4).min(PAGE_KEYS_MAX));
 
         if let Some(last) = pairs.last() {
-            // Appending a zero byte gives the smallest key after `last`.
-            self.range.start = [&last.key[..], &[0]].concat();
+            self.range.start = key_after(&last.key);
         }
         if !more {
             self.source = None;

@@ -11,7 +11,7 @@ use tenure_proto::internal::Freshness;
 
 use super::BackupFile;
 use crate::failure::Failure;
-use crate::output::{self, Field, Format, progress};
+use crate::output::{self, Field, Output, progress};
 
 const EXAMPLES: &str = "\
 The hash matches that of `etcdctl endpoint hashkv --rev REVISION` for the same history.
@@ -28,9 +28,8 @@ Examples:
 pub struct Status {
     /// Backup file
     file: PathBuf,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Status {
@@ -43,7 +42,7 @@ impl Status {
                 .hash(bar.wrap_reader(file.open()?))
                 .map_err(|error| Failure::from_backup_error(&self.file, &error))?
         };
-        output::print(self.output, summary_fields(&backup, hash))
+        output::print(self.output.format, summary_fields(&backup, hash))
     }
 }
 

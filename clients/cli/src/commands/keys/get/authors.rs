@@ -1,11 +1,22 @@
 //! `tenure get --author`: who last changed each key.
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tenure_client::Client;
 use tenure_client::proto::tenure::v1::{LastChange, LastChangesRequest};
 
 use crate::failure::Failure;
-use crate::output::{self, Format, print_all};
+use crate::output::table::{Column, Table};
+use crate::output::{self, Format};
+use crate::pages::key_after;
+
+const CHANGES: Table<LastChange> = Table(&[
+    Column::text("KEY", |change| json!(output::escape_bytes(&change.key))),
+    Column::text("CHANGE", |change| json!(if change.deleted { "deleted" } else { "written" })),
+    Column::both("REVISION", "revision", |change| json!(change.revision)),
+    Column::both("USER", "user", |change| json!((!change.user.is_empty()).then_some(&change.user))),
+    Column::json("key", |change| output::bytes_json(&change.key)),
+    Column::json("deleted", |change| json!(change.deleted)),
+]);
 
 /// Prints the newest change of each key from `key` up to `end`. An empty `end` means `key` alone,
 /// and a `limit` of 0 means no limit. Fails if a single key has no recorded change.
@@ -31,8 +42,7 @@ pub async fn print(
         changes.extend(response.changes);
         let below_limit = limit == 0 || (changes.len() as i64) < limit;
         match last {
-            // Appending a zero byte gives the smallest key after `last`.
-            Some(last) if response.more && below_limit => from = [&last[..], &[0]].concat(),
+            Some(last) if response.more && below_limit => from = key_after(&last),
             _ => break,
         }
     }
@@ -44,25 +54,5 @@ pub async fn print(
         )));
     }
 
-    let rows = changes.iter().map(table_row).collect();
-    print_all(format, &["KEY", "CHANGE", "REVISION", "USER"], rows, changes.iter().map(to_json).collect())
-}
-
-fn table_row(change: &LastChange) -> Vec<String> {
-    let kind = if change.deleted { "deleted" } else { "written" };
-    let user = if change.user.is_empty() { "-" } else { &change.user };
-    vec![
-        output::escape_bytes(&change.key),
-        kind.to_owned(),
-        change.revision.to_string(),
-        output::escape(user),
-    ]
-}
-
-fn to_json(change: &LastChange) -> Value {
-    let user = if change.user.is_empty() { Value::Null } else { Value::from(&*change.user) };
-    json!({
-        "key": output::bytes_json(&change.key), "deleted": change.deleted,
-        "revision": change.revision, "user": user,
-    })
+    CHANGES.list(&changes).print(format)
 }

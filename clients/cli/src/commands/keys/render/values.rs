@@ -8,16 +8,14 @@ use minijinja::Value;
 use parking_lot::Mutex;
 use tenure_client::Client;
 use tenure_client::proto::etcdserverpb::ResponseHeader;
-use tenure_client::proto::tenure::v1::service_range::Which;
-use tenure_client::proto::tenure::v1::{
-    ElectionLeaderRequest, Instance, ListServicesRequest, LookupRequest, ServiceRange,
-};
+use tenure_client::proto::tenure::v1::{ElectionLeaderRequest, Instance};
 use tenure_recipes::registry::{has_tag, traffic_shares};
 
 use super::raw_text;
-use crate::commands::inspection::ls;
 use crate::failure::Failure;
+use crate::output::elections;
 use crate::output::instances::health_name;
+use crate::pages;
 
 /// A value that a template uses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -132,7 +130,7 @@ impl Values {
                 let request = ElectionLeaderRequest { name: name.clone(), detail: false };
                 let response = self.client.admin().election(request).await?;
                 let term = response.term.filter(|_| !response.vacant);
-                let value = term.map_or(Value::UNDEFINED, |term| ls::leader_value(&term).into());
+                let value = term.map_or(Value::UNDEFINED, |term| elections::leader_value(&term).into());
                 Ok((value, revision_of(response.header)))
             }
         }
@@ -184,38 +182,15 @@ impl Values {
 
     /// Reads all instances of a service. The revision is the first page's.
     async fn read_instances(&self, service: &str) -> Result<(Vec<Instance>, i64), Failure> {
-        let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
-        let mut request = LookupRequest { services, ..LookupRequest::default() };
-        let mut instances = Vec::new();
-        let mut first_revision = None;
-
-        loop {
-            let page = self.client.admin().lookup(request.clone()).await?;
-            let revision = *first_revision.get_or_insert(revision_of(page.header));
-            instances.extend(page.instances);
-            request.after = page.next;
-            if request.after.is_none() {
-                self.state.lock().services.insert(service.to_owned());
-                return Ok((instances, revision));
-            }
-        }
+        let found = pages::instances(&self.client, Some(service), false).await?;
+        self.state.lock().services.insert(service.to_owned());
+        Ok((found.instances, revision_of(found.header)))
     }
 
     /// Reads the names of the services, in order. The revision is that of the first page.
     async fn read_service_names(&self, prefix: &str) -> Result<(Value, i64), Failure> {
-        let mut request = ListServicesRequest { prefix: prefix.to_owned(), ..ListServicesRequest::default() };
-        let mut names = Vec::new();
-        let mut first_revision = None;
-
-        loop {
-            let page = self.client.admin().list_services(request.clone()).await?;
-            let revision = *first_revision.get_or_insert(revision_of(page.header));
-            names.extend(page.services.into_iter().map(|service| service.name));
-            match names.last() {
-                Some(last) if page.more => request.after.clone_from(last),
-                _ => return Ok((names.into(), revision)),
-            }
-        }
+        let (services, revision) = pages::services(&self.client, prefix).await?;
+        Ok((services.into_iter().map(|service| service.name).collect(), revision))
     }
 }
 

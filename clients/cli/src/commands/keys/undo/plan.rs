@@ -13,7 +13,8 @@ use tenure_client::proto::tenure::v1::LastChangesRequest;
 use tenure_client::{Client, Error, Kv};
 use tonic::Code;
 
-use super::scope::{Range, Scope, key_after};
+use super::scope::{Range, Scope};
+use crate::pages::{key_after, next_key};
 
 /// Number of keys per page. Pages have no values.
 const PAGE_KEYS: i64 = 4096;
@@ -239,8 +240,7 @@ impl<'a> KeyPages<'a> {
         {
             let page =
                 self.kv.get(start).to(&end).revision(self.revision).keys_only().limit(PAGE_KEYS).await?;
-            let last = page.pairs.last().filter(|_| page.more);
-            self.remaining = last.map(|last| Range { start: key_after(&last.key), end });
+            self.remaining = next_key(&page).map(|start| Range { start, end });
             self.buffered = page.pairs.into();
         }
         Ok(self.buffered.pop_front())

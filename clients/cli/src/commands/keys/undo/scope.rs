@@ -3,13 +3,13 @@
 use tenure_client::proto::authpb::Permission;
 use tenure_client::proto::authpb::permission::Type;
 use tenure_client::proto::etcdserverpb::{AuthRoleGetRequest, AuthStatusRequest, AuthUserGetRequest};
-use tenure_client::proto::tenure::v1::ListServicesRequest;
 use tenure_client::{Client, Error, end_of_prefix};
 use tenure_recipes::Root;
 use tenure_recipes::registry::projection_prefix;
 
 use crate::failure::Failure;
 use crate::output::{self, warn};
+use crate::pages::{self, key_after};
 
 /// The range end that stands for "no upper limit" in etcd's API.
 const UNBOUNDED: &[u8] = &[0];
@@ -51,11 +51,6 @@ impl Range {
         let range = Range { start, end };
         range.ends_after(&range.start).then_some(range)
     }
-}
-
-/// Returns the smallest key that is greater than `key`.
-pub fn key_after(key: &[u8]) -> Vec<u8> {
-    [key, &[0]].concat()
 }
 
 pub struct Scope {
@@ -169,25 +164,10 @@ async fn read_permissions(client: &Client) -> Result<Option<(String, Vec<Permiss
 /// Returns the key prefixes of all projections. Finds none if the server is etcd, or if the user
 /// may not list services.
 async fn read_projected_prefixes(client: &Client) -> Result<Vec<Vec<u8>>, Error> {
-    let mut prefixes = Vec::new();
-    let mut request = ListServicesRequest::default();
-
-    loop {
-        let page = match client.admin().list_services(request.clone()).await {
-            Ok(page) => page,
-            Err(Error::Refused { code, .. }) if code != tonic::Code::ResourceExhausted => {
-                return Ok(prefixes);
-            }
-            Err(error) => return Err(error),
-        };
-
-        for service in page.services {
-            let projections = service.policy.iter().flat_map(|policy| &policy.projections);
-            prefixes.extend(projections.filter_map(projection_prefix));
-            request.after = service.name;
-        }
-        if !page.more {
-            return Ok(prefixes);
-        }
-    }
+    let services = match pages::services(client, "").await {
+        Err(Error::Refused { code, .. }) if code != tonic::Code::ResourceExhausted => return Ok(Vec::new()),
+        result => result?.0,
+    };
+    let policies = services.iter().flat_map(|service| &service.policy);
+    Ok(policies.flat_map(|policy| &policy.projections).filter_map(projection_prefix).collect())
 }

@@ -145,7 +145,11 @@ impl OnceArgs {
         let period_ms = run.period_s.max(1) * 1_000;
         let shift_ms = self.trigger_unix_ms.saturating_sub(trigger_of(previous)).rem_euclid(period_ms);
         let is_regular = shift_ms.min(period_ms - shift_ms) < period_ms / JITTER_DIVISOR;
-        if !is_regular || (run.follows_failure && self.retry && !self.quiet) {
+
+        // --retry repeats only a run of the current slot, so its user probably meant the failed one. A
+        // schedule that always passes --retry can silence this with --quiet.
+        let is_late_retry = run.follows_failure && self.retry && !self.quiet;
+        if !is_regular || is_late_retry {
             warn(&format!(
                 "this run of {name} takes the new slot {}, so a scheduled run in that period will be skipped \
                  unless you delete the key {} first; --rerun would have run the slot {}",
@@ -245,8 +249,9 @@ pub async fn record_result(started: &Started, result: &Result<u8, Failure>) {
 }
 
 fn parse_period(text: &str) -> Result<Duration, String> {
-    let period = parse_days(text)
-        .ok_or("expected a number with the unit s, m, h, d or w, such as 1h or 1d; for months, use --slot")?;
+    let period = duration::parse(text).map_err(
+        |_| "expected a number with the unit s, m, h, d or w, such as 1h or 1d, between 1s and 366d; for months, use --slot",
+    )?;
     if period.is_zero() || period.subsec_nanos() != 0 || period > PERIOD_MAX {
         return Err("the period must be a whole number of seconds between 1s and 366d".into());
     }
@@ -255,30 +260,8 @@ fn parse_period(text: &str) -> Result<Duration, String> {
 
 /// Parses a duration, or `never` as zero.
 fn parse_overdue_after(text: &str) -> Result<Duration, &'static str> {
-    let after = if text == "never" { Some(Duration::ZERO) } else { parse_days(text) };
-    after.ok_or("expected `never`, or a number with the unit s, m, h, d or w, such as 3d2h")
-}
-
-/// Parses a duration that may start with weeks and days, such as `1w`, `1d12h` or `90m`.
-fn parse_days(text: &str) -> Option<Duration> {
-    let mut days = Duration::ZERO;
-    let mut rest = text;
-    for (unit, unit_s) in [('w', 7 * DAY_S), ('d', DAY_S)] {
-        if let Some((count, tail)) = rest.split_once(unit) {
-            let count: u32 = count.parse().ok()?;
-            days += Duration::from_secs(u64::from(count) * unit_s);
-            rest = tail;
-        }
-    }
-
-    // Without weeks or days, a number without a unit is allowed and means seconds.
-    if rest == text {
-        duration::parse(text).ok()
-    } else if rest.is_empty() {
-        Some(days)
-    } else {
-        days.checked_add(tenure_units::parse_duration(rest).ok()?)
-    }
+    let after = if text == "never" { Ok(Duration::ZERO) } else { duration::parse(text) };
+    after.map_err(|_| "expected `never`, or a number with the unit s, m, h, d or w, such as 3d2h")
 }
 
 /// Looks up a time zone. An empty name, as from an unset variable, must not pass for UTC.

@@ -7,15 +7,17 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http_body_util::{BodyExt, Full, Limited};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use tenure_client::{Client, endpoint_url};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::Request;
+use tonic::codegen::http::header::HOST;
+use tonic::codegen::http::{self, Request};
 use tonic::transport::Channel;
 
 use crate::connection::certificates::Certificates;
@@ -156,57 +158,34 @@ impl Member {
     }
 
     async fn exchange(&self, method: &str, target: &str, form: &str) -> Result<Response, Box<dyn Error>> {
-        match self.channel.clone() {
-            Some(channel) => timeout(TIMEOUT, self.send_with_tls(channel, method, target, form)).await?,
-            None => timeout(TIMEOUT, self.send_without_tls(method, target, form)).await?,
-        }
-    }
-
-    async fn send_with_tls(
-        &self,
-        mut channel: Channel,
-        method: &str,
-        target: &str,
-        form: &str,
-    ) -> Result<Response, Box<dyn Error>> {
         let mut request = Request::builder().method(method).uri(target);
         for (name, value) in &self.headers {
             request = request.header(*name, value);
         }
+        let request = request.body(Body::new(Full::from(form.to_owned())))?;
 
-        poll_fn(|context| channel.poll_ready(context)).await?;
-        let response = channel.call(request.body(Body::new(Full::from(form.to_owned())))?).await?;
-        let (head, body) = response.into_parts();
-        let body =
-            Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
-        let index = head.headers.get(INDEX_HEADER).and_then(|index| index.to_str().ok());
-        Ok(Response::new(head.status.as_u16(), index, &body.to_bytes()))
+        let exchange = async {
+            let (head, body) = self.send(request).await?.into_parts();
+            let body =
+                Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
+            let index = head.headers.get(INDEX_HEADER).and_then(|index| index.to_str().ok());
+            Ok(Response::new(head.status.as_u16(), index, &body.to_bytes()))
+        };
+        timeout(TIMEOUT, exchange).await?
     }
 
-    /// Uses HTTP/1.0, in which a response has no chunks and ends with its connection.
-    async fn send_without_tls(
-        &self,
-        method: &str,
-        target: &str,
-        form: &str,
-    ) -> Result<Response, Box<dyn Error>> {
+    async fn send(&self, mut request: Request<Body>) -> Result<http::Response<Body>, Box<dyn Error>> {
+        if let Some(mut channel) = self.channel.clone() {
+            poll_fn(|context| channel.poll_ready(context)).await?;
+            return Ok(channel.call(request).await?);
+        }
+
         let host = self.url.trim_start_matches("http://");
-        let headers: String =
-            self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-        let length = form.len();
-        let request = format!(
-            "{method} {target} HTTP/1.0\r\nhost: {host}\r\ncontent-length: {length}\r\n{headers}\r\n{form}"
-        );
-
-        let mut socket = TcpStream::connect(host).await?;
-        socket.write_all(request.as_bytes()).await?;
-        let mut response = Vec::new();
-        socket.take(RESPONSE_BYTES_MAX as u64).read_to_end(&mut response).await?;
-
-        let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").ok_or("no HTTP response")?;
-        let head = str::from_utf8(&response[..end])?.to_ascii_lowercase();
-        let status = head.split(' ').nth(1).unwrap_or_default().parse()?;
-        let index = head.lines().find_map(|line| line.strip_prefix(INDEX_HEADER)?.strip_prefix(':'));
-        Ok(Response::new(status, index, &response[end + 4..]))
+        request.headers_mut().insert(HOST, host.parse()?);
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(TcpStream::connect(host).await?)).await?;
+        // The connection ends with its response.
+        tokio::spawn(connection);
+        Ok(sender.send_request(request).await?.map(Body::new))
     }
 }
