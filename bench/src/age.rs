@@ -23,10 +23,9 @@ mod trend;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
-use futures::future::join_all;
 use tokio::time::sleep;
 
 use self::holder::Holder;
@@ -37,8 +36,8 @@ use crate::command::Template;
 use crate::duration::duration;
 use crate::failure::Failure;
 use crate::outcome::MIB;
+use crate::probe::Probes;
 use crate::report::{print, print_stderr};
-use crate::runtime::runtime;
 use crate::stop::Stop;
 
 const MEMBERS: usize = 3;
@@ -104,25 +103,15 @@ impl Age {
 
         let ledger = Arc::new(Ledger::new(self.duration, self.renewal_limit));
         let mut sampler = Sampler::new(&ledger);
-
-        // Renewals have their own thread, so that the benchmark's other work does not delay them.
-        let renewals = tokio::task::spawn_blocking({
-            let targets = targets.clone();
-            let ledger = ledger.clone();
-            move || {
-                let renewers = targets.iter().map(|target| load::renew(target, &ledger));
-                runtime(1).map(|runtime| runtime.block_on(join_all(renewers)))
-            }
-        });
+        let renewals = load::start_renewals(&targets, &ledger)?;
 
         let result = tokio::select! {
-            result = self.supervise(&mut cluster, &mut sampler, &ledger) => result,
+            result = self.supervise(&mut cluster, &mut sampler, &ledger, &renewals) => result,
             () = options.stop.wait() => Err(Failure::setup("stopped early")),
             never = load::churn(&targets, &ledger) => match never {},
             never = load::write_history(self, &targets[0], &ledger) => match never {},
         };
-        ledger.finish();
-        renewals.await.map_err(|error| Failure::setup(format!("cannot renew leases: {error}")))??;
+        drop(renewals);
 
         let mut problems = Vec::from_iter(result.err().map(|failure| failure.message));
         problems.extend(self.report(&sampler, &ledger));
@@ -139,11 +128,13 @@ impl Age {
         cluster: &mut Cluster,
         sampler: &mut Sampler<'_>,
         ledger: &Ledger,
+        renewals: &Probes,
     ) -> Result<(), Failure> {
         let mut steps = 0;
         let mut next_sample = Duration::ZERO;
 
         while ledger.elapsed() < self.duration {
+            ledger.record_renewal(renewals.stats().longest_wait(load::RENEWALS, Instant::now()));
             if ledger.elapsed() >= self.disturb_every * (steps + 1) {
                 ledger.begin_disturbance();
                 let step = disturbance::step(steps);
@@ -151,6 +142,7 @@ impl Age {
                 let restart_time = step.run(cluster).await?;
                 sampler.resume(restart_time);
                 ledger.end_disturbance();
+                renewals.stats().reset(Instant::now());
                 steps += 1;
             }
 

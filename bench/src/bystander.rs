@@ -3,7 +3,6 @@
 //! As in `compare`, each job runs on A and B directly after each other, with B first in every second
 //! round. A cluster is stopped as soon as its job is done, unless read-only jobs share it.
 
-mod client;
 mod driver;
 mod job;
 mod measurement;

@@ -236,13 +236,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::comparison::Format;
-    use crate::flags::{Command, ComparisonCommand, Flags};
+    use crate::flags::Command;
     use clap::Parser;
 
     fn compare(extra_args: &[&str]) -> Box<Compare> {
         let base = ["tenure-bench", "compare", "--a", "etcd --data-dir {dir}", "--b", "/x/tenured {client}"];
-        match Flags::try_parse_from(base.iter().chain(extra_args)).unwrap().command {
-            Command::Comparison(ComparisonCommand::Compare(compare)) => compare,
+        match Command::try_parse_from(base.iter().chain(extra_args)).unwrap() {
+            Command::Compare(compare) => compare,
             _ => panic!("expected the compare subcommand"),
         }
     }

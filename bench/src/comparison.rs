@@ -57,6 +57,33 @@ impl Comparison {
         Self { names, commands, rows: Vec::new() }
     }
 
+    /// Returns one round of one side, with the figures that comparisons leave out.
+    pub(crate) fn of_single_run(outcome: &Outcome) -> Self {
+        let mut metrics = vec![
+            Metric::neutral(outcome.unit, "", outcome.operations as f64),
+            Metric::neutral("errors", "", outcome.errors.total() as f64),
+        ];
+        metrics.extend(outcome.metrics());
+        metrics.extend(
+            outcome.has_throughput.then(|| Metric::lower("client CPU", "µs/op", outcome.client_cpu_us())),
+        );
+
+        let mut single = Self::new(vec!["value".to_owned()], Vec::new());
+        single.add_metrics(&outcome.workload, outcome.clients, &[metrics]);
+        for (kind, histogram) in &outcome.kinds {
+            let latencies =
+                [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)].map(|(name, quantile)| {
+                    Metric::lower(name, "µs", histogram.value_at_quantile(quantile) as f64)
+                });
+            single.add_metrics(
+                &format!("{}: {kind}", outcome.workload),
+                outcome.clients,
+                &[latencies.into()],
+            );
+        }
+        single
+    }
+
     pub(crate) fn name(&self, side: usize) -> String {
         self.names[side].clone()
     }
@@ -170,7 +197,11 @@ impl Comparison {
                 row.clients.to_string(),
                 row.label(),
                 median(&row.a).map(format_number).unwrap_or_default(),
-                format!("{}-{}", format_number(min), format_number(max)),
+                if min < max {
+                    format!("{}-{}", format_number(min), format_number(max))
+                } else {
+                    String::new()
+                },
                 row.a.len().to_string(),
             ]);
         }
@@ -314,6 +345,25 @@ mod tests {
         let line = text.lines().find(|line| line.contains("throughput")).unwrap();
         let cells: Vec<_> = line.split_whitespace().collect();
         assert_eq!(cells, ["put", "64", "throughput", "/s", "100", "50-150", "2"]);
+    }
+
+    #[test]
+    fn single_run_shows_rate_latency_resources_and_errors() {
+        let mut outcome = outcome(1000);
+        outcome.errors.add(&crate::failure::Failure::status("14", "no leader"), 2);
+
+        let text = Comparison::of_single_run(&outcome).render(Format::Text);
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        for part in [
+            "requests 1,000",
+            "errors 2",
+            "/s 500",
+            "server CPU µs/op 40",
+            "MiB 3",
+            "put: put 64 max µs 1,099",
+        ] {
+            assert!(text.contains(part), "{part} is missing in\n{text}");
+        }
     }
 
     #[test]

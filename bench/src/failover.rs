@@ -2,27 +2,27 @@
 //! are sent to every member at a constant rate, even while earlier ones are in flight. Then the
 //! leader is killed. The result is the longest time without a successful call. The killed member is
 //! started again, and once it has caught up, the next round kills the current leader.
-//!
-//! Calls do not wait for each other. A call that was on its way to the dead leader may hang for
-//! seconds, and waiting for it would measure the server's timeout instead of its unavailability.
 
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::comparison::median;
 use crate::failure::Failure;
+use crate::grpc::Connection;
 use crate::outcome::{Metric, Outcome};
-use crate::probe::{self, ProbeStats};
+use crate::paths::{PUT, RANGE};
+use crate::probe::Probes;
 use crate::run::Measured;
 use crate::session::Session;
 use crate::status;
 use crate::tally::{Errors, empty_histogram};
 use crate::usage::Meter;
 
+const KINDS: [&str; 2] = ["put", "get"];
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time for which a cluster is still observed after it has recovered, because another election may
 /// follow.
@@ -56,19 +56,18 @@ impl Failover {
         }
 
         let meter = Meter::begin(Instant::now(), &[])?;
-        let stats = Arc::new(Mutex::new(ProbeStats::new(session.endpoints.len())));
-        let probes = probe::start(session, self.rate, &stats);
+        let probes = self.start_probes(session)?;
         let bar = session.progress.start("failover", Some(self.rounds.into()), Duration::ZERO);
 
         let mut rounds = Vec::new();
         while rounds.len() < self.rounds as usize && !session.stop.is_set() {
-            let round = self.run_round(cluster, session, &stats).await?;
+            let round = self.run_round(cluster, session, &probes).await?;
             rounds.push(round);
             bar.add(1);
         }
+        let counts = std::mem::take(&mut probes.stats().counts);
         drop((bar, probes));
 
-        let counts = lock_stats(&stats).take_counts();
         let failed = counts.errors.total();
         let mut outcome =
             Outcome::from_requests(session, "failover", Measured { counts, usage: meter.end()? });
@@ -83,33 +82,56 @@ impl Failover {
         Ok(outcome)
     }
 
+    fn start_probes(&self, session: &Session) -> Result<Probes, Failure> {
+        let probes = Probes::new(session.endpoints.clone(), Duration::from_secs(1) / self.rate)?;
+        for member in 0..session.endpoints.len() {
+            let keys = session.keys.clone();
+            let values = session.values();
+            let mut rng = session.rng(2 * member);
+            probes.start("put", member, move |connection: Connection| {
+                let put = PutRequest {
+                    key: keys.random(&mut rng),
+                    value: values.random(&mut rng),
+                    ..Default::default()
+                };
+                async move { connection.method(PUT).call(&put).await }
+            });
+
+            let keys = session.keys.clone();
+            let mut rng = session.rng(2 * member + 1);
+            probes.start("get", member, move |connection: Connection| {
+                let get = RangeRequest { key: keys.random(&mut rng), ..Default::default() };
+                async move { connection.method(RANGE).call(&get).await }
+            });
+        }
+        Ok(probes)
+    }
+
     /// Kills the leader, measures the outage, then restarts the member and lets it catch up.
     async fn run_round(
         &self,
         cluster: &mut Cluster,
         session: &Session,
-        stats: &Mutex<ProbeStats>,
+        probes: &Probes,
     ) -> Result<Round, Failure> {
-        let all: Vec<_> = (0..session.endpoints.len()).collect();
-        self.wait_until_serving(stats, &all, Instant::now()).await?;
+        probes.wait_until_serving(None, self.timeout).await?;
         let leader =
             cluster.retry(POLL_INTERVAL, async || status::find_leader(&session.endpoints).await).await?;
-        let survivors: Vec<_> = all.into_iter().filter(|member| *member != leader).collect();
 
         // Kill the leader, and keep observing for a while after the survivors serve again.
-        lock_stats(stats).reset_gaps();
+        probes.stats().reset(Instant::now());
         cluster.stop_member(leader, Signal::KILL).await;
-        self.wait_until_serving(stats, &survivors, Instant::now()).await?;
+        probes.wait_until_serving(Some(leader), self.timeout).await?;
         tokio::select! {
             () = sleep(OBSERVATION_TIME) => {}
             () = session.stop.wait() => {}
         }
 
-        let (outage, slowest) = {
-            let stats = lock_stats(stats);
-            let now = Instant::now();
-            (stats.longest_cluster_gap(now), stats.longest_member_gap(&survivors, now))
-        };
+        let now = Instant::now();
+        let gap = |kind, member| ms(probes.stats().longest_gap(kind, member, now));
+        let survivors = || (0..session.endpoints.len()).filter(|member| *member != leader);
+        let outage = KINDS.map(|kind| gap(kind, None));
+        let slowest = KINDS.map(|kind| survivors().map(|member| gap(kind, Some(member))).fold(0.0, f64::max));
 
         // Restart the member, and time how long it takes to apply what the others have now.
         let target = status::log_end(&session.endpoints).await?.applied_index;
@@ -121,24 +143,7 @@ impl Failover {
         };
         cluster.retry(POLL_INTERVAL, check_caught_up).await?;
 
-        Ok(Round { outage: outage.map(ms), slowest: slowest.map(ms), recovery: ms(started.elapsed()) })
-    }
-
-    /// Waits until each of the members has served a put and a get that were sent after `since`.
-    async fn wait_until_serving(
-        &self,
-        stats: &Mutex<ProbeStats>,
-        members: &[usize],
-        since: Instant,
-    ) -> Result<(), Failure> {
-        loop {
-            let unavailable = lock_stats(stats).find_unavailable(members, since);
-            let Some(unavailable) = unavailable else { return Ok(()) };
-            if since.elapsed() > self.timeout {
-                return Err(Failure::timed_out(format!("{unavailable} for {:?}", self.timeout)));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        Ok(Round { outage, slowest, recovery: ms(started.elapsed()) })
     }
 }
 
@@ -169,10 +174,6 @@ fn round_metrics(rounds: &[Round]) -> Vec<Metric> {
 
 fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
-}
-
-fn lock_stats(stats: &Mutex<ProbeStats>) -> MutexGuard<'_, ProbeStats> {
-    stats.lock().expect("the mutex is not poisoned")
 }
 
 #[cfg(test)]

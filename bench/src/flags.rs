@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 
 use crate::access::AccessFlags;
 use crate::age::Age;
@@ -17,9 +17,6 @@ use crate::run::Limit;
 use crate::session::{Load, Session, connections_for};
 use crate::stop::Stop;
 use crate::workload::Workload;
-use crate::workload::{
-    expiry, idle, keepalive, lease, load, lock, login, mass_expiry, put, range, registry, txn, watch,
-};
 
 /// Default measured time without `--total`, and the time limit with `--total`.
 const DURATION_DEFAULT: Duration = Duration::from_secs(10);
@@ -45,46 +42,10 @@ Examples:
 /// Generates load on an etcd v3 endpoint and reports throughput, latency, and server CPU and memory.
 #[derive(Parser)]
 #[command(name = "tenure-bench", version, after_help = EXAMPLES)]
-pub(crate) struct Flags {
-    #[command(subcommand)]
-    pub(crate) command: Command,
-}
-
-#[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Put random keys, or keys in order
-    Put(WorkloadFlags<put::Put>),
-    /// Read one or several keys
-    Range(WorkloadFlags<range::Range>),
-    /// Compare-and-swap per-client or shared keys
-    Txn(WorkloadFlags<txn::Txn>),
-    /// Grant leases and revoke them
-    Lease(WorkloadFlags<lease::Lease>),
-    /// Renew many leases over few streams
-    Keepalive(WorkloadFlags<keepalive::Keepalive>),
-    /// Deliver each put to many watchers and verify that no event is lost
-    Watch(WorkloadFlags<watch::Watch>),
-    /// Let leases expire, verify that none expires early, and measure the delay
-    Expiry(WorkloadFlags<expiry::Expiry>),
-    /// Expire many leases at once and measure the effect on other clients
-    MassExpiry(WorkloadFlags<mass_expiry::MassExpiry>),
-    /// Register instances, and send their heartbeats
-    Registry(WorkloadFlags<registry::Registry>),
-    /// Acquire and release per-client or shared locks
-    Lock(WorkloadFlags<lock::Lock>),
-    /// Hold idle leases or watchers and measure the memory per object
-    Idle(WorkloadFlags<idle::Idle>),
-    /// Write each key of the key space once
-    Load(WorkloadFlags<load::Load>),
-    /// Authenticate as many different users, to measure password verification
-    Login(WorkloadFlags<login::Login>),
+    /// One workload on a server that already runs. [`definition`] adds the common flags.
     #[command(flatten)]
-    Comparison(ComparisonCommand),
-}
-
-/// Commands that start their own servers.
-#[derive(Subcommand)]
-pub(crate) enum ComparisonCommand {
+    Workload(Workload),
     /// Start two servers and run workloads on both in turn
     Compare(Box<Compare>),
     /// Start one or two servers and measure how heavy jobs affect other clients
@@ -93,13 +54,17 @@ pub(crate) enum ComparisonCommand {
     Age(Box<Age>),
 }
 
-/// One workload on a server that already runs.
-#[derive(Args)]
-pub(crate) struct WorkloadFlags<W: Args> {
-    #[command(flatten)]
-    pub(crate) common: CommonFlags,
-    #[command(flatten)]
-    pub(crate) workload: W,
+/// Returns the commands with all their flags.
+pub(crate) fn definition() -> clap::Command {
+    Command::command().mut_subcommands(|command| {
+        // Adding flags would replace the description by theirs.
+        let about = command.get_about().cloned().unwrap_or_default();
+        if Workload::has_subcommand(command.get_name()) {
+            CommonFlags::augment_args(command).about(about)
+        } else {
+            command
+        }
+    })
 }
 
 #[derive(Args, Clone, Debug)]
@@ -192,29 +157,6 @@ impl CommonFlags {
     }
 }
 
-impl Command {
-    /// Splits a workload subcommand into the common flags and the workload. Returns `Err` with the
-    /// subcommand if it is a comparison instead.
-    pub(crate) fn into_workload(self) -> Result<(CommonFlags, Workload), ComparisonCommand> {
-        Ok(match self {
-            Self::Put(flags) => (flags.common, Workload::Put(flags.workload)),
-            Self::Range(flags) => (flags.common, Workload::Range(flags.workload)),
-            Self::Txn(flags) => (flags.common, Workload::Txn(flags.workload)),
-            Self::Lease(flags) => (flags.common, Workload::Lease(flags.workload)),
-            Self::Keepalive(flags) => (flags.common, Workload::Keepalive(flags.workload)),
-            Self::Watch(flags) => (flags.common, Workload::Watch(flags.workload)),
-            Self::Expiry(flags) => (flags.common, Workload::Expiry(flags.workload)),
-            Self::MassExpiry(flags) => (flags.common, Workload::MassExpiry(flags.workload)),
-            Self::Registry(flags) => (flags.common, Workload::Registry(flags.workload)),
-            Self::Lock(flags) => (flags.common, Workload::Lock(flags.workload)),
-            Self::Idle(flags) => (flags.common, Workload::Idle(flags.workload)),
-            Self::Load(flags) => (flags.common, Workload::Load(flags.workload)),
-            Self::Login(flags) => (flags.common, Workload::Login(flags.workload)),
-            Self::Comparison(command) => return Err(command),
-        })
-    }
-}
-
 fn parse_rate(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(rate) if rate > 0.0 && rate <= 1e9 => Ok(rate),
@@ -226,11 +168,16 @@ fn parse_rate(text: &str) -> Result<f64, String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use clap::CommandFactory;
+    use clap::FromArgMatches;
 
     #[test]
     fn flag_definitions_are_consistent() {
-        Flags::command().debug_assert();
+        definition().debug_assert();
+    }
+
+    #[test]
+    fn workloads_keep_their_descriptions() {
+        assert!(definition().render_help().to_string().contains("Grant leases and revoke them"));
     }
 
     #[test]
@@ -258,12 +205,13 @@ mod tests {
             "load",
             "login",
         ] {
-            let flags = Flags::try_parse_from(["tenure-bench", name]).unwrap();
-            let (common, _) = flags.command.into_workload().ok().unwrap();
+            let matches = definition().try_get_matches_from(["tenure-bench", name]).unwrap();
+            assert!(matches!(Command::from_arg_matches(&matches), Ok(Command::Workload(_))));
+            let common = CommonFlags::from_arg_matches(matches.subcommand().unwrap().1).unwrap();
             assert_eq!((common.clients, common.data.value_size), (64, 256));
         }
 
-        assert!(Flags::try_parse_from(["tenure-bench", "put", "--clients", "0"]).is_err());
-        assert!(Flags::try_parse_from(["tenure-bench", "put", "--endpoints", "x"]).is_err());
+        assert!(definition().try_get_matches_from(["tenure-bench", "put", "--clients", "0"]).is_err());
+        assert!(definition().try_get_matches_from(["tenure-bench", "put", "--endpoints", "x"]).is_err());
     }
 }

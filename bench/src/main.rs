@@ -8,7 +8,7 @@
 //! session       settings and data of a workload      plan         workloads and sizes of a comparison
 //! run           tickets, warm-up, deadline           restart      loads data, kills the servers, starts them again
 //! usage         elapsed time and CPU time            failover     kills the leader, measures the time without a response
-//! tally         latency and error counts             probe        calls at a fixed rate, longest gap between responses
+//! tally         latency and error counts             probe        observes members with calls at a fixed rate
 //! outcome       results of one workload              catch_up     a follower misses many writes and returns
 //! bystander/    heavy jobs and other clients         cluster      the servers of one side
 //! sides         flags for servers A and B            status       leader, and end of the log
@@ -59,11 +59,11 @@ mod workload;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{ArgMatches, FromArgMatches};
 
 use crate::comparison::{Comparison, Format};
 use crate::failure::Failure;
-use crate::flags::{CommonFlags, ComparisonCommand, Flags};
+use crate::flags::{Command, CommonFlags};
 use crate::runtime::runtime;
 use crate::stop::Stop;
 use crate::workload::Workload;
@@ -77,7 +77,7 @@ const EXIT_NOT_RUN: u8 = 2;
 fn main() -> ExitCode {
     child::kill_all_on_panic();
 
-    let (code, message) = match run_command(Flags::parse()) {
+    let (code, message) = match run_command(&flags::definition().get_matches()) {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(problem)) => (EXIT_FAILED, problem),
         Err(failure) => (EXIT_NOT_RUN, failure.to_string()),
@@ -88,18 +88,22 @@ fn main() -> ExitCode {
 
 /// Runs the selected command on a new runtime. Returns the reason if the run failed its checks, and
 /// an error if it could not be run.
-fn run_command(flags: Flags) -> Result<Option<String>, Failure> {
-    match flags.command.into_workload() {
-        Ok((common, workload)) => runtime(common.threads)?.block_on(run_workload(&common, &workload)),
-        Err(ComparisonCommand::Compare(command)) => {
+fn run_command(matches: &ArgMatches) -> Result<Option<String>, Failure> {
+    match Command::from_arg_matches(matches).unwrap_or_else(|error| error.exit()) {
+        Command::Workload(workload) => {
+            let (_, flags) = matches.subcommand().expect("a workload is a subcommand");
+            let common = CommonFlags::from_arg_matches(flags).unwrap_or_else(|error| error.exit());
+            runtime(common.threads)?.block_on(run_workload(&common, &workload))
+        }
+        Command::Compare(command) => {
             let comparison = run_comparison(async |stop| command.run(stop).await, command.output.format());
             runtime(command.threads)?.block_on(comparison)
         }
-        Err(ComparisonCommand::Age(command)) => {
+        Command::Age(command) => {
             let threads = 1;
             runtime(threads)?.block_on(async { command.run(stop_on_signals()?).await })
         }
-        Err(ComparisonCommand::Bystander(command)) => {
+        Command::Bystander(command) => {
             let threads = 1;
             let comparison = run_comparison(async |stop| command.run(stop).await, command.output.format());
             runtime(threads)?.block_on(comparison)
@@ -117,7 +121,12 @@ async fn run_workload(common: &CommonFlags, workload: &Workload) -> Result<Optio
     let session = common.session(stop).map_err(Failure::setup)?;
 
     let outcome = workload.run(&session).await?;
-    report::print(&if common.json { report::json(&outcome) } else { report::text(&outcome) });
+    if common.json {
+        report::print(&report::json(&outcome));
+    } else {
+        report::print(&Comparison::of_single_run(&outcome).render(Format::Text));
+        report::print_errors(&outcome);
+    }
     Ok(outcome.failure_reason(common.max_error_share))
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::{Args, Parser, ValueEnum};
 use rustls::ClientConfig;
 
 use crate::catch_up::{CatchUp, OutageMode};
@@ -20,9 +20,7 @@ use crate::restart::{self, StopSignal};
 use crate::run::Limit;
 use crate::session::{Load, Session, connections_for};
 use crate::stop::Stop;
-use crate::workload::{
-    Workload, expiry, idle, keepalive, lease, load, lock, mass_expiry, put, range, txn, watch,
-};
+use crate::workload::{Workload, load};
 
 /// Number of callers for workloads that do not depend on `--clients`.
 const FIXED_CLIENTS: usize = 64;
@@ -175,14 +173,6 @@ pub(crate) struct Case {
     pub(crate) clients: usize,
 }
 
-/// The action for a case: a workload that only sends requests, or a test that also stops servers.
-enum Action {
-    Workload(Workload),
-    Restart,
-    Failover,
-    CatchUp,
-}
-
 impl Plan {
     /// Returns the settings for starting the servers of one side.
     pub(crate) fn cluster_options(&self, tls: Option<Arc<ClientConfig>>, stop: &Stop) -> ClusterOptions {
@@ -228,22 +218,22 @@ impl Plan {
     ) -> Result<Outcome, Failure> {
         let session = self.session(case, cluster, stop).map_err(Failure::setup)?;
 
-        match self.action(case, session.endpoints.len()) {
-            Action::Workload(workload) => workload.run(&session).await,
-            Action::Restart => {
+        match case.kind {
+            Kind::Restart => {
                 let load = load::Load { batch: self.restart_batch };
                 restart::measure(cluster, &session, &load, self.restart_by).await
             }
-            Action::Failover => {
+            Kind::Failover => {
                 let rounds = self.failover_rounds;
                 let rate = self.failover_rate;
                 Failover { rounds, rate, timeout: self.ready_limit }.measure(cluster, &session).await
             }
-            Action::CatchUp => {
+            Kind::CatchUp => {
                 let writes = self.catch_up_writes;
                 let mode = self.catch_up_by;
                 CatchUp { writes, mode, timeout: self.ready_limit }.measure(cluster, &session).await
             }
+            _ => self.workload(case, session.load.connections)?.run(&session).await,
         }
     }
 
@@ -291,78 +281,54 @@ impl Plan {
         }
     }
 
-    /// Returns the action for a case, with the workload's parameters taken from the plan.
-    fn action(&self, case: Case, endpoint_count: usize) -> Action {
-        let range = range::Range::default;
-        let idle = |kind| idle::Idle { kind, count: self.idle_count, streams: None, hold: self.duration };
-        // The clients are split into streams, each with a window of renewals in flight.
-        let window = case.clients.div_ceil(connections_for(case.clients, endpoint_count)) as u32;
-
-        Action::Workload(match case.kind {
-            Kind::Put => Workload::Put(put::Put { sequential: false }),
-            Kind::PutSequential => Workload::Put(put::Put { sequential: true }),
-            Kind::Range => Workload::Range(range()),
-            Kind::RangeSerializable => Workload::Range(range::Range { serializable: true, ..range() }),
-            Kind::Range100 => Workload::Range(range::Range { span: 100, ..range() }),
-            Kind::Mixed => Workload::Range(range::Range { puts: 20, ..range() }),
-            Kind::Txn => Workload::Txn(txn::Txn::default()),
-            Kind::TxnShared => Workload::Txn(txn::Txn { shared: 8, ..Default::default() }),
-            Kind::Lease => Workload::Lease(lease::Lease::default()),
-            Kind::Keepalive => Workload::Keepalive(keepalive::Keepalive { window, ..Default::default() }),
-            Kind::Watch => {
-                Workload::Watch(watch::Watch { watchers: case.clients as u32, ..Default::default() })
+    /// Returns the workload of a case that only sends requests, by parsing its subcommand.
+    fn workload(&self, case: Case, connections: usize) -> Result<Workload, Failure> {
+        let idle = format!("idle --count {} --hold {}ms", self.idle_count, self.duration.as_millis());
+        let command = match case.kind {
+            Kind::PutSequential => "put --sequential".to_owned(),
+            Kind::RangeSerializable => "range --serializable".to_owned(),
+            Kind::Range100 => "range --span 100".to_owned(),
+            Kind::Mixed => "range --puts 20".to_owned(),
+            Kind::TxnShared => "txn --shared 8".to_owned(),
+            // The clients are split into streams, each with a window of renewals in flight.
+            Kind::Keepalive => format!("keepalive --window {}", case.clients.div_ceil(connections)),
+            Kind::Watch => format!("watch --watchers {}", case.clients),
+            Kind::LockShared => "lock --names 1".to_owned(),
+            Kind::Expiry => format!("expiry --leases {}", self.expiry_leases),
+            Kind::MassExpiry => {
+                format!("mass-expiry --leases {} --ttl {}", self.mass_expiry_leases, self.mass_expiry_ttl)
             }
-            Kind::Lock => Workload::Lock(lock::Lock::default()),
-            Kind::LockShared => Workload::Lock(lock::Lock { names: 1, ..Default::default() }),
-            Kind::Expiry => {
-                Workload::Expiry(expiry::Expiry { leases: self.expiry_leases, ..Default::default() })
-            }
-            Kind::MassExpiry => Workload::MassExpiry(mass_expiry::MassExpiry {
-                leases: self.mass_expiry_leases,
-                ttl: self.mass_expiry_ttl,
-                ..Default::default()
-            }),
-            Kind::IdleLeases => Workload::Idle(idle(idle::ObjectKind::Leases)),
-            Kind::IdleWatchers => Workload::Idle(idle(idle::ObjectKind::Watchers)),
-            Kind::Restart => return Action::Restart,
-            Kind::Failover => return Action::Failover,
-            Kind::CatchUp => return Action::CatchUp,
-        })
+            Kind::IdleLeases => idle,
+            Kind::IdleWatchers => idle + " --what watchers",
+            kind => kind.name(),
+        };
+        let words = std::iter::once("tenure-bench").chain(command.split(' '));
+        Workload::try_parse_from(words).map_err(|error| Failure::setup(error.to_string()))
     }
 }
 
 impl Kind {
+    fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+
     /// Returns whether the workload runs once for each value of `--clients`.
     fn scales_with_clients(self) -> bool {
-        match self {
+        !matches!(
+            self,
             Self::Expiry
-            | Self::MassExpiry
-            | Self::IdleLeases
-            | Self::IdleWatchers
-            | Self::Restart
-            | Self::Failover => false,
-            Self::Put
-            | Self::PutSequential
-            | Self::Range
-            | Self::RangeSerializable
-            | Self::Range100
-            | Self::Mixed
-            | Self::Txn
-            | Self::TxnShared
-            | Self::Lease
-            | Self::Keepalive
-            | Self::Watch
-            | Self::Lock
-            | Self::LockShared
-            | Self::CatchUp => true,
-        }
+                | Self::MassExpiry
+                | Self::IdleLeases
+                | Self::IdleWatchers
+                | Self::Restart
+                | Self::Failover
+        )
     }
 }
 
 impl Case {
     pub(crate) fn label(self) -> String {
-        let name = self.kind.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
-        format!("{name} {}", self.clients)
+        format!("{} {}", self.kind.name(), self.clients)
     }
 }
 
@@ -370,7 +336,6 @@ impl Case {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use clap::Parser;
 
     #[derive(Parser)]
     struct Flags {
@@ -392,6 +357,15 @@ mod tests {
         let plan = Flags::try_parse_from(flags).unwrap().plan;
         let labels: Vec<_> = plan.cases().into_iter().map(Case::label).collect();
         assert_eq!(labels, ["put 8", "put 16", "range-100 8", "range-100 16", "restart 64", "failover 64"]);
-        assert!(matches!(plan.action(plan.cases()[4], 1), Action::Restart));
+    }
+
+    #[test]
+    fn every_case_has_a_valid_subcommand_at_the_largest_size() {
+        let plan = Flags::try_parse_from(["plan"]).unwrap().plan;
+        for &kind in Kind::value_variants() {
+            let stops_servers = matches!(kind, Kind::Restart | Kind::Failover | Kind::CatchUp);
+            let workload = plan.workload(Case { kind, clients: 100_000 }, connections_for(100_000, 1));
+            assert_eq!(workload.is_ok(), !stops_servers, "{kind:?}: {workload:?}");
+        }
     }
 }

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{StreamExt, TryStreamExt, stream};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use tokio::time::timeout;
 
 use crate::data::{Keys, Values};
 use crate::failure::Failure;
@@ -86,31 +88,29 @@ impl Session {
         run.finish(tasks, async {}).await
     }
 
-    /// Runs `total` preparatory requests as fast as possible. Returns an error if any of them
-    /// fails.
-    pub(crate) async fn prepare<C: Caller>(
+    /// Runs `request` for each number below `total` as fast as possible, and returns the results in
+    /// order. Fails if any of them fails.
+    pub(crate) async fn prepare<T>(
         &self,
         label: &'static str,
         total: u64,
         connections: &[Connection],
-        new_caller: impl Fn(&Connection, usize) -> C,
-    ) -> Result<Measured, Failure> {
-        let limit = Limit { total: Some(total), duration: SETUP_TIMEOUT, warmup: Duration::ZERO, rate: None };
-        let callers = (0..SETUP_CALLERS)
-            .map(|index| new_caller(&connections[index % connections.len()], index))
-            .collect();
+        request: impl AsyncFn(&Connection, u64) -> Result<T, Failure>,
+    ) -> Result<Vec<T>, Failure> {
+        let bar = self.progress.start(label, Some(total), SETUP_TIMEOUT);
+        let requests =
+            connections.iter().cycle().zip(0..total).map(|(connection, number)| request(connection, number));
+        let results = stream::iter(requests).buffered(SETUP_CALLERS).inspect(|_| bar.add(1)).try_collect();
 
-        let run = self.begin(label, limit);
-        let tasks = run.spawn(callers);
-        let measured = run.finish(tasks, async {}).await?;
-
-        match measured.counts.errors.most_frequent() {
-            Some(failure) => Err(Failure::setup(format!("{label}: {failure}"))),
-            None if measured.counts.all().len() < total => {
-                Err(Failure::setup(format!("{label}: stopped early")))
-            }
-            None => Ok(measured),
-        }
+        let problem = tokio::select! {
+            result = timeout(SETUP_TIMEOUT, results) => match result {
+                Ok(Ok(results)) => return Ok(results),
+                Ok(Err(failure)) => failure.to_string(),
+                Err(_) => format!("not finished after {SETUP_TIMEOUT:?}"),
+            },
+            () = self.stop.wait() => "stopped early".to_owned(),
+        };
+        Err(Failure::setup(format!("{label}: {problem}")))
     }
 
     /// Returns the random generator for caller number `stream`, reproducible from the seed.

@@ -32,25 +32,40 @@ pub(crate) mod registry;
 pub(crate) mod txn;
 pub(crate) mod watch;
 
+use clap::Parser;
+
 use crate::failure::Failure;
 use crate::outcome::Outcome;
 use crate::session::Session;
 
-/// A workload with its flags.
-#[derive(Clone, Debug)]
+/// A workload with its own flags.
+#[derive(Clone, Debug, Parser)]
 pub(crate) enum Workload {
+    /// Put random keys, or keys in order
     Put(put::Put),
+    /// Read one or several keys
     Range(range::Range),
+    /// Compare-and-swap per-client or shared keys
     Txn(txn::Txn),
+    /// Grant leases and revoke them
     Lease(lease::Lease),
+    /// Renew many leases over few streams
     Keepalive(keepalive::Keepalive),
+    /// Deliver each put to many watchers and verify that no event is lost
     Watch(watch::Watch),
+    /// Let leases expire, verify that none expires early, and measure the delay
     Expiry(expiry::Expiry),
+    /// Expire many leases at once and measure the effect on other clients
     MassExpiry(mass_expiry::MassExpiry),
+    /// Register instances, and send their heartbeats
     Registry(registry::Registry),
+    /// Acquire and release per-client or shared locks
     Lock(lock::Lock),
+    /// Hold idle leases or watchers and measure the memory per object
     Idle(idle::Idle),
+    /// Write each key of the key space once
     Load(load::Load),
+    /// Authenticate as many different users, to measure password verification
     Login(login::Login),
 }
 

@@ -27,7 +27,6 @@ struct State {
     activities: BTreeMap<&'static str, Rounds>,
     longest_renewal: Duration,
     written_bytes: u64,
-    is_finished: bool,
 }
 
 #[derive(Default)]
@@ -77,14 +76,6 @@ impl Ledger {
         self.state().calm_since = Some(Instant::now());
     }
 
-    pub(super) fn finish(&self) {
-        self.state().is_finished = true;
-    }
-
-    pub(super) fn is_finished(&self) -> bool {
-        self.state().is_finished
-    }
-
     pub(super) fn written_bytes(&self) -> u64 {
         self.state().written_bytes
     }
@@ -102,13 +93,13 @@ impl Ledger {
         self.state().longest_renewal
     }
 
-    /// Runs and counts one round of an activity. Returns whether it succeeded within `limit`.
+    /// Runs and counts one round of an activity. It fails if it exceeds `limit`.
     pub(super) async fn attempt(
         &self,
         activity: &'static str,
         limit: Duration,
         round: impl Future<Output = Result<(), Failure>>,
-    ) -> bool {
+    ) -> Result<(), Failure> {
         // An activity whose first round never ends must be reported too.
         self.state().activities.entry(activity).or_default();
 
@@ -133,14 +124,13 @@ impl Ledger {
             }
             Err(_) => rounds.disturbed_errors += 1,
         }
-        result.is_ok()
+        result
     }
 
-    /// Records the time since a renewal's first attempt, or since a disturbance that ended later.
-    pub(super) fn record_renewal(&self, first_attempt: Instant) {
+    /// Records how long a renewal took in a calm period.
+    pub(super) fn record_renewal(&self, wait: Duration) {
         let mut state = self.state();
-        let Some(calm_since) = state.calm_since else { return };
-        state.longest_renewal = state.longest_renewal.max(first_attempt.max(calm_since).elapsed());
+        state.longest_renewal = state.longest_renewal.max(wait);
     }
 
     /// Returns a table of the activities, and the checks that failed.
@@ -181,8 +171,8 @@ mod tests {
     #[tokio::test]
     async fn errors_fail_an_activity_only_outside_disturbances() {
         let ledger = Ledger::new(Duration::from_nanos(1), HOUR);
-        let fail = async |name| ledger.attempt(name, HOUR, async { Err(Failure::reset("no")) }).await;
-        ledger.attempt("locks", HOUR, async { Ok(()) }).await;
+        let fail = async |name| ledger.attempt(name, HOUR, async { Err(Failure::reset("no")) }).await.ok();
+        ledger.attempt("locks", HOUR, async { Ok(()) }).await.ok();
 
         ledger.begin_disturbance();
         fail("locks").await;
@@ -195,17 +185,12 @@ mod tests {
     }
 
     #[test]
-    fn slow_renewal_fails_only_outside_disturbances() {
+    fn slow_renewal_fails() {
         let ledger = Ledger::new(HOUR, Duration::from_secs(30));
-        let earlier = Instant::now() - Duration::from_secs(31);
-        ledger.begin_disturbance();
-        ledger.record_renewal(earlier);
-        ledger.end_disturbance();
-        ledger.record_renewal(earlier);
+        ledger.record_renewal(Duration::from_secs(30));
         assert!(ledger.report().1.is_empty());
 
-        ledger.state().calm_since = Some(earlier);
-        ledger.record_renewal(earlier);
+        ledger.record_renewal(Duration::from_secs(31));
         assert!(ledger.report().1[0].ends_with("above the limit of 30s"));
     }
 }

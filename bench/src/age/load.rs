@@ -1,21 +1,22 @@
 //! Runs the activities, the writer of history and the renewals, each at a fixed rate.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{LocalBoxFuture, select_all};
-use tenure_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use tokio::time::{sleep, sleep_until};
 
-use super::client::{Client, Target, ensure, receive};
+use super::client::{Client, Target, ensure};
 use super::ledger::Ledger;
 use super::{Age, entrances, etcd, events, recipes};
 use crate::failure::Failure;
 use crate::grpc::Connection;
 use crate::history::{BATCH_BYTES, History};
-use crate::paths::LEASE_KEEP_ALIVE;
+use crate::probe::{self, Probes};
 
+pub(super) const RENEWALS: &str = "renewals";
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(15);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
@@ -89,7 +90,7 @@ async fn repeat(
             Ok(())
         };
         // Late rounds catch up at up to twice the rate, so that a name is free when it is repeated.
-        tokio::join!(ledger.attempt(name, ROUND_TIMEOUT, run), sleep(ROUND_INTERVAL / 2));
+        let _ = tokio::join!(ledger.attempt(name, ROUND_TIMEOUT, run), sleep(ROUND_INTERVAL / 2));
     }
 }
 
@@ -111,7 +112,7 @@ pub(super) async fn write_history(settings: &Age, target: &Target, ledger: &Ledg
             slot = Some(connection);
             Ok(())
         };
-        if !ledger.attempt("history", ROUND_TIMEOUT, write).await {
+        if ledger.attempt("history", ROUND_TIMEOUT, write).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
 
@@ -120,28 +121,19 @@ pub(super) async fn write_history(settings: &Age, target: &Target, ledger: &Ledg
     }
 }
 
-/// Renews the target's lasting session through that member until the run has finished.
-pub(super) async fn renew(target: &Target, ledger: &Ledger) {
-    let mut slot = None;
-    let mut first_attempt = Instant::now();
-
-    while !ledger.is_finished() {
-        let renewal = async {
-            let (mut requests, mut responses) = match slot.take() {
-                Some(stream) => stream,
-                None => Connection::open(&target.endpoint).await?.method(LEASE_KEEP_ALIVE).open().await?,
-            };
-            requests.send(&LeaseKeepAliveRequest { id: target.session })?;
-            let response: LeaseKeepAliveResponse = receive(&mut responses).await?;
-            slot = Some((requests, responses));
-            ensure(response.ttl > 0, &response)
-        };
-        let is_renewed = ledger.attempt("renewals", RENEWAL_TIMEOUT, renewal).await;
-        ledger.record_renewal(first_attempt);
-
-        sleep(RENEWAL_INTERVAL).await;
-        if is_renewed {
-            first_attempt = Instant::now();
-        }
+/// Renews each target's lasting session through that member.
+pub(super) fn start_renewals(targets: &[Target], ledger: &Arc<Ledger>) -> Result<Probes, Failure> {
+    let probes =
+        Probes::new(targets.iter().map(|target| target.endpoint.clone()).collect(), RENEWAL_INTERVAL)?;
+    for (member, target) in targets.iter().enumerate() {
+        let session = target.session;
+        let ledger = ledger.clone();
+        probes.start(RENEWALS, member, move |connection| {
+            let ledger = ledger.clone();
+            let renewal =
+                async move { ensure(probe::renew(&connection, session).await?, &"the session has ended") };
+            async move { ledger.attempt(RENEWALS, RENEWAL_TIMEOUT, renewal).await }
+        });
     }
+    Ok(probes)
 }

@@ -1,21 +1,28 @@
 //! Runs one job on one cluster, and observes the bystanders, the members' memory and the Raft term.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use rustix::process::Signal;
+use tenure_proto::etcdserverpb::PutRequest;
 use tokio::time::{sleep, timeout};
 
-use super::client::{Clients, Observations};
-use super::driver::{Driver, Settings};
+use super::driver::{Driver, Settings, grant};
 use super::job::Job;
 use crate::cluster::Cluster;
 use crate::failure::Failure;
+use crate::grpc::Connection;
 use crate::outcome::{MIB, Metric};
+use crate::paths::PUT;
+use crate::probe::{self, Probes};
 use crate::process::anonymous_bytes;
 use crate::status;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval between a bystander's renewals, and between its puts.
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Measurement {
@@ -62,7 +69,8 @@ impl Measurement {
 
         let first_term = highest_term(cluster).await?;
         let mut watchdog = Watchdog::new(cluster, settings)?;
-        let clients = Clients::start(cluster.endpoints(), settings.ttl).await?;
+        let is_lease_lost = Arc::new(AtomicBool::new(false));
+        let bystanders = watchdog.supervise(start_bystanders(cluster, settings, &is_lease_lost)).await??;
         let observed_job = async {
             let started = Instant::now();
             let result = job.run(&driver).await;
@@ -70,14 +78,16 @@ impl Measurement {
 
             // Servers may do a part of the work after they have responded.
             sleep(settings.settle).await;
-            clients.finish().await;
+            // A last renewal detects an expired lease.
+            bystanders.wait_until_serving(None, settings.time_limit).await
         };
         let supervised = watchdog.supervise(observed_job).await;
 
         // The observations are reported even if the watchdog cancelled the job.
-        self.add_observations(&clients.stop());
+        self.add_observations(&bystanders, is_lease_lost.load(Ordering::Relaxed));
+        drop(bystanders);
         self.metrics.extend(watchdog.metrics());
-        supervised?;
+        supervised??;
 
         let elections = highest_term(cluster).await?.saturating_sub(first_term);
         self.metrics.push(Metric::lower("elections", "", elections as f64));
@@ -101,17 +111,44 @@ impl Measurement {
     }
 
     /// Records the bystanders' metrics, and a lost lease as a problem.
-    fn add_observations(&mut self, observations: &Observations) {
-        let is_lease_lost = observations.is_lease_lost.get();
+    fn add_observations(&mut self, bystanders: &Probes, is_lease_lost: bool) {
+        let longest_ms = |kind| bystanders.stats().longest_wait(kind, Instant::now()).as_secs_f64() * 1e3;
         self.metrics.extend([
-            Metric::lower("longest renewal", "ms", observations.longest_renewal.get().as_secs_f64() * 1e3),
-            Metric::lower("longest put", "ms", observations.longest_put.get().as_secs_f64() * 1e3),
+            Metric::lower("longest renewal", "ms", longest_ms("renewal")),
+            Metric::lower("longest put", "ms", longest_ms("put")),
             Metric::lower("lease lost", "", f64::from(is_lease_lost)),
         ]);
         if is_lease_lost {
             self.problems.push("a bystander lost its lease".to_owned());
         }
     }
+}
+
+/// Starts one bystander per member, which renews its own lease and writes a key.
+async fn start_bystanders(
+    cluster: &Cluster,
+    settings: &Settings,
+    is_lease_lost: &Arc<AtomicBool>,
+) -> Result<Probes, Failure> {
+    let probes = Probes::new(cluster.endpoints(), PROBE_INTERVAL)?;
+    for (member, endpoint) in cluster.endpoints().iter().enumerate() {
+        let lease = grant(&Connection::open(endpoint).await?, 0, settings.ttl).await?;
+        let is_lease_lost = is_lease_lost.clone();
+        probes.start("renewal", member, move |connection| {
+            let is_lease_lost = is_lease_lost.clone();
+            async move { Ok(is_lease_lost.fetch_or(!probe::renew(&connection, lease).await?, Ordering::Relaxed)) }
+        });
+
+        probes.start("put", member, |connection: Connection| async move {
+            let put = PutRequest { key: "bystander".into(), value: "x".into(), ..Default::default() };
+            connection.method(PUT).call(&put).await
+        });
+    }
+
+    // The time to connect does not count.
+    probes.wait_until_serving(None, settings.time_limit).await?;
+    probes.stats().reset(Instant::now());
+    Ok(probes)
 }
 
 async fn highest_term(cluster: &Cluster) -> Result<u64, Failure> {

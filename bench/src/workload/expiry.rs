@@ -8,17 +8,16 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use rand::rngs::SmallRng;
 use tenure_proto::etcdserverpb::PutRequest;
 use tenure_proto::mvccpb::event::EventType;
 use tokio::time::sleep_until;
 
-use crate::data::{Keys, Values};
+use crate::data::Keys;
 use crate::failure::Failure;
-use crate::grpc::{Connection, Method};
+use crate::grpc::Connection;
 use crate::outcome::{Metric, Outcome};
 use crate::paths::{LEASE_GRANT, PUT};
-use crate::run::{Caller, Measured, Ticket};
+use crate::run::Measured;
 use crate::session::Session;
 use crate::tally::Counts;
 use crate::usage::{Meter, Usage};
@@ -38,12 +37,6 @@ pub(crate) struct Expiry {
     /// Seconds to wait after the last lease is due before reporting leases as never expired
     #[arg(long = "patience", value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) timeout_s: u64,
-}
-
-impl Default for Expiry {
-    fn default() -> Self {
-        Self { leases: 1000, ttl: 5, timeout_s: 60 }
-    }
 }
 
 /// A lease, and the interval in which it was granted or last renewed.
@@ -115,21 +108,18 @@ pub(super) async fn grant_with_keys(
     keys: &Keys,
     ttl: i64,
 ) -> Result<Vec<Granted>, Failure> {
-    let grants = Arc::new(Mutex::new(vec![None; keys.count as usize]));
     let values = session.values();
-    let new_caller = |connection: &Connection, index| KeyedLeaseGranter {
-        grant: connection.method(LEASE_GRANT),
-        put: connection.method(PUT),
-        keys: keys.clone(),
-        values: values.clone(),
-        rng: session.rng(index),
-        ttl,
-        grants: grants.clone(),
-    };
+    let grant_with_key = async |connection: &Connection, number| {
+        let sent = Instant::now();
+        let granted = lease::grant(&mut connection.method(LEASE_GRANT), ttl).await?;
+        let received = Instant::now();
 
-    session.prepare("granting", keys.count, connections, new_caller).await?;
-    let grants = grants.lock().expect("the mutex is not poisoned").clone();
-    Ok(grants.into_iter().flatten().collect())
+        let value = values.random(&mut session.rng(number as usize));
+        let put = PutRequest { key: keys.key(number), value, lease: granted.id, ..Default::default() };
+        connection.method(PUT).call(&put).await?;
+        Ok(Granted { id: granted.id, sent, received, ttl: Duration::from_secs(granted.ttl.unsigned_abs()) })
+    };
+    session.prepare("granting", keys.count, connections, grant_with_key).await
 }
 
 /// Records the time at which the watch reports each key's deletion, until all keys are deleted.
@@ -196,38 +186,6 @@ impl ExpiryStats {
                 .violations
                 .push(format!("{unexpired} leases still existed {timeout_s} s after their TTL had elapsed"));
         }
-    }
-}
-
-struct KeyedLeaseGranter {
-    grant: Method,
-    put: Method,
-    keys: Keys,
-    values: Values,
-    rng: SmallRng,
-    ttl: i64,
-    grants: Arc<Mutex<Vec<Option<Granted>>>>,
-}
-
-impl Caller for KeyedLeaseGranter {
-    /// Grants a lease, puts the ticket's key with it, and records the times of the grant.
-    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
-        let sent = Instant::now();
-        let granted = lease::grant(&mut self.grant, self.ttl).await?;
-        let received = Instant::now();
-        let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
-
-        let put = PutRequest {
-            key: self.keys.key(ticket.number),
-            value: self.values.random(&mut self.rng),
-            lease: granted.id,
-            ..Default::default()
-        };
-        self.put.call(&put).await?;
-
-        let mut grants = self.grants.lock().expect("the mutex is not poisoned");
-        grants[ticket.number as usize] = Some(Granted { id: granted.id, sent, received, ttl });
-        Ok("grant")
     }
 }
 

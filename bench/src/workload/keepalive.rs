@@ -36,12 +36,6 @@ pub(crate) struct Keepalive {
     pub(crate) ttl: i64,
 }
 
-impl Default for Keepalive {
-    fn default() -> Self {
-        Self { leases: 1000, streams: None, window: 16, ttl: 600 }
-    }
-}
-
 impl Keepalive {
     /// Grants the leases, measures their renewals, and revokes them.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {

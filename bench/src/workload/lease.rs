@@ -1,7 +1,5 @@
 //! Grants and revokes leases in turn. Other workloads also get their leases from this module.
 
-use std::sync::{Arc, Mutex};
-
 use clap::Args;
 use tenure_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest};
 
@@ -17,12 +15,6 @@ pub(crate) struct Lease {
     /// Time to live of the leases in seconds
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(i64).range(1..=1_000_000_000))]
     pub(crate) ttl: i64,
-}
-
-impl Default for Lease {
-    fn default() -> Self {
-        Self { ttl: 60 }
-    }
 }
 
 impl Lease {
@@ -80,11 +72,9 @@ pub(crate) async fn grant_many(
     count: usize,
     ttl: i64,
 ) -> Result<Vec<i64>, Failure> {
-    let ids = Arc::new(Mutex::new(Vec::with_capacity(count)));
-    let new_caller =
-        |connection: &Connection, _| Granter { grant: connection.method(LEASE_GRANT), ttl, ids: ids.clone() };
-    session.prepare("granting", count as u64, connections, new_caller).await?;
-    Ok(std::mem::take(&mut *ids.lock().expect("the mutex is not poisoned")))
+    let grant_one =
+        async |connection: &Connection, _| Ok(grant(&mut connection.method(LEASE_GRANT), ttl).await?.id);
+    session.prepare("granting", count as u64, connections, grant_one).await
 }
 
 /// Revokes the leases as fast as possible.
@@ -93,35 +83,8 @@ pub(crate) async fn revoke_many(
     connections: &[Connection],
     ids: Vec<i64>,
 ) -> Result<(), Failure> {
-    let count = ids.len() as u64;
-    let ids = Arc::new(ids);
-    let new_caller =
-        |connection: &Connection, _| Revoker { revoke: connection.method(LEASE_REVOKE), ids: ids.clone() };
-    session.prepare("revoking", count, connections, new_caller).await.map(drop)
-}
-
-struct Granter {
-    grant: Method,
-    ttl: i64,
-    ids: Arc<Mutex<Vec<i64>>>,
-}
-
-impl Caller for Granter {
-    async fn step(&mut self, _: Ticket) -> Result<&'static str, Failure> {
-        let id = grant(&mut self.grant, self.ttl).await?.id;
-        self.ids.lock().expect("the mutex is not poisoned").push(id);
-        Ok("grant")
-    }
-}
-
-struct Revoker {
-    revoke: Method,
-    ids: Arc<Vec<i64>>,
-}
-
-impl Caller for Revoker {
-    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
-        self.revoke.call(&LeaseRevokeRequest { id: self.ids[ticket.number as usize] }).await?;
-        Ok("revoke")
-    }
+    let revoke = async |connection: &Connection, number| {
+        connection.method(LEASE_REVOKE).call(&LeaseRevokeRequest { id: ids[number as usize] }).await.map(drop)
+    };
+    session.prepare("revoking", ids.len() as u64, connections, revoke).await.map(drop)
 }

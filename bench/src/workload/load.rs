@@ -17,6 +17,7 @@ use crate::paths::{PUT, TXN};
 use crate::run::{Caller, Ticket};
 use crate::session::Session;
 
+const BATCH_DEFAULT: u64 = 100;
 /// Maximum number of puts per transaction that etcd accepts by default.
 const BATCH_MAX: u64 = 128;
 /// Maximum size of keys and values per request. It is below etcd's default limit of 1.5 MiB.
@@ -25,14 +26,8 @@ const BATCH_BYTES_MAX: u64 = 1 << 20;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Load {
     /// Keys per request; batches of several keys are written in a transaction
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=BATCH_MAX))]
+    #[arg(long, default_value_t = BATCH_DEFAULT, value_parser = clap::value_parser!(u64).range(1..=BATCH_MAX))]
     pub(crate) batch: u64,
-}
-
-impl Default for Load {
-    fn default() -> Self {
-        Self { batch: 100 }
-    }
 }
 
 impl Load {
@@ -66,13 +61,14 @@ impl Load {
 
 /// Writes each key of the session once.
 pub(crate) async fn fill(session: &Session, connections: &[Connection]) -> Result<(), Failure> {
-    let batch = clamp_batch(Load::default().batch, session);
+    let batch = clamp_batch(BATCH_DEFAULT, session);
     let values = session.values();
-    let written = Arc::new(AtomicU64::new(0));
-    let new_caller = |connection: &Connection, index| {
-        Filler::new(session, connection, index, batch, values.clone(), written.clone())
+    let write = async |connection: &Connection, number| {
+        let mut filler =
+            Filler::new(session, connection, number as usize, batch, values.clone(), Arc::default());
+        filler.write(number).await
     };
-    session.prepare("filling", session.keys.count.div_ceil(batch), connections, new_caller).await.map(drop)
+    session.prepare("filling", session.keys.count.div_ceil(batch), connections, write).await.map(drop)
 }
 
 /// Limits the number of keys per request to what fits in [`BATCH_BYTES_MAX`]. Returns at least 1.
@@ -118,12 +114,10 @@ impl Filler {
             ..Default::default()
         }
     }
-}
 
-impl Caller for Filler {
-    /// Writes one batch of consecutive keys. The ticket number selects the batch.
-    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
-        let first = ticket.number * self.batch;
+    /// Writes the batch of consecutive keys with this number.
+    async fn write(&mut self, number: u64) -> Result<&'static str, Failure> {
+        let first = number * self.batch;
         let end = (first + self.batch).min(self.keys.count);
 
         let kind = if self.batch == 1 {
@@ -139,5 +133,11 @@ impl Caller for Filler {
 
         self.written.fetch_add(end - first, Ordering::Relaxed);
         Ok(kind)
+    }
+}
+
+impl Caller for Filler {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
+        self.write(ticket.number).await
     }
 }

@@ -28,7 +28,7 @@ const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
 /// TTL in seconds. It is longer than any run, so that no lease needs a renewal.
 const TTL_S: i64 = 3_600;
 
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct Lock {
     /// Number of locks that the clients contend for; 0 gives each client its own
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
@@ -40,10 +40,9 @@ pub(crate) struct Lock {
 }
 
 /// Lock services.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Service {
     /// tenure.v1.Locks if the server supports it, otherwise v3lockpb.Lock
-    #[default]
     Any,
     /// tenure.v1.Locks
     Tenure,

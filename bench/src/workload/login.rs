@@ -5,7 +5,7 @@ use clap::Args;
 use tenure_proto::etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest};
 
 use crate::failure::Failure;
-use crate::grpc::Method;
+use crate::grpc::{Connection, Method};
 use crate::outcome::Outcome;
 use crate::run::{Caller, Ticket};
 use crate::session::Session;
@@ -25,12 +25,7 @@ impl Login {
     /// Creates the users and measures their logins. The users are not removed afterwards.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
-        session
-            .prepare("users", self.users, &connections, |connection, _| UserCreator {
-                add: connection.method("/etcdserverpb.Auth/UserAdd"),
-                change: connection.method("/etcdserverpb.Auth/UserChangePassword"),
-            })
-            .await?;
+        session.prepare("users", self.users, &connections, create_user).await?;
 
         let callers = session.callers(&connections, |connection, _| LoginCaller {
             authenticate: connection.method("/etcdserverpb.Auth/Authenticate"),
@@ -45,24 +40,15 @@ fn user_name(number: u64) -> String {
     format!("tenure-bench-{number}")
 }
 
-/// Creates users. The server hashes the first password itself, so `--bcrypt-cost 4` shortens this.
-struct UserCreator {
-    add: Method,
-    change: Method,
-}
+/// Creates a user. The server hashes the first password itself, so `--bcrypt-cost 4` shortens this.
+async fn create_user(connection: &Connection, number: u64) -> Result<(), Failure> {
+    let name = user_name(number);
+    let user = AuthUserAddRequest { name: name.clone(), password: PASSWORD.into(), ..Default::default() };
+    connection.method("/etcdserverpb.Auth/UserAdd").call(&user).await?;
 
-impl Caller for UserCreator {
-    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
-        let name = user_name(ticket.number);
-        let user = AuthUserAddRequest { name: name.clone(), password: PASSWORD.into(), ..Default::default() };
-        self.add.call(&user).await?;
-
-        // Set a precomputed hash, so that logins cost the same whatever the server's bcrypt cost.
-        let change =
-            AuthUserChangePasswordRequest { name, hashed_password: HASH.into(), ..Default::default() };
-        self.change.call(&change).await?;
-        Ok("user")
-    }
+    // Set a precomputed hash, so that logins cost the same whatever the server's bcrypt cost.
+    let change = AuthUserChangePasswordRequest { name, hashed_password: HASH.into(), ..Default::default() };
+    connection.method("/etcdserverpb.Auth/UserChangePassword").call(&change).await.map(drop)
 }
 
 struct LoginCaller {

@@ -78,12 +78,6 @@ pub(crate) struct MassExpiry {
     pub(crate) timeout_s: u64,
 }
 
-impl Default for MassExpiry {
-    fn default() -> Self {
-        Self { leases: 100_000, ttl: 60, timeout_s: 120 }
-    }
-}
-
 impl MassExpiry {
     /// Measures the background load before and while the leases expire.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {

@@ -12,7 +12,7 @@ use crate::paths::PUT;
 use crate::run::{Caller, Ticket};
 use crate::session::Session;
 
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct Put {
     /// Write the keys sequentially, wrapping around, instead of randomly
     #[arg(long)]

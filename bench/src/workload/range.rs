@@ -36,12 +36,6 @@ pub(crate) struct Range {
     pub(crate) no_fill: bool,
 }
 
-impl Default for Range {
-    fn default() -> Self {
-        Self { serializable: false, span: 1, puts: 0, no_fill: false }
-    }
-}
-
 impl Range {
     /// Writes every key, unless `--no-fill` is set, and then measures the requests.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {

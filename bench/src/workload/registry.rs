@@ -3,7 +3,7 @@
 //! entries, which should be close to zero in the steady state.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use tenure_proto::tenure::v1::{
@@ -12,7 +12,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use crate::failure::Failure;
-use crate::grpc::{Connection, Incoming, Method, Outgoing, decode};
+use crate::grpc::{Connection, Incoming, Outgoing, decode};
 use crate::outcome::{Metric, Outcome};
 use crate::run::{Caller, Limit, Ticket};
 use crate::session::Session;
@@ -45,23 +45,18 @@ pub(crate) struct Registry {
     pub(crate) flat_out: bool,
 }
 
-impl Default for Registry {
-    fn default() -> Self {
-        Self { instances: 10_000, services: 100, per_message: 500, ttl: 15, flat_out: false }
-    }
-}
-
 impl Registry {
     /// Registers the instances, measures their heartbeats, and deregisters them.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
-        let instances: Arc<[Heartbeat]> = (0..self.instances).map(|number| self.heartbeat(number)).collect();
-        let new_registrar = |connection: &Connection, _| Registrar {
-            register: connection.method(REGISTER),
-            instances: instances.clone(),
-            ttl: self.ttl,
+        // The server refuses the incarnations that an earlier run has deregistered.
+        let incarnation = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64;
+        let instances: Vec<Heartbeat> =
+            (0..self.instances).map(|number| self.heartbeat(number, incarnation)).collect();
+        let register = async |connection: &Connection, number| {
+            self.register(connection, &instances[number as usize]).await
         };
-        session.prepare("registering", instances.len() as u64, &connections, new_registrar).await?;
+        session.prepare("registering", instances.len() as u64, &connections, register).await?;
 
         let messages: Arc<[HeartbeatRequest]> = instances
             .chunks(self.per_message as usize)
@@ -87,11 +82,16 @@ impl Registry {
         let end_index = status::log_end(&session.endpoints).await?.index;
         self.add_results(&mut outcome, messages.len() as u64, end_index - start_index);
 
-        let new_deregistrar = |connection: &Connection, _| Deregistrar {
-            deregister: connection.method(DEREGISTER),
-            instances: instances.clone(),
+        let deregister = async |connection: &Connection, number| {
+            let Heartbeat { service, id, .. } = instances[number as usize].clone();
+            // Incarnation 0 matches any incarnation.
+            connection
+                .method(DEREGISTER)
+                .call(&DeregisterRequest { service, id, incarnation: 0 })
+                .await
+                .map(drop)
         };
-        session.prepare("deregistering", instances.len() as u64, &connections, new_deregistrar).await?;
+        session.prepare("deregistering", instances.len() as u64, &connections, deregister).await?;
         Ok(outcome)
     }
 
@@ -113,12 +113,12 @@ impl Registry {
     }
 
     /// Returns the heartbeat of instance `number`, whose ID is a distinct address in 10.0.0.0/8.
-    fn heartbeat(&self, number: u32) -> Heartbeat {
+    fn heartbeat(&self, number: u32, incarnation: i64) -> Heartbeat {
         let [_, high, middle, low] = number.to_be_bytes();
         Heartbeat {
             service: format!("bench-{}", number % self.services),
             id: format!("10.{high}.{middle}.{low}:8080"),
-            incarnation: 1,
+            incarnation,
             ..Heartbeat::default()
         }
     }
@@ -144,17 +144,8 @@ impl Registry {
         let measured = run.finish(tasks, async {}).await?;
         Ok(Outcome::from_requests(session, label, measured))
     }
-}
 
-struct Registrar {
-    register: Method,
-    instances: Arc<[Heartbeat]>,
-    ttl: i64,
-}
-
-impl Caller for Registrar {
-    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
-        let instance = &self.instances[ticket.number as usize];
+    async fn register(&self, connection: &Connection, instance: &Heartbeat) -> Result<(), Failure> {
         let registration = Registration {
             service: instance.service.clone(),
             id: instance.id.clone(),
@@ -168,9 +159,9 @@ impl Caller for Registrar {
         // An earlier run may have left the instance registered.
         let request =
             RegisterRequest { registration: Some(registration), takeover: true, ..Default::default() };
-        let response: RegisterResponse = decode(self.register.call(&request).await?)?;
+        let response: RegisterResponse = decode(connection.method(REGISTER).call(&request).await?)?;
         match response.outcome() {
-            register_response::Outcome::Registered => Ok("register"),
+            register_response::Outcome::Registered => Ok(()),
             other => Err(Failure::wrong_response(format!("{} was not registered: {other:?}", instance.id))),
         }
     }
@@ -199,21 +190,5 @@ impl Caller for HeartbeatSender {
             ));
         }
         Ok("message")
-    }
-}
-
-struct Deregistrar {
-    deregister: Method,
-    instances: Arc<[Heartbeat]>,
-}
-
-impl Caller for Deregistrar {
-    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
-        let instance = &self.instances[ticket.number as usize];
-        // Incarnation 0 matches any incarnation.
-        let request =
-            DeregisterRequest { service: instance.service.clone(), id: instance.id.clone(), incarnation: 0 };
-        self.deregister.call(&request).await?;
-        Ok("deregister")
     }
 }

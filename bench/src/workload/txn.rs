@@ -19,7 +19,7 @@ use crate::paths::TXN;
 use crate::run::{Caller, Ticket};
 use crate::session::Session;
 
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct Txn {
     /// Number of keys that all clients contend for; 0 gives each client its own key
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=1_000_000))]
@@ -31,10 +31,9 @@ pub(crate) struct Txn {
 }
 
 /// Fields that a transaction can compare.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum CompareField {
     /// The modification revision
-    #[default]
     Mod,
     /// The version: writes since the key was created
     Version,

@@ -49,12 +49,6 @@ pub(crate) struct Watch {
     pub(crate) silence: Duration,
 }
 
-impl Default for Watch {
-    fn default() -> Self {
-        Self { watchers: 100, streams: None, whole: false, silence: Duration::from_secs(10) }
-    }
-}
-
 impl Watch {
     /// Puts keys while all watchers receive the events, then checks that none is missing.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {

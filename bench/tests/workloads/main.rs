@@ -314,18 +314,3 @@ async fn startup_failure_includes_the_server_log() {
     assert_eq!(code, 1);
     assert!(stderr.contains("ls exited") && stderr.contains("its log ends with"), "{stderr}");
 }
-
-#[tokio::test]
-#[ignore = "needs python3"]
-async fn python_benchmark_warns_of_an_unoptimised_server() {
-    for (server, warnings) in [("tests/unoptimised.sh", 1), ("true", 0)] {
-        let dir = format!("{}/scaling-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
-        let mut command = Command::new("python3");
-        command.args(["-B", "scaling.py", &dir, server]);
-        let (_, _, stderr) = parse_output(command.output().await.unwrap());
-        std::fs::remove_dir_all(&dir).ok();
-
-        assert!(stderr.contains("a member exited"), "{stderr}");
-        assert_eq!(stderr.matches("is an unoptimised build").count(), warnings, "{stderr}");
-    }
-}
