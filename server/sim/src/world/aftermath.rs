@@ -14,6 +14,8 @@ use crate::member::{CrashKind, Member};
 /// 3 s, a lock delay, a settling period, the protection and removal of instances, and the work of all
 /// waiters.
 const PROGRESS_TIMEOUT_MS: u64 = 15_000;
+/// A third of the longest TTL, with a margin for slow clocks.
+const HEARTBEAT_INTERVAL_MS_MAX: u64 = 1_300;
 const CHECK_INTERVAL_MS: u64 = 100;
 const INSPECTION_INTERVAL_MS: u64 = 1_000;
 
@@ -32,6 +34,10 @@ impl World {
         let mut progress = Progress::default();
         self.settle(Stage::AllRun, &mut progress)?;
 
+        // A failure dates from the last heartbeat, and an instance that has joined since replaces it.
+        for _ in 0..HEARTBEAT_INTERVAL_MS_MAX {
+            self.tick(Load::Off)?;
+        }
         let victims = self.applications().kill_some();
         self.trace(&format!("applications {victims:?} die"));
         let member = self.rng.below(2 * self.members.len() as u64) as usize;
