@@ -16,6 +16,8 @@ status=0
 # apidiff must be built with the Go release whose export data it reads, so only Go caches it.
 GOBIN="$work" go install "golang.org/x/exp/cmd/apidiff@$apidiff_version"
 git archive "$latest_release" clients/go | tar --extract --directory="$work"
+# Examples are programs, which no one can import.
+rm -r "$work/clients/go/examples"
 module="$(go list -C clients/go -m)"
 (cd "$work/clients/go" && "$work/apidiff" -m -w "$work/released" "$module")
 (cd clients/go && "$work/apidiff" -m -w "$work/current" "$module")
