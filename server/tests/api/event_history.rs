@@ -151,6 +151,29 @@ fn runs_and_instances_are_recorded_in_a_full_store_and_shown_by_permission() {
 }
 
 #[test]
+fn removal_of_an_instance_that_has_not_recovered_from_a_failure_is_listed_once() {
+    let server = Server::start();
+    let caller = Caller::anonymous(&server);
+    register(&caller, 1, "HEALTH_PASSING", "");
+    register(&caller, 2, "HEALTH_CRITICAL", "no pool");
+    caller.call("/v1/registry/deregister", &json!({"service": "web", "id": "a", "incarnation": 1}));
+
+    let registration = json!({"service": "web", "id": "a", "incarnation": 2, "ttl_s": 600});
+    caller.call("/v1/registry/register", &json!({"registration": registration, "health": "HEALTH_STARTING"}));
+    caller.call("/v1/registry/deregister", &json!({"service": "web", "id": "a"}));
+
+    assert_eq!(
+        story(&caller, json!({"name": "web"})),
+        [
+            "web PASSING registered",
+            "web CRITICAL no pool",
+            "web STARTING registered",
+            "web DEREGISTERED removed by an operator"
+        ]
+    );
+}
+
+#[test]
 fn history_survives_a_crash_a_compaction_and_a_stop_without_a_gap() {
     let mut server = Server::start();
     let caller = Caller::anonymous(&server);

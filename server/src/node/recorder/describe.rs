@@ -152,8 +152,16 @@ impl Reader<'_> {
         change: &Selected,
         previous: &KeyValue,
     ) -> Option<HistoryEntry> {
-        let record = self.get_internal(&["registry", name, "instance", id]);
-        let has_returned = record.is_some_and(|kv| !decode::<InstanceRecord>(&kv).lost);
+        let record_at = |revision| {
+            let kv = Reader { revision, ..*self }.get_internal(&["registry", name, "instance", id]);
+            kv.as_ref().map(decode::<InstanceRecord>)
+        };
+        let has_returned = match record_at(self.revision) {
+            Some(record) => !record.lost,
+            // If a later attempt is removed together with the failure, its record gives the entry.
+            None => record_at(Revision(self.revision.0 - 1)).is_some_and(|record| !record.failed),
+        };
+
         (decode::<InstanceRecord>(previous).failed && !has_returned)
             .then(|| self.removal(name, id, change, previous))
     }
