@@ -57,11 +57,9 @@ func (c *cluster) start(ctx context.Context, server string) (err error) {
 	return err
 }
 
-// stop kills the members and removes their data.
+// stop ends the members and removes their data.
 func (c *cluster) stop() {
-	for _, m := range c.running() {
-		m.Kill()
-	}
+	servers.Stop(c.members)
 	if err := os.RemoveAll(c.dir); err != nil {
 		fmt.Fprintln(os.Stderr, "capacity: cannot remove the members' data:", err)
 	}

@@ -158,9 +158,5 @@ func (c *cluster) usage(clientPid int) (total usage, err error) {
 	return total, err
 }
 
-// stop kills the members and waits for them. Their data is not needed again.
-func (c *cluster) stop() {
-	for _, member := range c.members {
-		member.Kill()
-	}
-}
+// stop ends the members and waits for them.
+func (c *cluster) stop() { servers.Stop(c.members) }

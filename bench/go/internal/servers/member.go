@@ -14,9 +14,13 @@ import (
 	"strings"
 	"sync/atomic"
 	"syscall"
+	"time"
 )
 
-const logTailBytes = 2000
+const (
+	logTailBytes = 2000
+	stopTimeout  = 10 * time.Second
+)
 
 // Member is one server: its directory, its ports and, after Start, its process.
 type Member struct {
@@ -143,10 +147,29 @@ func (m *Member) Kill() {
 	}
 }
 
-// Killed reports whether Kill has ended the member.
+// Stop sends SIGTERM to the members and waits for them, so that an instrumented server can write its
+// profile. It kills those that still run after stopTimeout.
+func Stop(members []*Member) {
+	started := slices.DeleteFunc(slices.Clone(members), func(m *Member) bool { return m.exited == nil })
+	for _, m := range started {
+		m.killed.Store(true)
+		_ = m.command.Process.Signal(syscall.SIGTERM)
+	}
+
+	deadline := time.Now().Add(stopTimeout)
+	for _, m := range started {
+		select {
+		case <-m.exited:
+		case <-time.After(time.Until(deadline)):
+			m.Kill()
+		}
+	}
+}
+
+// Killed reports whether Kill or Stop has ended the member.
 func (m *Member) Killed() bool { return m.killed.Load() }
 
-// Crashed reports whether the member has ended without Kill.
+// Crashed reports whether the member has ended without Kill or Stop.
 func (m *Member) Crashed() bool {
 	select {
 	case <-m.exited:
