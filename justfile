@@ -66,7 +66,7 @@ spelling:
 release *flags:
     server/packages/release {{ flags }}
 
-# Checks advisories, the packages in dist/, Kubernetes, `cargo install`, upgrades from older releases, speed, types for macOS, and arm64 unless the release was quick. Needs root.
+# Checks advisories, the packages in dist/, Kubernetes, `cargo install`, upgrades from older releases, speed, types for macOS, and arm64 if the release has it. Needs root.
 check-release: advisories
     server/packages/checks/packages.sh dist
     server/packages/checks/bundle.sh

@@ -82,7 +82,7 @@ write() {
 keys() { field "$1" kv/range "{\"key\":\"$(printf data/ | base64)\",\"range_end\":\"$(printf data0 | base64)\"}" .kvs | sha256sum; }
 
 if [ -f "dist/tenure-$version-linux-amd64.tar.gz" ] && ! compgen -G 'dist/*arm64*' > /dev/null; then
-  say "SKIPPED: dist/ has no packages for arm64; 'just release' makes them, but not with --quick"
+  say "SKIPPED: dist/ has no packages for arm64; 'just release' makes them if Rust has their target, but not with --quick"
   exit
 fi
 
