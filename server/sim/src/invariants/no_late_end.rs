@@ -1,7 +1,9 @@
 //! An abandoned lease ends after its TTL, or one election timeout after the last change of leader
 //! if that is later. It must not get a full TTL from every new leader. Leases are checked only if
 //! all members were up and had complete records of renewals since the last use. A member that was
-//! paused learns of grants and renewals late and counts the TTL from its return.
+//! paused or cut off learns of grants and renewals late and counts the TTL from its return.
+
+use std::collections::BTreeMap;
 
 use tenure_harness::history::{Operation, Outcome, Request};
 
@@ -24,6 +26,8 @@ pub struct NoLateEnd {
     incomplete_ms: Vec<u64>,
     /// Times at which a member was paused.
     paused_ms: Vec<u64>,
+    /// For each member, the times at which its applied index has changed, with that index.
+    progress: BTreeMap<usize, Vec<(u64, u64)>>,
     checked_leases: usize,
 }
 
@@ -40,6 +44,17 @@ impl NoLateEnd {
         let elections_ms = self.leaders.iter().map(|leader| leader.first_seen_ms);
         elections_ms.filter(|ms| *ms <= until_ms).max().unwrap_or(0)
     }
+
+    /// Returns the last time up to `until_ms` at which a member reached what another had applied at
+    /// `used_ms`.
+    fn last_catch_up_ms(&self, used_ms: u64, until_ms: u64) -> Option<u64> {
+        let earlier = self.progress.values().flatten().filter(|(ms, _)| *ms <= used_ms);
+        let target = earlier.map(|(_, index)| *index).max()?;
+
+        let arrivals =
+            self.progress.values().filter_map(|steps| steps.iter().find(|(_, index)| *index >= target));
+        arrivals.map(|(ms, _)| *ms).filter(|ms| *ms <= until_ms).max()
+    }
 }
 
 impl Invariant for NoLateEnd {
@@ -47,8 +62,8 @@ impl Invariant for NoLateEnd {
         "abandoned leases expire on time"
     }
 
-    /// Records for `check_final` when leaders were elected, when members were paused, and when a
-    /// member's lease deadlines were not synced with the leader.
+    /// Records for `check_final` when leaders were elected, when members were paused or applied
+    /// entries, and when a member's lease deadlines were not synced with the leader.
     fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for probe in context.running() {
             let leadership = *probe.handles.consensus.leadership().borrow();
@@ -57,6 +72,12 @@ impl Invariant for NoLateEnd {
             let is_known = self.leaders.iter().any(|seen| seen.term == term && seen.member == member);
             if leadership.is_leader && !is_known {
                 self.leaders.push(SeenLeader { term, member, first_seen_ms: context.now_ms });
+            }
+
+            let index = probe.applied();
+            let steps = self.progress.entry(member).or_default();
+            if steps.last().is_none_or(|(_, last)| *last != index) {
+                steps.push((context.now_ms, index));
             }
         }
 
@@ -91,13 +112,16 @@ impl Invariant for NoLateEnd {
 
             // A member that was paused counts the TTL from its return.
             let paused_ms = self.paused_ms.iter().rfind(|ms| since_last_use(ms)).copied();
-            let due_ms = paused_ms.unwrap_or(used_ms) + ttl_s.unsigned_abs() * 1_000;
+            let mut start_ms = paused_ms.unwrap_or(used_ms);
 
             let elected_ms = self.last_election_ms(end.ms);
             // Only leases that outlived a change of leader count for the run's report.
             if elected_ms > used_ms {
                 self.checked_leases += 1;
+                // The new leader may have needed the record of a member that was behind.
+                start_ms = start_ms.max(self.last_catch_up_ms(used_ms, end.ms).unwrap_or(0));
             }
+            let due_ms = start_ms + ttl_s.unsigned_abs() * 1_000;
 
             // A late expiry is a violation only if the cluster was able to write in the meantime.
             let latest_ms = due_ms.max(elected_ms) + ELECTION.as_millis() as u64 + SLACK_MS;
@@ -158,4 +182,19 @@ fn last_use(operations: &[Operation], lease: i64) -> Option<(u64, i64)> {
         }
     }
     last
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_that_was_cut_off_delays_a_lease_only_if_it_returns_before_the_end() {
+        let current = vec![(0, 1), (100, 5), (900, 9)];
+        let cut_off = vec![(0, 1), (700, 4), (800, 6), (900, 9)];
+        let check = NoLateEnd { progress: [(0, current), (1, cut_off)].into(), ..NoLateEnd::default() };
+
+        assert_eq!(check.last_catch_up_ms(200, 1_000), Some(800));
+        assert_eq!(check.last_catch_up_ms(200, 750), Some(100));
+    }
 }
