@@ -95,6 +95,10 @@ impl Members {
         self.membership.view.machine().members().iter().cloned().collect()
     }
 
+    pub fn ids(&self) -> Vec<u64> {
+        self.membership.view.machine().members().iter().map(|member| member.id).collect()
+    }
+
     /// Returns the address at which the cluster lists this member, once that is applied here.
     pub fn local_address(&self) -> Option<Address> {
         let machine = self.membership.view.machine();

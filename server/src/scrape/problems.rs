@@ -94,7 +94,8 @@ impl Problems {
 
     /// Returns the ID and the applied index of each member that responds to this one.
     pub async fn responding_members(&self) -> Vec<(u64, u64)> {
-        self.members.observer.probe.get(Duration::MAX).await.unwrap_or_default()
+        let responses = self.members.observer.probe(Duration::MAX).await;
+        responses.into_iter().filter_map(|(id, applied)| Some((id, applied?))).collect()
     }
 
     /// Returns the current problems, or `None` during shutdown. If other members do not respond

@@ -1,6 +1,5 @@
 //! Checks which members respond to this one, for the list of problems and the web console.
 
-use futures::future::join_all;
 use tenure_grpc::internal::joining_client::JoiningClient;
 use tenure_proto::internal::DescribeRequest;
 
@@ -8,18 +7,9 @@ use super::Members;
 use crate::peers::Lane;
 
 impl Members {
-    /// Returns the id and the applied index of each member that responds within an election
-    /// timeout, including this one. Needs no quorum.
-    pub async fn probe(&self) -> Vec<(u64, u64)> {
-        let probes = self.list().into_iter().map(|member| async move {
-            let applied = self.applied_index(member.id).await?;
-            Some((member.id, applied))
-        });
-        join_all(probes).await.into_iter().flatten().collect()
-    }
-
-    /// Fetches a member's applied index. Returns `None` if it does not respond in time.
-    async fn applied_index(&self, member: u64) -> Option<u64> {
+    /// Fetches a member's applied index. Returns `None` if it does not respond within an election
+    /// timeout. Needs no quorum.
+    pub async fn probe(&self, member: u64) -> Option<u64> {
         if member == self.membership.local_id.0 {
             return Some(self.consensus.progress().applied);
         }

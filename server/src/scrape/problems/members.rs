@@ -1,10 +1,8 @@
 //! Exchanges facts with the other members, and applies the members' rules to them. Needs no quorum.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use tenure_grpc::internal::facts_client::FactsClient;
 use tenure_grpc::internal::facts_server::Facts;
 use tenure_proto::etcdserverpb::AlarmType;
@@ -28,7 +26,7 @@ pub struct MemberChecks {
     members: Members,
     peers: Peers,
     clock: Arc<dyn Clock>,
-    others: Cached<BTreeMap<u64, MemberFacts>>,
+    others: Cached<MemberFacts>,
 }
 
 /// The problems of the members and the cluster, and what could not be checked.
@@ -41,36 +39,38 @@ pub struct Findings {
 
 impl MemberChecks {
     pub fn new(node: &Node, observer: Observer) -> MemberChecks {
-        let members = node.members.clone();
         let peers = node.peers.clone();
         MemberChecks {
             observer: Arc::new(observer),
             view: node.view.clone(),
-            members: members.clone(),
+            members: node.members.clone(),
             peers: peers.clone(),
             clock: node.clock.clone(),
-            others: Cached::new(node.clock.clone(), move || {
-                Box::pin(fetch_others(members.list(), peers.clone()))
-            }),
+            others: Cached::new(node.clock.clone(), move |id| Box::pin(fetch_facts(id, peers.clone()))),
         }
     }
 
     /// Returns `None` during shutdown.
     pub async fn examine(&self, patience: Duration) -> Option<Findings> {
-        let (own, others, responding) = tokio::join!(
+        let local_id = self.peers.local_id().0;
+        let mut others = self.members.ids();
+        others.retain(|id| *id != local_id);
+
+        let (own, mut facts, applied_indexes) = tokio::join!(
             self.observer.facts(patience),
-            self.others.get(patience),
-            self.observer.probe.get(patience)
+            self.others.get(&others, patience),
+            self.observer.probe(patience)
         );
         let (own, is_own_check_complete) = own?;
-        let mut facts = others.unwrap_or_default();
-        facts.insert(self.peers.local_id().0, own);
-        let lacks_facts = responding.iter().flatten().any(|(id, _)| !facts.contains_key(id));
+        facts.insert(local_id, Some(own));
+        let lacks_facts = applied_indexes
+            .iter()
+            .any(|(id, applied)| applied.is_some() && facts.get(id).is_none_or(Option::is_none));
 
         let mut listed = Vec::new();
         let mut problems = Vec::new();
         for tenure_state::Member { id, name, peer_urls, is_learner, .. } in self.members.list() {
-            let MemberFacts { metrics, observations } = facts.remove(&id).unwrap_or_default();
+            let MemberFacts { metrics, observations } = facts.remove(&id).flatten().unwrap_or_default();
             problems.extend(observations.into_iter().filter_map(|Observation { code, name, predicate }| {
                 Some(Problem::new(Code::parse(&code)?, &name, predicate))
             }));
@@ -96,23 +96,18 @@ impl MemberChecks {
     }
 }
 
-async fn fetch_others(members: Vec<tenure_state::Member>, peers: Peers) -> BTreeMap<u64, MemberFacts> {
-    let fetch = async |id: u64| {
-        let mut client = FactsClient::new(peers.channel(id, Lane::Forwarding)?);
-        let call = client.get(peers.request_to(id, FactsRequest {}));
-        match tokio::time::timeout(CALL_TIMEOUT, call).await.ok()? {
-            Ok(response) => Some((id, response.into_inner())),
-            // Such a member lists its own problems.
-            Err(status) if status.code() == tonic::Code::Unimplemented => {
-                let metrics = Metrics::parse(r#"tenure_build_info{version="0.4.0 or earlier"} 1"#).0;
-                Some((id, MemberFacts { metrics, observations: Vec::new() }))
-            }
-            Err(_) => None,
+async fn fetch_facts(id: u64, peers: Peers) -> Option<MemberFacts> {
+    let mut client = FactsClient::new(peers.channel(id, Lane::Forwarding)?);
+    let call = client.get(peers.request_to(id, FactsRequest {}));
+    match tokio::time::timeout(CALL_TIMEOUT, call).await.ok()? {
+        Ok(response) => Some(response.into_inner()),
+        // Such a member lists its own problems.
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            let metrics = Metrics::parse(r#"tenure_build_info{version="0.4.0 or earlier"} 1"#).0;
+            Some(MemberFacts { metrics, observations: Vec::new() })
         }
-    };
-
-    let others = members.iter().map(|member| member.id).filter(|id| *id != peers.local_id().0);
-    join_all(others.map(fetch)).await.into_iter().flatten().collect()
+        Err(_) => None,
+    }
 }
 
 #[tonic::async_trait]

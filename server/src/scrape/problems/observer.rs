@@ -15,7 +15,7 @@ use crate::raft::Consensus;
 use crate::runtime::clock::Clock;
 use crate::runtime::simulation;
 use crate::scrape::FactMetrics;
-use crate::scrape::cached::Cached;
+use crate::scrape::cached::{Cached, Responses};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time over which the duration of fsyncs is averaged.
@@ -29,8 +29,7 @@ pub struct Observer {
     members: Members,
     clock: Arc<dyn Clock>,
     registry: Arc<Registry>,
-    /// The ID and the applied index of each member that responds.
-    pub probe: Cached<Vec<(u64, u64)>>,
+    applied_indexes: Cached<u64>,
     state: Arc<Mutex<State>>,
 }
 
@@ -59,9 +58,9 @@ impl Observer {
         metrics: FactMetrics,
     ) -> Observer {
         let members = node.members.clone();
-        let probe = Cached::new(node.clock.clone(), move || {
+        let applied_indexes = Cached::new(node.clock.clone(), move |id| {
             let members = members.clone();
-            Box::pin(async move { members.probe().await })
+            Box::pin(async move { members.probe(id).await })
         });
         let state = State {
             metrics,
@@ -78,7 +77,7 @@ impl Observer {
             members: node.members.clone(),
             clock: node.clock.clone(),
             registry,
-            probe,
+            applied_indexes,
             state: Arc::new(Mutex::new(state)),
         }
     }
@@ -91,10 +90,15 @@ impl Observer {
         }
     }
 
+    /// Returns the applied index of each member that responds.
+    pub async fn probe(&self, patience: Duration) -> Responses<u64> {
+        self.applied_indexes.get(&self.members.ids(), patience).await
+    }
+
     /// Returns the facts, and whether they are complete, or `None` during shutdown. If other members
     /// do not respond within `patience`, their previous state counts.
     pub async fn facts(self: &Arc<Self>, patience: Duration) -> Option<(MemberFacts, bool)> {
-        let responding = self.probe.get(patience).await;
+        let responses = self.probe(patience).await;
 
         // An owned guard, because the blocking task keeps running if the request is cancelled.
         let mut state = self.state.clone().lock_owned().await;
@@ -103,10 +107,10 @@ impl Observer {
             let metrics = this.read_metrics(&mut state);
             let mut problems = this.forecast(&mut state, &metrics);
             problems.extend(this.fault(&mut state, &metrics));
-            problems
-                .extend(responding.iter().flat_map(|responding| this.examine_links(&mut state, responding)));
+            problems.extend(this.examine_links(&mut state, &responses));
 
-            let is_complete = responding.is_some() && metrics.value("tenure_disk_available_bytes").is_some();
+            let has_asked_all = this.members.ids().iter().all(|id| responses.contains_key(id));
+            let is_complete = has_asked_all && metrics.value("tenure_disk_available_bytes").is_some();
             let observations = problems.into_iter().map(|Problem { code, name, predicate, .. }| {
                 Observation { code: code.as_str().to_owned(), name, predicate }
             });
@@ -181,7 +185,7 @@ impl Observer {
         Some(Problem::new(Code::MemberUnhealthy, &self.name, format!("reports: {fault}{error}")))
     }
 
-    fn examine_links(&self, state: &mut State, responding: &[(u64, u64)]) -> Vec<Problem> {
+    fn examine_links(&self, state: &mut State, responses: &Responses<u64>) -> Vec<Problem> {
         let now_unix_ms = self.clock.unix_ms().cast_signed();
         let has_leader = !self.consensus.leadership().borrow().lost;
         let mut started = self.members.list();
@@ -190,7 +194,8 @@ impl Observer {
 
         let mut problems = Vec::new();
         for member in started {
-            let is_up = responding.iter().any(|(id, _)| *id == member.id);
+            // The member may have joined since the probe.
+            let Some(is_up) = responses.get(&member.id).map(Option::is_some) else { continue };
             if !is_up {
                 let predicate = format!("does not respond to {}", self.name);
                 problems.push(Problem::new(Code::MemberUnreachable, &member.name, predicate));
