@@ -24,16 +24,14 @@
 //!
 //! # Reads
 //!
-//! A record is looked up in the backlog, then in the read cache, then in the database. The record
-//! with an id never changes, so a cache entry can be outdated only if the record was dropped, and
-//! drops invalidate the cache. A batch leaves the backlog only after the database shows it, so a
-//! reader that keeps this order never misses a write.
+//! A record is looked up in the backlog, then in the database. A batch leaves the backlog only
+//! after the database shows it, so a reader that keeps this order never misses a write.
 //!
 //! | task or thread | owns | waits for |
 //! |---|---|---|
 //! | the apply task | `write`, in order | [`Store::capacity`] |
 //! | the store thread (`store`) | all commits and syncs, and the copy that reclaims space | the disk |
-//! | readers, any thread | their [`Scan`] or [`Snapshot`] | the disk, if neither backlog nor cache has the record |
+//! | readers, any thread | their [`Scan`] or [`Snapshot`] | the disk, unless the backlog has the record |
 //! | the read-ahead thread (`store-ahead`), at start | a [`Scan`] of a snapshot | the disk, and the consumer of the records |
 //! | an installer's thread (`store-install`) | the new database until it takes over | its sender |
 //! | a remover (`store-remove`) | a replaced database | its last reader |
@@ -58,7 +56,6 @@ mod open;
 mod open_error;
 mod options;
 mod read_ahead;
-mod read_cache;
 mod reclaim;
 mod reclaim_outcome;
 mod retire;

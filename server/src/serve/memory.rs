@@ -70,8 +70,6 @@ pub struct CacheSizes {
     pub log_entries: u64,
     /// Blocks of the database's files.
     pub blocks: u64,
-    /// Records that were read individually from the database.
-    pub records: u64,
 }
 
 impl CacheSizes {
@@ -88,7 +86,6 @@ impl CacheSizes {
             changes: usize::try_from(share(8)).unwrap_or(usize::MAX),
             log_entries: 1 << 20,
             blocks: share(4),
-            records: share(4),
         }
     }
 }
@@ -123,12 +120,12 @@ mod tests {
         let sizes = |values: u64| {
             let sizes = CacheSizes::with_values(values << 20);
             assert_eq!(sizes.values as u64, values << 20);
-            [sizes.changes as u64, sizes.log_entries, sizes.blocks, sizes.records].map(|bytes| bytes >> 20)
+            [sizes.changes as u64, sizes.log_entries, sizes.blocks].map(|bytes| bytes >> 20)
         };
 
-        assert_eq!(sizes(128), [16, 1, 32, 32]);
-        assert_eq!(sizes(8_192), [16, 1, 32, 32]);
-        assert_eq!(sizes(64), [8, 1, 16, 16]);
-        assert_eq!(sizes(0), [4, 1, 4, 4]);
+        assert_eq!(sizes(128), [16, 1, 32]);
+        assert_eq!(sizes(8_192), [16, 1, 32]);
+        assert_eq!(sizes(64), [8, 1, 16]);
+        assert_eq!(sizes(0), [4, 1, 4]);
     }
 }

@@ -164,7 +164,6 @@ impl Startup<'_> {
         let store_meters = meters.clone();
         let store_options = StoreOptions {
             cache_bytes: caches.blocks,
-            read_cache_bytes: caches.records,
             observer: Arc::new(move |event| report_store_event(event, &store_meters.disk)),
             ..StoreOptions::default()
         };

@@ -23,7 +23,6 @@ use super::batch::{APPLIED, Batch};
 use super::directory::{DatabaseDirectory, sync_directory};
 use super::open_error::is_damage;
 use super::options::{Observer, StoreEvent, StoreOptions};
-use super::read_cache::ReadCache;
 use super::{journal, tables};
 use crate::{background, usage};
 
@@ -55,7 +54,6 @@ pub(super) struct Database {
     database: fjall::Database,
     records: Keyspace,
     meta: Keyspace,
-    cache: ReadCache,
     memtable_bytes: u64,
     /// The state after the last commit. A snapshot that is opened during a commit can show a part
     /// of it, because a flush that ends meanwhile makes its sequence number visible.
@@ -138,7 +136,6 @@ impl Database {
             meta,
             committed: Mutex::new(database.snapshot()),
             database,
-            cache: ReadCache::new(options.read_cache_bytes),
             memtable_bytes: options.memtable_bytes,
             unwritten: AtomicUsize::new(0),
             had_full_journal: AtomicBool::new(false),
@@ -150,12 +147,10 @@ impl Database {
 
     /// Returns the committed record with this id.
     pub fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
-        self.cache.record(record_id, || {
-            let found = self.records.get(record_id.encode());
-            let found = found.map_err(|error| self.fail_with_error("read a record", &error))?;
-            // Copy the record: fjall's slice would keep a whole 4 KiB block alive in the cache.
-            Ok(found.map(|record| Bytes::copy_from_slice(&record)))
-        })
+        let found = self.records.get(record_id.encode());
+        let found = found.map_err(|error| self.fail_with_error("read a record", &error))?;
+        // Copy the record: fjall's slice would keep a whole 4 KiB block alive in the value cache.
+        Ok(found.map(|record| Bytes::copy_from_slice(&record)))
     }
 
     /// Commits the batches atomically: after a crash all or none are present. They are not yet
@@ -184,8 +179,7 @@ impl Database {
         Ok(())
     }
 
-    /// Commits one batch together with its applied position, without syncing. Evicts the records
-    /// that it drops from the read cache.
+    /// Commits one batch together with its applied position, without syncing.
     fn commit_one(&self, batch: &Batch) -> Result<(), Fatal> {
         // The additional item is the applied position.
         let items = batch.records.len() + batch.meta.len() + 1;
@@ -211,7 +205,6 @@ impl Database {
 
         writes.commit().map_err(|error| self.fail_with_error("commit a batch", &error))?;
         *self.committed.lock() = self.database.snapshot();
-        self.invalidate_dropped(batch);
         Ok(())
     }
 
@@ -222,17 +215,6 @@ impl Database {
         if unwritten >= WRITE_BACK_BYTES {
             self.unwritten.store(0, Ordering::Relaxed);
             journal::write_back(self.directory.path());
-        }
-    }
-
-    /// Removes the records that `batch` drops from the read cache.
-    fn invalidate_dropped(&self, batch: &Batch) {
-        let dropped =
-            batch.records.iter().filter(|(_, record)| record.is_none()).map(|(record_id, _)| record_id);
-        let mut dropped = dropped.peekable();
-        // Even an empty invalidation would make concurrent reads discard their cache entries.
-        if dropped.peek().is_some() {
-            self.cache.invalidate(dropped);
         }
     }
 
@@ -362,10 +344,6 @@ impl Database {
 
     pub fn size_on_disk(&self) -> u64 {
         usage::used_bytes(self.directory.path())
-    }
-
-    pub fn read_cache_bytes(&self) -> u64 {
-        self.cache.bytes()
     }
 
     pub fn directory(&self) -> &DatabaseDirectory {

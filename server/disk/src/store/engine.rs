@@ -76,13 +76,6 @@ impl Engine {
         }
     }
 
-    pub fn read_cache_bytes(&self) -> u64 {
-        match self {
-            Engine::Database(database) => database.read_cache_bytes(),
-            Engine::Memory(_) => 0,
-        }
-    }
-
     /// Like [`Engine::fail`], for the attempted operation and fjall's error.
     pub fn fail_with_error(&self, attempt: &str, error: &fjall::Error) -> Fatal {
         match self {

@@ -25,8 +25,6 @@ pub struct StoreOptions {
     /// Size in memory of uncommitted writes at which [`capacity`](super::Store::capacity) makes the
     /// writer wait. Default 32 MiB.
     pub pending_bytes_max: usize,
-    /// Size of the cache for records that were read individually, in bytes. Default 32 MiB.
-    pub read_cache_bytes: u64,
     /// Receives commits, syncs, stalls and failures. Called on the thread where they happen, so it
     /// must return at once.
     pub observer: Observer,
@@ -60,7 +58,6 @@ impl Default for StoreOptions {
             memtable_bytes: 3 * MIB,
             journal_bytes_max: 64 * MIB,
             pending_bytes_max: 32 << 20,
-            read_cache_bytes: 32 * MIB,
             observer: Arc::new(|_| {}),
         }
     }

@@ -33,8 +33,6 @@ pub struct StoreStats {
     pub pending_bytes: usize,
     /// Disk space of all files in the store's directory.
     pub size_on_disk: u64,
-    /// Bytes of records in the read cache.
-    pub read_cache_bytes: u64,
 }
 
 pub(super) type SyncDone = Box<dyn FnOnce(Result<Option<Bytes>, Fatal>) + Send>;
@@ -249,15 +247,9 @@ impl Shared {
         let state = self.state.lock();
         let pending_batches = state.backlog.len();
         let pending_bytes = state.backlog.bytes();
-        let engine = Arc::clone(&state.engine);
         drop(state);
 
-        StoreStats {
-            pending_batches,
-            pending_bytes,
-            size_on_disk: self.dir().map_or(0, usage::used_bytes),
-            read_cache_bytes: engine.read_cache_bytes(),
-        }
+        StoreStats { pending_batches, pending_bytes, size_on_disk: self.dir().map_or(0, usage::used_bytes) }
     }
 
     /// Wakes the store thread, even if it is waiting to batch more writes.

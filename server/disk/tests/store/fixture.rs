@@ -48,12 +48,7 @@ pub fn applied(index: u64) -> Bytes {
 
 /// Small limits, so that a test is long enough for tables to be written.
 pub fn options() -> StoreOptions {
-    StoreOptions {
-        cache_bytes: 4 << 20,
-        memtable_bytes: 1 << 20,
-        read_cache_bytes: 1 << 20,
-        ..StoreOptions::default()
-    }
+    StoreOptions { cache_bytes: 4 << 20, memtable_bytes: 1 << 20, ..StoreOptions::default() }
 }
 
 pub fn open(dir: &Path) -> Store {

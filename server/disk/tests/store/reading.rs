@@ -93,13 +93,11 @@ fn records_of_one_revision_stay_in_order() {
     }
 }
 
-/// A record in the read cache is gone once it has been dropped.
 #[test]
-fn read_cache_invalidates_dropped_records() {
+fn record_that_was_read_is_gone_once_it_is_dropped() {
     let (store, _dir) = new_store();
     store.write(vec![put(1), put(2)], applied(1)).unwrap();
     store.drained().wait().unwrap();
-    assert_eq!(store.record(record_id(1)).unwrap(), Some(record(1)));
     assert_eq!(store.record(record_id(1)).unwrap(), Some(record(1)));
 
     store.write(vec![remove(1)], applied(2)).unwrap();
