@@ -11,7 +11,6 @@ use super::batch::Batch;
 use super::database::{Database, DatabaseView};
 use super::memory::{InMemory, Tables};
 
-#[expect(clippy::large_enum_variant, reason = "a store has one engine, behind an `Arc`")]
 pub(super) enum Engine {
     Database(Database),
     Memory(InMemory),
