@@ -33,5 +33,5 @@ pub mod v2;
 
 pub use key::Root;
 pub use outage::{Cause, Outage};
-pub use primitives::{Change, Changes, Failure, Primitives, TimeLeft};
+pub use primitives::{Change, Changes, EXPIRY_GRACE_MS, Failure, Primitives, TimeLeft};
 pub use refusal::{Error, Reason, Refusal};

@@ -13,6 +13,11 @@ use crate::outage::{Cause, Outage};
 /// The lease id of a key that never expires.
 pub(crate) const NO_LEASE: i64 = 0;
 
+/// Delay in milliseconds between the expiry of a lease and its removal. It protects clients that
+/// wrongly count the TTL from the response instead of the request, if the response took no longer
+/// than this.
+pub const EXPIRY_GRACE_MS: u64 = 200;
+
 /// A revisioned store with leases. Clones use the same store. All times are whole seconds.
 pub trait Primitives: Clone + Send + Sync + 'static {
     type Changes: Changes;

@@ -13,6 +13,7 @@
 use super::instance::{self, StoredInstance};
 use super::policy::Policy;
 use super::traffic;
+use crate::primitives::EXPIRY_GRACE_MS;
 
 /// Allowance for the delay with which an expiry is noticed, and for differences between clocks.
 const NOTICE_DELAY_MS: i64 = 5_000;
@@ -85,7 +86,8 @@ impl<'a> Evidence<'a> {
 /// that time if the lease was a session's, or has been revoked early.
 pub fn last_heard_unix_ms(stored: &StoredInstance, noticed_unix_ms: i64) -> i64 {
     let written_unix_ms = stored.record.health_since_unix_ms;
-    let renewed_unix_ms = noticed_unix_ms.saturating_sub(stored.record.ttl_s.saturating_mul(1_000));
+    let expired_unix_ms = noticed_unix_ms.saturating_sub_unsigned(EXPIRY_GRACE_MS);
+    let renewed_unix_ms = expired_unix_ms.saturating_sub(stored.record.ttl_s.saturating_mul(1_000));
     let has_expired = stored.has_own_lease() && renewed_unix_ms + NOTICE_DELAY_MS >= written_unix_ms;
     if has_expired { renewed_unix_ms.max(written_unix_ms) } else { noticed_unix_ms }
 }

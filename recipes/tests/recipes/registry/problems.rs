@@ -8,7 +8,7 @@ use tenure_proto::tenure::v1::{
     DeregisterRequest, Drain, Health, RegisterRequest, Registration, ServicePolicy,
 };
 use tenure_recipes::problems::{Code, Survey};
-use tenure_recipes::{Primitives, Root};
+use tenure_recipes::{EXPIRY_GRACE_MS, Primitives, Root};
 
 use super::fixture::{Fixture, SERVICE, instance};
 use crate::support::run;
@@ -131,6 +131,27 @@ fn dead_host_outlasts_its_records_and_restarts_elsewhere_until_it_returns() {
     assert_eq!(codes(&fixture), []);
     stop(&fixture, "4");
     assert_eq!(codes(&fixture), []);
+}
+
+#[test]
+fn instance_replaces_a_dead_one_only_if_it_joined_after_its_last_heartbeat() {
+    for (beats_again, expected) in [(false, vec![]), (true, vec![Code::ServiceDegraded])] {
+        let mut fixture = Fixture::with_policy(ServicePolicy { ttl_s: 10, ..ServicePolicy::default() });
+        start(&mut fixture, "dead", "a");
+        fixture.step(30);
+        start(&mut fixture, "new", "a");
+        if beats_again {
+            fixture.heartbeat(["dead".to_owned()], Health::Passing);
+            fixture.step(30);
+        }
+
+        // The last heartbeat was 30 ms ago. Notice the loss at the time when a server would.
+        fixture.step(5_000 - 30);
+        fixture.heartbeat(["new".to_owned()], Health::Passing);
+        fixture.step(5_000 + EXPIRY_GRACE_MS);
+
+        assert_eq!((fixture.healths()["dead"].0, codes(&fixture)), (Health::Lost, expected));
+    }
 }
 
 #[test]

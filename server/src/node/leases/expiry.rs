@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{ExpiredLease, LeaseCheckpoint, LeaseExpire, LeaseRemaining};
+use tenure_recipes::EXPIRY_GRACE_MS;
 use tenure_state::{Checkpoint, Effect, LeaseId, LeaseTimers, Lessor, LessorLimits, Millis, Response};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::MissedTickBehavior;
@@ -24,10 +25,6 @@ use crate::runtime::clock::Clock;
 const EXPIRIES_PER_ENTRY: usize = 500;
 /// Maximum number of checkpoints per log entry.
 const CHECKPOINTS_PER_ENTRY: usize = 1_000;
-/// Delay in milliseconds between the expiry of a lease and its removal. It protects clients that
-/// wrongly count the TTL from the response instead of the request, if the response took no longer
-/// than this.
-const GRACE_MS: u64 = 200;
 /// Maximum pause between two batches when many leases are due.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Delay after a removal could not be proposed.
@@ -206,13 +203,13 @@ async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u6
     true
 }
 
-/// Waits until the next expiry or checkpoint has been due for [`GRACE_MS`], or a deadline changes.
+/// Waits until the next expiry or checkpoint has been due for [`EXPIRY_GRACE_MS`], or a deadline changes.
 async fn wait_for_next_deadline(shared_lessor: &SharedLessor) {
     let deadline_changed = shared_lessor.deadline_changed.notified();
     let next_due = shared_lessor.lessor.lock().next_due();
     let Some(due) = next_due else { return deadline_changed.await };
 
-    let wait = Duration::from_millis(due.plus(GRACE_MS).since(shared_lessor.now()));
+    let wait = Duration::from_millis(due.plus(EXPIRY_GRACE_MS).since(shared_lessor.now()));
     tokio::select! {
         biased;
         () = tokio::time::sleep(wait) => {}
@@ -237,7 +234,7 @@ async fn start_due_batch(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
         let mut lessor = shared_lessor.lessor.lock();
         let Some(term) = lessor.term() else { return };
         // Expire nothing past the start of a recent stall, because renewals may still be unread.
-        let cutoff = Millis(stalled_since.unwrap_or(now).0.saturating_sub(GRACE_MS));
+        let cutoff = Millis(stalled_since.unwrap_or(now).0.saturating_sub(EXPIRY_GRACE_MS));
         let checkpoints_max = if may_checkpoint { CHECKPOINTS_PER_ENTRY } else { 0 };
         let expired = lessor.expired(cutoff, EXPIRIES_PER_ENTRY);
         let checkpoints = lessor.checkpoints_due(now, checkpoints_max);
