@@ -148,18 +148,20 @@ fn find_successor<'a>(
     let returned = departures
         .iter()
         .find_map(|departure| Some((departure, started().find(|stored| is_same(stored, departure))?)));
-    returned.or_else(|| {
-        failures().find_map(|failure| {
-            let InstanceRecord { joined_unix_ms, health_since_unix_ms: failed_unix_ms, .. } = failure.record;
-            let is_newcomer = |stored: &&StoredInstance| {
-                // After the clock was set back, only the order of the keys tells.
-                let is_order_known = failed_unix_ms >= joined_unix_ms
-                    || !stored.record.failed && stored.kv.create_revision > failure.kv.create_revision;
-                !is_same(stored, failure) && is_order_known && stored.record.joined_unix_ms > failed_unix_ms
-            };
-            Some((failure, started().chain(failures()).find(is_newcomer)?))
-        })
-    })
+
+    let is_newcomer = |stored: &StoredInstance, failure: &StoredInstance| {
+        let InstanceRecord { joined_unix_ms, health_since_unix_ms: failed_unix_ms, .. } = failure.record;
+        // After the clock was set back, only the order of the keys tells.
+        let is_order_known = failed_unix_ms >= joined_unix_ms
+            || !stored.record.failed && stored.kv.create_revision > failure.kv.create_revision;
+        !is_same(stored, failure) && is_order_known && stored.record.joined_unix_ms > failed_unix_ms
+    };
+
+    // The earliest newcomer goes first. It may be dead already, and only a later one can replace it.
+    let replacements = started()
+        .chain(failures())
+        .filter_map(|stored| Some((failures().find(|failure| is_newcomer(stored, failure))?, stored)));
+    returned.or_else(|| replacements.min_by_key(|(_, newcomer)| newcomer.record.joined_unix_ms))
 }
 
 /// Returns the record of an instance that has taken the place of `departed`.

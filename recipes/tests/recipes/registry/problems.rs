@@ -155,6 +155,18 @@ fn instance_replaces_a_dead_one_only_if_it_joined_after_its_last_heartbeat() {
 }
 
 #[test]
+fn repeated_crashes_under_new_ids_within_one_ttl_leave_no_failure() {
+    let mut fixture = Fixture::with_reconciler();
+    for id in ["0", "1", "2"] {
+        fixture.advance(4);
+        start(&mut fixture, id, "a");
+    }
+    fixture.advance(13);
+
+    assert_eq!((fixture.routable(), codes(&fixture)), (1, vec![]));
+}
+
+#[test]
 fn draining_a_dead_instance_does_not_hide_it() {
     for (survivors, min_available, expected) in [
         (0, 0, vec![Code::ServiceDown]),
