@@ -7,6 +7,7 @@
 #[path = "../../disk/src/store"]
 mod store {
     mod journal;
+    mod open_error;
 
     /// A substitute for the store's module.
     mod directory {
@@ -15,9 +16,9 @@ mod store {
         }
     }
 
-    /// Repairs the journal. Returns the remaining length and the first lost batch, if it was cut.
-    pub fn repair(dir: &std::path::Path) -> Option<(u64, Option<u64>)> {
-        journal::repair(dir).unwrap().map(|cut| (cut.kept, cut.lost_from))
+    /// Repairs the journal. Returns the remaining length, if it was cut.
+    pub fn repair(dir: &std::path::Path) -> Option<u64> {
+        journal::repair(dir).unwrap().cut
     }
 }
 
@@ -77,9 +78,9 @@ fn check(journal: &[u8]) {
     let kept = std::fs::read(&path).unwrap();
     let removed = journal.strip_prefix(&kept[..]).expect("the repair only truncates");
     assert!(kept.is_empty() || kept.ends_with(TRAILER));
-    assert_eq!(cut.is_some(), removed.iter().any(|byte| *byte != 0));
+    assert_eq!(cut, removed.iter().any(|byte| *byte != 0).then_some(kept.len() as u64));
 
-    // A start that follows an interrupted one learns of the same loss.
-    assert_eq!(store::repair(&dir), cut.filter(|(_, lost_from)| lost_from.is_some()));
+    // The next start finds nothing to repair.
+    assert_eq!(store::repair(&dir), None);
     assert_eq!(std::fs::read(&path).unwrap(), kept);
 }
