@@ -274,9 +274,14 @@ fn doctor_finds_a_member_of_an_earlier_release() {
 
     // Until the version number or the level is raised after a release, the two builds look alike.
     let version = std::process::Command::new(earlier_program()).arg("--version").output().unwrap().stdout;
-    let looks_alike = String::from_utf8(version).unwrap().contains(env!("CARGO_PKG_VERSION"))
-        && earlier_level() == tenure_state::level::LATEST;
-    expect_findings(&endpoint, &[], if looks_alike { &[] } else { &["mixed-versions"] });
+    let has_same_version = String::from_utf8(version).unwrap().contains(env!("CARGO_PKG_VERSION"));
+    let expected: &[&str] = match earlier_level() {
+        tenure_state::level::LATEST if has_same_version => &[],
+        // Releases before 0.4.0 cannot list their problems.
+        ..7 => &["mixed-versions", "member-unchecked"],
+        _ => &["mixed-versions"],
+    };
+    expect_findings(&endpoint, &[], expected);
 
     cluster.members[0].stop();
     cluster.members[0].launch.program = Launch::program_under_test();
