@@ -276,6 +276,8 @@ def rollback_and_upgrade(stage: Stage, earlier: Path) -> None:
     stage.restart_member(1, earlier)
     assert "service-degraded" in stage.tenure("doctor --strict", 1)
     stage.restart_member(0, earlier)
+    # Members of version 0.4.0 repeat the result of a failed probe for a second.
+    wait_for(False, lambda: "member-unreachable" in stage.tenure("doctor", None))
     stage.tenure("doctor")
     for number in range(3):
         stage.restart_member(number, stage.binaries)
