@@ -154,7 +154,14 @@ fn find_successor<'a>(
         // After the clock was set back, only the order of the keys tells.
         let is_order_known = failed_unix_ms >= joined_unix_ms
             || !stored.record.failed && stored.kv.create_revision > failure.kv.create_revision;
-        !is_same(stored, failure) && is_order_known && stored.record.joined_unix_ms > failed_unix_ms
+        // An instance that the protection has restored fails again, and keeps its successor.
+        let replaces = &stored.record.replaces;
+        let is_free = replaces.is_empty() || *replaces == failure.registration().id;
+
+        !is_same(stored, failure)
+            && is_free
+            && is_order_known
+            && stored.record.joined_unix_ms > failed_unix_ms
     };
 
     // The earliest newcomer goes first. It may be dead already, and only a later one can replace it.
@@ -166,7 +173,10 @@ fn find_successor<'a>(
 
 /// Returns the record of an instance that has taken the place of `departed`.
 fn succeed(record: &InstanceRecord, departed: &InstanceRecord) -> InstanceRecord {
-    let mut record = InstanceRecord { joined_unix_ms: 0, ..record.clone() };
+    let mut record = record.clone();
+    if record.replaces.is_empty() {
+        record.replaces = departed.registration.as_ref().map(|own| own.id.clone()).unwrap_or_default();
+    }
     if departed.failed {
         add_failures(&mut record, &departed.failures_unix_ms);
     }

@@ -8,7 +8,8 @@
 //!
 //! "Enough" refers to the size of the service before the loss. Replacements often register before
 //! the loss is noticed, and must not count toward that size. Only timestamps can identify them, so
-//! a wrong clock changes how many instances are enough, but never to none.
+//! a wrong clock changes how many instances are enough, but never to none. Replacements that have
+//! gone silent too, as in a crash loop under new ids, do not count either.
 
 use super::instance::{self, StoredInstance};
 use super::policy::Policy;
@@ -17,6 +18,8 @@ use crate::primitives::EXPIRY_GRACE_MS;
 
 /// Allowance for the delay with which an expiry is noticed, and for differences between clocks.
 const NOTICE_DELAY_MS: i64 = 5_000;
+/// Precision with which the lifetimes of instances are compared.
+const LIFETIME_PRECISION_MS: i64 = 1_000;
 
 /// Counts of a service's instances.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,24 +73,59 @@ impl<'a> Evidence<'a> {
         let last_heard_ms = |stored: &&StoredInstance| {
             let record = &stored.record;
             let noticed_ms = if record.lost { record.health_since_unix_ms } else { now_unix_ms };
-            noticed_ms.saturating_sub(record.ttl_s.saturating_mul(1_000)).saturating_sub(NOTICE_DELAY_MS)
+            noticed_ms.saturating_sub(record.ttl_s.saturating_mul(1_000))
         };
-        let loss_began_ms = self.missing.iter().map(last_heard_ms).min().unwrap_or(i64::MAX);
+        let first_silence_ms = self.missing.iter().map(last_heard_ms).min().unwrap_or(i64::MAX);
+        let loss_began_ms = first_silence_ms.saturating_sub(NOTICE_DELAY_MS);
         let newest_missing = self.missing.iter().map(|stored| stored.kv.create_revision).max().unwrap_or(0);
 
         let survivors = self.alive.iter().filter(|stored| {
             stored.kv.create_revision < newest_missing || stored.record.health_since_unix_ms < loss_began_ms
         });
-        needed_of(survivors.count() + self.missing.len(), policy)
+
+        // A restart does not overlap its predecessor, but instances that start together do overlap.
+        let lifetimes = self.missing.iter().map(|stored| {
+            let joined_ms = stored.record.joined_unix_ms;
+            // The lease has ended early, or the clock was set back, so the lifetime is unknown.
+            if joined_ms > last_heard_ms(stored).saturating_add(LIFETIME_PRECISION_MS) {
+                return (i64::MIN, i64::MAX);
+            }
+
+            let ended_ms = last_heard_ms(stored).saturating_sub(LIFETIME_PRECISION_MS);
+            (joined_ms, ended_ms.max(joined_ms.saturating_add(LIFETIME_PRECISION_MS)))
+        });
+        needed_of(survivors.count() + largest_overlap(lifetimes), policy)
     }
+}
+
+/// Returns the largest number of closed intervals that have a point in common.
+fn largest_overlap(intervals: impl Iterator<Item = (i64, i64)>) -> usize {
+    let (mut starts, mut ends): (Vec<_>, Vec<_>) = intervals.unzip();
+    starts.sort_unstable();
+    ends.sort_unstable();
+
+    let open_at = |(started, start)| started - ends.partition_point(|end| *end < start);
+    (1..).zip(starts).map(open_at).max().unwrap_or(0)
 }
 
 /// Estimates the last heartbeat of an instance whose loss was noticed at the given time. Returns
 /// that time if the lease was a session's, or has been revoked early.
 pub fn last_heard_unix_ms(stored: &StoredInstance, noticed_unix_ms: i64) -> i64 {
-    let written_unix_ms = stored.record.health_since_unix_ms;
+    let record = &stored.record;
+    let ttl_ms = record.ttl_s.saturating_mul(1_000);
+
+    // An instance that a protection has restored was lost shortly before that, and rewritten since.
+    let was_restored = |lost_unix_ms: i64| {
+        let delay_ms = noticed_unix_ms.saturating_sub(lost_unix_ms);
+        record.health_since_unix_ms >= noticed_unix_ms && (0..=ttl_ms).contains(&delay_ms)
+    };
+    let (written_unix_ms, noticed_unix_ms) = match record.failures_unix_ms.last() {
+        Some(&lost_unix_ms) if was_restored(lost_unix_ms) => (record.joined_unix_ms, lost_unix_ms),
+        _ => (record.health_since_unix_ms, noticed_unix_ms),
+    };
+
     let expired_unix_ms = noticed_unix_ms.saturating_sub_unsigned(EXPIRY_GRACE_MS);
-    let renewed_unix_ms = expired_unix_ms.saturating_sub(stored.record.ttl_s.saturating_mul(1_000));
+    let renewed_unix_ms = expired_unix_ms.saturating_sub(ttl_ms);
     let has_expired = stored.has_own_lease() && renewed_unix_ms + NOTICE_DELAY_MS >= written_unix_ms;
     if has_expired { renewed_unix_ms.max(written_unix_ms) } else { noticed_unix_ms }
 }

@@ -246,6 +246,7 @@ impl<P: Primitives> Registry<P> {
             joined_unix_ms: previous.map_or(now_unix_ms, |previous| previous.joined_unix_ms),
             failures_unix_ms: previous.map(|previous| previous.failures_unix_ms.clone()).unwrap_or_default(),
             failed: false,
+            replaces: previous.map(|previous| previous.replaces.clone()).unwrap_or_default(),
         };
 
         // A process that is taken over has not deregistered, so it has probably crashed.

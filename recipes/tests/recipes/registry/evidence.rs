@@ -59,6 +59,18 @@ fn survivors_are_not_taken_for_replacements() {
 }
 
 #[test]
+fn instances_that_start_in_turn_are_not_taken_for_restarts() {
+    let mut fixture = Fixture::with_reconciler();
+    for id in 0..10 {
+        start(&mut fixture, id..id + 1, Health::Passing);
+        fixture.step(50);
+    }
+    fixture.advance(SILENCE_S);
+
+    assert_eq!((protection(&fixture).unwrap().needed, fixture.routable()), (6, 10));
+}
+
+#[test]
 fn replacements_count_only_once_they_receive_traffic() {
     let mut fixture = established(3);
     fixture.advance(SILENCE_S);

@@ -167,6 +167,44 @@ fn repeated_crashes_under_new_ids_within_one_ttl_leave_no_failure() {
 }
 
 #[test]
+fn crash_loop_under_new_ids_leaves_only_the_last_instance() {
+    // After the pause, the dead instances are protected, because none is alive.
+    for (crashes, pause_s) in [(3, 0), (8, 0), (3, 30)] {
+        let mut fixture = Fixture::with_reconciler();
+        for id in 0..crashes {
+            start(&mut fixture, &id.to_string(), "a");
+            fixture.advance(4);
+        }
+        fixture.advance(pause_s);
+        start(&mut fixture, &crashes.to_string(), "a");
+        fixture.advance_with_heartbeats(crashes..crashes + 1, 15);
+
+        let found = (fixture.routable(), codes(&fixture));
+        assert_eq!(found, (1, vec![Code::ServiceUnstable]), "{crashes} crashes, then {pause_s} s");
+    }
+}
+
+#[test]
+fn replacements_before_a_protection_count_once_after_it() {
+    for (replacements, expected) in [(5, vec![]), (4, vec![Code::ServiceDegraded])] {
+        let mut fixture = Fixture::with_reconciler();
+        fixture.populate(5);
+        fixture.advance_with_heartbeats(0..5, 30);
+        for first in 0..5 {
+            fixture.advance_with_heartbeats(first..5, 1);
+        }
+
+        // These replace the first losses, which the protection then undoes.
+        (5..7).for_each(|id| start(&mut fixture, &id.to_string(), "a"));
+        fixture.advance_with_heartbeats(5..7, 20);
+        assert_eq!(fixture.routable(), 7);
+
+        (7..5 + replacements).for_each(|id| start(&mut fixture, &id.to_string(), "a"));
+        assert_eq!((fixture.routable(), codes(&fixture)), (replacements, expected));
+    }
+}
+
+#[test]
 fn draining_a_dead_instance_does_not_hide_it() {
     for (survivors, min_available, expected) in [
         (0, 0, vec![Code::ServiceDown]),

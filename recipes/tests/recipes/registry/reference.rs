@@ -41,6 +41,7 @@ struct Entry {
     never_passed: bool,
     /// Position in the order in which the ids were first registered.
     created: u64,
+    joined: u64,
     /// Time up to which the instance counts as alive. After that it is stale or lost.
     alive_until: u64,
     /// Set while the instance is lost. It is removed at `remove_at`, and counts as a recent loss
@@ -153,6 +154,7 @@ impl Reference {
         self.registrations += 1;
         let mut entry = Entry {
             created: before.as_ref().map_or(self.registrations, |before| before.created),
+            joined: before.as_ref().map_or(now, |before| before.joined),
             health_since: now,
             never_passed: matches!(request.health(), Health::Starting | Health::Critical),
             health: Health::Passing,
@@ -339,7 +341,15 @@ impl Reference {
                 && missing.iter().any(|other| noticed(other) <= entry.health_since + (TTL_S + 5) * 1_000)
         });
 
-        let before_loss = entries.len() - replacements.count();
+        // Of the missing instances, only those count that ran at the same time, to within a second.
+        let ran_at = |entry: &Entry, time: u64| {
+            entry.joined <= time
+                && (time <= entry.joined + 1_000 || time + (TTL_S + 1) * 1_000 <= noticed(entry))
+        };
+        let beside = |entry: &&Entry| missing.iter().filter(|other| ran_at(other, entry.joined)).count();
+        let simultaneous = missing.iter().map(beside).max().unwrap_or(0);
+
+        let before_loss = alive.len() - replacements.count() + simultaneous;
         (alive.len(), (before_loss * (100 - MAX_LOSS_PERCENT)).div_ceil(100))
     }
 

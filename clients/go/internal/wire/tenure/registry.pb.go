@@ -3792,12 +3792,14 @@ type InstanceRecord struct {
 	NeverPassed bool `protobuf:"varint,12,opt,name=never_passed,json=neverPassed,proto3" json:"never_passed,omitempty"`
 	// It was registered as STARTING, so its check may fail until it first passes.
 	BeganStarting bool `protobuf:"varint,13,opt,name=began_starting,json=beganStarting,proto3" json:"began_starting,omitempty"`
-	// Time at which its id joined the service. 0 once it has replaced a failed instance or returned.
+	// Time at which its id joined the service.
 	JoinedUnixMs int64 `protobuf:"varint,14,opt,name=joined_unix_ms,json=joinedUnixMs,proto3" json:"joined_unix_ms,omitempty"`
 	// Times of the latest failures of the instance and of those that it has replaced, oldest first.
 	FailuresUnixMs []int64 `protobuf:"varint,15,rep,packed,name=failures_unix_ms,json=failuresUnixMs,proto3" json:"failures_unix_ms,omitempty"`
 	// It left by failure. While the record of a lost instance has this, the departure stands for it.
-	Failed        bool `protobuf:"varint,16,opt,name=failed,proto3" json:"failed,omitempty"`
+	Failed bool `protobuf:"varint,16,opt,name=failed,proto3" json:"failed,omitempty"`
+	// Id of the failed instance whose place it took, or its own if it has only returned.
+	Replaces      string `protobuf:"bytes,17,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3942,6 +3944,13 @@ func (x *InstanceRecord) GetFailed() bool {
 		return x.Failed
 	}
 	return false
+}
+
+func (x *InstanceRecord) GetReplaces() string {
+	if x != nil {
+		return x.Replaces
+	}
+	return ""
 }
 
 // Stored value that keeps an operator's settings while an instance has no record.
@@ -4859,7 +4868,7 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\aservice\x18\x01 \x01(\tR\aservice\"q\n" +
 	"\x15EndProtectionResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x14\n" +
-	"\x05ended\x18\x02 \x01(\bR\x05ended\"\x91\x05\n" +
+	"\x05ended\x18\x02 \x01(\bR\x05ended\"\xad\x05\n" +
 	"\x0eInstanceRecord\x12I\n" +
 	"\fregistration\x18\x01 \x01(\v2%.tenure.client.tenure.v1.RegistrationR\fregistration\x127\n" +
 	"\x06health\x18\x02 \x01(\x0e2\x1f.tenure.client.tenure.v1.HealthR\x06health\x12\x12\n" +
@@ -4877,7 +4886,8 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x0ebegan_starting\x18\r \x01(\bR\rbeganStarting\x12$\n" +
 	"\x0ejoined_unix_ms\x18\x0e \x01(\x03R\fjoinedUnixMs\x12(\n" +
 	"\x10failures_unix_ms\x18\x0f \x03(\x03R\x0efailuresUnixMs\x12\x16\n" +
-	"\x06failed\x18\x10 \x01(\bR\x06failedB\t\n" +
+	"\x06failed\x18\x10 \x01(\bR\x06failed\x12\x1a\n" +
+	"\breplaces\x18\x11 \x01(\tR\breplacesB\t\n" +
 	"\a_weight\"\x93\x01\n" +
 	"\x11InstanceOverrides\x124\n" +
 	"\x05drain\x18\x01 \x01(\v2\x1e.tenure.client.tenure.v1.DrainR\x05drain\x12 \n" +
