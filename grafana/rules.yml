@@ -25,6 +25,8 @@ groups:
         for: 3m
         labels:
           severity: warning
+          # Adds no label, but promtool would take the generated rule of this name for a duplicate.
+          code: ''
         annotations:
           summary: '{{ $value }} members of {{ $labels.job }} are down.'
           runbook_url: 'docs/troubleshooting.md#a-member-is-down'

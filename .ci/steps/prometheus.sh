@@ -11,7 +11,7 @@ cd "$(dirname "$0")/../.."
 source grafana/setup
 
 promtool check config grafana/prometheus.yml
-promtool check rules grafana/rules.yml
+promtool check rules --lint-fatal grafana/rules.yml
 promtool test rules grafana/rules_test.yml
 
 bin="${TENURE_BIN:-${CARGO_TARGET_DIR:-target}/debug}"
