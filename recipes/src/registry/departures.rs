@@ -26,6 +26,9 @@ const PERIOD_S: i64 = 3_600;
 const PER_SERVICE_MAX: usize = 100;
 /// Number of departures of all services, beyond which no further ones are remembered.
 pub const DEPARTURES_MAX: usize = 10_000;
+/// Time by which a replacement may precede a failure. Some deploys start it first, and a failure is
+/// dated late if a new leader has extended its lease, or if that lease was a session's.
+const HANDOVER_MS: i64 = 30_000;
 
 impl<P: Primitives> Registry<P> {
     /// Adds the departures of `records` to a transition. A record that has `failed` gives the time
@@ -158,10 +161,13 @@ fn find_successor<'a>(
         let replaces = &stored.record.replaces;
         let is_free = replaces.is_empty() || *replaces == failure.registration().id;
 
-        !is_same(stored, failure)
-            && is_free
-            && is_order_known
-            && stored.record.joined_unix_ms > failed_unix_ms
+        // Instances that started together are siblings. Earlier versions store no time of joining.
+        let new_unix_ms = stored.record.joined_unix_ms;
+        let is_much_younger = joined_unix_ms > 0 && new_unix_ms.saturating_sub(joined_unix_ms) > HANDOVER_MS;
+        let allowance_ms = if is_much_younger { HANDOVER_MS } else { 0 };
+        let is_in_time = new_unix_ms.saturating_add(allowance_ms) > failed_unix_ms;
+
+        !is_same(stored, failure) && is_free && is_order_known && is_in_time
     };
 
     // The earliest newcomer goes first. It may be dead already, and only a later one can replace it.

@@ -134,7 +134,7 @@ fn dead_host_outlasts_its_records_and_restarts_elsewhere_until_it_returns() {
 }
 
 #[test]
-fn instance_replaces_a_dead_one_only_if_it_joined_after_its_last_heartbeat() {
+fn instance_replaces_one_of_its_age_only_if_it_joined_after_its_last_heartbeat() {
     for (beats_again, expected) in [(false, vec![]), (true, vec![Code::ServiceDegraded])] {
         let mut fixture = Fixture::with_policy(ServicePolicy { ttl_s: 10, ..ServicePolicy::default() });
         start(&mut fixture, "dead", "a");
@@ -151,6 +151,21 @@ fn instance_replaces_a_dead_one_only_if_it_joined_after_its_last_heartbeat() {
         fixture.step(5_000 + EXPIRY_GRACE_MS);
 
         assert_eq!((fixture.healths()["dead"].0, codes(&fixture)), (Health::Lost, expected));
+    }
+}
+
+#[test]
+fn instance_replaces_a_much_older_one_that_fails_soon_after_its_start() {
+    let degraded = || vec![Code::ServiceDegraded];
+    for (alone_s, together_s, expected) in [(60, 20, vec![]), (60, 40, degraded()), (20, 20, degraded())] {
+        let mut fixture = Fixture::with_reconciler();
+        start(&mut fixture, "0", "a");
+        fixture.advance_with_heartbeats(0..1, alone_s);
+        start(&mut fixture, "1", "a");
+        fixture.advance_with_heartbeats(0..2, together_s);
+        fixture.advance_with_heartbeats(1..2, 20);
+
+        assert_eq!(codes(&fixture), expected, "{alone_s} s alone, {together_s} s together");
     }
 }
 
