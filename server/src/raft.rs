@@ -465,9 +465,10 @@ impl Consensus {
         self.guard.failure().or_else(|| fatal.map(|fatal| fatal.to_string()))
     }
 
-    /// Returns whether the leader has shown that this member lacks entries that it acknowledged.
-    pub fn has_lost_entries(&self) -> bool {
-        self.guard.has_lost_entries()
+    /// Sets the function that runs when the leader shows that this member lacks entries that it
+    /// acknowledged. It runs before the leader gets a response, and before [`Self::failure`] is set.
+    pub fn on_lost_entries(&self, callback: impl Fn() + Send + Sync + 'static) {
+        self.guard.on_lost_entries(callback);
     }
 
     pub async fn stop(&self) {

@@ -207,6 +207,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
         signal = &mut signal => return log_early_stop(signal),
         started = startup.start_node(meters) => started?,
     };
+    startup.remember_lost_entries(&node);
 
     let ids = (identity.cluster, identity.member);
     let scrape =
@@ -359,7 +360,7 @@ async fn wait_for_fatal_error(startup: &Startup<'_>, node: &Node) -> Error {
             }
             None => Error::Removed(node.peers.local_id()),
         },
-        failure = wait_for_failure(node) => startup.remember_failure(node, failure),
+        failure = wait_for_failure(node) => Error::Failed(failure),
     }
 }
 

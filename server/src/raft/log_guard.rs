@@ -20,18 +20,13 @@ pub struct LogGuard {
     wal: Inspector,
     /// After a crash, the store may be ahead of the committed index in the log.
     applied_at_start: Arc<OnceLock<u64>>,
-    failure: Arc<OnceLock<(Fault, String)>>,
-}
-
-#[derive(PartialEq)]
-enum Fault {
-    LostEntries,
-    Diverged,
+    failure: Arc<OnceLock<String>>,
+    on_loss: Arc<OnceLock<Box<dyn Fn() + Send + Sync>>>,
 }
 
 impl LogGuard {
     pub fn new(wal: Inspector) -> LogGuard {
-        LogGuard { wal, applied_at_start: Arc::default(), failure: Arc::default() }
+        LogGuard { wal, applied_at_start: Arc::default(), failure: Arc::default(), on_loss: Arc::default() }
     }
 
     pub fn set_applied_at_start(&self, index: u64) {
@@ -40,11 +35,11 @@ impl LogGuard {
 
     /// Returns why this member must stop.
     pub fn failure(&self) -> Option<String> {
-        self.failure.get().map(|(_, message)| message.clone())
+        self.failure.get().cloned()
     }
 
-    pub fn has_lost_entries(&self) -> bool {
-        self.failure.get().is_some_and(|(fault, _)| *fault == Fault::LostEntries)
+    pub fn on_lost_entries(&self, callback: impl Fn() + Send + Sync + 'static) {
+        self.on_loss.get_or_init(|| Box::new(callback));
     }
 
     /// Returns whether `vote` is at least as recent as this member's own vote. The WAL records a
@@ -61,13 +56,17 @@ impl LogGuard {
             return Ok(());
         }
 
+        if let Some(callback) = self.on_loss.get() {
+            callback();
+        }
+
         let message = format!(
             "the log has lost entry {}, which this member had acknowledged (it now ends at {}); the data directory was \
              emptied or replaced by an older copy, or the disk lost writes; {REPLACE_ADVICE}",
             entry.index,
             last.unwrap_or(0),
         );
-        Err(self.fail(Fault::LostEntries, message))
+        Err(self.fail(message))
     }
 
     /// Checks that a request of the current leader agrees with the committed entries. A failed
@@ -108,11 +107,11 @@ impl LogGuard {
              acknowledged writes, so save them (tenure snapshot save --data-dir); then restore the \
              cluster from that file, or {REPLACE_ADVICE}"
         );
-        self.fail(Fault::Diverged, message)
+        self.fail(message)
     }
 
     /// Records `message` unless an earlier failure is recorded, and returns the recorded failure.
-    fn fail(&self, fault: Fault, message: String) -> io::Error {
-        io::Error::other(self.failure.get_or_init(|| (fault, message)).1.clone())
+    fn fail(&self, message: String) -> io::Error {
+        io::Error::other(self.failure.get_or_init(|| message).clone())
     }
 }

@@ -95,15 +95,15 @@ impl Startup<'_> {
         is_twin(&response.description, node.peers.cluster(), member, incarnation).then_some(response)
     }
 
-    /// Returns the error with which this member stops for `failure`. Marks its directory if that has
-    /// lost entries, because only the current leader can tell.
-    pub(super) fn remember_failure(&self, node: &Node, failure: String) -> Error {
-        if node.consensus.has_lost_entries()
-            && let Err(error) = self.data_dir.create_marker(&Files, Marker::Outdated)
-        {
-            tracing::error!("{error}");
-        }
-        Error::Failed(failure)
+    /// Has the directory marked as soon as it is found to have lost entries, however this member
+    /// stops afterwards. Only the current leader can tell, so the next start may not find out.
+    pub(super) fn remember_lost_entries(&self, node: &Node) {
+        let data_dir = self.data_dir.clone();
+        node.consensus.on_lost_entries(move || {
+            if let Err(error) = data_dir.create_marker(&Files, Marker::Outdated) {
+                tracing::error!("{error}");
+            }
+        });
     }
 
     /// Returns the error with which `member` stops for a recovered cluster, and marks its directory.

@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::json;
 use tenure_harness::{Cluster, Server};
 
-use super::support::{WAITING, add_member, call, has_key, own_id, wait_for_log, write_key};
+use super::support::{WAITING, add_member, call, has_key, own_id, wait_for_any_log, wait_for_log, write_key};
 
 fn wipe(member: &mut Server) {
     member.kill();
@@ -155,8 +155,8 @@ fn assert_recoverable(survivor: &mut Server) {
     assert!(has_key(survivor));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn older_copy_that_the_leader_has_exposed_stays_refused() {
+/// Starts a follower from an older copy of its directory. Returns the leader and that follower.
+async fn start_older_copy() -> (Cluster, usize, usize) {
     let mut cluster = Cluster::start_with(3, &["--election-timeout=5000"]);
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
@@ -172,10 +172,33 @@ async fn older_copy_that_the_leader_has_exposed_stays_refused() {
     wipe(&mut cluster.members[follower]);
     fs::rename(copy, data_dir).unwrap();
 
-    for expected in ["the log has lost entry", "OUTDATED"] {
-        cluster.members[follower].spawn();
-        assert_eq!(cluster.members[follower].wait_for_exit(), Some(1));
-        assert!(cluster.members[follower].latest_log().contains(expected));
-        cluster.members[leader].freeze();
-    }
+    cluster.members[follower].spawn();
+    (cluster, leader, follower)
+}
+
+fn assert_outdated(member: &mut Server) {
+    member.spawn();
+    assert_eq!(member.wait_for_exit(), Some(1));
+    assert!(member.latest_log().contains("OUTDATED"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn older_copy_that_the_leader_has_exposed_stays_refused() {
+    let (mut cluster, leader, follower) = start_older_copy().await;
+    assert_eq!(cluster.members[follower].wait_for_exit(), Some(1));
+    assert!(cluster.members[follower].latest_log().contains("the log has lost entry"));
+
+    cluster.members[leader].freeze();
+    assert_outdated(&mut cluster.members[follower]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exposed_copy_stays_refused_if_it_is_killed_before_it_exits() {
+    let (mut cluster, leader, follower) = start_older_copy().await;
+    // The leader normally logs the loss first, but the follower may exit before it has responded.
+    wait_for_any_log(&cluster, "had acknowledged");
+    cluster.members[follower].kill();
+
+    cluster.members[leader].freeze();
+    assert_outdated(&mut cluster.members[follower]);
 }
