@@ -1,5 +1,5 @@
 //! Hashes and compares passwords with bcrypt, which takes 50 to 100 ms on purpose. It runs on
-//! low-priority threads with a bounded queue, so that many logins do not delay other requests. The
+//! half of the cores with a bounded queue, so that many logins do not delay other requests. The
 //! result of a comparison is remembered by a keyed digest. Clients that log in for each call then
 //! cost little.
 
@@ -11,7 +11,7 @@ use ring::hmac;
 use tokio::sync::OnceCell;
 
 use super::throttle::{Attempt, Digest, Throttle};
-use crate::runtime::background::Background;
+use crate::runtime::background::{Background, Priority};
 use crate::runtime::ids::Rng;
 
 /// Maximum length of a password in bytes. bcrypt ignores the rest of a longer one.
@@ -126,7 +126,7 @@ impl Passwords {
 /// Starts one thread for every two cores.
 async fn start_threads() -> std::io::Result<Vec<Background>> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (0..cores.div_ceil(2)).map(|_| Background::start("passwords")).collect()
+    (0..cores.div_ceil(2)).map(|_| Background::start("passwords", Priority::Normal)).collect()
 }
 
 /// A slot in the queue, released on drop.
@@ -173,6 +173,12 @@ mod tests {
         let other = passwords.hash("secret".to_owned()).await.unwrap();
         assert_ne!(hash, other, "the salt is random");
         assert_eq!(passwords.verify("u", String::new(), Some("no hash".into()), None).await, Ok(false));
+    }
+
+    #[tokio::test]
+    async fn hashing_has_the_priority_of_requests() {
+        let priority = || rustix::process::getpriority_process(None).unwrap();
+        assert_eq!(passwords().run_in_background(priority).await, Ok(priority()));
     }
 
     #[tokio::test]

@@ -54,7 +54,7 @@ use super::snapshot::{Data, Snapshot};
 use super::types::{Peer, TypeConfig, Vote};
 use crate::metrics::{self, Meters};
 use crate::peers::{Lane, Peers};
-use crate::runtime::background::Background;
+use crate::runtime::background::{Background, Priority};
 use chunks::SnapshotSplitter;
 use heartbeat_stream::HeartbeatStream;
 
@@ -448,7 +448,8 @@ impl Connection {
     ) -> Result<SnapshotResponse<TypeConfig>, Unreachable<TypeConfig>> {
         let splitter = SnapshotSplitter::new(&snapshot, message::encode_vote(&vote))
             .map_err(|error| self.unreachable(error))?;
-        let background = Background::start("snapshot-send").map_err(|error| self.unreachable(error))?;
+        let background =
+            Background::start("snapshot-send", Priority::Low).map_err(|error| self.unreachable(error))?;
         let (chunks, receiver) = mpsc::channel(READ_AHEAD_CHUNKS);
 
         let mut client = self.client(Lane::Snapshot)?;

@@ -1,8 +1,6 @@
-//! Low-priority threads for long work that is done in steps, such as sending or receiving a
-//! snapshot. Work that takes a lock which request handling also needs must not run here, because a
-//! thread that holds such a lock must not be delayed.
+//! Threads for long work that is done in steps, such as sending or receiving a snapshot.
 
-use std::io;
+use std::{io, thread};
 
 use tokio::sync::{mpsc, oneshot};
 
@@ -10,8 +8,16 @@ use super::simulation::{self, TaskAborted};
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A thread with lowered priority, which ends when this is dropped. A simulation has no such thread
-/// and does the work on the caller's thread.
+#[derive(Clone, Copy)]
+pub enum Priority {
+    /// For work that a request waits for, also through a lock.
+    Normal,
+    /// On a busy host, such work takes ten times as long as at normal priority.
+    Low,
+}
+
+/// A thread that ends when this is dropped. A simulation has no such thread and does the work on the
+/// caller's thread.
 pub struct Background(Option<mpsc::Sender<Job>>);
 
 impl Background {
@@ -19,7 +25,7 @@ impl Background {
     ///
     /// # Errors
     /// The system cannot create another thread.
-    pub fn start(name: &str) -> io::Result<Background> {
+    pub fn start(name: &str, priority: Priority) -> io::Result<Background> {
         if simulation::is_active() {
             return Ok(Background(None));
         }
@@ -31,7 +37,11 @@ impl Background {
             }
         };
 
-        tenure_disk::background::start(name, run).map_err(|error| {
+        let started = match priority {
+            Priority::Normal => thread::Builder::new().name(name.to_owned()).spawn(run),
+            Priority::Low => tenure_disk::background::start(name, run),
+        };
+        started.map_err(|error| {
             io::Error::other(format!("cannot start thread {name}: {error}; raise the thread limit (ulimit -u, or TasksMax in systemd)"))
         })?;
         Ok(Background(Some(jobs)))
@@ -65,11 +75,11 @@ pub fn warn_if_priority_is_fixed() {
 
 #[cfg(test)]
 mod tests {
-    use super::Background;
+    use super::{Background, Priority};
 
     #[tokio::test]
     async fn jobs_run_on_one_low_priority_thread() {
-        let background = Background::start("test-behind").unwrap();
+        let background = Background::start("test-behind", Priority::Low).unwrap();
         let priority = || rustix::process::getpriority_process(None).unwrap();
         let caller_priority = priority();
         let thread_info = move || (std::thread::current().id(), priority());

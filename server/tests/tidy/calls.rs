@@ -56,6 +56,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             "server/disk/",
             "server/sim/",
             "server/src/planted.rs",
+            "server/src/runtime/background.rs",
             // Each log output has a writer thread.
             "server/src/process/logging/",
             // Connections are tasks on these threads.

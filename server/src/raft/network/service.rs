@@ -28,7 +28,7 @@ use crate::raft::failure_detector::FailureDetector;
 use crate::raft::snapshot::{self, Data, Meta, ReceivedState, Snapshot, StateLoader};
 use crate::raft::types::{CommittedLeaderId, LeaderTerm, TypeConfig, Vote};
 use crate::raft::{Problem, Raft, View};
-use crate::runtime::background::Background;
+use crate::runtime::background::{Background, Priority};
 
 /// Maximum size of one leader's entries that wait for this member's disk, in bytes. Further entries
 /// wait in the connection.
@@ -216,7 +216,8 @@ impl Service {
         self.inbound.contacts.lock().record_leader_contact(leader, index);
 
         let SnapshotReceiver { view, record_bytes_max } = self.snapshot_receiver.clone();
-        let background = Background::start("snapshot-take").map_err(|error| self.snapshot_failed(error))?;
+        let background =
+            Background::start("snapshot-take", Priority::Low).map_err(|error| self.snapshot_failed(error))?;
         let begin = move || StateLoader::begin(&view, applied, record_bytes_max);
         let loader = self.run_in_background(&background, begin).await?;
         let received = self.receive_chunks(chunks, SnapshotAssembler::new(loader), &background).await?;
