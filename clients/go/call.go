@@ -93,6 +93,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 	timeout := c.pool.pace.timeout(attemptTimeout, c.timeout/time.Duration(min(c.pool.size(), 2)))
 	var pauses backoff
 	var skipped skips
+	var reported *fault
 
 	unsent := ErrStale
 	if call.cluster == nil {
@@ -127,6 +128,11 @@ func (c *Client) do(ctx context.Context, call call) error {
 		if call.once && failed.mayBeDone {
 			return failed.final(true, attempt)
 		}
+
+		// An attempt that the time limit cuts short says less than the one before it.
+		if reported == nil || call.giveUp.until() > 0 {
+			reported = failed
+		}
 		if record.sent.elapsed() >= bound {
 			// The link may be slow rather than dead.
 			timeout = min(2*timeout, c.timeout)
@@ -138,7 +144,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 			pause = pauses.pause()
 		}
 		if timeForRetry(pause, total, record.uncertain) >= call.giveUp.until() {
-			return cmp.Or(skipped.last, failed).final(record.uncertain, attempt)
+			return cmp.Or(skipped.last, reported).final(record.uncertain, attempt)
 		}
 		c.pool.watchdog.await(ctx, call.interrupts, nil, pause)
 		attemptStart = now()

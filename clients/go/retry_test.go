@@ -4,9 +4,12 @@ package tenure_test
 
 import (
 	"errors"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -24,6 +27,23 @@ func TestRetryAfterRefusalsNeedsTimeForItsResponse(t *testing.T) {
 	// A member that has not been tried is worth the risk, and an unknown outcome cannot get worse.
 	equal(t, tenure.TimeForRetry(0, time.Minute, false), 0)
 	equal(t, tenure.TimeForRetry(pause, time.Minute, true), pause)
+}
+
+func TestAttemptThatIsCutShortDoesNotHideTheCause(t *testing.T) {
+	var refused atomic.Bool
+	config, trusts := selfSigned(t, "127.0.0.1")
+	endpoint := serveTLS(t, listen(t), config, func(_ any, stream grpc.ServerStream) error {
+		if refused.Swap(true) {
+			<-stream.Context().Done()
+		}
+		return status.Error(codes.Unavailable, "etcdserver: no leader")
+	})
+
+	_, err := connect(t, endpoint, trusts, tenure.Timeout(3*time.Second)).KV().Get(t.Context(), "k")
+	is(t, err, tenure.ErrUnknown)
+	if !strings.Contains(err.Error(), "no leader") {
+		t.Fatal(err)
+	}
 }
 
 func TestStartInAnOutageFailsOrKeepsTrying(t *testing.T) {

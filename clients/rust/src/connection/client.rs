@@ -495,6 +495,7 @@ impl Client {
         let deadline = start.after(max_wait + self.options().request_timeout);
         let deadline = self.deadline.map_or(deadline, |limit| limit.min(deadline));
         let mut failures = Failures::new(self.deadline.is_some());
+        let mut previous = None;
         let client = if retry == Retry::Stateless { self.clone() } else { self.within(self.generation()) };
 
         loop {
@@ -535,8 +536,11 @@ impl Client {
                 && retry_at >= start.after(self.options().first_contact_timeout);
             let reserve = failures.reserve(delay, deadline.since(start));
             if retry_at.after(reserve) >= deadline || is_unreachable {
-                return Err(failures.error(fault));
+                // An attempt that the time limit cuts short says less than the one before it.
+                let is_cut_short = matches!(fault, Fault::Lost(_)) && Moment::now() >= deadline;
+                return Err(failures.error(previous.filter(|_| is_cut_short).unwrap_or(fault)));
             }
+            previous = Some(fault);
             tokio::time::sleep(delay).await;
         }
     }

@@ -48,6 +48,19 @@ async fn calls_move_from_a_learner_to_a_voter() {
     assert!(tokio::time::timeout(Duration::from_secs(1), async { kv.put("a", "b").await }).await.is_err());
 }
 
+#[tokio::test]
+async fn attempt_that_is_cut_short_does_not_hide_the_cause() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let options = Options { request_timeout: Duration::from_secs(3), ..Options::default() };
+    let kv = Client::with_options(&listener.local_addr().unwrap().to_string(), options).unwrap().kv();
+
+    // The first connection is closed, and later ones get no response.
+    let (result, ()) = tokio::join!(async { kv.get("a").await }, async { drop(listener.accept().await) });
+
+    let Err(Error::Unknown(text)) = result else { panic!("{result:?}") };
+    assert!(!text.contains("did not respond") && !text.contains("Timeout"), "{text}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_limit_covers_connecting() {
     let mut server = Server::start();

@@ -92,7 +92,7 @@ final class Cluster {
   private Json retry(Call call, Limit limit) {
     Round round = new Round(limit);
     double reserveMax = (limit.time() - Clock.now()) / 4;
-    String failure = "no response in time";
+    Fault cause = null;
     while (!limit.isReached()) {
       Timeline timeline = call.isStateless || call.timeline == null ? timeline() : call.timeline;
       call.timeline = timeline;
@@ -109,7 +109,10 @@ final class Cluster {
         if (fault.kind == Fault.Kind.NEVER) {
           throw fault.refusal();
         }
-        failure = fault.text;
+        // A rejection explains more than a member that is down, or an attempt that was cut short.
+        if (cause == null || fault.isRejection() || !(cause.isRejection() || limit.isReached())) {
+          cause = fault;
+        }
         call.isInDoubt |= fault.mayBeExecuted;
         boolean stays = fault.kind == Fault.Kind.HERE || fault.kind == Fault.Kind.LOGIN;
         if (member != null && !stays && !limit.isCancelled()) {
@@ -119,8 +122,8 @@ final class Cluster {
         // The owner of a broken stream decides where it resumes.
         if (call.isInDoubt && (!call.isIdempotent || call.listener != null)) {
           throw timeline.hasEnded() || fault.kind == Fault.Kind.FOREIGN
-              ? new ClusterChangedException(failure)
-              : new OutcomeUnknownException(failure);
+              ? new ClusterChangedException(fault.text)
+              : new OutcomeUnknownException(fault.text);
         }
         double needed = RESPONSE_SECONDS + Clock.now() - startedAt;
         round.record(stays ? null : member, fault, call);
@@ -131,6 +134,8 @@ final class Cluster {
         }
       }
     }
+
+    String failure = cause == null ? "no response in time" : cause.text;
     throw call.isInDoubt ? new OutcomeUnknownException(failure) : new UnavailableException(failure);
   }
 
@@ -169,7 +174,7 @@ final class Cluster {
         backoff.pause(limit);
         return;
       }
-      if (fault.kind == Fault.Kind.UNTRUSTED || fault.kind == Fault.Kind.FOREIGN) {
+      if (fault.isRejection()) {
         rejections.put(left.endpoint, fault);
       }
       if (!failed.containsAll(members.all())) {

@@ -103,6 +103,11 @@ final class Fault extends RuntimeException {
     return code <= UNAUTHENTICATED ? code : 0;
   }
 
+  /** Returns whether a retry at the same member would fail in the same way. */
+  boolean isRejection() {
+    return kind == Kind.UNTRUSTED || kind == Kind.FOREIGN;
+  }
+
   RefusedException refusal() {
     return reason.equals("STALE_TOKEN")
         ? new StaleException(text)

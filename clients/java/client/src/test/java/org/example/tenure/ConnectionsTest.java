@@ -72,6 +72,18 @@ final class ConnectionsTest extends ClientTestBase {
   }
 
   @Test
+  void attemptThatIsCutShortDoesNotHideTheCause() throws Exception {
+    FakeMember member = fixtures.own(new FakeMember());
+    Tenure client =
+        fixtures.own(Tenure.builder(member.endpoint()).timeout(Duration.ofSeconds(3)).build());
+    member.script.add(new FakeMember.Reply(503, Map.of(), "no backend"));
+    member.beforeReply = () -> Limit.after(member.script.isEmpty() ? 10 : 0).sleep();
+
+    var error = assertThrows(OutcomeUnknownException.class, () -> client.kv().get(name));
+    assertTrue(error.getMessage().contains("no backend"), error.getMessage());
+  }
+
+  @Test
   void pauseOfThisProcessDoesNotCountAgainstTheMember() throws Exception {
     FakeMember member = fixtures.own(new FakeMember());
     Tenure client =

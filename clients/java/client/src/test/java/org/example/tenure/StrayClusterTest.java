@@ -53,9 +53,12 @@ final class StrayClusterTest extends ClientTestBase {
   void unrelatedClusterIsNeverFollowed() {
     meetStrayCluster();
     own.close();
+    // The rejection must be reported even if other failures follow it.
+    int callsBefore = stray.calls.get();
+    stray.beforeReply = () -> Limit.after(stray.calls.get() > callsBefore + 3 ? 10 : 0).sleep();
 
     var error = assertThrows(TenureException.class, () -> client.kv().get(name));
-    assertTrue(error.getMessage().matches(".*(cluster b|ConnectException).*"), error.getMessage());
+    assertTrue(error.getMessage().contains("cluster b"), error.getMessage());
     assertEquals(10, client.cluster.timeline().id);
   }
 
