@@ -116,7 +116,7 @@ const fn columns(rpc: Rpc) -> Columns {
         MaintenanceMoveLeader    => (Root,        Admin,       None,    Ordinary, Checked,   Voters,   Held),
         MaintenanceDowngrade     => (Root,        Admin,       None,    Ordinary, Checked,   Voters,   Held),
 
-        Authenticate             => (Anyone,      Admin,       None,    Ordinary, Checked,   Voters,   Held),
+        Authenticate             => (Anyone,      Admin,       None,    Ordinary, Checked,   Members,  Held),
         AuthStatus               => (Anyone,      Read,        None,    Ordinary, Checked,   Always,   Held),
         AuthEnable               => (Root,        Admin,       None,    Ordinary, Checked,   Voters,   Held),
         AuthDisable              => (Root,        Admin,       None,    Ordinary, Checked,   Voters,   Held),

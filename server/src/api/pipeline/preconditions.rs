@@ -126,8 +126,8 @@ mod tests {
     #[test]
     fn learner_admits_only_the_listed_methods() {
         let served = |serializable| served_methods(true, &HeaderMap::new(), serializable);
-        assert_eq!(served(false), "AuthStatus Defragment List Run Snapshot Status");
-        assert_eq!(served(true), "AuthStatus Defragment List Range Run Snapshot Status");
+        assert_eq!(served(false), "AuthStatus Authenticate Defragment List Run Snapshot Status");
+        assert_eq!(served(true), "AuthStatus Authenticate Defragment List Range Run Snapshot Status");
     }
 
     #[test]
