@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
-use tenure_client::{Client, MemberStatus, Options, TlsFiles, endpoint_url};
+use tenure_client::{Client, Error, MemberStatus, Options, TlsFiles, endpoint_url};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -35,6 +35,8 @@ static CLIENT: OnceLock<Client> = OnceLock::new();
 static TARGET: OnceLock<(String, Option<TlsFiles>)> = OnceLock::new();
 
 const UNREACHABLE: &str = "no member is reachable";
+pub const NO_LEADER_FOR_LOGIN: &str =
+    "no leader, which a login needs: make sure that a majority of the members runs";
 
 /// Connection flags.
 #[derive(Args)]
@@ -133,11 +135,7 @@ impl Endpoints {
     /// Also records the connection flags for [`add_hint`].
     fn endpoint(&self, address: &str) -> Result<Endpoint, Failure> {
         self.record_target();
-        let files = self.certificates.files_for(address)?;
-        let endpoint = plain_endpoint(&endpoint_url(address, files.is_some())?)?;
-
-        let Some(files) = files else { return Ok(endpoint) };
-        Ok(files.apply_to(endpoint)?)
+        endpoint_with(address, self.certificates.files_for(address)?.as_ref())
     }
 
     /// Connects to the member with this address.
@@ -212,6 +210,33 @@ impl Endpoints {
             Err(Failure::unreachable(unreachable_message(&errors.join(", "))))
         }
     }
+}
+
+/// Fetches the status of each member. A login without a leader only times out, so this replaces its
+/// error with [`NO_LEADER_FOR_LOGIN`].
+pub async fn fetch_statuses(client: &Client) -> Vec<MemberStatus> {
+    let limit = Options::default().attempt_timeout;
+    let lacks_leader = async |address: &str| {
+        let (_, files) = TARGET.get()?;
+        let channel = probe::dial(endpoint_with(address, files.as_ref()).ok()?, limit).await.ok()?;
+        Some(probe::is_refused_with(channel, "etcdserver: no leader").await)
+    };
+    let probes =
+        client.endpoints().into_iter().map(|address| tokio::time::timeout(limit, lacks_leader(address)));
+    let (mut statuses, probes) = tokio::join!(client.status(), futures::future::join_all(probes));
+
+    for (member, lacks_leader) in statuses.iter_mut().zip(probes) {
+        let has_timed_out =
+            matches!(member.status, Err(Error::Unavailable(_))) && waiting_reason_of(member).is_none();
+        if has_timed_out && lacks_leader == Ok(Some(true)) {
+            member.status = Err(Error::Unavailable(NO_LEADER_FOR_LOGIN.into()));
+        }
+    }
+    statuses
+}
+
+pub fn lacks_leader_for_login(member: &MemberStatus) -> bool {
+    matches!(&member.status, Err(Error::Unavailable(text)) if text == NO_LEADER_FOR_LOGIN)
 }
 
 /// Returns the reason why a member waits, from its status or from the failed login.
@@ -289,13 +314,16 @@ async fn explain_outage(failure: &Failure) -> Option<String> {
         return None;
     }
 
-    let (availability, statuses) = tokio::join!(client.try_availability(), client.status());
+    let (availability, statuses) = tokio::join!(client.try_availability(), fetch_statuses(client));
     if let Some(reasons) = explain_waiting(&statuses) {
         let is_repeated = waiting_reason(&failure.to_string()).is_some();
         return Some(if is_repeated { reasons } else { format!("{reasons} ({failure})") });
     }
 
     let Some(availability) = availability else {
+        if statuses.iter().any(lacks_leader_for_login) {
+            return Some(format!("{NO_LEADER_FOR_LOGIN} ({failure})"));
+        }
         return Some(unreachable_message(&failure.to_string()));
     };
     if availability.leader {
@@ -340,6 +368,13 @@ fn unreachable_message(errors: &str) -> String {
         "{UNREACHABLE}: {errors}; start one with `tenured`, or a local cluster with `tenure cluster`, or \
          pass their addresses with --endpoints"
     )
+}
+
+fn endpoint_with(address: &str, files: Option<&TlsFiles>) -> Result<Endpoint, Failure> {
+    let endpoint = plain_endpoint(&endpoint_url(address, files.is_some())?)?;
+
+    let Some(files) = files else { return Ok(endpoint) };
+    Ok(files.apply_to(endpoint)?)
 }
 
 /// Returns the endpoint for a URL without TLS.

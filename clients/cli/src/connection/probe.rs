@@ -6,9 +6,13 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tenure_client::connect_to_address;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::health::health_client::HealthClient;
+use tenure_grpc::tenure_v1::members_client::MembersClient;
 use tenure_proto::etcdserverpb::StatusRequest;
 use tenure_proto::health::HealthCheckRequest;
+use tenure_proto::tenure::v1::ProbeRequest;
 use tokio::time::timeout;
+use tonic::Request;
+use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
 /// The text that precedes a waiting member's reason, in its status and in its refusals.
@@ -68,10 +72,20 @@ pub async fn probe(channel: Channel, limit: Duration) -> Probe {
             return Probe::Waits(reason.to_owned());
         }
 
-        let status = MaintenanceClient::new(channel).status(StatusRequest {}).await;
-        if status.is_ok_and(|status| status.get_ref().is_learner) { Probe::Learner } else { Probe::Responds }
+        let is_learner = match MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await {
+            Ok(status) => status.get_ref().is_learner,
+            Err(_) => is_refused_with(channel, "etcdserver: rpc not supported for learner").await,
+        };
+        if is_learner { Probe::Learner } else { Probe::Responds }
     };
     timeout(limit, probe).await.unwrap_or(Probe::Silent)
+}
+
+/// Returns whether a member refuses a call that needs a voter with a leader, but no login, with `text`.
+pub async fn is_refused_with(channel: Channel, text: &str) -> bool {
+    let mut request = Request::new(ProbeRequest {});
+    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    MembersClient::new(channel).probe(request).await.is_err_and(|status| status.message() == text)
 }
 
 /// Returns the reason from a waiting member's refusal, or from the error in its status. Unlike the

@@ -24,6 +24,7 @@ mod older_patroni;
 mod once;
 mod operating;
 mod own_ca;
+mod passwords;
 mod recovery;
 mod render;
 mod renewal;

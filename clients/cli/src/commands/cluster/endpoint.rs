@@ -12,7 +12,10 @@ use tonic::metadata::MetadataMap;
 
 use super::member;
 use crate::commands::diagnosis::doctor;
-use crate::connection::{Endpoints, describe_waiting, waiting_reason_of};
+use crate::connection::{
+    Endpoints, NO_LEADER_FOR_LOGIN, describe_waiting, fetch_statuses, lacks_leader_for_login,
+    waiting_reason_of,
+};
 use crate::failure::Failure;
 use crate::output::table::{Column, Table};
 use crate::output::{self, Output, warn};
@@ -81,7 +84,7 @@ impl EndpointArgs {
 
     /// Fetches the status of each member, and warns if they do not form one cluster.
     async fn statuses(&self) -> Result<Vec<MemberStatus>, Failure> {
-        let statuses = self.client().await?.status().await;
+        let statuses = fetch_statuses(&self.client().await?).await;
 
         // With --cluster, the endpoints that the member list lacks are compared as well.
         let listed: Vec<String> =
@@ -171,6 +174,9 @@ fn require_statuses(statuses: &[MemberStatus]) -> Result<(), Failure> {
     for member in statuses.iter().filter(|member| member.status.is_err()) {
         match waiting_reason_of(member) {
             Some(reason) => problems.push(describe_waiting(&member.address, &reason)),
+            None if lacks_leader_for_login(member) => {
+                problems.push(format!("{} has {NO_LEADER_FOR_LOGIN}", member.address));
+            }
             None => unreachable.push(&member.address),
         }
     }
@@ -197,8 +203,12 @@ pub fn metadata_value<T: FromStr>(metadata: &MetadataMap, key: &str) -> Option<T
 fn describe_status(member: &MemberStatus, metadata: &MetadataMap) -> (Vec<String>, Value) {
     let Ok(status) = &member.status else {
         let waiting = waiting_reason_of(member);
-        let row =
-            vec![member.address.clone(), if waiting.is_some() { "waiting" } else { "unreachable" }.into()];
+        let role = match waiting {
+            Some(_) => "waiting",
+            None if lacks_leader_for_login(member) => "no leader",
+            None => "unreachable",
+        };
+        let row = vec![member.address.clone(), role.into()];
         return (row, json!({ "endpoint": member.address, "answers": false, "waiting": waiting }));
     };
 

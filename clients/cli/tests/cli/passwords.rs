@@ -1,0 +1,47 @@
+//! Tests that a user with a password learns the true state of members that serve only some calls.
+
+use tenure_harness::Cluster;
+
+use crate::fixture::running::until;
+use crate::fixture::{run_err, run_ok, tenure};
+
+fn as_root<'a>(line: &'a str, endpoints: &'a str) -> Vec<&'a str> {
+    line.split(' ').chain(["--user=root:secret", "--endpoints", endpoints]).collect()
+}
+
+fn start(members: usize) -> Cluster {
+    let cluster = Cluster::start_with(members, &["--bcrypt-cost=4"]);
+    for line in ["user add root:secret --role root", "auth enable"] {
+        run_ok(&as_root(line, &cluster.members[0].endpoint()));
+    }
+    cluster
+}
+
+#[test]
+fn learner_is_healthy_and_leaves_other_calls_to_a_voter() {
+    let mut cluster = start(1);
+    let learner = cluster.prepare_member(&[0], &[]);
+    let add = format!("member add l --learner --peer-urls {}", cluster.members[learner].launch.peer_url());
+    run_ok(&as_root(&add, &cluster.members[0].endpoint()));
+    cluster.members[learner].spawn();
+
+    let learner = cluster.members[learner].endpoint();
+    until("the learner is healthy", || tenure(&as_root("endpoint health", &learner)).status.success());
+    assert!(run_ok(&as_root("endpoint status", &learner)).contains("learner"));
+    run_ok(&as_root("alarm list", &format!("{learner},{}", cluster.members[0].endpoint())));
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn member_without_a_leader_is_not_called_unreachable() {
+    let mut cluster = start(2);
+    cluster.members[1].kill();
+
+    for (line, expected) in [("get k", 1), ("endpoint status", 3)] {
+        let (code, stderr) = run_err(&as_root(line, &cluster.members[0].endpoint()));
+        assert!(
+            code == expected && stderr.contains("no leader, which a login needs"),
+            "{line}: {code}: {stderr}"
+        );
+    }
+}
