@@ -18,6 +18,14 @@ fn start(members: usize) -> Cluster {
 }
 
 #[test]
+fn wrong_password_does_not_look_like_an_outage() {
+    let cluster = start(1);
+    let (_, stderr) =
+        run_err(&["endpoint", "status", "--user=root:wrong", "--endpoints", &cluster.members[0].endpoint()]);
+    assert!(stderr.contains("invalid user ID or password"), "{stderr}");
+}
+
+#[test]
 fn learner_is_healthy_and_leaves_other_calls_to_a_voter() {
     let mut cluster = start(1);
     let learner = cluster.prepare_member(&[0], &[]);

@@ -171,11 +171,15 @@ impl EndpointArgs {
 fn require_statuses(statuses: &[MemberStatus]) -> Result<(), Failure> {
     let mut unreachable: Vec<&str> = Vec::new();
     let mut problems = Vec::new();
-    for member in statuses.iter().filter(|member| member.status.is_err()) {
+    for member in statuses {
+        let Err(error) = &member.status else { continue };
         match waiting_reason_of(member) {
             Some(reason) => problems.push(describe_waiting(&member.address, &reason)),
             None if lacks_leader_for_login(member) => {
                 problems.push(format!("{} has {NO_LEADER_FOR_LOGIN}", member.address));
+            }
+            None if matches!(error, Error::Refused { .. }) => {
+                problems.push(format!("{}: {error}", member.address))
             }
             None => unreachable.push(&member.address),
         }
@@ -206,6 +210,7 @@ fn describe_status(member: &MemberStatus, metadata: &MetadataMap) -> (Vec<String
         let role = match waiting {
             Some(_) => "waiting",
             None if lacks_leader_for_login(member) => "no leader",
+            None if matches!(member.status, Err(Error::Refused { .. })) => "refused",
             None => "unreachable",
         };
         let row = vec![member.address.clone(), role.into()];
