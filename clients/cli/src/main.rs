@@ -187,7 +187,7 @@ enum PublicCommand {
     Whoami(whoami::Whoami),
     /// Generate a cluster's certificates and configuration for mTLS
     Secure(secure::Secure),
-    /// Prepare the data directory from which a new cluster is founded
+    /// Prepare the data directory from which a new cluster is created
     Init(init::Init),
     /// Run a local test cluster until Ctrl-C
     Cluster(local_cluster::Cluster),

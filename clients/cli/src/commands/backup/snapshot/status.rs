@@ -17,7 +17,7 @@ const EXAMPLES: &str = "\
 The hash matches that of `etcdctl endpoint hashkv --rev REVISION` for the same history.
 
 The freshness is `confirmed` if a quorum confirmed that the backup had all acknowledged writes when
-it was taken, `unconfirmed` if not, and `unknown` for a backup of version 0.2.0 or earlier.
+it was taken, `unconfirmed` if not, and `unknown` if the backup does not record that.
 
 Examples:
   tenure snapshot status backup.db

@@ -60,8 +60,8 @@ impl<'a> Summary<'a> {
 impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let origin = match self.origin {
-            Some("flags") => "founded by empty members, no recovery recorded",
-            Some("init") => "founded by `tenure init`",
+            Some("flags") => "created by empty members, no recovery recorded",
+            Some("init") => "created by `tenure init`",
             Some("restore") => "restored",
             Some("force") => "continued by --force-new-cluster",
             _ => "origin unknown",
