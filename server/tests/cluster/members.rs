@@ -7,8 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde_json::json;
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
+use tenure_harness::http::Request;
 use tenure_harness::{Cluster, Etcd, NEW, OLD, Program, free_port};
 use tenure_proto::etcdserverpb::{
     MemberAddRequest, MemberRemoveRequest, MemberUpdateRequest, PutRequest, RangeRequest,
@@ -252,6 +254,26 @@ fn assert_invalid_changes_fail(etcd: Etcd, cluster: &Cluster, via: usize, url: &
         "etcdserver: member not found",
     );
     assert_fails(&["member", "promote", &hex_id(etcd, cluster, via, 0)], "can only promote a learner member");
+}
+
+#[test]
+fn member_list_omits_learners_only_for_patroni() {
+    let mut cluster = Cluster::start(1);
+    let port = cluster.members[0].launch.client_port;
+    let learner = cluster.prepare_member(&[0], &[]);
+    let url = cluster.members[learner].launch.peer_url();
+    let add = json!({ "peerURLs": [url], "isLearner": true }).to_string();
+    assert_eq!(Request::post("/v3/cluster/member/add", &add).send(port).status, 200);
+
+    for (agent, has_learner) in
+        [("Patroni/3.0.2 Python", false), ("Patroni/4.1.6 Python", false), ("curl", true)]
+    {
+        let headers = &format!("User-Agent: {agent}\r\n");
+        let list = Request { headers, ..Request::post("/v3/cluster/member/list", "{}") }.send(port).body;
+
+        assert!(list.contains(&cluster.members[0].launch.peer_url()), "{agent}: {list}");
+        assert_eq!(list.contains("isLearner"), has_learner, "{agent}: {list}");
+    }
 }
 
 #[test]

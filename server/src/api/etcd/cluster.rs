@@ -2,6 +2,7 @@
 
 use tenure_grpc::etcdserverpb::cluster_server::Cluster;
 use tenure_proto::etcdserverpb::*;
+use tenure_recipes::patroni;
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
@@ -30,14 +31,19 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        if request.into_inner().linearizable {
+        if request.get_ref().linearizable {
             if let Some(message) = self.readiness.message() {
                 return Err(crate::api::not_serving_status(message));
             }
             self.read_index.confirm().await.map_err(|error| status::from_error(error.into()))?;
         }
 
-        let members = members_to_proto(&self.members.list());
+        // Patroni moves to any listed member, and stays at a learner although that refuses its calls.
+        let mut members = members_to_proto(&self.members.list());
+        let agent = request.metadata().get("user-agent");
+        if agent.is_some_and(|agent| patroni::agent_version(agent.as_bytes()).is_some()) {
+            members.retain(|member| !member.is_learner);
+        }
         Ok(Response::new(MemberListResponse { header: self.header(), members }))
     }
 

@@ -1,7 +1,7 @@
 //! The two requests that etcd up to 3.6.8 served without a valid login, and on which Patroni before
 //! 4.1.1 relies. `--legacy-etcd-auth` allows them. Without it, their refusal becomes a problem.
 
-use tenure_recipes::patroni::needs_legacy_auth;
+use tenure_recipes::patroni::{agent_version, needs_legacy_auth};
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::header::USER_AGENT;
 
@@ -11,8 +11,6 @@ pub(super) fn is_legacy_request(rpc: Rpc) -> bool {
     matches!(rpc, Rpc::ClusterMemberList | Rpc::LeaseKeepAlive)
 }
 
-/// Recognises a user agent such as `Patroni/3.0.2 Python/3.11.2 Linux`.
 pub(super) fn is_from_older_patroni(headers: &HeaderMap) -> bool {
-    let agent = headers.get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    agent.strip_prefix("Patroni/").and_then(|rest| rest.split(' ').next()).is_some_and(needs_legacy_auth)
+    headers.get(USER_AGENT).and_then(|agent| agent_version(agent.as_bytes())).is_some_and(needs_legacy_auth)
 }
