@@ -25,9 +25,9 @@ const ENTRY_IDLE: Duration = Duration::from_secs(7 * 86_400);
 /// Number of guesses or failures that cause no delay. The delay doubles with each further one.
 const FREE_ATTEMPTS: u32 = 5;
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
-/// Longest pause of a queue. A login that waits for it stays within etcdctl's timeout of 2 s.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(3);
+/// Longest pause of a queue, and longest delay of a refusal. A client that gives up first, as etcdctl
+/// does after 2 s, would report an outage instead of the wrong password.
+const DELAY_MAX: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 pub type Digest = [u8; 32];
@@ -107,7 +107,7 @@ impl Throttle {
         // A late refusal slows a client that retries in a loop, and leaves the queue to others.
         let failures = self.failures.get(&attempt.user).unwrap_or(0);
         self.failures.insert(attempt.user, failures.saturating_add(1));
-        sleep(delay(failures).min(REFUSAL_DELAY_MAX)).await;
+        sleep(delay(failures)).await;
         Ok(false)
     }
 
@@ -128,7 +128,7 @@ impl Throttle {
             // Set now, because the client may not wait for the result.
             *standing = Standing::Wrong;
             tokio::spawn(async move {
-                sleep(delay(*guesses).min(PAUSE_MAX)).await;
+                sleep(delay(*guesses)).await;
                 *guesses = guesses.saturating_add(1);
             });
         } else {
@@ -161,6 +161,6 @@ fn table<K: Hash + Eq + Send + Sync + 'static, V: Clone + Send + Sync + 'static>
 }
 
 fn delay(attempts: u32) -> Duration {
-    // The exponent is capped so that the shift cannot overflow.
-    attempts.checked_sub(FREE_ATTEMPTS).map_or(Duration::ZERO, |excess| INITIAL_DELAY * (1 << excess.min(10)))
+    let Some(excess) = attempts.checked_sub(FREE_ATTEMPTS) else { return Duration::ZERO };
+    INITIAL_DELAY.saturating_mul(2_u32.saturating_pow(excess)).min(DELAY_MAX)
 }

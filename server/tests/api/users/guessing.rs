@@ -64,9 +64,21 @@ async fn outdated_password_delays_only_its_own_refusals() {
 
     let started = Instant::now();
     assert_eq!(member.clone().login(1, USER, 1).await, Ok(false));
-    assert!(started.elapsed() >= Duration::from_secs(3));
+    assert!(started.elapsed() >= Duration::from_secs(1));
     for host in 1..40 {
         assert!(member.admits(host, USER, AT_ONCE).await, "{host}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusals_arrive_before_a_client_gives_up() {
+    // The default of etcdctl, which is shorter than an attempt of Tenure's clients.
+    let login_timeout = Duration::from_secs(2);
+    let member = Member::new();
+
+    for password in [1; 20].into_iter().chain(2..20) {
+        let refusal = timeout(login_timeout, member.clone().login(1, USER, password)).await;
+        assert_eq!(refusal, Ok(Ok(false)), "{password}");
     }
 }
 
