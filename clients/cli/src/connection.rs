@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 use self::certificates::Certificates;
 use self::login::{Login, Token};
 use self::probe::Probe;
-pub use self::probe::waiting_reason;
+pub use self::probe::{lacks_leader, waiting_reason};
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -216,13 +216,12 @@ impl Endpoints {
 /// error with [`NO_LEADER_FOR_LOGIN`].
 pub async fn fetch_statuses(client: &Client) -> Vec<MemberStatus> {
     let limit = Options::default().attempt_timeout;
-    let lacks_leader = async |address: &str| {
+    let check = async |address: &str| {
         let (_, files) = TARGET.get()?;
         let channel = probe::dial(endpoint_with(address, files.as_ref()).ok()?, limit).await.ok()?;
-        Some(probe::is_refused_with(channel, "etcdserver: no leader").await)
+        Some(lacks_leader(channel).await)
     };
-    let probes =
-        client.endpoints().into_iter().map(|address| tokio::time::timeout(limit, lacks_leader(address)));
+    let probes = client.endpoints().into_iter().map(|address| tokio::time::timeout(limit, check(address)));
     let (mut statuses, probes) = tokio::join!(client.status(), futures::future::join_all(probes));
 
     for (member, lacks_leader) in statuses.iter_mut().zip(probes) {

@@ -9,6 +9,7 @@ use tenure_grpc::health::health_client::HealthClient;
 use tenure_grpc::tenure_v1::members_client::MembersClient;
 use tenure_proto::etcdserverpb::StatusRequest;
 use tenure_proto::health::HealthCheckRequest;
+use tenure_proto::health::health_check_response::ServingStatus;
 use tenure_proto::tenure::v1::ProbeRequest;
 use tokio::time::timeout;
 use tonic::Request;
@@ -17,6 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 
 /// The text that precedes a waiting member's reason, in its status and in its refusals.
 const NOT_SERVING: &str = "this member is not serving clients yet: ";
+const LEARNER_REFUSAL: &str = "etcdserver: rpc not supported for learner";
 
 /// The reaction of a member that has accepted a connection, from the best to the worst.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -74,18 +76,29 @@ pub async fn probe(channel: Channel, limit: Duration) -> Probe {
 
         let is_learner = match MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await {
             Ok(status) => status.get_ref().is_learner,
-            Err(_) => is_refused_with(channel, "etcdserver: rpc not supported for learner").await,
+            Err(_) => refusal(channel).await.as_deref() == Some(LEARNER_REFUSAL),
         };
         if is_learner { Probe::Learner } else { Probe::Responds }
     };
     timeout(limit, probe).await.unwrap_or(Probe::Silent)
 }
 
-/// Returns whether a member refuses a call that needs a voter with a leader, but no login, with `text`.
-pub async fn is_refused_with(channel: Channel, text: &str) -> bool {
+/// Returns whether a member responds, but has no leader. This needs no login.
+pub async fn lacks_leader(channel: Channel) -> bool {
+    let refusal = refusal(channel.clone()).await;
+    if refusal.as_deref() != Some(LEARNER_REFUSAL) {
+        return refusal.as_deref() == Some("etcdserver: no leader");
+    }
+
+    let health = HealthClient::new(channel).check(HealthCheckRequest::default()).await;
+    health.is_ok_and(|health| health.get_ref().status() == ServingStatus::NotServing)
+}
+
+/// Returns the error of a call that needs a voter with a leader, but no login.
+async fn refusal(channel: Channel) -> Option<String> {
     let mut request = Request::new(ProbeRequest {});
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-    MembersClient::new(channel).probe(request).await.is_err_and(|status| status.message() == text)
+    MembersClient::new(channel).probe(request).await.err().map(|status| status.message().to_owned())
 }
 
 /// Returns the reason from a waiting member's refusal, or from the error in its status. Unlike the

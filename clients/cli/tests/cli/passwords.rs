@@ -1,8 +1,9 @@
 //! Tests that a user with a password learns the true state of members that serve only some calls.
 
-use tenure_harness::Cluster;
+use tenure_harness::{Cluster, free_port};
 
 use crate::fixture::running::until;
+use crate::fixture::single::printed;
 use crate::fixture::{run_err, run_ok, tenure};
 
 fn as_root<'a>(line: &'a str, endpoints: &'a str) -> Vec<&'a str> {
@@ -17,6 +18,18 @@ fn start(members: usize) -> Cluster {
     cluster
 }
 
+/// Returns the endpoint of a new learner, once that is healthy.
+fn add_learner(cluster: &mut Cluster) -> String {
+    let learner = cluster.prepare_member(&[0], &[]);
+    let add = format!("member add l --learner --peer-urls {}", cluster.members[learner].launch.peer_url());
+    run_ok(&as_root(&add, &cluster.members[0].endpoint()));
+    cluster.members[learner].spawn();
+
+    let learner = cluster.members[learner].endpoint();
+    until("the learner is healthy", || tenure(&as_root("endpoint health", &learner)).status.success());
+    learner
+}
+
 #[test]
 fn wrong_password_does_not_look_like_an_outage() {
     let cluster = start(1);
@@ -28,13 +41,8 @@ fn wrong_password_does_not_look_like_an_outage() {
 #[test]
 fn learner_is_healthy_and_leaves_other_calls_to_a_voter() {
     let mut cluster = start(1);
-    let learner = cluster.prepare_member(&[0], &[]);
-    let add = format!("member add l --learner --peer-urls {}", cluster.members[learner].launch.peer_url());
-    run_ok(&as_root(&add, &cluster.members[0].endpoint()));
-    cluster.members[learner].spawn();
+    let learner = add_learner(&mut cluster);
 
-    let learner = cluster.members[learner].endpoint();
-    until("the learner is healthy", || tenure(&as_root("endpoint health", &learner)).status.success());
     assert!(run_ok(&as_root("endpoint status", &learner)).contains("learner"));
     run_ok(&as_root("alarm list", &format!("{learner},{}", cluster.members[0].endpoint())));
 }
@@ -52,4 +60,35 @@ fn member_without_a_leader_is_not_called_unreachable() {
             "{line}: {code}: {stderr}"
         );
     }
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn learner_without_a_leader_is_not_called_unreachable() {
+    let mut cluster = start(1);
+    let learner = add_learner(&mut cluster);
+    cluster.members[0].kill();
+
+    until("the learner is said to lack a leader", || {
+        run_err(&as_root("endpoint status", &learner)).1.contains("no leader, which a login needs")
+    });
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn doctor_does_not_take_a_member_that_is_cut_off_for_a_stopped_one() {
+    let mut cluster = start(1);
+    add_learner(&mut cluster);
+    let voter = cluster.members[0].endpoint();
+
+    // After its restart, the leader uses the wrong peer URL.
+    let name = &cluster.members[1].launch.name;
+    run_ok(&as_root(&format!("member update {name} --peer-urls http://127.0.0.1:{}", free_port()), &voter));
+    cluster.members[0].kill();
+    cluster.members[0].restart();
+
+    until("doctor says that the learner runs", || {
+        let report = printed(&tenure(&as_root("doctor", &voter)));
+        report.contains("is running but has no connection to a leader") && !report.contains("is paused")
+    });
 }

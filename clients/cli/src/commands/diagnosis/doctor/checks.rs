@@ -12,6 +12,7 @@ use tenure_state::raise::{self, Skip};
 
 use super::report::Report;
 use super::survey::Survey;
+use crate::connection::NO_LEADER_FOR_LOGIN;
 use crate::duration::{self, now_unix_ms};
 
 /// Time by which this host's clock may be behind the one that raised the revision.
@@ -143,8 +144,11 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
         return vec![error("no-quorum", format!("the cluster has no leader: {cause}"), remedy)];
     }
 
-    let cut_off = survey.reports().filter(|(member, report)| !member.is_waiting && is_cut_off(report));
-    let findings = cut_off.map(|(member, _)| {
+    let cut_off = survey.members.iter().filter(|member| match &member.report {
+        Ok(report) => !member.is_waiting && is_cut_off(report),
+        Err(reason) => reason == NO_LEADER_FOR_LOGIN,
+    });
+    let findings = cut_off.map(|member| {
         error(
             "no-leader",
             format!("member {} is running but has no connection to a leader", member.label()),
@@ -165,7 +169,7 @@ pub fn is_cut_off(report: &Report) -> bool {
 fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
     survey.members.iter().filter(|member| !member.is_waiting && !member.name.is_empty()).filter_map(
         |member| {
-            let reason = member.report.as_ref().err()?;
+            let reason = member.report.as_ref().err().filter(|reason| *reason != NO_LEADER_FOR_LOGIN)?;
             let label = member.label();
             let tolerated = survey.tolerated_failures();
 

@@ -14,7 +14,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 use tonic::transport::Channel;
 
-use crate::connection::{Endpoints, waiting_reason};
+use crate::connection::{Endpoints, NO_LEADER_FOR_LOGIN, lacks_leader, waiting_reason};
 use crate::failure::Failure;
 
 /// Time limit for each call to a member.
@@ -43,8 +43,15 @@ impl Report {
             ))
         };
         let channel = endpoints.open_channel(address).await?;
-        let authenticated = tokio::time::timeout(CALL_TIMEOUT, endpoints.authenticate(channel.clone())).await;
-        let authenticated = authenticated.map_err(|_| no_response())??;
+        let (login, lacks_leader) = tokio::join!(
+            tokio::time::timeout(CALL_TIMEOUT, endpoints.authenticate(channel.clone())),
+            tokio::time::timeout(CALL_TIMEOUT, lacks_leader(channel.clone())),
+        );
+        let authenticated = match login {
+            Ok(result) => result?,
+            Err(_) if lacks_leader == Ok(true) => return Err(Failure::unreachable(NO_LEADER_FOR_LOGIN)),
+            Err(_) => return Err(no_response()),
+        };
 
         let mut maintenance = MaintenanceClient::new(authenticated.clone());
         let mut cluster = ClusterClient::new(authenticated);
