@@ -205,7 +205,8 @@ func TestHangingRankFunctionDelaysNoRenewalAndIsNotCalledAgain(t *testing.T) {
 }
 
 func TestHangingRankFunctionDelaysNeitherCloseNorWaitLimit(t *testing.T) {
-	db := connect(t, cluster(t))
+	// The function leaves the server only 2 s to respond, which a cluster on a busy disk can miss.
+	db := connect(t, tenuretest.New(t).Endpoint())
 	source := newRankSource(declines)
 	source.hang(t)
 	stand := func(election *tenure.Election) <-chan error {

@@ -1,12 +1,7 @@
-//! Recognises Patroni, and its versions that need `--legacy-etcd-auth` if they have a password.
+//! The versions of Patroni that need `--legacy-etcd-auth` if they have a password.
 
 /// The first version that logs in before it lists the members, and again before a renewal.
 const ALWAYS_LOGS_IN: [u32; 3] = [4, 1, 1];
-
-/// Returns Patroni's version from a user agent such as `Patroni/3.0.2 Python/3.11.2 Linux`.
-pub fn agent_version(user_agent: &[u8]) -> Option<&str> {
-    str::from_utf8(user_agent).ok()?.strip_prefix("Patroni/")?.split(' ').next()
-}
 
 /// Returns whether this version, such as `3.0.2`, sends those requests without a valid login.
 pub fn needs_legacy_auth(version: &str) -> bool {

@@ -124,9 +124,10 @@ test("a blocked event loop fails the check and the request", async (t) => {
 });
 
 test("work in synchronous steps of a quarter of the TTL keeps its lock", async (t) => {
-  await connect(t, ENDPOINTS, { ttlMs: 6000 }).locks.request(unique(), async (lock) => {
-    for (let step = 0; step < 6; step++) {
-      block(1500);
+  // The first renewal takes three steps, so acquiring the lock must take less than a fifth of the TTL.
+  await connect(t, ENDPOINTS, { ttlMs: 16_000 }).locks.request(unique(), async (lock) => {
+    for (let step = 0; step < 5; step++) {
+      block(4000);
       await setImmediate();
       lock.check();
     }
