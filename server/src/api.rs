@@ -12,6 +12,7 @@ mod grpc;
 mod header;
 mod health;
 mod local;
+mod patroni;
 mod pipeline;
 mod reason;
 mod reflection;

@@ -2,12 +2,11 @@
 
 use tenure_grpc::etcdserverpb::cluster_server::Cluster;
 use tenure_proto::etcdserverpb::*;
-use tenure_recipes::patroni;
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
 use crate::api::header::Headers;
-use crate::api::status;
+use crate::api::{patroni, status};
 use crate::node::{Members, ReadIndex};
 use crate::process::readiness::Readiness;
 
@@ -38,10 +37,9 @@ impl Cluster for ClusterService {
             self.read_index.confirm().await.map_err(|error| status::from_error(error.into()))?;
         }
 
-        // Patroni moves to any listed member, and stays at a learner although that refuses its calls.
+        // Patroni moves to any listed member, and its older versions stay at a learner that refuses them.
         let mut members = members_to_proto(&self.members.list());
-        let agent = request.metadata().get("user-agent");
-        if agent.is_some_and(|agent| patroni::agent_version(agent.as_bytes()).is_some()) {
+        if patroni::version(request.metadata().as_ref()).is_some() {
             members.retain(|member| !member.is_learner);
         }
         Ok(Response::new(MemberListResponse { header: self.header(), members }))

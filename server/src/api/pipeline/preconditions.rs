@@ -11,7 +11,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::api::header::Headers;
-use crate::api::reason;
+use crate::api::{patroni, reason};
 use crate::methods::{Method, ServedBy};
 use crate::node::View;
 use crate::peers::Peers;
@@ -73,8 +73,10 @@ fn check_member(
         ServedBy::Voters => false,
     };
     if !is_served {
-        return Err(ErrorKind::NotServed
-            .status(Code::FailedPrecondition, "etcdserver: rpc not supported for learner"));
+        // Patroni retries etcd's code at the same member until it loses its leader key.
+        let code =
+            if patroni::version(metadata).is_some() { Code::Unavailable } else { Code::FailedPrecondition };
+        return Err(ErrorKind::NotServed.status(code, "etcdserver: rpc not supported for learner"));
     }
 
     if let Some(version) = metadata.get(&API_VERSION)
@@ -128,6 +130,19 @@ mod tests {
         let served = |serializable| served_methods(true, &HeaderMap::new(), serializable);
         assert_eq!(served(false), "AuthStatus Authenticate Defragment List Run Snapshot Status");
         assert_eq!(served(true), "AuthStatus Authenticate Defragment List Range Run Snapshot Status");
+    }
+
+    #[test]
+    fn learner_refuses_patroni_with_the_code_that_makes_it_move() {
+        let (_, leadership) = tokio::sync::watch::channel(Leadership::default());
+        let headers = Headers::new(1, 1, leadership, Arc::new(true.into()));
+
+        for (agent, code) in [("Patroni/4.1.6 Python", Code::Unavailable), ("curl", Code::FailedPrecondition)]
+        {
+            let metadata = HeaderMap::from_iter([("user-agent".parse().unwrap(), agent.parse().unwrap())]);
+            let refusal = check_member(Method::of(Rpc::KvPut), &metadata, &Bytes::new(), &headers);
+            assert_eq!(refusal.unwrap_err().code(), code);
+        }
     }
 
     #[test]

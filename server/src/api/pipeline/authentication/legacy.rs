@@ -1,10 +1,10 @@
 //! The two requests that etcd up to 3.6.8 served without a valid login, and on which Patroni before
 //! 4.1.1 relies. `--legacy-etcd-auth` allows them. Without it, their refusal becomes a problem.
 
-use tenure_recipes::patroni::{agent_version, needs_legacy_auth};
+use tenure_recipes::patroni::needs_legacy_auth;
 use tonic::codegen::http::HeaderMap;
-use tonic::codegen::http::header::USER_AGENT;
 
+use crate::api::patroni;
 use crate::methods::Rpc;
 
 pub(super) fn is_legacy_request(rpc: Rpc) -> bool {
@@ -12,5 +12,5 @@ pub(super) fn is_legacy_request(rpc: Rpc) -> bool {
 }
 
 pub(super) fn is_from_older_patroni(headers: &HeaderMap) -> bool {
-    headers.get(USER_AGENT).and_then(|agent| agent_version(agent.as_bytes())).is_some_and(needs_legacy_auth)
+    patroni::version(headers).is_some_and(needs_legacy_auth)
 }
