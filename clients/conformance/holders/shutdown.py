@@ -140,14 +140,16 @@ async def wait_for_instances(episode: Episode, expected: list[bool]) -> None:
 
 async def nothing_new(kind: str, episode: Episode) -> None:
     """A shutdown at once stops leaders, withdraws candidates and drains instances, and starts nothing."""
+    # This comes first, because a shutdown removes an instance whose registration has not returned yet.
     client = await library_client(episode, kind)
+    client.driver.send("register", client=client.name, service=episode.name)
+    await wait_for_instances(episode, [True])
+
     holder = await episode.hold(episode.resource("exclusive"), client)
     leader = await episode.hold(episode.resource("term", "-led"), client)
     election = episode.resource("term", "-sought")
     await episode.hold(election)
     candidate = await episode.enqueue(election, client)
-    client.driver.send("register", client=client.name, service=episode.name)
-    await wait_for_instances(episode, [True])
 
     client.shut_down(LONG_TTL)
     await leader.reaches("done", rule="never-told")
