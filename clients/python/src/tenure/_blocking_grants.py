@@ -19,7 +19,7 @@ from ._recipes.election import Retry
 from ._recipes.held import Block, Holding, enclosing, find_block, innermost, refusal_for
 from ._recipes.once import OnceResult, check_function
 from ._recipes.once_record import Run
-from ._recipes.rank import interval_of
+from ._recipes.rank import FINAL_READING_MAX, interval_of
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Busy, Error, Lost
 
@@ -121,12 +121,12 @@ class Term(Held):
         """Publish a new value for this leader. Raise `Stale` if the term has ended."""
         run(self._term.proclaim(value))
 
-    def resign(self) -> None:
-        """End the term. Call it when the work has stopped, also after a loss.
+    def resign(self, *, failed: bool = False) -> None:
+        """End the term, and record whether its work has `failed`.
 
-        A block in another thread first gets 2 s to end.
+        Call it when the work has stopped, also after a loss. A block in another thread first gets 2 s to end.
         """
-        run(self._acquisition.release("it resigned", threading.current_thread()))
+        run(self._term._resign(failed, threading.current_thread()))
 
 
 def current() -> Held:
@@ -316,9 +316,8 @@ class Election:
     def run(self, lead: Callable[[Term], object], value: str = "", **candidate: Any) -> None:
         """Call `lead` for each term, until `stop` or the client's end. Returning from it resigns.
 
-        The other arguments are those of `lead`. After a lost term, an outage, or a candidacy that met a
-        full quota or queue, the candidate stands again. Any other error of the function ends this.
-        A term that was shorter than a second is followed by a pause of up to a second.
+        The other arguments are those of `lead`. `tenure.aio.Election.run` says after which errors the
+        candidate stands again. Any other exception of the function is raised, and records the term as failed.
         """
         source = self._candidacy(value, **candidate)
         candidacy = Candidacy(source, Term)
@@ -326,7 +325,7 @@ class Election:
         while retry.begin():
             try:
                 with candidacy as term:
-                    retry.on_elected()
+                    retry.on_elected(term._acquisition)
                     call_to_completion(lead, term)
             except Error as error:
                 run(retry.after(error))
@@ -350,6 +349,8 @@ class Election:
     def _candidacy(self, value: str, **candidate: Any) -> aio.Candidacy:
         if callable(rank := candidate.get("rank")):
             candidate["rank"] = to_blocking(rank, interval_of(self._election._scopes.ttl))
+        if callable(final_rank := candidate.get("final_rank")):
+            candidate["final_rank"] = to_blocking(final_rank, FINAL_READING_MAX)
         return self._election.lead(value, **candidate)
 
 

@@ -117,11 +117,11 @@ def run(
     return outcome.result()
 
 
-def to_blocking(function: Callable[[], Any], timeout: float) -> Callable[[], Any]:
+def to_blocking(function: Callable[..., Any], timeout: float) -> Callable[..., Any]:
     """Return a function that calls `function`, and awaits its result for up to `timeout` seconds."""
 
-    def complete() -> Any:
-        result = function()
+    def complete(*args: object) -> Any:
+        result = function(*args)
         if inspect.isawaitable(result):
             # A coroutine that blocks must not run on the loop that renews the sessions.
             return run(asyncio.wait_for(result, timeout), thread="tenure-checks")

@@ -318,7 +318,12 @@ class ToozDriver(
                     raise
 
             self._leading[group] = held
-            self._hooks_elected_leader[group].run(coordination.LeaderElected(group, self._member_id))
+            try:
+                self._hooks_elected_leader[group].run(coordination.LeaderElected(group, self._member_id))
+            except Exception:
+                with suppress(ToozError):
+                    self.stand_down_group_leader(group)
+                raise
 
     def run_watchers(self, timeout: float | None = None) -> list[Any]:
         """Call the functions that watch groups."""

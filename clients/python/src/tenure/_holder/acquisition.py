@@ -75,6 +75,8 @@ class Acquisition(abc.ABC):
         self.cancel_delay = 0.0
         #: The application released the grant while it was valid.
         self.is_released = False
+        #: The note for a term whose work has failed. The server must get it before the acquisition ends.
+        self.failure = ""
 
         #: The grant may no longer be relied on.
         self.loss = Latch()
@@ -169,6 +171,9 @@ class Acquisition(abc.ABC):
         if self._is_shutting_down and not self.is_released:
             self.check_notice()
         self.check_result()
+
+    def on_error(self, error: BaseException) -> None:  # noqa: B027
+        """Note the exception that has ended the grant's block. Safe to call from any thread."""
 
     def ask_to_stop(self) -> None:
         """Announce that the client is being closed. A grant that is in use stays valid."""

@@ -321,7 +321,7 @@ class HolderSession(Session):
 
     async def _sweep(self) -> None:
         """End what the report lists although it is finished here. The next renewal retries."""
-        live = {acquisition.id for acquisition in self.acquisitions if not acquisition.stopped.reason}
+        live = {one.id for one in self.acquisitions if not one.stopped.reason or one.failure}
         if finished := sorted(self.report.keys() - live):
             with contextlib.suppress(Error):
                 await self.end_acquisitions(self.cluster, finished)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import math
 import secrets
 import socket
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Callable
 
@@ -15,11 +16,13 @@ from .. import _clock
 from .._callbacks import log
 from .._clock import Duration
 from .._connection.backoff import Backoff
+from .._connection.hints import is_denial
 from .._connection.responses import Message
 from .._holder.acquisition import Acquisition, acquire
 from .._holder.holder import HolderSession, describe_end, with_identity
 from .._holder.scope import Scope, Scopes
 from .._latch import Latch, wait_any
+from .._warnings import warn
 from ..errors import (
     Busy,
     Closed,
@@ -35,10 +38,13 @@ from ..errors import (
 from .feed import Feed
 from .held import Held, Holding, enclosing
 from .observer import Event, Leader, leader_of, observe
-from .rank import LiveRank, RankFunction, fields_of, interval_of
+from .rank import FinalRankFunction, LiveRank, RankFunction, fields_of, interval_of
 
 #: Seconds below which a term counts as having ended at once.
 _BRIEF_TERM = 1.0
+#: Seconds of the first and the longest pause after a refusal or a failed term.
+_PAUSE_MIN = 1.0
+_PAUSE_MAX = 5.0
 #: Seconds that the first reading of a rank may take even if the candidate's wait is shorter.
 _FIRST_READING_MIN = 2.0
 
@@ -97,6 +103,7 @@ class Election:
         id: str = "",
         priority: int = 0,
         rank: int | RankFunction = 0,
+        final_rank: FinalRankFunction | None = None,
         labels: Mapping[str, str] | None = None,
         wait: Duration | None = None,
     ) -> Candidacy:
@@ -105,28 +112,40 @@ class Election:
         The greatest priority wins, then the greatest rank, then whoever stood first. After `wait`
         seconds, the candidate withdraws and raises `Busy`. Candidates with one ID lead in turn.
 
+        An exception that leaves the body records the term as failed, unless it follows a loss or a request
+        to stop. A cancellation, `KeyboardInterrupt` and a successful `SystemExit` are not failures.
+
         If `rank` is a function, it is called every third of the TTL while the candidate waits, and
         twice a second during a vacancy. If it returns `None`, raises an exception or takes longer than
         a third of the TTL, the candidate is ineligible. Unless it is a coroutine, it runs in a thread.
         A warning is logged once if a call takes more than half of the election's settling period.
+
+        An election with a quorum waits for final ranks. `final_rank` receives the ended epoch, stops
+        following that term for good, and returns the rank within 60 s. It may be called again for the same
+        epoch, and never runs beside `rank`, which must be a function and is also its default.
         """
+        if final_rank is not None and not (callable(rank) and callable(final_rank)):
+            raise TypeError(f"final_rank and rank must both be functions, got {final_rank!r} and {rank!r}")
+
         identity = id or f"{socket.gethostname()}-{secrets.token_hex(4)}"
         candidate = Candidate(identity, value, priority, 0 if callable(rank) else rank, dict(labels or {}))
-        return Candidacy(self, candidate, wait, LiveRank(self.name, rank) if callable(rank) else None)
+        live_rank = LiveRank(self.name, rank, final_rank) if callable(rank) else None
+        return Candidacy(self, candidate, wait, live_rank)
 
     async def run(self, lead: Callable[[Term], Awaitable[object]], value: str = "", **candidate: Any) -> None:
         """Call `lead` for each term, until `stop` or the client's end. Returning from it resigns.
 
-        The other arguments are those of `Election.lead`. After a lost term, an outage, or a candidacy
-        that met a full quota or queue, the candidate stands again. Any other error of `lead` ends this.
-        A term that was shorter than a second is followed by a pause of up to a second.
+        The other arguments are those of `Election.lead`. The candidate stands again after a lost term, an
+        outage, or a full quota or queue; without `wait`, also after a refused login or a missing permission.
+        An exception of `lead` records the term as failed, and is raised unless it is a loss or an outage.
+        The pause is 1 to 5 s after a refusal or a failed term, and up to 1 s after a term below a second.
         """
         candidacy = self.lead(value, **candidate)
         retry = Retry(candidacy)
         while retry.begin():
             try:
                 async with candidacy as term:
-                    retry.on_elected()
+                    retry.on_elected(term._acquisition)
                     await lead(term)
             except Error as error:
                 await retry.after(error)
@@ -166,6 +185,11 @@ class Retry:
         #: Whether an error comes from the candidacy rather than from the application's function.
         self._is_standing = False
         self._elected = -math.inf
+        self._term: Acquisition | None = None
+        self._refusal_pauses = _pauses()
+        self._failure_pauses = _pauses()
+        #: The kinds of errors that were reported since the last term.
+        self._reported: set[object] = set()
 
     def begin(self) -> bool:
         """Start an attempt to be elected. Return false if the loop is over."""
@@ -179,13 +203,21 @@ class Retry:
         """Whether the election was stopped or the client closed."""
         return any(end.reason for end in self._ends)
 
-    def on_elected(self) -> None:
+    def on_elected(self, term: Acquisition) -> None:
         """Record that the application's function starts."""
         self._is_standing = False
         self._elected = _clock.now()
+        self._term = term
+        self._refusal_pauses = _pauses()
+        self._reported.clear()
 
     async def after_term(self) -> None:
-        """Pause if the term has ended at once, as each one costs the cluster several writes."""
+        """Pause if the term has failed, or has ended at once: each one costs the cluster several writes."""
+        if self._term is not None and self._term.failure:
+            await wait_any(*self._ends, timeout=next(self._failure_pauses))
+            return
+
+        self._failure_pauses = _pauses()
         if _clock.now() - self._elected < _BRIEF_TERM:
             await wait_any(*self._ends, timeout=self._backoff.pause())
         else:
@@ -193,18 +225,58 @@ class Retry:
 
     async def after(self, error: Error) -> None:
         """Pause before the next candidacy, or raise `error` if standing again does not help."""
-        is_temporary = isinstance(error, (Lost, Stale, Unavailable, OutcomeUnknown))
+        if not self._is_temporary(error) and not (self.is_over and isinstance(error, Closed)):
+            raise error
+        if self.is_over:
+            return
+
+        self._report(error)
+        if not self._is_standing:
+            await self.after_term()
+        elif isinstance(error, Refused):
+            await wait_any(*self._ends, timeout=min(next(self._refusal_pauses), self._give_up - _clock.now()))
+        else:
+            await wait_any(*self._ends, timeout=self._backoff.pause())
+
+    def _is_temporary(self, error: Error) -> bool:
+        has_time = _clock.now() < self._give_up
+        if self._is_standing and self._wait > 0 and not has_time and not self.is_over:
+            return False
+
         if isinstance(error, Untrusted):
             # Settings that have worked before may work again, for example after a certificate's renewal.
-            is_temporary = self._pin.has_contact
-        if isinstance(error, Refused) and error.reason in ("QUOTA", "QUEUE_FULL"):
-            is_temporary = self._is_standing and _clock.now() < self._give_up
-        if self._is_standing and self._wait > 0 and _clock.now() >= self._give_up and not self.is_over:
-            is_temporary = False
-        if not is_temporary and not (self.is_over and isinstance(error, Closed)):
-            raise error
-        if not await wait_any(*self._ends, timeout=self._backoff.pause()):
-            log.warning("campaigning again in election %s: %s", self._name, error)
+            return self._pin.has_contact
+        if isinstance(error, Refused) and self._is_standing:
+            if error.reason in ("QUOTA", "QUEUE_FULL"):
+                return has_time
+            return self._wait == math.inf and is_denial(error.code, str(error))
+        return isinstance(error, (Lost, Stale, Unavailable, OutcomeUnknown))
+
+    def _report(self, error: Error) -> None:
+        text = f"campaigning again in election {self._name}: {error}"
+        if not self._is_standing or isinstance(error, (Lost, Stale)):
+            log.warning("%s", text)
+            return
+
+        # The cluster does not know of this candidate, so only this process can tell an operator.
+        kind = (error.reason or str(error)) if isinstance(error, Refused) else type(error)
+        if kind not in self._reported:
+            self._reported.add(kind)
+            warn(text)
+
+
+def _pauses() -> Iterator[float]:
+    pause = _PAUSE_MIN
+    while True:
+        yield pause
+        pause = min(2 * pause, _PAUSE_MAX)
+
+
+def _is_failure(error: BaseException) -> bool:
+    if isinstance(error, SystemExit):
+        return error.code not in (None, 0)
+    # A group that contains a cancellation is not an `Exception`.
+    return isinstance(error, Exception) or any(map(_is_failure, getattr(error, "exceptions", ())))
 
 
 class Term(Held):
@@ -233,12 +305,17 @@ class Term(Held):
         if response.get("outcome") == "NOT_CURRENT":
             raise Stale("the term is over; nothing was proclaimed")
 
-    async def resign(self) -> None:
-        """End the term. Call it when the work has stopped, also after a loss.
+    async def resign(self, *, failed: bool = False) -> None:
+        """End the term, and record whether its work has `failed`.
 
-        A block in another task first gets 2 s to end.
+        Call it when the work has stopped, also after a loss. A block in another task first gets 2 s to end.
         """
-        await self._acquisition.release("it resigned", asyncio.current_task())
+        await self._resign(failed, asyncio.current_task())
+
+    async def _resign(self, failed: bool, caller: object) -> None:
+        if failed and self.remaining:
+            self._acquisition.failure = "the work failed"
+        await self._acquisition.release("it resigned", caller)
 
 
 class Candidacy(Holding[Term]):
@@ -334,6 +411,13 @@ class _Campaign(Acquisition):
         finally:
             reporting.cancel()
 
+    def on_error(self, error: BaseException) -> None:
+        is_handing_over = self._request_seen is not None and self._listeners
+        was_asked_to_stop = self.stop_request.reason or self._is_shutting_down or is_handing_over
+        if _is_failure(error) and self.remaining and not was_asked_to_stop:
+            # The error's text may contain secrets.
+            self.failure = f"the work raised {type(error).__name__}"
+
     async def _stand(self, give_up: float) -> list[Message]:
         while True:
             response = await self._send("/v1/elections/stand", self._request, give_up)
@@ -405,8 +489,18 @@ class _Campaign(Acquisition):
             self._revoke(str(error))
 
     async def _release(self) -> bool:
-        response = await self.call("/v1/elections/resign", {"name": self.name, "token": self.token})
+        request = {"name": self.name, "token": self.token}
+        if self.failure:
+            request.update(failed=True, note=self.failure)
+
+        response = await self.call("/v1/elections/resign", request)
         return response.get("outcome") == "RESIGNED"
+
+    async def _end_in_any_state(self) -> None:
+        if self.failure:
+            with contextlib.suppress(Refused):
+                await self._release()
+        await super()._end_in_any_state()
 
     async def _leave(self) -> None:
         await self.call("/v1/elections/withdraw", self._identity)

@@ -115,6 +115,8 @@ class Block:
         """End the block. Raise `Lost` if its grant was lost, unless the block failed by itself."""
         if error is None:
             self.acquisition.check_result()
+        else:
+            self.acquisition.on_error(error)
 
 
 class _TaskBlock(Block):

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import itertools
 import math
@@ -22,7 +23,10 @@ from .._warnings import warn
 from ..errors import Error
 
 RankFunction = Callable[[], Union[int, Awaitable[Optional[int]], None]]
+FinalRankFunction = Callable[[int], Union[int, Awaitable[Optional[int]], None]]
 
+#: Seconds that the function for a final rank may take.
+FINAL_READING_MAX = 60.0
 #: Seconds between two readings while the election is vacant.
 _VACANT_INTERVAL = 0.5
 #: Seconds up to which a reading suits any settling period.
@@ -43,14 +47,15 @@ def fields_of(reading: int | None) -> Message:
 
 
 class LiveRank:
-    """An application's rank function, with the state that outlasts a candidacy."""
+    """An application's rank functions, with the state that outlasts a candidacy."""
 
-    def __init__(self, election: str, function: RankFunction) -> None:
+    def __init__(self, election: str, function: RankFunction, final: FinalRankFunction | None) -> None:
         self._election = election
         self._function = function
+        self._final = final
         self._deliver = _threads.courier()
-        #: The latest call in a thread, which cannot be cancelled.
-        self._blocking_call: asyncio.Future[Any] | None = None
+        #: The latest call of either function. A thread, or a coroutine's cleanup, outlasts its reading.
+        self._latest_call: asyncio.Future[Any] | None = None
         self._is_failing = False
         self._was_too_slow = False
         #: The latest update got no response, so it may have been applied, or may be later.
@@ -58,7 +63,10 @@ class LiveRank:
 
     async def read(self, timeout: float) -> int | None:
         """Take a reading. Return `None` if the function declines, fails or exceeds `timeout` seconds."""
-        call = asyncio.ensure_future(self._call())
+        return await self._read(self._function, "rank", timeout)
+
+    async def _read(self, function: RankFunction, kind: str, timeout: float) -> int | None:
+        call = asyncio.ensure_future(self._call(function))
         call.add_done_callback(ignore_error)
         try:
             done, _ = await asyncio.wait({call}, timeout=timeout)
@@ -74,7 +82,7 @@ class LiveRank:
             cause = f"has not returned after {timeout:.1f} s"
             if done:
                 cause = "was cancelled" if call.cancelled() else f"failed with {call.exception()!r}"
-            warn(f"ineligible in election {self._election}: the rank function {cause}")
+            warn(f"ineligible in election {self._election}: the {kind} function {cause}")
         return None
 
     async def report(self, campaign: Acquisition, identity: Message, first: int | None, taken: float) -> None:
@@ -83,6 +91,8 @@ class LiveRank:
         vacancy = _Vacancy()
         observing = campaign.cluster.spawn(vacancy.observe(campaign, self._election))
         sent = first
+        # The ended epoch for which `sent` is final.
+        final_for: int | None = None
         try:
             while True:
                 pause = min(interval, _VACANT_INTERVAL) if vacancy.is_open else interval
@@ -90,17 +100,48 @@ class LiveRank:
                 if vacancy.began.reason:
                     vacancy.began = Latch()
 
+                awaited = await self._awaited_epoch(campaign)
                 taken = _clock.now()
-                reading = await self.read(interval)
-                took = _clock.now() - taken
-                if reading is not None and took > _QUICK_READING and not self._was_too_slow:
-                    campaign.cluster.spawn(self._warn_if_too_slow(campaign, took))
+                is_new_report = False
+                if awaited is not None and awaited != final_for:
+                    reading = await self._read_final(awaited, interval)
+                    is_new_report = reading is not None
+                    final_for = awaited if is_new_report else None
+                else:
+                    reading = await self._read_ordinary(campaign, interval)
+                    if reading != sent and final_for is not None:
+                        # The update withdraws the report, so the next reading is due at once.
+                        final_for = None
+                        taken = -math.inf
 
-                if reading != sent or self._is_in_doubt:
-                    await self._update(campaign, identity, reading)
+                if reading != sent or is_new_report or self._is_in_doubt:
+                    await self._update(campaign, identity, reading, final_for)
                     sent = reading
         finally:
             observing.cancel()
+
+    async def _awaited_epoch(self, campaign: Acquisition) -> int | None:
+        """Return the ended epoch if the election is known to wait for final ranks."""
+        try:
+            response = await campaign.call("/v1/elections/leader", {"name": self._election})
+        except Error as error:
+            log.info("cannot tell whether election %s waits for final ranks: %s", self._election, error)
+            return None
+        return int(response.get("term", {}).get("epoch", 0)) if response.get("awaits_reports") else None
+
+    async def _read_final(self, ended_epoch: int, interval: float) -> int | None:
+        if self._final is None:
+            return await self.read(interval)
+        return await self._read(functools.partial(self._final, ended_epoch), "final rank", FINAL_READING_MAX)
+
+    async def _read_ordinary(self, campaign: Acquisition, interval: float) -> int | None:
+        began = _clock.now()
+        reading = await self.read(interval)
+
+        took = _clock.now() - began
+        if reading is not None and took > _QUICK_READING and not self._was_too_slow:
+            campaign.cluster.spawn(self._warn_if_too_slow(campaign, took))
+        return reading
 
     async def _warn_if_too_slow(self, campaign: Acquisition, took: float) -> None:
         try:
@@ -119,29 +160,32 @@ class LiveRank:
                 f" decide; run `tenure policy election {self._election} --settle {needed}s`"
             )
 
-    async def _call(self) -> int | None:
-        if inspect.iscoroutinefunction(self._function):
-            result = self._function()
-        else:
-            result = await self._call_in_thread()
-        if inspect.isawaitable(result):
-            result = await result
-        return None if result is None else _to_rank(result)
-
-    async def _call_in_thread(self) -> Any:
+    async def _call(self, function: RankFunction) -> int | None:
         # A call of another loop, as before a fork, would never be reported as done.
-        earlier = self._blocking_call
+        earlier = self._latest_call
         if earlier is not None and not earlier.done() and earlier.get_loop() is asyncio.get_running_loop():
             raise TimeoutError("its previous call has not returned")
 
-        self._blocking_call = call = _threads.call("tenure-rank", self._function, self._deliver)
+        result = function() if inspect.iscoroutinefunction(function) else await self._call_in_thread(function)
+        if inspect.isawaitable(result):
+            self._latest_call = asyncio.current_task()
+            result = await result
+        return None if result is None else _to_rank(result)
+
+    async def _call_in_thread(self, function: RankFunction) -> Any:
+        self._latest_call = call = _threads.call("tenure-rank", function, self._deliver)
         call.add_done_callback(ignore_error)
         # Unlike `await call`, this does not mark the call as done if the reading is cancelled.
         await asyncio.wait({call})
         return call.result()
 
-    async def _update(self, campaign: Acquisition, identity: Message, reading: int | None) -> None:
+    async def _update(
+        self, campaign: Acquisition, identity: Message, reading: int | None, ended_epoch: int | None
+    ) -> None:
         request = {**identity, **fields_of(reading), "seq": next(_sequence)}
+        if ended_epoch is not None:
+            request["ended_epoch"] = ended_epoch
+
         self._is_in_doubt = True
         try:
             await campaign.call("/v1/elections/update-candidate", request)

@@ -1,0 +1,193 @@
+"""Candidates outlast refusals, and leaders give up the terms whose work has failed."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import sys
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+from support import PATIENCE, Member, Proxy, background, eventually, post, require
+
+from tenure import Client, Refused, Term, Unavailable, aio
+from tenure._connection.cluster import Cluster
+from tenure.testing import FakeServer
+
+RESIGN = "/v1/elections/resign"
+ENDINGS = [
+    (ValueError("secret"), True),
+    (SystemExit(1), True),
+    (SystemExit("secret"), True),
+    (SystemExit(0), False),
+    (SystemExit(), False),
+    (KeyboardInterrupt(), False),
+    (asyncio.CancelledError(), False),
+]
+if sys.version_info >= (3, 11):
+    ENDINGS.append((BaseExceptionGroup("", [asyncio.CancelledError(), OSError()]), True))  # noqa: F821
+
+
+def ended_term(name: str) -> dict[str, Any]:
+    eventually(lambda: post("/v1/elections/leader", name=name).get("vacant"))
+    return post("/v1/elections/leader", name=name)["term"]
+
+
+@pytest.fixture
+def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The pauses of `run` loops, which are cut short."""
+    recorded = []
+
+    async def record(*_ends: object, timeout: float) -> None:
+        recorded.append(timeout)
+        await asyncio.sleep(0.05)
+
+    monkeypatch.setattr("tenure._recipes.election.wait_any", record)
+    return recorded
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("error", "is_failure"), ENDINGS, ids=repr)
+def test_exception_is_recorded_and_passed_on(
+    db: Client, name: str, is_async: bool, error: BaseException, is_failure: bool
+) -> None:
+    def work(_term: object) -> Any:
+        raise error
+
+    async def main() -> None:
+        async with aio.Client() as client:
+            with pytest.raises(type(error)):
+                await client.election(name).run(work)
+
+    if is_async:
+        asyncio.run(main())
+    else:
+        with pytest.raises(type(error)):
+            db.election(name).run(work)
+
+    term = ended_term(name)
+    assert term.get("failed", False) == is_failure
+    assert (type(error).__name__ in str(term)) == is_failure
+    assert "secret" not in str(term)
+
+
+@pytest.mark.parametrize("request_to_stop", ["stop", "close", "shutdown"])
+def test_exception_after_a_request_to_stop_is_no_failure(db: Client, name: str, request_to_stop: str) -> None:
+    election = db.election(name)
+    with pytest.raises(InterruptedError), election.lead():
+        {"stop": election.stop, "close": db.close, "shutdown": lambda: db.shutdown(60)}[request_to_stop]()
+        raise InterruptedError
+
+    assert not ended_term(name).get("failed")
+
+
+@pytest.mark.parametrize("failed", [False, True])
+def test_handle_records_a_failure_on_request(db: Client, name: str, failed: bool) -> None:
+    db.election(name).lead().stand().resign(failed=failed)
+    assert ended_term(name).get("failed", False) == failed
+
+
+def test_failure_is_recorded_after_an_outage(db: Client, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    outage = [Unavailable("no leader")] * 2
+    call = Cluster.call
+
+    def fail_to_resign(cluster: Cluster, path: str, message: Any, **options: Any) -> Any:
+        if path == RESIGN and outage:
+            raise outage.pop()
+        return call(cluster, path, message, **options)
+
+    monkeypatch.setattr(Cluster, "call", fail_to_resign)
+    with pytest.raises(OSError, match="disk"), db.election(name).lead():
+        raise OSError("disk")
+
+    assert ended_term(name).get("failed")
+
+
+def test_renewal_does_not_end_a_term_before_its_failure_is_recorded(proxy: Proxy, name: str) -> None:
+    with Client(proxy.endpoint, ttl=6) as db:
+        term = db.election(name).lead().stand()
+        proxy.hold_requests = RESIGN
+        background(lambda: term.resign(failed=True))
+        eventually(lambda: proxy.held)
+        renewals = proxy.responses.count(b'"beats"')
+        eventually(lambda: proxy.responses.count(b'"beats"') >= renewals + 2)
+
+        proxy.hold_requests = ()
+        assert ended_term(name).get("failed")
+
+
+def test_pause_doubles_until_a_term_ends_without_a_failure(pauses: list[float]) -> None:
+    outcomes = ["fails"] * 5 + ["returns", "fails"]
+
+    def work(_term: Term) -> None:
+        if not outcomes:
+            election.stop()
+        elif outcomes.pop(0) == "fails":
+            raise Unavailable("another cluster is down")
+
+    with FakeServer() as server, Client(server.endpoint) as db:
+        election = db.election("e")
+        election.run(work)
+
+    assert [pause for pause in pauses if pause >= 1] == [1, 2, 4, 5, 5, 1]
+
+
+def test_loop_outlasts_an_outage_a_refused_login_and_a_missing_permission(
+    member: Member, pauses: list[float], caplog: pytest.LogCaptureFixture
+) -> None:
+    def administer(path: str, **request: object) -> None:
+        async def send() -> None:
+            async with aio.Client(member.endpoint, user="root:example", timeout=PATIENCE) as root:
+                await root._scopes.call(f"/v3/auth/{path}", request, repeat=False)
+
+        asyncio.run(send())
+
+    def warnings(text: str) -> list[str]:
+        assert not running.done(), running.exception()
+        return [line for line in caplog.messages if "campaigning again" in line and text in line]
+
+    member.start()
+    administer("user/add", name="root", password="example")
+    administer("user/grant", user="root", role="root")
+    administer("enable")
+    member.kill()
+
+    with Client(member.endpoint, user="app:example", timeout=1) as db:
+        election = db.election("e")
+        running = background(election.run, lambda term: term.lost.wait())
+        eventually(lambda: warnings(member.endpoint))
+
+        member.start()
+        eventually(lambda: warnings("authentication failed"))
+        administer("user/add", name="app", password="example")
+        eventually(lambda: warnings("permission") and pauses.count(5) > 1)
+        assert len(warnings("authentication failed")) == len(warnings("permission")) == 1
+        assert [pause for pause in pauses if pause >= 1][:5] == [1, 2, 4, 5, 5]
+
+        with pytest.raises(Refused, match="permission"):
+            db.election("e").run(print, wait=10 * PATIENCE)
+
+        administer("user/grant", user="app", role="root")
+        eventually(lambda: election.is_leader)
+    running.result(PATIENCE)
+
+
+def test_invalid_request_ends_the_loop(db: Client) -> None:
+    assert background(db.election("").run, print).exception(PATIENCE).reason == "NAME_INVALID"
+
+
+def test_tooz_leader_stands_down_if_its_callback_fails() -> None:
+    require(importlib.util.find_spec("tooz"), "tooz")
+    from tenure.tooz import ToozDriver
+
+    with FakeServer() as server:
+        driver = ToozDriver(b"me", urlsplit(f"tenure://{server.endpoint}"), {})
+        driver.start()
+        driver.create_group(b"group").get()
+        driver.watch_elected_as_leader(b"group", lambda _event: 1 / 0)
+
+        with pytest.raises(ZeroDivisionError):
+            driver.run_watchers()
+        assert driver.get_leader(b"group").get() is None
+        driver.stop()
