@@ -12,6 +12,7 @@ import org.jspecify.annotations.Nullable;
 final class Acquisition {
   private static final double SERVER_WAIT_SECONDS = 0.5;
   private static final String RELEASED = "it was released";
+  private static final String FAILED = "its work has failed";
 
   /** The state of a closing client's request to stop. Unlike a loss, it leaves the grant intact. */
   private enum Stop {
@@ -51,9 +52,13 @@ final class Acquisition {
   private long token;
   private String loss = "";
   private @Nullable String releaseRequest;
+
+  /** The type of the error with which a leader's work has failed. Its text may contain secrets. */
+  private String failure = "";
+
   private Stop stop = Stop.NONE;
   private boolean isRunning;
-  private boolean isFinished;
+  private volatile boolean isFinished;
   private @Nullable Thread runner;
   private volatile boolean hasInterrupted;
 
@@ -175,6 +180,31 @@ final class Acquisition {
     }
   }
 
+  /** Marks a term as failed, unless a loss or a request to stop may have caused the error. */
+  void recordFailure(Throwable error) {
+    synchronized (session) {
+      if (claim.isTerm() && !mustStop()) {
+        failure = error.getClass().getName();
+      }
+    }
+  }
+
+  /** Marks a term as failed, and asks the rest of its work to stop. */
+  void fail(Throwable error) {
+    synchronized (session) {
+      if (!mustStop()) {
+        recordFailure(error);
+        signal(FAILED);
+      }
+    }
+  }
+
+  boolean hasFailed() {
+    synchronized (session) {
+      return !failure.isEmpty();
+    }
+  }
+
   /** Declares the work complete. Throws if its handle has told it to stop. */
   void complete() {
     synchronized (session) {
@@ -252,9 +282,7 @@ final class Acquisition {
   }
 
   boolean isFinished() {
-    synchronized (session) {
-      return isFinished;
-    }
+    return isFinished;
   }
 
   void checkNotLost() {
@@ -269,7 +297,7 @@ final class Acquisition {
       return new LostException(
           isOnlyStopped
               ? "the work under " + claim.subject() + " was asked to stop: " + Cluster.CLOSED
-              : claim.subject() + " is lost: " + loss);
+              : claim.subject() + " is lost: " + (hasFailed() ? FAILED : loss));
     }
   }
 
@@ -278,7 +306,8 @@ final class Acquisition {
       if (mayContinue()) {
         lossListeners.add(listener);
       } else if (isRunning) {
-        tell(listener, loss.isEmpty() ? Cluster.CLOSED : loss);
+        String request = hasFailed() ? FAILED : Cluster.CLOSED;
+        tell(listener, loss.isEmpty() ? request : loss);
       }
     }
   }
@@ -333,11 +362,16 @@ final class Acquisition {
         session.cluster.statistics.onReleased();
       }
       isRunning = false;
-      isFinished = true;
       if (wasValid) {
         loss = RELEASED;
       }
     }
+
+    // Once the acquisition is finished, any renewal may end it without the record of the failure.
+    if (wasValid && hasFailed()) {
+      resignAsFailed(limit);
+    }
+    isFinished = true;
 
     if (hasLeftNothing || mustExpire) {
       session.forget(ticket.id(), false);
@@ -346,6 +380,19 @@ final class Acquisition {
       limit.await(ended::await);
     }
     return wasValid;
+  }
+
+  private void resignAsFailed(Limit limit) {
+    Json request =
+        Json.of("name", claim.name())
+            .with("token", token)
+            .with("failed", true)
+            .with("note", failure);
+    try {
+      session.cluster.send(session.call("/v1/elections/resign", request), limit);
+    } catch (TenureException e) {
+      Log.warning("cannot record the failed term of " + claim.subject() + ": " + e.getMessage());
+    }
   }
 
   private boolean releaseDirectly(Limit limit) {
@@ -388,7 +435,7 @@ final class Acquisition {
 
   private boolean mustStop() {
     synchronized (session) {
-      return remaining() == 0 || stop == Stop.REQUESTED || stop == Stop.NOTICED;
+      return remaining() == 0 || hasFailed() || stop == Stop.REQUESTED || stop == Stop.NOTICED;
     }
   }
 

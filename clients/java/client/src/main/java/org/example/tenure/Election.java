@@ -5,24 +5,37 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.OptionalLong;
 import java.util.concurrent.Callable;
-import java.util.function.BooleanSupplier;
 import org.jspecify.annotations.Nullable;
 
 /** An election of one leader at a time. It is immutable: options return a copy. */
 public final class Election {
-  private static final int VALUE_BYTES_MAX = 8 << 10;
+  /** The final reading of a rank; see {@link #finalRank}. */
+  @FunctionalInterface
+  public interface FinalRank {
+    /** Stops following all terms up to this epoch for good, and then returns the rank, if any. */
+    OptionalLong read(long endedEpoch) throws Exception;
+  }
 
-  /** A term that is shorter than so many seconds is followed by a pause. */
-  private static final double SHORT_TERM_SECONDS = 1;
+  private static final int VALUE_BYTES_MAX = 8 << 10;
 
   private final Holder holder;
   private final Json request;
   private final @Nullable RankFunction rankFunction;
+  private final @Nullable FinalRank finalRank;
 
-  Election(Holder holder, Json request, @Nullable RankFunction rankFunction) {
+  Election(Holder holder, Json request) {
+    this(holder, request, null, null);
+  }
+
+  private Election(
+      Holder holder,
+      Json request,
+      @Nullable RankFunction rankFunction,
+      @Nullable FinalRank finalRank) {
     this.holder = holder;
     this.request = request;
     this.rankFunction = rankFunction;
+    this.finalRank = finalRank;
   }
 
   /**
@@ -31,19 +44,19 @@ public final class Election {
   @CheckReturnValue
   public Election id(String id) {
     Arguments.text("the candidate id", id, 1, Arguments.ID_BYTES_MAX);
-    return new Election(holder, request.copy().with("candidate_id", id), rankFunction);
+    return new Election(holder, request.copy().with("candidate_id", id), rankFunction, finalRank);
   }
 
   /** Sets the candidate's priority, by default 0. The greatest wins. */
   @CheckReturnValue
   public Election priority(int priority) {
-    return new Election(holder, request.copy().with("priority", priority), rankFunction);
+    return new Election(holder, request.copy().with("priority", priority), rankFunction, finalRank);
   }
 
   /** Sets a fixed rank, by default 0. Among candidates of equal priority, the greatest wins. */
   @CheckReturnValue
   public Election rank(long rank) {
-    return new Election(holder, request.copy().with("rank", rank), null);
+    return new Election(holder, request.copy().with("rank", rank), null, finalRank);
   }
 
   /**
@@ -61,16 +74,31 @@ public final class Election {
   @CheckReturnValue
   public Election rank(Callable<OptionalLong> function) {
     Objects.requireNonNull(function, "function");
-    return new Election(holder, request, new RankFunction(request.text("name"), function));
+    return new Election(
+        holder, request, new RankFunction(request.text("name"), function), finalRank);
+  }
+
+  /**
+   * Sets the function that reads the rank after a term has ended, in an election with a quorum. It
+   * needs a {@linkplain #rank(Callable) rank function}, which serves in its place by default, and
+   * never runs beside that. It has 60 s, and may be called again for the same epoch.
+   */
+  @CheckReturnValue
+  public Election finalRank(FinalRank function) {
+    Objects.requireNonNull(function, "function");
+    return new Election(holder, request, rankFunction, function);
   }
 
   /** Adds a label that operators see, beside {@code host} and {@code pid}. */
   @CheckReturnValue
   public Election label(String key, String value) {
-    return new Election(holder, Arguments.withLabel(request, key, value), rankFunction);
+    return new Election(holder, Arguments.withLabel(request, key, value), rankFunction, finalRank);
   }
 
-  /** Waits for one term, in which the value is published. Closing the handle resigns. */
+  /**
+   * Waits for one term, in which the value is published. Closing the handle resigns; call {@link
+   * Held#fail} before that if the work has failed.
+   */
   public Held lead(String value) throws InterruptedException {
     return waiter(claim(value), Clock.NEVER).acquire();
   }
@@ -81,9 +109,10 @@ public final class Election {
   }
 
   /**
-   * Runs a task in term after term, on this thread and through outages. The loss of a term
-   * interrupts the task. Ends when the client is closed, the application interrupts the thread, or
-   * the task fails during a valid term.
+   * Runs a task in term after term, on this thread, through outages and {@linkplain
+   * Tenure#electionFailures refusals}. The loss of a term interrupts the task. Ends when the client
+   * is closed, the application interrupts the thread, or the task throws during a valid term, which
+   * is then recorded as failed.
    */
   public <E extends Exception> void run(String value, Task<E> task) throws E, InterruptedException {
     Objects.requireNonNull(task, "task");
@@ -92,25 +121,11 @@ public final class Election {
       throw new IllegalStateException(Cluster.CLOSED);
     }
 
-    run(claim, task, holder::isClosed);
-  }
-
-  /** Runs a task in term after term until a condition holds, as it must once the client closes. */
-  <E extends Exception> void run(Claim claim, Task<E> task, BooleanSupplier isStopped)
-      throws E, InterruptedException {
-    Backoff backoff = new Backoff();
-    while (!isStopped.getAsBoolean()) {
-      Held term = campaign(claim, isStopped);
-      double start = Clock.now();
-      if (term != null) {
-        serve(term, task);
-      }
-
-      if (Clock.now() - start < SHORT_TERM_SECONDS) {
-        backoff.pause(Limit.until(isStopped).interruptibly());
-      } else {
-        backoff = new Backoff();
-      }
+    Campaign campaign = new Campaign(holder, this, claim, refusal -> {});
+    try {
+      campaign.run(task);
+    } finally {
+      campaign.stop();
     }
   }
 
@@ -130,43 +145,15 @@ public final class Election {
         : Optional.of(response.object("term").text("value"));
   }
 
-  private @Nullable Held campaign(Claim claim, BooleanSupplier isStopped)
-      throws InterruptedException {
-    try {
-      // Unlike no limit, a distant one also outlasts an outage before the first session.
-      return waiter(claim, Double.MAX_VALUE).cancelledBy(isStopped).acquire();
-    } catch (TenureException | IllegalStateException e) {
-      boolean mayPass =
-          e instanceof LostException
-              || (e instanceof RefusedException refusal && refusal.reason().equals("QUEUE_FULL"));
-      if (mayPass || isStopped.getAsBoolean()) {
-        return null;
-      }
-      throw e;
-    }
-  }
-
-  private <E extends Exception> void serve(Held term, Task<E> task) throws E, InterruptedException {
-    try {
-      holder.<Boolean, E>run(
-          term,
-          held -> {
-            task.run(held);
-            return true;
-          });
-    } catch (LostException | StaleException e) {
-      // A guard can fail before the news of the loss has arrived.
-      if (!holder.isClosed()) {
-        Log.warning("campaigning again: " + e.getMessage());
-      }
-    }
-  }
-
-  private Waiter waiter(Claim claim, double waitSeconds) {
-    return new Waiter(holder, claim, waitSeconds).rankedBy(rankFunction);
+  Waiter waiter(Claim claim, double waitSeconds) {
+    return new Waiter(holder, claim, waitSeconds).rankedBy(rankFunction, finalRank);
   }
 
   private Claim claim(String value) {
+    Arguments.require(
+        finalRank == null || rankFunction != null,
+        "finalRank needs a rank function; also call rank(function)");
+
     Json candidate =
         request.copy().with("value", Arguments.text("the value", value, 0, VALUE_BYTES_MAX));
     if (!candidate.has("candidate_id")) {

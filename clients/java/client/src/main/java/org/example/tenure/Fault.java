@@ -8,6 +8,7 @@ import org.jspecify.annotations.Nullable;
 /** The failure of one attempt, with the next step that it calls for. Applications never see it. */
 final class Fault extends RuntimeException {
   private static final long serialVersionUID = 1;
+  private static final int PERMISSION_DENIED = 7;
   private static final int UNAUTHENTICATED = 16;
 
   /** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, ABORTED, INTERNAL and UNAVAILABLE. */
@@ -41,6 +42,8 @@ final class Fault extends RuntimeException {
   /** The member's cluster, if it has refused the attempt because that was meant for another. */
   final transient @Nullable OtherCluster otherCluster;
 
+  private boolean isDenial;
+
   Fault(Kind kind, boolean mayBeExecuted, String text) {
     this(kind, mayBeExecuted, text, "");
   }
@@ -63,8 +66,13 @@ final class Fault extends RuntimeException {
     this.otherCluster = otherCluster;
   }
 
-  /** Classifies a gRPC status by its hints, or else by the fallback for Tenure 0.2.0. */
   static Fault ofError(Json error, Json headers) {
+    return classify(error, headers)
+        .deniedIf(codeOf(error) == PERMISSION_DENIED || codeOf(error) == UNAUTHENTICATED);
+  }
+
+  /** Classifies a gRPC status by its hints, or else by the fallback for Tenure 0.2.0. */
+  private static Fault classify(Json error, Json headers) {
     String text = error.text("message");
     String reason = error.first("details").text("reason");
     Json hints = error.has("tenure-retry") ? error : headers;
@@ -94,7 +102,7 @@ final class Fault extends RuntimeException {
     }
 
     boolean isFinal = status >= 300 && status < 500 && status != 408 && status != 429;
-    return new Fault(isFinal ? Kind.NEVER : Kind.ELSEWHERE, true, text);
+    return new Fault(isFinal ? Kind.NEVER : Kind.ELSEWHERE, true, text).deniedIf(status == 403);
   }
 
   /** Returns the gRPC code of an error, or 0. */
@@ -108,9 +116,15 @@ final class Fault extends RuntimeException {
     return kind == Kind.UNTRUSTED || kind == Kind.FOREIGN;
   }
 
+  /** Marks a refused login or a missing permission, and returns this fault. */
+  Fault deniedIf(boolean condition) {
+    isDenial = condition;
+    return this;
+  }
+
   RefusedException refusal() {
     return reason.equals("STALE_TOKEN")
         ? new StaleException(text)
-        : new RefusedException(text, reason);
+        : new RefusedException(text, reason, isDenial);
   }
 }

@@ -108,6 +108,20 @@ public final class Held implements AutoCloseable {
   }
 
   /**
+   * Reports that a leader's work has failed, where the library cannot see the exception. The rest
+   * of the work is asked to stop as after a loss, and the release records the term as failed. Has
+   * no effect unless the term {@linkplain #isValid is valid}.
+   *
+   * @throws IllegalStateException if this grant is not a term
+   */
+  public void fail(Throwable error) {
+    if (!acquisition.claim.isTerm()) {
+      throw new IllegalStateException("only a term can fail; release " + this + " instead");
+    }
+    acquisition.fail(Objects.requireNonNull(error, "error"));
+  }
+
+  /**
    * Releases the grant, also on an interrupted thread. After 3 s without a confirmation, it returns
    * and continues in the background.
    *

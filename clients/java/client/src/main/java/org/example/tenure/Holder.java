@@ -16,6 +16,7 @@ final class Holder {
       ThreadLocal.withInitial(ArrayDeque::new);
 
   final Cluster cluster;
+  final List<Campaign> campaigns = new CopyOnWriteArrayList<>();
   private final long ttl;
 
   private final ReentrantLock opening = new ReentrantLock();
@@ -91,6 +92,14 @@ final class Holder {
       try {
         held.check();
         result = code.call(held);
+      } catch (Exception | Error e) {
+        // An interrupt is a request to stop, also if the code has wrapped it.
+        boolean isInterrupt =
+            e instanceof InterruptedException || e.getCause() instanceof InterruptedException;
+        if (!isInterrupt && !Thread.currentThread().isInterrupted()) {
+          held.acquisition.recordFailure(e);
+        }
+        throw e;
       } finally {
         isInterruptedByLoss = held.acquisition.detach();
         ENCLOSING.get().pop();
@@ -100,7 +109,7 @@ final class Holder {
       }
     } catch (Exception e) {
       boolean isCancelled = e instanceof InterruptedException && !isInterruptedByLoss;
-      if (!held.wasLost() || isCancelled || e instanceof LostException) {
+      if (!(held.wasLost() || isInterruptedByLoss) || isCancelled || e instanceof LostException) {
         throw e;
       }
       LostException lost = held.acquisition.lost();

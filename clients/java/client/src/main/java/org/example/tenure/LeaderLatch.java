@@ -19,22 +19,25 @@ import org.jspecify.annotations.Nullable;
 public final class LeaderLatch implements AutoCloseable {
   /**
    * A receiver of the latch's events. Listeners are called one at a time, in the order in which
-   * they were added. An exception is logged, and has no other effect.
+   * they were added. Their exceptions are logged.
    */
   public interface Listener {
     /**
      * Starts the leader's work, and returns. The loss of the term interrupts this call. The latch
      * releases the term.
+     *
+     * <p>An exception ends the term as failed, and the latch stands again after a pause. Work that
+     * fails later does the same with {@link Held#fail}.
      */
     void onElected(Held term) throws Exception;
 
     /**
-     * Stops the leader's work, after a loss, a request to hand over, or a close. Follows each call
-     * of {@link #onElected}. The term is not resigned before this returns.
+     * Stops the leader's work, after a loss, a failure, a request to hand over, or a close. Follows
+     * each call of {@link #onElected}. The term is not resigned before this returns.
      */
     void onEnded(Held term) throws Exception;
 
-    /** Reports the error at which the latch has given up; see {@link LeaderLatch#failure}. */
+    /** Reports each new {@link LeaderLatch#failure}, except a full quota or queue. */
     default void onFailed(RuntimeException error) throws Exception {}
   }
 
@@ -51,12 +54,12 @@ public final class LeaderLatch implements AutoCloseable {
   private final Semaphore news = new Semaphore(0);
 
   private volatile @Nullable Held term;
-  private volatile @Nullable RuntimeException failure;
   private volatile @Nullable Thread listenerThread;
 
-  // The monitor guards these. Each start has its own flag, so that it revives no earlier campaign.
-  private AtomicBoolean isStarted = new AtomicBoolean();
-  private CompletableFuture<Void> campaign = CompletableFuture.completedFuture(null);
+  // The monitor guards these. Each start has its own campaign, so that it revives no earlier one.
+  private @Nullable Campaign campaign;
+  private boolean isStarted;
+  private CompletableFuture<Void> ended = CompletableFuture.completedFuture(null);
 
   LeaderLatch(Holder holder, Election election, Claim claim) {
     this.holder = holder;
@@ -71,7 +74,7 @@ public final class LeaderLatch implements AutoCloseable {
    */
   public synchronized LeaderLatch addListener(Listener listener) {
     Objects.requireNonNull(listener, "listener");
-    if (isStarted.get()) {
+    if (isStarted) {
       throw new IllegalStateException(
           "the latch of " + claim.subject() + " is already started; add listeners before that");
     }
@@ -82,27 +85,30 @@ public final class LeaderLatch implements AutoCloseable {
 
   /**
    * Starts to campaign, unless the latch is started, and returns at once. It outlasts outages, also
-   * one at the start. A latch that was closed or has failed can be started again.
+   * one at the start. A latch that was closed or has given up can be started again.
    */
   public synchronized void start() {
     if (holder.isClosed()) {
       throw new IllegalStateException(Cluster.CLOSED);
     }
-    if (isStarted.get()) {
+    if (isStarted) {
       return;
     }
 
-    AtomicBoolean isWanted = new AtomicBoolean(true);
-    isStarted = isWanted;
-    failure = null;
+    if (campaign != null) {
+      campaign.stop();
+    }
+    Campaign next = new Campaign(holder, election, claim, this::announce);
+    campaign = next;
+    isStarted = true;
 
     // The listeners of an earlier start may still be running.
-    CompletableFuture<Void> previous = campaign;
-    campaign =
+    CompletableFuture<Void> previous = ended;
+    ended =
         Threads.run(
             () -> {
               Limit.after(Clock.NEVER).awaitDone(previous);
-              campaign(isWanted);
+              run(next);
             });
   }
 
@@ -120,11 +126,13 @@ public final class LeaderLatch implements AutoCloseable {
   }
 
   /**
-   * Returns the error at which the latch has given up since its last start, because a retry would
-   * not help. That is usually a {@link RefusedException}, such as for a wrong password.
+   * Returns the error that keeps the latch from standing, other than an outage. After a refused
+   * login, a missing permission or a full quota or queue, the latch keeps trying, and the error
+   * clears when it stands. It gives up at an invalid request, or TLS settings that have never
+   * worked.
    */
-  public Optional<RuntimeException> failure() {
-    return Optional.ofNullable(failure);
+  public synchronized Optional<RuntimeException> failure() {
+    return Optional.ofNullable(campaign == null ? null : campaign.failure);
   }
 
   /** Does the same as {@link #close(Duration)}, and waits up to the client's timeout. */
@@ -141,9 +149,12 @@ public final class LeaderLatch implements AutoCloseable {
     double seconds = Arguments.seconds("the wait limit", wait);
     CompletableFuture<Void> ending;
     synchronized (this) {
-      isStarted.set(false);
+      if (campaign != null) {
+        campaign.stop();
+      }
+      isStarted = false;
       term = null;
-      ending = campaign;
+      ending = ended;
     }
     news.release();
 
@@ -154,16 +165,16 @@ public final class LeaderLatch implements AutoCloseable {
     }
   }
 
-  private void campaign(AtomicBoolean isWanted) {
-    BooleanSupplier isStopped = () -> !isWanted.get() || holder.isClosed();
-    while (!isStopped.getAsBoolean()) {
+  private void run(Campaign current) {
+    while (!current.isStopped()) {
       try {
-        election.run(claim, held -> serve(held, isStopped), isStopped);
+        current.run(held -> serve(held, current::isStopped));
       } catch (InterruptedException e) {
         // The thread is the library's, so an interrupt is not a request to stop.
         Log.debug("ignoring an interrupt of the latch of " + claim.subject());
       } catch (RuntimeException e) {
-        fail(isWanted, e);
+        giveUp(current, e);
+        return;
       }
     }
   }
@@ -189,7 +200,7 @@ public final class LeaderLatch implements AutoCloseable {
     for (Listener listener : listeners) {
       if (!life.isReached()) {
         elected.add(listener);
-        tell(() -> listener.onElected(held));
+        tell(() -> startWork(listener, held, isStopped));
       }
     }
 
@@ -203,16 +214,36 @@ public final class LeaderLatch implements AutoCloseable {
     elected.forEach(listener -> tell(() -> listener.onEnded(held)));
   }
 
-  private void fail(AtomicBoolean isWanted, RuntimeException error) {
+  private static void startWork(Listener listener, Held held, BooleanSupplier isStopped)
+      throws Exception {
+    try {
+      listener.onElected(held);
+    } catch (Exception | Error e) {
+      if (!isStopped.getAsBoolean()) {
+        held.fail(e);
+      }
+      throw e;
+    }
+  }
+
+  private void giveUp(Campaign current, RuntimeException error) {
     synchronized (this) {
-      if (!isWanted.getAndSet(false)) {
+      if (current.isStopped()) {
         return;
       }
-      failure = error;
+      isStarted = false;
+      current.failure = error;
     }
 
     Log.error("no longer campaigning in " + claim.subject() + ": " + error.getMessage(), error);
-    listeners.forEach(listener -> tell(() -> listener.onFailed(error)));
+    announce(error);
+  }
+
+  private void announce(RuntimeException error) {
+    // Applications may exit in this listener, which would not help a cluster that is full.
+    if (!(error instanceof RefusedException refusal && refusal.isFull())) {
+      listeners.forEach(listener -> tell(() -> listener.onFailed(error)));
+    }
   }
 
   private void tell(Event event) {

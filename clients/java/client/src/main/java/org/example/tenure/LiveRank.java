@@ -4,6 +4,7 @@ import java.util.Locale;
 import java.util.OptionalLong;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicLong;
+import org.jspecify.annotations.Nullable;
 
 /**
  * Keeps the rank of one candidacy current, as in "Live ranks" of docs/internals/holder-protocol.md.
@@ -21,32 +22,39 @@ final class LiveRank {
   private static final AtomicLong SEQUENCE = new AtomicLong();
 
   private final RankFunction function;
+  private final Election.@Nullable FinalRank finalRank;
   private final Session session;
 
-  /** Has a permit when a vacancy has begun since the last reading. */
-  private final Semaphore vacancies = new Semaphore(0);
+  /** Has a permit when the next reading is due at once, as at the start of a vacancy. */
+  private final Semaphore due = new Semaphore(0);
 
   private volatile boolean isVacant;
 
   // After the start, only the thread that takes readings uses these.
   private double readAt = Clock.now();
-  private OptionalLong sent;
-  private boolean isInDoubt;
+  private OptionalLong rank;
+  private boolean needsUpdate;
+  private boolean isUpdateFailing;
   private boolean isStarted;
 
+  /** The ended epoch for which the rank is final, if it is. */
+  private OptionalLong finalFor = OptionalLong.empty();
+
   /** Takes the reading with which the candidate stands. */
-  LiveRank(RankFunction function, Session session, Limit limit) {
+  LiveRank(
+      RankFunction function, Election.@Nullable FinalRank finalRank, Session session, Limit limit) {
     this.function = function;
+    this.finalRank = finalRank;
     this.session = session;
-    sent = function.read(session, limit);
+    rank = function.read(session, limit);
   }
 
   /** Returns a copy of the claim with the first reading. */
   Claim addTo(Claim claim) {
     // A delayed update of an earlier candidacy would also apply to this one.
-    isInDoubt = session.unconfirmedRanks.containsKey(claim.candidacy());
+    needsUpdate = session.unconfirmedRanks.containsKey(claim.candidacy());
 
-    Json request = withReading(claim.request().copy(), sent).with("live_rank", true);
+    Json request = withReading(claim.request().copy(), rank).with("live_rank", true);
     return new Claim(claim.name(), claim.mode(), request);
   }
 
@@ -64,26 +72,67 @@ final class LiveRank {
 
   private void keepCurrent(Claim claim, Limit life) {
     double interval = RankFunction.interval(session);
+    double callSeconds = Math.min(interval, session.cluster.timeout);
     while (true) {
       double pause = isVacant ? Math.min(interval, VACANT_INTERVAL_SECONDS) : interval;
-      life.notAfter(readAt + pause).await(vacancies::tryAcquire);
-      vacancies.drainPermits();
+      life.notAfter(readAt + pause).await(due::tryAcquire);
+      due.drainPermits();
+
+      readAt = Clock.now();
+      OptionalLong epoch = awaitedEpoch(claim, life.atMost(callSeconds));
       if (life.isReached()) {
         return;
       }
 
-      readAt = Clock.now();
-      OptionalLong reading = function.read(session, life);
-      double took = Clock.now() - readAt;
-      if (reading.isPresent() && took > QUICK_READING_SECONDS && !function.wasTooSlow.get()) {
-        Threads.start(() -> warnIfTooSlow(claim.name(), took, life));
+      if (epoch.isPresent() && !epoch.equals(finalFor)) {
+        OptionalLong reading = function.readFinal(finalRank, epoch.getAsLong(), session, life);
+        setRank(reading, reading.isPresent() ? epoch : OptionalLong.empty());
+      } else {
+        takeOrdinaryReading(claim, life);
       }
 
-      if (isInDoubt || !reading.equals(sent)) {
+      if (needsUpdate) {
         // The limit keeps an old reading from being retried when a new one is due.
-        update(claim, reading, life.atMost(Math.min(interval, session.cluster.timeout)));
+        update(claim, life.atMost(callSeconds));
       }
     }
+  }
+
+  /** Returns the ended epoch, if the election is known to wait for final ranks. */
+  private OptionalLong awaitedEpoch(Claim claim, Limit limit) {
+    Call call = session.call("/v1/elections/leader", Json.of("name", claim.name()));
+    try {
+      Json response = session.cluster.send(call, limit);
+      if (response.flag("awaits_reports")) {
+        return OptionalLong.of(response.object("term").number("epoch"));
+      }
+    } catch (TenureException e) {
+      Log.debug("cannot read " + claim.subject() + ": " + e.getMessage());
+    }
+    return OptionalLong.empty();
+  }
+
+  private void takeOrdinaryReading(Claim claim, Limit life) {
+    double start = Clock.now();
+    OptionalLong reading = function.read(session, life);
+    double took = Clock.now() - start;
+    if (reading.isPresent() && took > QUICK_READING_SECONDS && !function.wasTooSlow.get()) {
+      Threads.start(() -> warnIfTooSlow(claim.name(), took, life));
+    }
+
+    if (!reading.equals(rank)) {
+      // The update withdraws the report, so the election needs a new one.
+      if (finalFor.isPresent()) {
+        due.release();
+      }
+      setRank(reading, OptionalLong.empty());
+    }
+  }
+
+  private void setRank(OptionalLong reading, OptionalLong endedEpoch) {
+    needsUpdate |= !reading.equals(rank) || endedEpoch.isPresent();
+    rank = reading;
+    finalFor = endedEpoch;
   }
 
   /** Warns once if a reading that took so many seconds could miss the settling period. */
@@ -110,7 +159,7 @@ final class LiveRank {
     }
   }
 
-  private void update(Claim claim, OptionalLong reading, Limit limit) {
+  private void update(Claim claim, Limit limit) {
     long sequence = SEQUENCE.incrementAndGet();
     session.unconfirmedRanks.put(claim.candidacy(), sequence);
 
@@ -119,17 +168,19 @@ final class LiveRank {
             .with("session_id", session.id)
             .with("candidate_id", claim.request().text("candidate_id"))
             .with("seq", sequence);
+    finalFor.ifPresent(epoch -> request.with("ended_epoch", epoch));
+
     try {
       session.cluster.send(
-          session.call("/v1/elections/update-candidate", withReading(request, reading)), limit);
+          session.call("/v1/elections/update-candidate", withReading(request, rank)), limit);
       session.unconfirmedRanks.remove(claim.candidacy(), sequence);
-      sent = reading;
-      isInDoubt = false;
+      needsUpdate = false;
+      isUpdateFailing = false;
     } catch (TenureException e) {
-      if (!isInDoubt && !limit.isCancelled()) {
+      if (!isUpdateFailing && !limit.isCancelled()) {
         Log.warning("cannot update the rank in " + claim.subject() + ": " + e.getMessage());
       }
-      isInDoubt = true;
+      isUpdateFailing = true;
     }
   }
 
@@ -152,7 +203,7 @@ final class LiveRank {
   private void onEvent(Json event) {
     if (event.has("vacant")) {
       isVacant = true;
-      vacancies.release();
+      due.release();
     } else if (event.has("started")) {
       isVacant = false;
     }

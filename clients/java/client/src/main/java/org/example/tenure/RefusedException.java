@@ -6,13 +6,25 @@ public class RefusedException extends TenureException {
 
   private final String reason;
 
+  /** The login was refused, or a permission is missing. */
+  final boolean isDenial;
+
   RefusedException(String message, String reason) {
+    this(message, reason, false);
+  }
+
+  RefusedException(String message, String reason, boolean isDenial) {
     super(message);
+    this.isDenial = isDenial;
     this.reason = reason;
   }
 
   /** Returns the server's reason, such as {@code QUOTA}, or an empty string. */
   public String reason() {
     return reason;
+  }
+
+  boolean isFull() {
+    return reason.equals("QUOTA") || reason.equals("QUEUE_FULL");
   }
 }

@@ -4,7 +4,9 @@ import java.net.InetAddress;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
+import java.util.Map;
 import java.util.Objects;
+import java.util.TreeMap;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 import org.jspecify.annotations.Nullable;
@@ -53,8 +55,7 @@ public final class Tenure implements AutoCloseable {
   public Election election(String name) {
     return new Election(
         holder,
-        Json.of("name", Arguments.name("an election's name", name)).with("labels", Host.LABELS),
-        null);
+        Json.of("name", Arguments.name("an election's name", name)).with("labels", Host.LABELS));
   }
 
   /** Returns the keys without a guard. Under a grant, use {@link Held#kv}. */
@@ -86,6 +87,21 @@ public final class Tenure implements AutoCloseable {
    */
   public void ping() {
     cluster.send(new Call("/v3/cluster/member/list", Json.of("linearizable", true)).stateless());
+  }
+
+  /**
+   * Returns, by election, the errors that keep a latch or {@link Election#run} from standing, for
+   * health checks. Sends no request; see {@link LeaderLatch#failure}.
+   */
+  public Map<String, RuntimeException> electionFailures() {
+    Map<String, RuntimeException> failures = new TreeMap<>();
+    for (Campaign campaign : holder.campaigns) {
+      RuntimeException failure = campaign.failure;
+      if (failure != null) {
+        failures.put(campaign.claim.name(), failure);
+      }
+    }
+    return failures;
   }
 
   /** Returns the live counts of this client's grants. */

@@ -47,7 +47,8 @@ final class Transport {
     } catch (Fault fault) {
       if (fault.kind == Fault.Kind.LOGIN) {
         if (credentials == null) {
-          throw new Fault(Fault.Kind.NEVER, false, fault.text + "; set a user", fault.reason);
+          throw new Fault(Fault.Kind.NEVER, false, fault.text + "; set a user", fault.reason)
+              .deniedIf(true);
         }
         timeline.token.compareAndSet(token, "");
       }
@@ -106,11 +107,12 @@ final class Transport {
       if (!fault.text.contains("authentication is not enabled")) {
         // The calls that wait for this login have not been sent.
         throw new Fault(
-            fault.kind == Fault.Kind.LOGIN ? Fault.Kind.NEVER : fault.kind,
-            false,
-            fault.text,
-            fault.reason,
-            fault.otherCluster);
+                fault.kind == Fault.Kind.LOGIN ? Fault.Kind.NEVER : fault.kind,
+                false,
+                fault.text,
+                fault.reason,
+                fault.otherCluster)
+            .deniedIf(true);
       }
       // This is refused once authentication is enabled, which leads to a login.
       token = "authentication-disabled";

@@ -1,7 +1,6 @@
 package org.example.tenure;
 
 import java.util.Optional;
-import java.util.function.BooleanSupplier;
 import java.util.function.Predicate;
 import org.jspecify.annotations.Nullable;
 
@@ -29,8 +28,9 @@ final class Waiter {
   private Limit limit;
 
   private Predicate<Limit> isObsolete = ignored -> false;
-  private BooleanSupplier isCancelled = () -> false;
+  private @Nullable Campaign campaign;
   private @Nullable RankFunction rankFunction;
+  private Election.@Nullable FinalRank finalRank;
   private @Nullable Session session;
 
   /** The rank of the current candidacy, if it comes from a function. */
@@ -56,15 +56,16 @@ final class Waiter {
     return this;
   }
 
-  /** Fails as soon as a condition holds, also during an outage. */
-  Waiter cancelledBy(BooleanSupplier condition) {
-    isCancelled = condition;
-    limit = limit.or(condition);
+  /** Fails as soon as a campaign is stopped, also during an outage, and leaves refusals to it. */
+  Waiter within(Campaign loop) {
+    campaign = loop;
+    limit = limit.or(loop::isStopped);
     return this;
   }
 
-  Waiter rankedBy(@Nullable RankFunction function) {
+  Waiter rankedBy(@Nullable RankFunction function, Election.@Nullable FinalRank finalFunction) {
     rankFunction = function;
+    finalRank = finalFunction;
     return this;
   }
 
@@ -117,7 +118,7 @@ final class Waiter {
 
     // A function that hangs must leave the cluster time to respond before the limit.
     double readUntil = Math.max(giveUpAt, Clock.now() + OVERRUN_SECONDS / 2);
-    liveRank = new LiveRank(rankFunction, current, limit.notAfter(readUntil));
+    liveRank = new LiveRank(rankFunction, finalRank, current, limit.notAfter(readUntil));
     return current.begin(liveRank.addTo(claim));
   }
 
@@ -150,7 +151,7 @@ final class Waiter {
     } finally {
       if (held == null) {
         // After a cancellation the session stays open, so only this removes the request.
-        boolean mustConfirm = isCancelled.getAsBoolean() && !holder.isClosed();
+        boolean mustConfirm = campaign != null && campaign.isStopped() && !holder.isClosed();
         acquisition.end(mustConfirm ? Limit.after(OVERRUN_SECONDS) : limit.atMost(OVERRUN_SECONDS));
       }
     }
@@ -164,6 +165,9 @@ final class Waiter {
             acquisition.request(
                 waitSeconds == 0 ? 0 : Math.max(giveUpAt - Clock.now(), 0.001),
                 alive.atMost(cluster.timeout));
+        if (campaign != null) {
+          campaign.onStanding();
+        }
         if (held != null || !awaitNews(acquisition, alive)) {
           return held;
         }
@@ -207,7 +211,8 @@ final class Waiter {
     boolean isPatient = session != null || waitSeconds != Clock.NEVER;
     boolean outlasts =
         Clock.now() < giveUpAt
-            && (reason.equals("QUOTA") || (isPatient && cluster.isOutage(error)));
+            && ((campaign == null && reason.equals("QUOTA"))
+                || (isPatient && cluster.isOutage(error)));
     if (outlasts && !limit.isCancelled()) {
       Log.warning("retrying the request for " + claim.subject() + ": " + error.getMessage());
     }

@@ -2,6 +2,7 @@ package org.example.tenure;
 
 import static org.example.tenure.Fixtures.unique;
 
+import java.util.List;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Timeout;
 
@@ -19,6 +20,14 @@ abstract class ClientTestBase {
 
   Json post(String path, Json request) {
     return Fixtures.post(db, path, request);
+  }
+
+  /** Returns the notes of the terms that are recorded as failed. */
+  List<String> failedTerms() {
+    return post("/v1/elections/history", Json.of("name", name)).list("terms").stream()
+        .filter(term -> term.flag("failed"))
+        .map(term -> term.text("note"))
+        .toList();
   }
 
   long count(String field) {

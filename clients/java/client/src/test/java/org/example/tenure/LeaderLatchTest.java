@@ -5,7 +5,6 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertNull;
-import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTimeoutPreemptively;
 import static org.junit.jupiter.api.Assertions.assertTrue;
@@ -13,6 +12,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
+import java.util.Map;
 import java.util.Optional;
 import java.util.OptionalLong;
 import java.util.concurrent.BlockingQueue;
@@ -183,25 +183,44 @@ final class LeaderLatchTest extends ClientTestBase {
   }
 
   @Test
-  void throwingListenerAffectsNeitherTheTermNorOtherListeners() throws Exception {
+  void throwingListenerFailsItsTermAndTheLatchStandsAgain() throws Exception {
     List<String> warnings = fixtures.warningsAbout("a listener of election " + name);
     Task<Exception> throwing =
         term -> {
-          Thread.currentThread().interrupt();
-          throw new IOException("a bug");
+          if (proceed.complete(true)) {
+            Thread.currentThread().interrupt();
+            throw new IOException("a secret");
+          }
         };
     Task<Exception> asserting =
         term -> {
           throw new AssertionError("another bug");
         };
-    LeaderLatch latch = latch(db).addListener(listener("a", throwing, asserting));
-    latch.addListener(listener("b")).start();
-    expect("a elected", "b elected");
-    assertTrue(latch.isLeader());
+    LeaderLatch latch = latch(db).addListener(listener("a", NOTHING, asserting));
+    latch.addListener(listener("b", throwing, NOTHING)).addListener(listener("c"));
+    double start = Clock.now();
+    latch.start();
 
-    depose(latch);
-    expect("a ended", "b ended", "a elected", "b elected");
-    assertEquals(3, warnings.size());
+    expect("a elected", "b elected", "a ended", "b ended", "a elected", "b elected", "c elected");
+    assertTrue(Clock.now() - start >= 1);
+    assertTrue(latch.isLeader());
+    assertEquals(List.of("java.io.IOException"), failedTerms());
+    assertEquals(2, warnings.size());
+  }
+
+  @Test
+  void workThatFailsLaterKeepsItsTermUntilItHasStopped() throws Exception {
+    LeaderLatch latch = started(db, listener("a", NOTHING, term -> proceed.get()));
+    expect("a elected");
+
+    latch.term().orElseThrow().fail(new IOException());
+    assertFalse(latch.isLeader());
+    expect("a ended");
+    assertEquals(Optional.of("latch"), leader());
+
+    proceed.complete(true);
+    expect("a elected");
+    assertEquals(List.of("java.io.IOException"), failedTerms());
   }
 
   @Test
@@ -294,27 +313,57 @@ final class LeaderLatchTest extends ClientTestBase {
   }
 
   @Test
-  void wrongPasswordIsReported() throws Exception {
+  void wrongPasswordIsReportedUntilItIsRepaired() throws Exception {
     TestingServer server = fixtures.server("--bcrypt-cost=4");
     Tenure operator = server.connect();
     Fixtures.post(operator, "/v3/auth/user/add", Json.of("name", "root").with("password", "right"));
     Fixtures.post(operator, "/v3/auth/user/grant", Json.of("user", "root").with("role", "root"));
     Fixtures.post(operator, "/v3/auth/enable", new Json());
-    List<String> warnings = fixtures.warningsAbout("no longer campaigning in election " + name);
+    List<String> warnings = fixtures.warningsAbout("cannot stand in election " + name);
 
     Tenure client = fixtures.client(Tenure.builder(server.endpoints()).user("root", "wrong"));
     LeaderLatch latch = started(client, listener("a"));
     var refusal = assertInstanceOf(RefusedException.class, failure.get());
     assertTrue(refusal.getMessage().contains("password"), refusal.getMessage());
-    assertSame(refusal, latch.failure().orElseThrow());
+    eventually(() -> !refusal.equals(latch.failure().orElseThrow()));
     assertEquals(1, warnings.size());
 
     Tenure root = fixtures.client(Tenure.builder(server.endpoints()).user("root", "right"));
     Json change = Json.of("name", "root").with("password", "wrong");
     Fixtures.post(root, "/v3/auth/user/changepw", change);
-    latch.start();
     expect("a elected");
     assertEquals(Optional.empty(), latch.failure());
+  }
+
+  @Test
+  void fullQuotaIsAFailureUntilTheCandidateStands() throws Exception {
+    TestingServer server = fixtures.server();
+    Tenure client = fixtures.client(Tenure.builder(server.endpoints()));
+    fixtures.own(client.election(name).lead("other"));
+    Json alarm = Json.of("alarm", "NOSPACE").with("memberID", 1);
+    Fixtures.post(client, "/v3/maintenance/alarm", alarm.with("action", "ACTIVATE"));
+
+    LeaderLatch latch = started(client, listener("a"));
+    eventually(() -> latch.failure().isPresent());
+    assertEquals("QUOTA", ((RefusedException) client.electionFailures().get(name)).reason());
+
+    Fixtures.post(client, "/v3/maintenance/alarm", alarm.with("action", "DEACTIVATE"));
+    eventually(() -> latch.failure().isEmpty());
+    assertFalse(failure.isDone());
+  }
+
+  @Test
+  void invalidRequestEndsTheLatchAndIsReportedUntilItsClose() throws Exception {
+    FakeMember member = fixtures.own(new FakeMember());
+    member.script.add(new FakeMember.Reply(400, Map.of(), Json.of("code", 3).toString()));
+    Tenure client = client(member.endpoint());
+
+    LeaderLatch latch = started(client, listener("a"));
+    assertEquals(Map.of(name, failure.get()), client.electionFailures());
+
+    // Only a latch that is not started accepts a listener.
+    latch.addListener(listener("b")).close();
+    assertEquals(Map.of(), client.electionFailures());
   }
 
   private Tenure client(String endpoints) {

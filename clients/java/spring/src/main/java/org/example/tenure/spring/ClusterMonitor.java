@@ -1,6 +1,9 @@
 package org.example.tenure.spring;
 
 import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Comparator;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
@@ -16,6 +19,7 @@ import org.springframework.beans.factory.ObjectProvider;
 final class ClusterMonitor extends Periodic {
   private static final Log LOG = LogFactory.getLog(ClusterMonitor.class);
   private static final long START_SECONDS_MAX = 2;
+  private static final List<String> WORST_FIRST = List.of("DOWN", "UNKNOWN", "UP");
 
   /** Failed logins are throttled and audited, so a refusal is checked less often. */
   private static final int INTERVALS_AFTER_REFUSAL = 6;
@@ -47,11 +51,29 @@ final class ClusterMonitor extends Periodic {
     return state;
   }
 
-  /** Returns the application's health: the state of its connection, then of its registration. */
+  /** Returns the state of the connection, then the worst of the registration and the candidates. */
   State health(ObjectProvider<RegistrationLifecycle> registration) {
     State connection = state;
-    RegistrationLifecycle lifecycle = registration.getIfAvailable();
-    return connection.isUp() && lifecycle != null ? lifecycle.state() : connection;
+    if (!connection.isUp()) {
+      return connection;
+    }
+
+    List<State> states = new ArrayList<>();
+    registration.ifAvailable(lifecycle -> states.add(lifecycle.state()));
+    tenure.electionFailures().forEach((name, error) -> states.add(ofCandidate(name, error)));
+    return states.stream()
+        .min(Comparator.comparingInt(one -> WORST_FIRST.indexOf(one.status)))
+        .orElse(State.UP);
+  }
+
+  private static State ofCandidate(String election, RuntimeException error) {
+    // Like an outage, a full cluster concerns all instances at once.
+    boolean isFull =
+        error instanceof RefusedException refusal
+            && List.of("QUOTA", "QUEUE_FULL").contains(refusal.reason());
+    return new State(
+        isFull ? "UNKNOWN" : "DOWN",
+        "cannot stand in election %s: %s".formatted(election, error.getMessage()));
   }
 
   /** Waits briefly for the first check, so that a wrong login appears in the log of the start. */

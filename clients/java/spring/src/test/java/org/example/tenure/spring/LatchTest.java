@@ -106,13 +106,19 @@ class LatchTest {
   }
 
   @Test
-  void missingPermissionIsAFailureOfTheLatch() throws Exception {
-    try (var context = Application.start(Beans.class, "election=forbidden")) {
+  void missingPermissionIsDownUntilItIsGranted() throws Exception {
+    try (var context = Application.start(Beans.class, "election=granted-late")) {
       LeaderLatch latch = context.getBean(LeaderLatch.class);
       await(() -> latch.failure().isPresent());
 
       var refusal = assertInstanceOf(RefusedException.class, latch.failure().orElseThrow());
       assertTrue(refusal.getMessage().contains("permission"), refusal.getMessage());
+      await(() -> MonitoringTest.status(context).equals("DOWN"));
+
+      SecuredServer.SHARED.administer("grant app election granted-late");
+      await(latch::isLeader);
+      assertTrue(latch.failure().isEmpty());
+      assertEquals("UP", MonitoringTest.status(context));
     }
   }
 }
