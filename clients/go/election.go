@@ -12,9 +12,6 @@ import (
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
-// briefTerm is the length below which Run pauses after a term, because each one costs the cluster writes.
-const briefTerm = time.Second
-
 // Election is a named election.
 type Election struct {
 	client *Client
@@ -23,7 +20,7 @@ type Election struct {
 }
 
 // Candidate describes who stands. The greatest priority wins, then the greatest rank, then whoever
-// stood first.
+// stood first. In an election with a quorum, the rank precedes the priority.
 type Candidate struct {
 	// ID is unique among the candidates; a random one if it is empty.
 	ID string
@@ -40,6 +37,10 @@ type Candidate struct {
 	// the election's policy, the ranks from after the leader's end decide. A warning is logged once if a
 	// call takes more than half of that period.
 	LiveRank func(context.Context) (int64, error) `json:"-"`
+	// FinalRank needs LiveRank, and is called in its place when an election with a quorum has become vacant.
+	// It must stop following all terms up to endedEpoch, for good, and then return the rank. It has 60 s,
+	// never runs beside LiveRank, and may be called again for the same epoch. Without it, LiveRank serves.
+	FinalRank func(ctx context.Context, endedEpoch int64) (int64, error) `json:"-"`
 	// Ineligible is set in the results of Candidates, and ignored by Lead and Run.
 	Ineligible bool
 }
@@ -92,52 +93,22 @@ func (e *Election) Candidates(ctx context.Context) ([]Candidate, error) {
 // Lead stands for election, runs lead for one term, and resigns when it returns or panics. The context
 // of lead ends before the server lets others lead; context.Cause then returns a LostError with the
 // reason. Concurrent calls with one candidate ID lead in turn.
+//
+// The term is recorded as failed if lead panics, or returns an error before it is asked to stop or hand over.
 func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
 	term, err := e.win(ctx, candidate, e.newLiveRank(candidate), fromNow(e.wait))
 	if err != nil {
 		return err
 	}
-	return term.run(ctx, func(ctx context.Context) error { return lead(ctx, term) })
-}
-
-// Run stands for election again and again, and calls lead for each term. It outlasts outages, overload
-// and a full quota or queue. To stop it, cancel the context. An error of lead also ends it, unless the
-// loss of the term caused that error. After a term of less than a second, it pauses for up to a second.
-func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
-	var pauses backoff
-	rank := e.newLiveRank(candidate)
-	giveUp := fromNow(e.wait)
-	for ctx.Err() == nil {
-		term, err := e.win(ctx, candidate, rank, giveUp)
-		if err != nil {
-			isTemporary := isLost(err) || isOutage(err) || isFull(err)
-			if !isTemporary || errors.Is(err, ErrClosed) || e.client.isMisconfigured(err) || giveUp.until() == 0 {
-				return err
-			}
-			e.client.log(slog.LevelWarn, "standing again", "name", e.name, "error", err)
-			sleep(ctx, pauses.pause())
-			continue
-		}
-
-		elected := now()
-		err = term.run(ctx, func(ctx context.Context) error { return lead(ctx, term) })
-		causedByLoss := term.Check() != errResigned && (isOutage(err) || errors.Is(err, ErrStale))
-		if err != nil && !isLost(err) && !causedByLoss {
-			return err
-		}
-
-		if elected.elapsed() < briefTerm {
-			sleep(ctx, pauses.pause())
-		} else {
-			pauses.reset()
-		}
-		giveUp = fromNow(e.wait)
-	}
-	return context.Cause(ctx)
+	return term.lead(ctx, lead)
 }
 
 // win waits for a term, which the caller must run. The rank is nil if it is fixed.
 func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank, giveUp moment) (*Term, error) {
+	if candidate.FinalRank != nil && candidate.LiveRank == nil {
+		return nil, errors.New("a candidate with FinalRank also needs LiveRank")
+	}
+
 	enclosing := e.client.enclosing(ctx)
 	for _, held := range enclosing {
 		if held.acquisition.isCandidacy() && held.acquisition.name() == e.name {
@@ -270,6 +241,10 @@ type Term struct {
 	epoch    int64
 	election *Election
 	sequence atomic.Int64
+	// failure is the note for the record if the leader's work has failed. It is set before the resignation.
+	failure string
+	// wasOver is set if the resignation found that the term had ended in another way.
+	wasOver atomic.Bool
 }
 
 // Epoch returns the number of the term.
@@ -292,10 +267,41 @@ func (t *Term) Proclaim(ctx context.Context, value string) error {
 	return err
 }
 
+// lead runs the leader's work, and then resigns with its result.
+func (t *Term) lead(ctx context.Context, work func(context.Context, *Term) error) error {
+	return t.run(ctx, func(workCtx context.Context) error {
+		// This note stays after a panic, which thus reaches the caller with its own stack.
+		t.failure = "the leader's function did not return"
+		err := work(workCtx, t)
+
+		t.failure = ""
+		if err != nil && ctx.Err() == nil && !t.isAskedToStop() {
+			// The error's text may contain secrets.
+			t.failure = "the leader's function returned an error"
+		}
+		return err
+	})
+}
+
+// isAskedToStop reports a loss, the closing of the client, or a pending handover.
+func (t *Term) isAskedToStop() bool {
+	a := t.acquisition
+	a.session.lock.Lock()
+	defer a.session.lock.Unlock()
+	return a.stopCause() != nil || a.lastAsked != nil
+}
+
+// wasLost reports whether a finished term had ended before its resignation. A guarded write can fail
+// before a report has announced that.
+func (t *Term) wasLost() bool { return t.loss() != errResigned || t.wasOver.Load() }
+
 func (t *Term) resign(events interrupts) (bool, error) {
-	in, out := &wire.ElectionResignRequest{Name: t.election.name, Token: t.Token()}, &wire.ElectionResignResponse{}
+	in := &wire.ElectionResignRequest{Name: t.election.name, Token: t.Token(), Failed: t.failure != "", Note: t.failure}
+	out := &wire.ElectionResignResponse{}
 	request := call{method: "/tenure.v1.Elections/Resign", in: in, out: out, cleanup: true, interrupts: events}
 	err := t.acquisition.session.do(context.Background(), request)
+
+	t.wasOver.Store(out.GetOutcome() == wire.ElectionResignResponse_NOT_CURRENT)
 	return out.GetOutcome() == wire.ElectionResignResponse_RESIGNED, err
 }
 

@@ -22,8 +22,11 @@ const vacantInterval = 500 * time.Millisecond
 // quickReading is the time up to which a reading suits any settling period.
 const quickReading = 500 * time.Millisecond
 
-// ErrIneligible is returned by a candidate's LiveRank function to decline. Unlike other errors, it is
-// not logged.
+// finalLimit is the time that a candidate's FinalRank function has.
+const finalLimit = time.Minute
+
+// ErrIneligible is returned by a candidate's LiveRank or FinalRank function to decline. Unlike other
+// errors, it is not logged.
 var ErrIneligible = errors.New("the candidate is ineligible")
 
 // updateSequence numbers the updates of all candidacies, so that a delayed update cannot block those of
@@ -36,10 +39,14 @@ type reading struct {
 	isEligible bool
 }
 
+type rankFunction = func(context.Context) (int64, error)
+
 // liveRank reads a rank function for successive candidacies. One goroutine uses it at a time.
 type liveRank struct {
 	election *Election
-	function func(context.Context) (int64, error)
+	function rankFunction
+	// final is nil if function also gives the final ranks.
+	final func(context.Context, int64) (int64, error)
 	// abandoned delivers when the last call returns, if its result was not awaited.
 	abandoned <-chan error
 	// isFailing is set from a logged failure until the function returns in time.
@@ -56,13 +63,13 @@ func (e *Election) newLiveRank(candidate Candidate) *liveRank {
 	if candidate.LiveRank == nil {
 		return nil
 	}
-	return &liveRank{election: e, function: candidate.LiveRank}
+	return &liveRank{election: e, function: candidate.LiveRank, final: candidate.FinalRank}
 }
 
 // campaign waits until a candidate is elected, and keeps its rank up to date meanwhile.
 func (r *liveRank) campaign(ctx context.Context, a *acquisition, request *wire.CampaignRequest, giveUp moment) (*wire.CampaignEvent_Elected, error) {
 	// A function that hangs must not use up much more than the limit of the wait.
-	first := r.read(ctx, min(a.session.deadline().ttl/3, max(giveUp.until(), overrun)))
+	first := r.read(ctx, r.function, min(a.session.deadline().ttl/3, max(giveUp.until(), overrun)))
 	request.Rank, request.Ineligible, request.LiveRank = first.rank, !first.isEligible, true
 
 	var tasks sync.WaitGroup
@@ -93,11 +100,13 @@ func (r *liveRank) observe(ctx context.Context, vacancies chan<- bool) {
 	}
 }
 
-// follow takes readings until the context ends, and sends those that differ from the server's.
+// follow takes readings until the context ends, and sends those that are final or differ from the server's.
 func (r *liveRank) follow(ctx context.Context, session *Session, id string, sent reading, vacancies <-chan bool) {
 	var checks sync.WaitGroup
 	defer checks.Wait()
 
+	// finalFor is the ended epoch for which the sent reading is final, or nil.
+	var finalFor *int64
 	isVacant := false
 	lastRead := now()
 	for {
@@ -117,26 +126,51 @@ func (r *liveRank) follow(ctx context.Context, session *Session, id string, sent
 		}
 
 		lastRead = now()
-		latest := r.read(ctx, limit)
+		epoch, isAwaited := r.awaitedEpoch(ctx)
+		isFinal := isAwaited && (finalFor == nil || *finalFor != epoch)
+		function := r.function
+		if isFinal && r.final != nil {
+			function = func(ctx context.Context) (int64, error) { return r.final(ctx, epoch) }
+			limit = finalLimit
+		}
+
+		began := now()
+		latest := r.read(ctx, function, limit)
 		if ctx.Err() != nil {
 			return
 		}
-		if took := lastRead.elapsed(); latest.isEligible && took > quickReading && !r.wasTooSlow.Load() {
+		if took := began.elapsed(); !isAwaited && latest.isEligible && took > quickReading && !r.wasTooSlow.Load() {
 			checks.Go(func() { r.warnIfTooSlow(ctx, took) })
 		}
-		if latest != sent || r.isUnconfirmed {
-			r.send(ctx, session, id, latest)
-			sent = latest
+
+		switch {
+		case isFinal && latest.isEligible:
+			finalFor = &epoch
+		case latest != sent && finalFor != nil:
+			// This update withdraws the report, so the next reading is due at once.
+			finalFor = nil
+			lastRead = lastRead.after(-interval)
+		case latest == sent && !r.isUnconfirmed:
+			continue
 		}
+		r.send(ctx, session, id, latest, finalFor)
+		sent = latest
 	}
 }
 
+// awaitedEpoch returns the ended epoch, if the election is known to wait for final ranks.
+func (r *liveRank) awaitedEpoch(ctx context.Context) (epoch int64, isAwaited bool) {
+	in, out := &wire.ElectionLeaderRequest{Name: r.election.name}, &wire.ElectionLeaderResponse{}
+	err := r.election.client.do(ctx, call{method: "/tenure.v1.Elections/Leader", in: in, out: out})
+	return out.GetTerm().GetEpoch(), err == nil && out.GetAwaitsReports()
+}
+
 // warnIfTooSlow warns once if a reading that took this long could miss the settling period. A vacancy
-// may begin during a reading, so two must fit.
+// may begin during a reading, so two must fit. With a quorum, no outdated rank decides.
 func (r *liveRank) warnIfTooSlow(ctx context.Context, took time.Duration) {
 	client, name := r.election.client, r.election.name
 	in, out := &wire.ElectionLeaderRequest{Name: name, Detail: true}, &wire.ElectionLeaderResponse{}
-	if client.do(ctx, call{method: "/tenure.v1.Elections/Leader", in: in, out: out}) != nil {
+	if client.do(ctx, call{method: "/tenure.v1.Elections/Leader", in: in, out: out}) != nil || out.GetPolicy().GetQuorum() > 0 {
 		return
 	}
 
@@ -149,8 +183,8 @@ func (r *liveRank) warnIfTooSlow(ctx context.Context, took time.Duration) {
 }
 
 // read takes a reading, which is ineligible if the limit passes or the context ends first.
-func (r *liveRank) read(ctx context.Context, limit time.Duration) reading {
-	rank, err := r.call(ctx, limit)
+func (r *liveRank) read(ctx context.Context, function rankFunction, limit time.Duration) reading {
+	rank, err := r.call(ctx, function, limit)
 	if ctx.Err() != nil {
 		return reading{}
 	}
@@ -167,8 +201,8 @@ func (r *liveRank) read(ctx context.Context, limit time.Duration) reading {
 	return reading{rank, true}
 }
 
-// call calls the function, unless its previous call has not returned.
-func (r *liveRank) call(ctx context.Context, limit time.Duration) (int64, error) {
+// call calls a function, unless the previous call of either has not returned.
+func (r *liveRank) call(ctx context.Context, function rankFunction, limit time.Duration) (int64, error) {
 	if ctx.Err() != nil {
 		return 0, context.Cause(ctx)
 	}
@@ -185,7 +219,7 @@ func (r *liveRank) call(ctx context.Context, limit time.Duration) (int64, error)
 	defer cancel()
 	var rank int64
 	returned := isolated(func() (err error) {
-		rank, err = r.function(bounded)
+		rank, err = function(bounded)
 		return err
 	})
 
@@ -200,11 +234,11 @@ func (r *liveRank) call(ctx context.Context, limit time.Duration) (int64, error)
 	return 0, fmt.Errorf("no result in %v", limit)
 }
 
-// send passes a reading to the server.
-func (r *liveRank) send(ctx context.Context, session *Session, id string, latest reading) {
+// send passes a reading to the server. The epoch is nil unless the reading is final.
+func (r *liveRank) send(ctx context.Context, session *Session, id string, latest reading, endedEpoch *int64) {
 	in := &wire.UpdateCandidateRequest{
 		Name: r.election.name, SessionId: session.id, CandidateId: id,
-		Seq: updateSequence.Add(1), Ineligible: proto.Bool(!latest.isEligible),
+		Seq: updateSequence.Add(1), Ineligible: proto.Bool(!latest.isEligible), EndedEpoch: endedEpoch,
 	}
 	if latest.isEligible {
 		in.Rank = proto.Int64(latest.rank)

@@ -1,0 +1,99 @@
+// A candidate that stands for term after term. docs/internals/holder-protocol.md specifies it under
+// "Candidates".
+
+package tenure
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+)
+
+// briefTerm is the length below which Run pauses after a term, because each one costs the cluster writes.
+const briefTerm = time.Second
+
+// The range of the pause after a refusal or a failed term.
+const (
+	setbackPauseMin = time.Second
+	setbackPauseMax = 5 * time.Second
+)
+
+// Run stands for election again and again, and calls lead for each term as Lead does. It outlasts outages,
+// overload and a full quota or queue. Without WithWait, it also outlasts a refused login and a missing
+// permission, which it logs. After a term of less than a second, it pauses for up to a second.
+//
+// To stop it, cancel the context. An error of lead also ends it, unless that is a LostError or the loss of
+// the term has caused it. The process is then no candidate, so it should exit or call Run again.
+func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
+	var pauses backoff
+	var failurePause time.Duration
+	rank := e.newLiveRank(candidate)
+	for ctx.Err() == nil {
+		term, err := e.winEventually(ctx, candidate, rank)
+		if err != nil {
+			return err
+		}
+
+		elected := now()
+		err = term.lead(ctx, lead)
+		causedByLoss := term.wasLost() && (isOutage(err) || errors.Is(err, ErrStale))
+		if err != nil && !isLost(err) && !causedByLoss {
+			return err
+		}
+
+		if term.failure != "" && !term.wasLost() {
+			e.client.log(slog.LevelWarn, "the leader's work failed; standing again", "name", e.name, "error", err)
+			failurePause = nextSetbackPause(failurePause)
+			e.pause(ctx, failurePause)
+			continue
+		}
+
+		failurePause = 0
+		if elected.elapsed() < briefTerm {
+			e.pause(ctx, pauses.pause())
+		} else {
+			pauses.reset()
+		}
+	}
+	return context.Cause(ctx)
+}
+
+// winEventually calls win until it succeeds, or fails in a way that neither time nor an operator repairs.
+func (e *Election) winEventually(ctx context.Context, candidate Candidate, rank *liveRank) (*Term, error) {
+	var outagePauses backoff
+	var refusalPause time.Duration
+	var loggedRefusal string
+	giveUp := fromNow(e.wait)
+	for ctx.Err() == nil {
+		term, err := e.win(ctx, candidate, rank, giveUp)
+		if err == nil || errors.Is(err, ErrClosed) || e.client.isMisconfigured(err) || giveUp.until() == 0 {
+			return term, err
+		}
+
+		switch {
+		case isLost(err) || isOutage(err):
+			e.client.log(slog.LevelWarn, "standing again", "name", e.name, "error", err)
+			e.pause(ctx, outagePauses.pause())
+		case isFull(err) || isDenied(err) && giveUp == never:
+			if err.Error() != loggedRefusal {
+				loggedRefusal = err.Error()
+				e.client.log(slog.LevelWarn, "standing again", "name", e.name, "error", err)
+			}
+			refusalPause = nextSetbackPause(refusalPause)
+			e.pause(ctx, min(refusalPause, giveUp.until()))
+		default:
+			return nil, err
+		}
+	}
+	return nil, context.Cause(ctx)
+}
+
+// pause waits, but not beyond the start of the client's shutdown.
+func (e *Election) pause(ctx context.Context, span time.Duration) {
+	await(ctx, e.client.admitting.Done(), span)
+}
+
+func nextSetbackPause(previous time.Duration) time.Duration {
+	return min(max(2*previous, setbackPauseMin), setbackPauseMax)
+}
