@@ -62,10 +62,20 @@ export class ClusterChangedError extends OutcomeUnknownError {
   override name = "ClusterChangedError";
 }
 
+/** PERMISSION_DENIED and UNAUTHENTICATED. */
+const CODES_DENIED = [7, 16];
+
 /** Returns whether an error may pass without a change of settings. */
 export function isOutage(error: unknown): boolean {
   if (error instanceof UntrustedError || error instanceof ClusterChangedError) return false;
   return error instanceof UnavailableError || error instanceof OutcomeUnknownError;
+}
+
+/** Returns whether a call was refused for its login or for lack of a permission. */
+export function isDenied(error: unknown): boolean {
+  if (!(error instanceof RefusedError)) return false;
+  // etcd's error for a wrong password has the code of an invalid request.
+  return CODES_DENIED.includes(error.code) || error.message.includes(": authentication failed, ");
 }
 
 export function isRefusal(error: unknown, ...reasons: string[]): boolean {

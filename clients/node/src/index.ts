@@ -15,7 +15,13 @@ export {
   UnavailableError,
   UntrustedError,
 } from "./errors.js";
-export type { CandidateOptions, Election, Leader, RankFunction } from "./recipes/election.js";
+export type {
+  CandidateOptions,
+  Election,
+  FinalRankFunction,
+  Leader,
+  RankFunction,
+} from "./recipes/election.js";
 export type { Held } from "./recipes/held.js";
 export type { OnceResult, Run } from "./recipes/job.js";
 export type { AbortOptions, Keys, KeyValue } from "./recipes/keys.js";

@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { BusyError, type RankFunction, type TenureOptions } from "../src/index.js";
+import { BusyError, type CandidateOptions, type RankFunction, type TenureOptions } from "../src/index.js";
 import {
   block,
   connect,
@@ -23,6 +23,7 @@ interface Candidate {
   session_id: string;
   rank?: string;
   ineligible?: boolean;
+  report?: object;
   labels: Record<string, string>;
 }
 
@@ -50,7 +51,7 @@ class Replica {
     return this;
   }
 
-  async stand(t: TestContext, options: TenureOptions): Promise<void> {
+  async stand(t: TestContext, options: TenureOptions, candidate: CandidateOptions = {}): Promise<void> {
     const endpoint = await proxy(t, (path, response) => {
       this.requests.push(path);
       return this.refused && path.endsWith(this.refused) && refuse(response, "never");
@@ -64,7 +65,7 @@ class Replica {
       this.calls++;
       return this.read(signal);
     };
-    void db.election(this.name).run("replica", { rank }, ({ signal }) => {
+    void db.election(this.name).run("replica", { rank, ...candidate }, ({ signal }) => {
       this.isLeading = true;
       return once(signal, "abort");
     });
@@ -251,4 +252,61 @@ test("a function that is too slow for the settling period warns once", async (t)
   await replica.awaitReadings(2);
   assert.equal(warnings().length, 1);
   assert.ok(warnings()[0]!.endsWith(`run \`tenure policy election ${replica.name} --settle 2s\``));
+});
+
+test("the greatest final rank wins each vacancy", async (t) => {
+  const election = connect(t).election(unique());
+  await post("/v1/elections/policy", { name: election.name, set: { quorum: 2 } });
+  const leaders: string[] = [];
+  let position = 0n;
+  const finalRank = (endedEpoch: bigint): bigint => (position = 10n * endedEpoch);
+
+  void election.run("", { id: "steady", priority: 1, rank: () => 5 }, () => leaders.push("steady"));
+  void election.run("", { id: "growing", rank: () => position, finalRank }, () => leaders.push("growing"));
+  await until(() => leaders.length >= 2);
+  assert.deepEqual(leaders.slice(0, 2), ["steady", "growing"]);
+});
+
+test("a final rank is sent until it is confirmed, and read again after a change or a failure", async (t) => {
+  const replica = new Replica();
+  await post("/v1/elections/policy", { name: replica.name, set: { quorum: 2 } });
+  const hasReported = async (): Promise<boolean> => Boolean((await candidates(replica.name))[0]?.report);
+  const finalRank = t.mock.fn((): number => 100);
+
+  replica.refused = "/update-candidate";
+  await replica.stand(t, { ttlMs: 600_000 }, { finalRank });
+  await until(() => replica.count("/update-candidate") >= 1);
+  replica.refused = undefined;
+  await until(hasReported);
+  await replica.awaitReadings(1);
+  assert.equal(finalRank.mock.callCount(), 1);
+
+  finalRank.mock.mockImplementation(() => assert.fail("cannot stop the stream"));
+  replica.read = () => 101;
+  await replica.awaitRank("101", false);
+  assert.equal(await hasReported(), false);
+
+  finalRank.mock.mockImplementation(() => 101);
+  await until(hasReported);
+});
+
+test("a final reading may outlast a third of the TTL, and no other reading runs beside it", async (t) => {
+  const replica = new Replica();
+  await post("/v1/elections/policy", { name: replica.name, set: { quorum: 1 } });
+  let otherReadings: number | undefined;
+  const finalRank = async (): Promise<number> => {
+    const before = replica.calls;
+    await sleep(1200);
+    otherReadings = replica.calls - before;
+    return 100;
+  };
+
+  await replica.stand(t, {}, { finalRank });
+  await until(() => replica.isLeading);
+  assert.equal(otherReadings, 0);
+});
+
+test("finalRank needs a rank function", async (t) => {
+  const election = connect(t).election(unique());
+  await assert.rejects(election.lead("", { rank: 1, finalRank: () => 1 }), /finalRank needs a function/);
 });

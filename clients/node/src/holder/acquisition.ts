@@ -23,10 +23,18 @@ export interface HoldLimit {
   delaySeconds: number | undefined;
 }
 
+export interface TermClaim {
+  kind: "term";
+  name: string;
+  fields: object;
+  candidate: string;
+  liveRank?: LiveRank;
+  /** The caller stands again after a refusal, with its own pauses and warnings. */
+  isLoop?: boolean;
+}
+
 /** The parts of an acquisition that differ between locks and terms. */
-export type Claim =
-  | { kind: "lock"; name: string; fields: object; limit?: HoldLimit }
-  | { kind: "term"; name: string; fields: object; candidate: string; liveRank?: LiveRank };
+export type Claim = { kind: "lock"; name: string; fields: object; limit?: HoldLimit } | TermClaim;
 
 export class Acquisition implements Tracked {
   readonly subject: string;
@@ -43,6 +51,8 @@ export class Acquisition implements Tracked {
   isEntered = false;
   /** A job's code has returned, and the grant is only kept to record its result. */
   hasReturned = false;
+  /** A leader's work has failed, which the end of its term records. */
+  hasFailed = false;
   /** The time at which `holdAtMostMs` ends the grant. */
   heldUntil = Infinity;
   /** The pending request to release or hand over, with its reason or successor. */
@@ -190,6 +200,11 @@ export class Acquisition implements Tracked {
       const request = { ...this.#identity, name: claim.name, token: String(token) };
       const response = await session.release<Response>("/v1/locks/release", request).catch(() => undefined);
       if (response?.outcome === "RELEASED") return this.ended.set();
+    }
+
+    if (isHeld && this.hasFailed) {
+      const request = { name: claim.name, token: String(token), failed: true };
+      await session.release("/v1/elections/resign", request).catch(() => undefined);
     }
     session.end(this.#id);
   }

@@ -62,7 +62,7 @@ export class Holder {
           if (acquisition.remainingMs()) break;
           throw acquisition.loss.reason;
         } catch (error) {
-          const isTemporary = isOutage(error) ? outlastsOutages : mayPass(error, acquisition?.session);
+          const isTemporary = isOutage(error) ? outlastsOutages : mayPass(error, claim, acquisition?.session);
           await acquisition?.finish(BRIEFLY_MS);
           throwIfStopped(stops);
           if (!isTemporary || now() >= giveUp) throw error;
@@ -131,7 +131,8 @@ export class Holder {
 }
 
 /** A waiter outlasts a full quota, an expiry and an early revocation, but not a killed session. */
-function mayPass(error: unknown, session: Session | undefined): boolean {
+function mayPass(error: unknown, claim: Claim, session: Session | undefined): boolean {
   if (error instanceof LostError && session) return session.isOverdue || !session.loss.isSet;
-  return isRefusal(error, "QUOTA", "ACQUISITION_ENDED");
+  if (isRefusal(error, "QUOTA")) return claim.kind === "lock" || !claim.isLoop;
+  return isRefusal(error, "ACQUISITION_ENDED");
 }

@@ -12,6 +12,8 @@ const VACANT_INTERVAL_MS = 500;
 const QUICK_READING_MS = 500;
 /** The least time that a wait limit leaves for the first reading. */
 const FIRST_READING_MIN_MS = 2000;
+/** The time that a function for the final rank has. */
+const FINAL_READING_MS = 60_000;
 /** The stream of an observer has a heartbeat every 10 s. */
 const SILENCE_MS = 13_000;
 
@@ -22,7 +24,12 @@ let updateCount = 0;
 export interface Reading {
   rank?: string;
   ineligible: boolean;
+  /** Set if the rank is final for the vacancy after this epoch. */
+  ended_epoch?: string;
 }
+
+type Read = (signal: AbortSignal) => unknown;
+type ReadFinal = (endedEpoch: bigint, signal: AbortSignal) => unknown;
 
 const INELIGIBLE: Reading = { ineligible: true };
 
@@ -31,7 +38,8 @@ export class LiveRank {
   readonly #cluster: Cluster;
   readonly #name: string;
   readonly #candidate: string;
-  readonly #read: (signal: AbortSignal) => unknown;
+  readonly #read: Read;
+  readonly #readFinal: ReadFinal | undefined;
   #isCalling = false;
   /** A failure was reported, and the function has not returned in time since. */
   #isFailing = false;
@@ -39,22 +47,23 @@ export class LiveRank {
   #isUnconfirmed = false;
   #wasTooSlow = false;
 
-  constructor(cluster: Cluster, name: string, candidate: string, read: (signal: AbortSignal) => unknown) {
+  constructor(cluster: Cluster, name: string, candidate: string, read: Read, readFinal?: ReadFinal) {
     this.#cluster = cluster;
     this.#name = name;
     this.#candidate = candidate;
     this.#read = read;
+    this.#readFinal = readFinal;
   }
 
   /** Takes the reading for a new candidacy, whose wait ends at the time `giveUp`. Throws at a stop. */
   async readFirst(session: Session, giveUp: number, stops: Stops): Promise<Reading> {
     const limitMs = Math.min(session.ttlMs / 3, Math.max(giveUp - now(), FIRST_READING_MIN_MS));
-    const reading = await this.#takeReading(limitMs, stops);
+    const reading = await this.#takeReading(this.#read, limitMs, stops);
     throwIfStopped(stops);
     return reading;
   }
 
-  /** Takes readings until a stop, and sends those that differ from the server's. Never throws. */
+  /** Takes readings until a stop, and sends those that are final or differ from the server's. Never throws. */
   async follow(session: Session, first: Reading, stops: Stops): Promise<void> {
     let sent = first;
     let isVacant = false;
@@ -73,29 +82,62 @@ export class LiveRank {
       // A vacancy that begins during this reading needs another one.
       vacated = new Latch();
       lastRead = now();
-      const latest = await this.#takeReading(limitMs, stops);
+      const epoch = await this.#awaitedEpoch(stops);
+      const isFinal = epoch !== undefined && epoch !== sent.ended_epoch;
+      const latest = await (isFinal
+        ? this.#takeFinal(epoch, limitMs, stops)
+        : this.#takeOrdinary(limitMs, stops));
       if (isStopped(stops)) return;
 
-      const tookMs = now() - lastRead;
-      if (!latest.ineligible && tookMs > QUICK_READING_MS && !this.#wasTooSlow) {
-        void this.#warnIfTooSlow(tookMs, stops);
-      }
-
       // Only an ineligible reading has no rank.
-      if (latest.rank !== sent.rank || this.#isUnconfirmed) {
-        await this.#send(session, latest, stops);
-        sent = latest;
-      }
+      const isNew = latest.rank !== sent.rank || latest.ended_epoch !== undefined;
+      // An update that withdraws the report makes the next reading due at once.
+      if (isNew && !isFinal && sent.ended_epoch !== undefined) vacated.set();
+      if (isNew) sent = latest;
+      if (isNew || this.#isUnconfirmed) await this.#send(session, sent, stops);
     }
+  }
+
+  /** Returns the ended epoch, if the election is known to wait for final ranks. */
+  async #awaitedEpoch(stops: Stops): Promise<string | undefined> {
+    type Response = { awaits_reports?: boolean; term?: { epoch?: string } };
+    const response = await this.#cluster
+      .call<Response>("/v1/elections/leader", { name: this.#name }, { stops })
+      .catch(() => undefined);
+
+    return response?.awaits_reports ? (response.term?.epoch ?? "0") : undefined;
+  }
+
+  async #takeFinal(epoch: string, ordinaryLimitMs: number, stops: Stops): Promise<Reading> {
+    const readFinal = this.#readFinal;
+    const reading = readFinal
+      ? await this.#takeReading((signal) => readFinal(BigInt(epoch), signal), FINAL_READING_MS, stops)
+      : await this.#takeReading(this.#read, ordinaryLimitMs, stops);
+
+    return reading.ineligible ? reading : { ...reading, ended_epoch: epoch };
+  }
+
+  async #takeOrdinary(limitMs: number, stops: Stops): Promise<Reading> {
+    const began = now();
+    const reading = await this.#takeReading(this.#read, limitMs, stops);
+
+    const tookMs = now() - began;
+    if (!reading.ineligible && tookMs > QUICK_READING_MS && !this.#wasTooSlow) {
+      void this.#warnIfTooSlow(tookMs, stops);
+    }
+    return reading;
   }
 
   /** Warns once if a reading that took this long could miss the settling period. Never throws. */
   async #warnIfTooSlow(tookMs: number, stops: Stops): Promise<void> {
-    type Response = { policy?: { settle_s?: string } };
+    type Response = { policy?: { settle_s?: string; quorum?: string } };
     const name = this.#name;
     const response = await this.#cluster
       .call<Response>("/v1/elections/leader", { name, detail: true }, { stops })
       .catch(() => undefined);
+
+    // With a quorum, no outdated rank decides.
+    if (Number(response?.policy?.quorum ?? 0) > 0) return;
 
     // A vacancy may begin during a reading, so two must fit.
     const neededS = Math.ceil((2 * tookMs) / 1000);
@@ -137,9 +179,9 @@ export class LiveRank {
     );
   }
 
-  async #takeReading(limitMs: number, stops: Stops): Promise<Reading> {
+  async #takeReading(read: Read, limitMs: number, stops: Stops): Promise<Reading> {
     try {
-      const rank = await this.#call(limitMs, stops);
+      const rank = await this.#call(read, limitMs, stops);
       const declines = rank === null || rank === undefined;
       const reading = declines ? INELIGIBLE : { rank: validate.int64("rank", rank), ineligible: false };
       this.#isFailing = false;
@@ -153,8 +195,8 @@ export class LiveRank {
     }
   }
 
-  /** Calls the function, unless its previous call has not settled. Throws at the limit and at a stop. */
-  async #call(limitMs: number, stops: Stops): Promise<unknown> {
+  /** Calls a function, unless the previous call of either has not settled. Throws at the limit and at a stop. */
+  async #call(read: Read, limitMs: number, stops: Stops): Promise<unknown> {
     throwIfStopped(stops);
     if (this.#isCalling) throw new Error("its previous call has not settled");
 
@@ -162,7 +204,7 @@ export class LiveRank {
     const controller = new AbortController();
     this.#isCalling = true;
     const call = Promise.resolve(controller.signal)
-      .then(this.#read)
+      .then(read)
       .finally(() => (this.#isCalling = false));
 
     try {

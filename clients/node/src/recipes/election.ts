@@ -1,17 +1,15 @@
-import { backoff, keepAlive, now } from "../clock.js";
-import { isOutage, isRefusal, LostError, OutcomeUnknownError, UnavailableError } from "../errors.js";
-import type { Claim } from "../holder/acquisition.js";
+import { keepAlive } from "../clock.js";
+import type { TermClaim } from "../holder/acquisition.js";
 import type { Holder } from "../holder/holder.js";
 import { IDENTITY, withIdentity } from "../holder/identity.js";
 import { LiveRank } from "../holder/rank.js";
-import { isStopped, onAny, type Stops, stopsOf, throwIfStopped, waitAny } from "../latch.js";
+import { stopsOf, throwIfStopped } from "../latch.js";
 import * as validate from "../validate.js";
-import { Held, runUnder } from "./held.js";
+import { Campaign } from "./campaign.js";
+import { Held } from "./held.js";
 import { type AbortOptions, stopsIn } from "./keys.js";
 
-/** After a shorter term, the pause before the next campaign grows. */
-const STABLE_TERM_MS = 1000;
-const CANDIDATE_OPTIONS = ["id", "priority", "rank", "labels", "signal"] as const;
+const CANDIDATE_OPTIONS = ["id", "priority", "rank", "finalRank", "labels", "signal"] as const;
 
 type Rank = bigint | number;
 
@@ -20,10 +18,13 @@ export type RankFunction = (
   signal: AbortSignal,
 ) => Rank | null | undefined | PromiseLike<Rank | null | undefined>;
 
+/** Stops following all terms up to `endedEpoch`, for good, and then returns the rank like a `RankFunction`. */
+export type FinalRankFunction = (endedEpoch: bigint, signal: AbortSignal) => ReturnType<RankFunction>;
+
 export interface CandidateOptions {
   /** Names the candidate, for example in a transfer. Default: the host name and process ID. */
   id?: string;
-  /** The greatest wins a vacant election. Default: 0. */
+  /** The greatest wins a vacant election; with a quorum, only among equal ranks. Default: 0. */
   priority?: number;
   /**
    * Decides among equal priorities; the greatest wins. An integer of 64 bits. Default: 0.
@@ -35,6 +36,11 @@ export interface CandidateOptions {
    * half of the election's settling period.
    */
   rank?: Rank | RankFunction;
+  /**
+   * Needs a function as `rank`, and is called in its place when an election with a quorum has become vacant.
+   * It has 60 s, never runs beside `rank`, and may be called again for the same epoch. Default: `rank` serves.
+   */
+  finalRank?: FinalRankFunction;
   /** A policy can require labels of the leader. */
   labels?: Readonly<Record<string, string>>;
   /** Withdraws the candidate. */
@@ -62,8 +68,11 @@ export class Election {
 
   /**
    * Calls `work` for each term, with `value` published; returning resigns. Campaigns again after a
-   * term or an outage. The signal and the client's end abort the term's signal at once, and this call
-   * resolves once `work` has settled. Any other error of `work` during a valid term rejects it.
+   * term, an outage, a full quota or queue, a refused login and a missing permission. The signal and the
+   * client's end abort the term's signal at once, and this call resolves once `work` has settled.
+   *
+   * If `work` throws before it is asked to stop or hand over, its term is recorded as failed. An error during
+   * a valid term also rejects this call, unless it is one of this library's that may pass, as in an outage.
    */
   run(value: string, work: Work): Promise<void>;
   run(value: string, options: CandidateOptions, work: Work): Promise<void>;
@@ -76,10 +85,11 @@ export class Election {
     validate.options(options, CANDIDATE_OPTIONS);
 
     throwIfStopped([this.#holder.cluster.closing]);
-    await keepAlive(this.#campaign(this.#claim(value, options), stopsOf(options.signal), work));
+    const campaign = new Campaign(this.#holder, this.#claim(value, options), stopsOf(options.signal), work);
+    await keepAlive(campaign.run());
   }
 
-  /** Waits for one term, which the caller must release. Fails with `BusyError` after `waitMs`. */
+  /** Waits for one term, which the caller must `release` or `fail`. Rejects with `BusyError` after `waitMs`. */
   lead(value: string, options?: CandidateOptions & { waitMs?: number }): Promise<Held>;
   async lead(
     value: string,
@@ -111,46 +121,7 @@ export class Election {
       : { id: term.leader.id, value: term.value ?? "", token: BigInt(term.token) };
   }
 
-  async #campaign(claim: Claim, callerStops: Stops, work: Work): Promise<void> {
-    const stops = [...callerStops, this.#holder.cluster.closing];
-
-    for (let failures = 0; !isStopped(stops); failures++) {
-      let wasElected = false;
-      let wasToldToStop = false;
-      const serve = async (term: Held): Promise<void> => {
-        const elected = now();
-        wasElected = true;
-        try {
-          await work(term);
-        } finally {
-          wasToldToStop = !term.remainingMs || isStopped(stops);
-          if (now() - elected > STABLE_TERM_MS) failures = 0;
-        }
-      };
-
-      try {
-        await this.#holder.acquire(claim, undefined, stops, (granted) => {
-          granted.stopped.onSet(onAny(callerStops, () => granted.lose("the campaign was stopped")));
-          return runUnder(granted, serve);
-        });
-      } catch (error) {
-        if (isStopped(stops) && (!wasElected || error instanceof LostError)) return;
-        if (!wasToldToStop && !this.#isTemporary(error)) throw error;
-        this.#holder.cluster.settings.warn(`a campaign or term in ${this.name} has ended`, error);
-      }
-      await waitAny(stops, backoff(failures));
-    }
-  }
-
-  #isTemporary(error: unknown): boolean {
-    if (error instanceof UnavailableError || error instanceof OutcomeUnknownError) {
-      // Settings that have worked may work again, for example after a rotation of certificates.
-      return isOutage(error) || this.#holder.cluster.timeline.clusterId > 0n;
-    }
-    return error instanceof LostError || isRefusal(error, "STALE_TOKEN", "QUEUE_FULL");
-  }
-
-  #claim(value: string, options: CandidateOptions): Claim {
+  #claim(value: string, options: CandidateOptions): TermClaim {
     const candidate = validate.text("id", options.id ?? `${IDENTITY.host}-${IDENTITY.pid}`, 1, 128);
     const fields = {
       name: this.name,
@@ -160,13 +131,15 @@ export class Election {
     };
     const claim = { kind: "term", name: this.name, candidate } as const;
     // A null is refused, because it means "ineligible" as the result of a function.
-    const { rank = 0 } = options;
+    const { rank = 0, finalRank } = options;
     if (typeof rank !== "function") {
+      if (finalRank !== undefined) throw new TypeError("finalRank needs a function as rank");
       return { ...claim, fields: { ...fields, rank: validate.int64("rank", rank) } };
     }
 
     const read = validate.callback("rank", rank);
-    const liveRank = new LiveRank(this.#holder.cluster, this.name, candidate, read);
+    const readFinal = finalRank === undefined ? undefined : validate.callback("finalRank", finalRank);
+    const liveRank = new LiveRank(this.#holder.cluster, this.name, candidate, read, readFinal);
     return { ...claim, fields: { ...fields, live_rank: true }, liveRank };
   }
 }

@@ -85,6 +85,12 @@ export class Held implements AsyncDisposable {
     return wasValid;
   }
 
+  /** Works like `release`, and records a term as failed. `await using` cannot do so, as it sees no error. */
+  fail(): Promise<boolean> {
+    this.#acquisition.hasFailed = this.#acquisition.claim.kind === "term";
+    return this.release();
+  }
+
   /** Releases the grant, and throws `LostError` if it was lost or a closing has stopped its code. */
   async [Symbol.asyncDispose](): Promise<void> {
     if (this.#isReleased) return;
