@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import re
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from support import PATIENCE, background, eventually, is_free, post, run_program
@@ -221,6 +223,54 @@ def test_the_exit_waits_for_a_daemon_thread_in_its_grace_period(
 
 
 @only_real
+@pytest.mark.parametrize("loss", ["depose", "revoke"])
+@pytest.mark.parametrize("is_lost_first", [True, False])
+def test_a_lost_grant_does_not_delay_the_exit(
+    endpoints: str, name: str, loss: str, is_lost_first: bool
+) -> None:
+    source = f"""
+        import sys, threading, tenure
+        db = tenure.Client()
+        tenure._holder.holder.CLOSE_GRACE = 0.1
+        may_exit = threading.Event()
+        def lead(term):
+            if {is_lost_first}:
+                db.kv.put(sys.argv[1], "")
+                term.lost.wait()
+            may_exit.set()
+            term.lost.wait()
+            if not {is_lost_first}:
+                db.kv.put(sys.argv[1], "")
+            threading.Event().wait()
+        threading.Thread(target=db.election(sys.argv[1]).run, args=[lead], daemon=True).start()
+        may_exit.wait()
+        db.shutdown(600)
+    """
+    running = background(run_program, source, name)
+    with Client(endpoints) as db:
+        eventually(lambda: db.kv.get(name))
+
+    term = post("/v1/elections/leader", name=name)["term"]
+    if loss == "depose":
+        post("/v1/elections/depose", name=name, token=term["token"])
+    else:
+        post("/v3/lease/revoke", ID=term["leader"]["session_id"])
+    running.result(PATIENCE)
+
+
+def test_a_job_that_a_leader_has_started_keeps_its_grace(db: Client, other: Client, name: str) -> None:
+    def job(held: Locked, _run: Run) -> None:
+        db.shutdown(LONG)
+        assert term.lost.wait(PATIENCE)
+        with db.lock(f"{name}/inner"):
+            held.check()
+
+    with pytest.raises(Lost, match="closed"), db.election(name).lead() as term:
+        db.lock(name).once(job, per=3600)
+    assert other.lock(name).last_run().state == "succeeded"
+
+
+@only_real
 def test_a_signal_handler_returns_although_it_blocks_the_log(endpoints: str, name: str) -> None:
     source = """
         import logging, signal, sys, threading, tenure
@@ -296,3 +346,10 @@ def test_a_thread_returns_its_result_and_obeys_hold_at_most(endpoints: str, othe
             assert other.lock(name).inspect().holders
 
     asyncio.run(main())
+
+
+def test_the_rolling_restarts_run_the_server_of_the_readme() -> None:
+    tests = Path(__file__).parent
+    blocks = re.findall(r"```python\n(.*?)```", (tests.parent / "README.md").read_text(), re.DOTALL)
+    [server] = [block for block in blocks if "uvicorn" in block]
+    assert (tests / "rolling/orders.py").read_text().endswith(server)

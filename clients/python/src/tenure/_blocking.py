@@ -234,13 +234,13 @@ def _close_at_exit() -> None:
     """Release what the clients of this process hold, so that nobody has to wait for it to expire."""
     running = set(threading.enumerate()) - {threading.current_thread()}
 
-    async def finish_shutdowns() -> None:
+    async def close_all() -> None:
         # Daemon threads keep the rest of a grace period.
         for scope in _scope.live.copy():
             if scope.cluster.loop is asyncio.get_running_loop() and scope.shutdown.begun.reason:
                 await scope.shutdown.wait_for_threads(running)
 
-    async def close_all() -> None:
+        _loop.exiting.set("exiting")
         scopes = [scope for scope in _scope.live.copy() if scope.cluster.loop is asyncio.get_running_loop()]
         for session in [session for scope in scopes for session in scope.sessions]:
             for acquisition in session.acquisitions:
@@ -257,8 +257,6 @@ def _close_at_exit() -> None:
             scope.is_retired = True
 
     if _loop.is_started():
-        run(finish_shutdowns())
-        _loop.exiting.set("exiting")
         run(close_all())
 
 
@@ -309,7 +307,7 @@ class Registered:
         `False` or takes longer than `timeout` seconds. After so many `failures` in a row, the instance is
         sent no more work. If it is not registered yet, it is sent none until a check has passed.
         """
-        check = Check(_loop.to_blocking(function, to_seconds(timeout)), every, timeout, failures)
+        check = Check(function, every, timeout, failures)
         call(lambda: self._registered._use(check))
         return self
 

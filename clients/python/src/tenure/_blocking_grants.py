@@ -14,12 +14,11 @@ from ._callbacks import threaded
 from ._clock import Duration, to_seconds
 from ._holder.acquisition import Acquisition
 from ._latch import schedule
-from ._loop import call, can_run, end_daemon_at_exit, run, to_blocking
+from ._loop import call, can_run, end_daemon_at_exit, run
 from ._recipes.election import Retry
 from ._recipes.held import Block, Holding, enclosing, find_block, innermost, refusal_for
 from ._recipes.once import OnceResult, check_function
 from ._recipes.once_record import Run
-from ._recipes.rank import FINAL_READING_MAX, interval_of
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Busy, Error, Lost
 
@@ -251,15 +250,11 @@ class Lock(_Holding[Locked]):
 
                 is_complete = True
                 run(job.finish(grant, None))
-        except Lost:
+        except (Lost, Busy):
             # A loss while the result is recorded does not change the result.
-            if not is_complete:
+            if not (is_complete or job.is_skipped):
                 raise
-        except Busy:
-            if not job.is_skipped:
-                raise
-            return OnceResult(False, job.run)
-        return OnceResult(True, job.run, value)
+        return OnceResult(is_complete, job.run, value if is_complete else None)
 
     def last_run(self) -> Run | None:
         """Return the latest run that `once` has recorded, or `None`."""
@@ -311,7 +306,7 @@ class Election:
         After `wait` seconds, the candidate withdraws and raises `Busy`. The other arguments are those
         of `tenure.aio.Election.lead`.
         """
-        return Candidacy(self._candidacy(value, wait=wait, **candidate), Term)
+        return Candidacy(self._election.lead(value, wait=wait, **candidate), Term)
 
     def run(self, lead: Callable[[Term], object], value: str = "", **candidate: Any) -> None:
         """Call `lead` for each term, until `stop` or the client's end. Returning from it resigns.
@@ -319,7 +314,7 @@ class Election:
         The other arguments are those of `lead`. `tenure.aio.Election.run` says after which errors the
         candidate stands again. Any other exception of the function is raised, and records the term as failed.
         """
-        source = self._candidacy(value, **candidate)
+        source = self._election.lead(value, **candidate)
         candidacy = Candidacy(source, Term)
         retry = call(lambda: Retry(source))
         while retry.begin():
@@ -345,13 +340,6 @@ class Election:
         After a restore of the cluster, continue from its current term, whose epoch may be smaller.
         """
         return Feed(self._election.observe)
-
-    def _candidacy(self, value: str, **candidate: Any) -> aio.Candidacy:
-        if callable(rank := candidate.get("rank")):
-            candidate["rank"] = to_blocking(rank, interval_of(self._election._scopes.ttl))
-        if callable(final_rank := candidate.get("final_rank")):
-            candidate["final_rank"] = to_blocking(final_rank, FINAL_READING_MAX)
-        return self._election.lead(value, **candidate)
 
 
 def call_to_completion(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

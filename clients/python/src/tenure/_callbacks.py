@@ -6,8 +6,7 @@ import asyncio
 import contextvars
 import inspect
 import logging
-from collections.abc import Awaitable
-from typing import Any, Callable
+from typing import Callable
 
 from . import _threads
 from ._latch import Latch
@@ -45,7 +44,7 @@ def threaded(callback: Callable[..., object]) -> Callable[..., None]:
         try:
             result = callback(*args)
             if inspect.isawaitable(result):
-                asyncio.run(_awaited(result))
+                asyncio.run(asyncio.wait_for(result, None))
         except Exception:
             log.exception("callback %r failed", callback)
         finally:
@@ -65,7 +64,3 @@ def threaded(callback: Callable[..., object]) -> Callable[..., None]:
         previous.on_set(lambda _: deliver(lambda: start(args, done)))
 
     return enqueue
-
-
-async def _awaited(result: Awaitable[Any]) -> None:
-    await result

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
 import sys
 import threading
@@ -115,19 +114,6 @@ def run(
     if isinstance(outcome.exception(), Error):
         end_daemon_at_exit()
     return outcome.result()
-
-
-def to_blocking(function: Callable[..., Any], timeout: float) -> Callable[..., Any]:
-    """Return a function that calls `function`, and awaits its result for up to `timeout` seconds."""
-
-    def complete(*args: object) -> Any:
-        result = function(*args)
-        if inspect.isawaitable(result):
-            # A coroutine that blocks must not run on the loop that renews the sessions.
-            return run(asyncio.wait_for(result, timeout), thread="tenure-checks")
-        return result
-
-    return complete
 
 
 def end_daemon_at_exit() -> None:

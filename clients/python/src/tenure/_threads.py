@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import importlib
+import os
 import sys
 import threading
 import weakref
@@ -59,35 +58,6 @@ def courier() -> Courier:
     return lambda function: hub.loop.run_callback_threadsafe(gevent.spawn, function)
 
 
-def call(name: str, function: Callable[[], Any], deliver: Courier) -> asyncio.Future[Any]:
-    """Call a function that may block, in a thread that does not outlive the program."""
-    loop = asyncio.get_running_loop()
-    ended: asyncio.Future[Any] = loop.create_future()
-
-    def finish(result: Any, error: Exception | None) -> None:
-        if ended.cancelled():
-            return
-        if error is None:
-            ended.set_result(result)
-        else:
-            ended.set_exception(error)
-
-    def work() -> None:
-        result = None
-        failure: Exception | None = None
-        try:
-            result = function()
-        except StopIteration:
-            # A future rejects this exception, and would never be done.
-            failure = RuntimeError("the function raised StopIteration")
-        except Exception as error:
-            failure = error
-        # Nobody waits for it after the loop's end.
-        with contextlib.suppress(RuntimeError):
-            loop.call_soon_threadsafe(finish, result, failure)
-
-    try:
-        deliver(lambda: start(name, work))
-    except RuntimeError as error:
-        ended.set_exception(error)
-    return ended
+def home() -> object:
+    """Return what the caller's threads depend on: the process and, under gevent, the hub."""
+    return os.getpid(), sys.modules["gevent"].get_hub() if _is_patched() else None

@@ -75,6 +75,7 @@ class Acquisition(abc.ABC):
         self.cancel_delay = 0.0
         #: The application released the grant while it was valid.
         self.is_released = False
+        self._is_revoked = False
         #: The note for a term whose work has failed. The server must get it before the acquisition ends.
         self.failure = ""
 
@@ -128,6 +129,11 @@ class Acquisition(abc.ABC):
         is_enclosed = any(outer.is_running for outer in self.around)
         is_kept = self.acquirer is not None and self._is_shutting_down and bool(self.session.remaining)
         return self.is_running or ((is_enclosed or is_kept) and not self.stopped.reason)
+
+    @property
+    def may_have_successor(self) -> bool:
+        """Whether the grant was lost, and not only given up by the application."""
+        return self._is_revoked or not self.session.remaining or _clock.now() >= self.limit
 
     @property
     def _is_shutting_down(self) -> bool:
@@ -355,6 +361,7 @@ class Acquisition(abc.ABC):
         self._tasks.append(self.cluster.spawn(work))
 
     def _revoke(self, reason: str) -> None:
+        self._is_revoked = True
         if not self.loss.reason:
             self.loss.set(reason)
             log.warning("%s with token %d is lost: %s", self.subject, self.token, reason)

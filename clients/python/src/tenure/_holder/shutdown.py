@@ -95,8 +95,12 @@ class Shutdown:
 
     async def _wait_for_work(self, ignored: Container[object], overrun: float, *stops: Latch) -> None:
         """Wait until only the `ignored` threads and tasks work, or `overrun` seconds after `stop_at`."""
+        lost_at = math.inf
         while work := [grant for grant in self.work() if grant.acquirer not in ignored]:
-            left = self.stop_at + overrun - _clock.now()
+            # Lost grants get no grace.
+            if all(grant.may_have_successor for grant in work):
+                lost_at = min(lost_at, _clock.now())
+            left = min(self.stop_at, lost_at) + overrun - _clock.now()
             if left <= 0 or any(stop.reason for stop in stops):
                 return
             await wait_any(work[0].stopped, *stops, timeout=min(left, _clock.TICK))

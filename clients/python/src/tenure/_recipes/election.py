@@ -117,7 +117,7 @@ class Election:
 
         If `rank` is a function, it is called every third of the TTL while the candidate waits, and
         twice a second during a vacancy. If it returns `None`, raises an exception or takes longer than
-        a third of the TTL, the candidate is ineligible. Unless it is a coroutine, it runs in a thread.
+        a third of the TTL, the candidate is ineligible. Unless it is a coroutine, it keeps one thread.
         A warning is logged once if a call takes more than half of the election's settling period.
 
         An election with a quorum waits for final ranks. `final_rank` receives the ended epoch, stops
@@ -395,6 +395,7 @@ class _Campaign(Acquisition):
             return await self._stand(give_up)
 
         live_rank = self._live_rank
+        self.stopped.on_set(lambda _: live_rank.worker.rest())
         taken = _clock.now()
         timeout = min(interval_of(self.session.deadline.ttl), max(give_up - taken, _FIRST_READING_MIN))
         first = await live_rank.read(timeout)

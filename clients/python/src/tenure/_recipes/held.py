@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import abc
 import asyncio
+import contextlib
 import contextvars
+import sys
 from typing import Any, Callable, Generic, TypeVar
 
 from .._holder.acquisition import Acquisition
@@ -71,8 +73,11 @@ class Held:
         thread.add_done_callback(acquisition.threads.discard)
 
         while not thread.done():
+            # Without a shield, anyio would repeat its cancellation in every iteration of the loop.
+            anyio = cancellation and sys.modules.get("anyio")
             try:
-                await asyncio.wait([thread])
+                with anyio.CancelScope(shield=True) if anyio else contextlib.nullcontext():
+                    await asyncio.wait([thread])
             except asyncio.CancelledError as error:
                 cancellation = error
 

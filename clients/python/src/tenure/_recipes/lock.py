@@ -164,15 +164,11 @@ class Lock(Holding[Locked]):
 
                 is_complete = True
                 await job.finish(grant, None)
-        except Lost:
+        except (Lost, Busy):
             # A loss while the result is recorded does not change the result.
-            if not is_complete:
+            if not (is_complete or job.is_skipped):
                 raise
-        except Busy:
-            if not job.is_skipped:
-                raise
-            return OnceResult(False, job.run)
-        return OnceResult(True, job.run, value)
+        return OnceResult(is_complete, job.run, value if is_complete else None)
 
     async def last_run(self) -> Run | None:
         """Return the latest run that `once` has recorded, or `None`."""

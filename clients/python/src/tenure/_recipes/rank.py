@@ -5,21 +5,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
-import inspect
 import itertools
 import math
 import operator
 from collections.abc import Awaitable
 from typing import Any, Callable, Optional, Union
 
-from .. import _clock, _threads
+from .. import _clock
 from .._callbacks import log
 from .._connection.responses import Message
 from .._holder.acquisition import Acquisition
-from .._latch import Latch, ignore_error, wait_any
+from .._latch import Interrupted, Latch, wait_any
 from .._warnings import warn
+from .._worker import Worker
 from ..errors import Error
 
 RankFunction = Callable[[], Union[int, Awaitable[Optional[int]], None]]
@@ -53,35 +52,28 @@ class LiveRank:
         self._election = election
         self._function = function
         self._final = final
-        self._deliver = _threads.courier()
-        #: The latest call of either function. A thread, or a coroutine's cleanup, outlasts its reading.
-        self._latest_call: asyncio.Future[Any] | None = None
+        self.worker = Worker()
         self._is_failing = False
         self._was_too_slow = False
         #: The latest update got no response, so it may have been applied, or may be later.
         self._is_in_doubt = False
 
-    async def read(self, timeout: float) -> int | None:
+    async def read(self, timeout: float, final: RankFunction | None = None) -> int | None:
         """Take a reading. Return `None` if the function declines, fails or exceeds `timeout` seconds."""
-        return await self._read(self._function, "rank", timeout)
-
-    async def _read(self, function: RankFunction, kind: str, timeout: float) -> int | None:
-        call = asyncio.ensure_future(self._call(function))
-        call.add_done_callback(ignore_error)
         try:
-            done, _ = await asyncio.wait({call}, timeout=timeout)
-        finally:
-            call.cancel()
-
-        if done and not call.cancelled() and call.exception() is None:
+            result = await self.worker.call(final or self._function, timeout)
+            reading = None if result is None else _to_rank(result)
+        except Interrupted:
+            cause = f"has not returned after {timeout:.1f} s"
+        except Exception as error:
+            cause = f"failed with {error!r}"
+        else:
             self._is_failing = False
-            return call.result()
+            return reading
 
         if not self._is_failing:
             self._is_failing = True
-            cause = f"has not returned after {timeout:.1f} s"
-            if done:
-                cause = "was cancelled" if call.cancelled() else f"failed with {call.exception()!r}"
+            kind = "final rank" if final else "rank"
             warn(f"ineligible in election {self._election}: the {kind} function {cause}")
         return None
 
@@ -132,7 +124,7 @@ class LiveRank:
     async def _read_final(self, ended_epoch: int, interval: float) -> int | None:
         if self._final is None:
             return await self.read(interval)
-        return await self._read(functools.partial(self._final, ended_epoch), "final rank", FINAL_READING_MAX)
+        return await self.read(FINAL_READING_MAX, functools.partial(self._final, ended_epoch))
 
     async def _read_ordinary(self, campaign: Acquisition, interval: float) -> int | None:
         began = _clock.now()
@@ -159,25 +151,6 @@ class LiveRank:
                 f"reading the rank for election {self._election} took {took:.1f}s, so an outdated rank may"
                 f" decide; run `tenure policy election {self._election} --settle {needed}s`"
             )
-
-    async def _call(self, function: RankFunction) -> int | None:
-        # A call of another loop, as before a fork, would never be reported as done.
-        earlier = self._latest_call
-        if earlier is not None and not earlier.done() and earlier.get_loop() is asyncio.get_running_loop():
-            raise TimeoutError("its previous call has not returned")
-
-        result = function() if inspect.iscoroutinefunction(function) else await self._call_in_thread(function)
-        if inspect.isawaitable(result):
-            self._latest_call = asyncio.current_task()
-            result = await result
-        return None if result is None else _to_rank(result)
-
-    async def _call_in_thread(self, function: RankFunction) -> Any:
-        self._latest_call = call = _threads.call("tenure-rank", function, self._deliver)
-        call.add_done_callback(ignore_error)
-        # Unlike `await call`, this does not mark the call as done if the reading is cancelled.
-        await asyncio.wait({call})
-        return call.result()
 
     async def _update(
         self, campaign: Acquisition, identity: Message, reading: int | None, ended_epoch: int | None
