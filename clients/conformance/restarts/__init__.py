@@ -1,1 +1,1 @@
-"""Rolling restarts of real applications during their jobs."""
+"""Rolling restarts of real applications during their jobs and requests."""

@@ -1,80 +1,47 @@
-"""Replaces the Go or Python process that runs a job, and checks that each job succeeds exactly once."""
+"""Restarts applications one instance at a time, and checks that none of their work fails."""
 
 from __future__ import annotations
 
 import argparse
-import secrets
-import subprocess
 import sys
 import tempfile
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import tenure
 
-HERE = Path(__file__).resolve().parent
-TIMEOUT_S = 60
+from . import jobs, services
+
+TESTS = {**dict.fromkeys(jobs.APPLICATIONS, jobs.run), **dict.fromkeys(services.APPLICATIONS, services.run)}
 
 
-def wait_for_start(log: Path, slot: int) -> int:
-    """Return the process that has started a slot."""
-    give_up = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < give_up:
-        _, _, rest = log.read_text().partition(f"start {slot} ")
-        if "\n" in rest:
-            return int(rest.split()[0])
-        time.sleep(0.05)
-    raise TimeoutError(f"{log.stem}: no instance started slot {slot}")
-
-
-def deploy(db: tenure.Client, command: list[str], log: Path, count: int) -> None:
-    name = f"restarts/{secrets.token_hex(4)}"
-    instances: dict[int, subprocess.Popen[bytes]] = {}
-    expected: list[str] = []
-    now = int(time.time())
-
-    try:
-        for slot in range(now - count, now):
-            while len(instances) < 2:
-                with log.open("a") as output:
-                    instance = subprocess.Popen([*command, name], stdout=output)
-                instances[instance.pid] = instance
-
-            db.kv.put(name, str(slot))
-            pid = wait_for_start(log, slot)
-            instances[pid].terminate()
-            code = instances[pid].wait(TIMEOUT_S)
-            del instances[pid]
-
-            expected += [f"start {slot} {pid}", f"end {slot} {pid}"]
-            events = log.read_text().splitlines()
-            run = db.lock(name).last_run()
-            if code or events != expected or not run or (run.state, run.attempt) != ("succeeded", 1):
-                raise AssertionError(f"{log.stem}: exit code {code}, last events {events[-4:]}, record {run}")
-    finally:
-        for instance in instances.values():
-            instance.kill()
-            instance.wait()
-    print(f"{log.stem}: {count} restarts without an overlap, a repetition or a failure")
+def passes(name: str, count: int) -> bool:
+    """Test one application, and print the end of its logs if it fails."""
+    with tempfile.TemporaryDirectory() as home, tenure.Client() as db:
+        try:
+            TESTS[name](db, name, Path(home), count)
+        except Exception as error:
+            for log in sorted(Path(home).glob("*.log")):
+                tail = log.read_text(errors="replace").splitlines()[-20:]
+                print(f"== {name}/{log.name}", *tail, sep="\n", file=sys.stderr)
+            print(f"{name} failed: {type(error).__name__}: {error}", file=sys.stderr)
+            return False
+    return True
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="restarts", description=__doc__)
-    parser.add_argument("--count", type=int, default=20, help="restarts for each language (20)")
-    count = parser.parse_args().count
+    parser.add_argument("--count", type=int, default=10, help="restarts of each application (10)")
+    parser.add_argument("applications", nargs="*", help=f"any of {', '.join(TESTS)} (the first two)")
+    options = parser.parse_args()
+    if unknown := set(options.applications) - TESTS.keys():
+        parser.error(f"unknown application {min(unknown)}; choose from {', '.join(TESTS)}")
 
-    with tempfile.TemporaryDirectory() as home, tenure.Client() as db, ThreadPoolExecutor() as pool:
-        build = ["go", "build", "-buildvcs=false", f"-o={home}/go", "./internal/restarted"]
-        subprocess.run(build, cwd=HERE.parents[1] / "go", check=True)
-
-        commands = {"go": [f"{home}/go"], "python": [sys.executable, str(HERE / "application.py")]}
-        runs = [pool.submit(deploy, db, commands[one], Path(home, f"{one}.log"), count) for one in commands]
-        failures = [failure for run in runs if (failure := run.exception())]
-
-    for failure in failures:
-        print(failure, file=sys.stderr)
-    return int(bool(failures))
+    with ThreadPoolExecutor(max_workers=2) as pool:
+        runs = [
+            pool.submit(passes, name, options.count) for name in options.applications or jobs.APPLICATIONS
+        ]
+    return int(not all(run.result() for run in runs))
 
 
 if __name__ == "__main__":
