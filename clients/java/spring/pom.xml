@@ -179,7 +179,7 @@
               <java>
                 <includes combine.children="append">
                   <include>example/src/**/*.java</include>
-                  <include>tests/*.java</include>
+                  <include>tests/**/*.java</include>
                 </includes>
               </java>
             </configuration>

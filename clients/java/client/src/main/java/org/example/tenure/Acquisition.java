@@ -33,9 +33,13 @@ final class Acquisition {
   /** It is for a term, or for work inside one, which the end of that term interrupts too. */
   final boolean isLeading;
 
+  volatile boolean isLifelong;
+  volatile boolean isFinished;
+
   /** Has a permit when a waiter should repeat its request. */
   final Semaphore news = new Semaphore(0);
 
+  private final List<Acquisition> enclosing;
   private final AtomicInteger pendingSignals = new AtomicInteger();
 
   // Only the requesting thread writes these, before it hands out the grant.
@@ -57,8 +61,7 @@ final class Acquisition {
   private String failure = "";
 
   private Stop stop = Stop.NONE;
-  private boolean isRunning;
-  private volatile boolean isFinished;
+  private volatile boolean isRunning;
   private @Nullable Thread runner;
   private volatile boolean hasInterrupted;
 
@@ -66,11 +69,11 @@ final class Acquisition {
     this.session = session;
     this.claim = claim;
     this.ticket = ticket;
-    isLeading =
-        claim.isTerm()
-            || Holder.enclosing().stream()
-                .anyMatch(
-                    outer -> outer.isLeading && outer.session.cluster.equals(session.cluster));
+    enclosing =
+        Holder.enclosing().stream()
+            .filter(outer -> outer.session.cluster.equals(session.cluster))
+            .toList();
+    isLeading = claim.isTerm() || enclosing.stream().anyMatch(outer -> outer.isLeading);
   }
 
   /** Sends the request. Returns a valid grant, or null if it is queued or, without a wait, busy. */
@@ -215,24 +218,26 @@ final class Acquisition {
     }
   }
 
-  /**
-   * Declares a job complete. Throws if it was asked to stop, because code that obeys an interrupt
-   * may restore the flag, and then looks like code that has finished.
-   */
-  void completeJob() {
-    synchronized (session) {
-      if (stop == Stop.REQUESTED) {
-        stop = Stop.NOTICED;
-      }
-      complete();
-    }
-  }
-
   /** Returns whether code runs under the grant, and has no reason to stop. */
   boolean isUndisturbed() {
     synchronized (session) {
       return isRunning && !mustStop();
     }
+  }
+
+  /** Returns whether code runs under the grant, and has lost neither it nor an enclosing one. */
+  boolean hasGrace() {
+    return isRunning()
+        && remaining() > 0
+        && enclosing.stream().allMatch(outer -> !outer.isRunning() || outer.remaining() > 0);
+  }
+
+  /** Returns whether another thread works under the grant, and can be expected to release it. */
+  boolean isBusy() {
+    return isRunning()
+        && !isLifelong
+        && requester.isAlive()
+        && !requester.equals(Thread.currentThread());
   }
 
   /** Returns whether a request to stop may have cut the work short. */
@@ -260,9 +265,7 @@ final class Acquisition {
   }
 
   boolean isRunning() {
-    synchronized (session) {
-      return isRunning;
-    }
+    return isRunning;
   }
 
   boolean hasToken(long wanted) {
@@ -279,10 +282,6 @@ final class Acquisition {
   /** Returns whether the attached code has consumed the library's interrupt. */
   synchronized boolean hasTakenInterrupt() {
     return hasInterrupted && runner != null && !runner.isInterrupted();
-  }
-
-  boolean isFinished() {
-    return isFinished;
   }
 
   void checkNotLost() {

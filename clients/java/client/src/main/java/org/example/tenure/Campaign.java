@@ -38,7 +38,7 @@ final class Campaign {
   }
 
   boolean isStopped() {
-    return isStopped || holder.isClosed();
+    return isStopped || holder.hasLeftElections();
   }
 
   /** Runs the task in each term. Throws its exception, or an error that no operator can repair. */
@@ -99,15 +99,10 @@ final class Campaign {
 
   private <E extends Exception> void serve(Held term, Task<E> task) throws E, InterruptedException {
     try {
-      holder.<Boolean, E>run(
-          term,
-          held -> {
-            task.run(held);
-            return true;
-          });
+      holder.runTask(term, task);
     } catch (LostException | StaleException e) {
       // A guard can fail before the news of the loss has arrived.
-      if (!holder.isClosed()) {
+      if (!holder.hasLeftElections()) {
         Log.warning("campaigning again: " + e.getMessage());
       }
     }

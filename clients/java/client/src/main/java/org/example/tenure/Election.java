@@ -117,7 +117,7 @@ public final class Election {
   public <E extends Exception> void run(String value, Task<E> task) throws E, InterruptedException {
     Objects.requireNonNull(task, "task");
     Claim claim = claim(value);
-    if (holder.isClosed()) {
+    if (holder.hasLeftElections()) {
       throw new IllegalStateException(Cluster.CLOSED);
     }
 

@@ -5,6 +5,7 @@ import java.util.Deque;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.locks.ReentrantLock;
+import java.util.function.Predicate;
 import org.jspecify.annotations.Nullable;
 
 /**
@@ -26,6 +27,7 @@ final class Holder {
 
   private volatile @Nullable Session session;
   private volatile boolean isClosed;
+  private volatile boolean hasLeftElections;
 
   Holder(Cluster cluster, long ttl) {
     this.cluster = cluster;
@@ -41,10 +43,16 @@ final class Holder {
     return isClosed;
   }
 
+  boolean hasLeftElections() {
+    return hasLeftElections || isClosed;
+  }
+
   /** Returns whether a thread may make a request, which during a shutdown only running work may. */
   boolean admits(Claim claim, Thread thread) {
     Session current = session;
-    return !isClosed || (!claim.isTerm() && current != null && current.hasWorkOn(thread));
+    return claim.isTerm()
+        ? !hasLeftElections()
+        : !isClosed || (current != null && current.hasWorkOn(thread));
   }
 
   /** Returns the session, and opens one if there is none or it is lost. */
@@ -123,17 +131,32 @@ final class Holder {
     return result;
   }
 
-  List<Acquisition> acquisitions() {
-    return sessions.stream().flatMap(one -> one.acquisitions().stream()).toList();
+  <E extends Exception> void runTask(Held held, Task<E> task) throws E, InterruptedException {
+    this.<Boolean, E>run(
+        held,
+        same -> {
+          task.run(held);
+          return true;
+        });
+  }
+
+  List<Acquisition> acquisitions(Predicate<Acquisition> selection) {
+    return sessions.stream().flatMap(one -> one.acquisitions().stream()).filter(selection).toList();
   }
 
   void refuseNewWork() {
     isClosed = true;
-    sessions.forEach(Session::stopLeadersAndWaiters);
+    leaveElections();
+    stop(one -> !one.isRunning() && !one.session.hasWorkOn(one.requester));
   }
 
-  void stopAllWork() {
-    sessions.forEach(Session::stopAll);
+  void leaveElections() {
+    hasLeftElections = true;
+    stop(one -> one.isLeading);
+  }
+
+  void stop(Predicate<Acquisition> selection) {
+    sessions.forEach(one -> one.stop(selection));
   }
 
   /** Closes the session, including one that a refused waiter is just opening. */

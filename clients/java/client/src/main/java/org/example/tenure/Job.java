@@ -141,7 +141,10 @@ public final class Job {
     try {
       held.acquisition.checkNotLost();
       body.run(held, new Run(Instant.ofEpochSecond(run.number("slot")), run.number("attempt")));
-      held.acquisition.completeJob();
+
+      // Code that obeys an interrupt may restore the flag, so any request to stop counts as heard.
+      held.acquisition.mayContinue();
+      held.acquisition.complete();
       return true;
     } catch (Exception | Error e) {
       String error = e.toString();

@@ -88,7 +88,7 @@ public final class LeaderLatch implements AutoCloseable {
    * one at the start. A latch that was closed or has given up can be started again.
    */
   public synchronized void start() {
-    if (holder.isClosed()) {
+    if (holder.hasLeftElections()) {
       throw new IllegalStateException(Cluster.CLOSED);
     }
     if (isStarted) {
@@ -122,7 +122,7 @@ public final class LeaderLatch implements AutoCloseable {
 
   /** Returns the term, with its token and guard, while this candidate {@link #isLeader leads}. */
   public Optional<Held> term() {
-    return Optional.ofNullable(term).filter(held -> !holder.isClosed() && held.isValid());
+    return Optional.ofNullable(term).filter(held -> !holder.hasLeftElections() && held.isValid());
   }
 
   /**

@@ -104,11 +104,7 @@ public final class Lock {
    */
   public <E extends Exception> void run(Task<E> task) throws E, InterruptedException {
     Objects.requireNonNull(task, "task");
-    this.<Boolean, E>call(
-        held -> {
-          task.run(held);
-          return true;
-        });
+    holder.runTask(acquire(), task);
   }
 
   /**

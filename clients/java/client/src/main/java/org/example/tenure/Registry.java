@@ -67,10 +67,7 @@ final class Registry {
     List<CompletableFuture<Void>> removals;
     synchronized (this) {
       isClosed = true;
-      removals =
-          registrations.stream()
-              .map(one -> CompletableFuture.runAsync(one::close, Threads::start))
-              .toList();
+      removals = registrations.stream().map(one -> Threads.run(one::close)).toList();
     }
     removals.forEach(CompletableFuture::join);
   }

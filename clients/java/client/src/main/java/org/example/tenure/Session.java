@@ -15,6 +15,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Predicate;
 import org.jspecify.annotations.Nullable;
 
 /**
@@ -188,18 +189,9 @@ final class Session {
         .anyMatch(one -> one.requester.equals(thread) && !one.isLeading && one.isUndisturbed());
   }
 
-  /** Stops the leaders, and the waiters that are not part of running work. */
-  synchronized void stopLeadersAndWaiters() {
-    for (Acquisition one : acquisitions()) {
-      if (one.isLeading || !(one.isRunning() || hasWorkOn(one.requester))) {
-        one.requestStop();
-      }
-    }
-  }
-
-  /** Stops all acquisitions in one step, so that no work gets a further grant in between. */
-  synchronized void stopAll() {
-    acquisitions().forEach(Acquisition::requestStop);
+  /** Stops acquisitions in one step, so that no work gets a further grant in between. */
+  synchronized void stop(Predicate<Acquisition> selection) {
+    acquisitions().stream().filter(selection).forEach(Acquisition::requestStop);
   }
 
   boolean hasRunningCode() {
@@ -290,7 +282,7 @@ final class Session {
 
   private boolean isFinished(long acquisitionId) {
     Acquisition acquisition = acquisitions.get(acquisitionId);
-    return acquisition == null || acquisition.isFinished();
+    return acquisition == null || acquisition.isFinished;
   }
 
   private synchronized void apply(Json news) {

@@ -1,8 +1,8 @@
 package org.example.tenure;
 
 import java.util.List;
-import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Predicate;
 
 /**
  * The end of a client's work, as in "Shutting down" of docs/internals/holder-protocol.md. One
@@ -24,28 +24,33 @@ final class Shutdown {
     this.registry = registry;
   }
 
+  /** Takes the steps that refuse no lock. Later work is not waited for, as it may never pause. */
+  void stopWork(double graceSeconds) {
+    holder.leaveElections();
+    registry.drain(graceSeconds);
+
+    List<Acquisition> work = holder.acquisitions(Acquisition::isBusy);
+    awaitReturn(work::contains, Limit.after(graceSeconds).interruptibly());
+    holder.stop(work::contains);
+    awaitRelease(work::contains, Limit.after(STOP_SECONDS));
+  }
+
   /** Begins or hastens the shutdown, and waits for it within its limit. */
   void run(double graceSeconds) {
     begin(graceSeconds);
 
     // The caller's own code cannot return before this call does, and its interrupt may be ours.
     List<Acquisition> own = Holder.enclosing();
-    if (own.isEmpty() && !awaitReturn(own, grace().interruptibly())) {
+    if (own.isEmpty() && !awaitReturn(any -> true, grace().interruptibly())) {
       shortenGrace(0);
     }
     stopAfterGrace(own);
 
-    if (firstRunning(List.of()).isEmpty()) {
+    if (holder.acquisitions(Acquisition::isRunning).isEmpty()) {
       closed.join();
     } else if (isGraceOver()) {
       Log.warning("the client stays open until the code under its grants has returned");
     }
-  }
-
-  /** Runs a step as soon as no work, instance or session is left, which may be now. */
-  @SuppressWarnings("FutureReturnValueIgnored") // Nothing waits for the step.
-  void afterwards(Runnable step) {
-    closed.thenRun(step);
   }
 
   private synchronized void begin(double graceSeconds) {
@@ -64,50 +69,44 @@ final class Shutdown {
   private void closeAfterWork() {
     try {
       stopAfterGrace(List.of());
-      for (Acquisition work : holder.acquisitions()) {
+      for (Acquisition work : holder.acquisitions(Acquisition::isRunning)) {
         Limit.until(() -> !work.isRunning() || work.session.isLost()).await(work.ended::await);
       }
 
       registry.close();
       holder.closeSession();
     } finally {
+      holder.cluster.close();
       closed.complete(null);
     }
   }
 
   /** Asks the work that outlasts the grace period to stop, and waits briefly for the releases. */
   private void stopAfterGrace(List<Acquisition> own) {
-    awaitReturn(own, grace());
+    Predicate<Acquisition> others = one -> !own.contains(one);
+    awaitReturn(others, grace());
     if (own.isEmpty() || isGraceOver()) {
-      holder.stopAllWork();
+      holder.stop(any -> true);
     }
-
-    Limit limit = Limit.after(STOP_SECONDS).notAfter(stopAt + STOP_SECONDS);
-    for (Acquisition acquisition : holder.acquisitions()) {
-      if (!own.contains(acquisition)) {
-        limit.await(acquisition.ended::await);
-      }
-    }
+    awaitRelease(others, Limit.after(STOP_SECONDS).notAfter(stopAt + STOP_SECONDS));
   }
 
-  /** Returns whether all other work, which may take further locks, returned before the limit. */
-  private boolean awaitReturn(List<Acquisition> own, Limit limit) {
+  private void awaitRelease(Predicate<Acquisition> selection, Limit limit) {
+    holder.acquisitions(selection).forEach(one -> limit.await(one.ended::await));
+  }
+
+  /** Returns whether the work, which may take further locks, returned or was lost in time. */
+  private boolean awaitReturn(Predicate<Acquisition> selection, Limit limit) {
     while (true) {
-      Optional<Acquisition> next = firstRunning(own);
+      List<Acquisition> next = holder.acquisitions(selection.and(Acquisition::hasGrace));
       if (next.isEmpty() || limit.isReached()) {
         return next.isEmpty();
       }
 
       // During an outage, the confirmation of the release comes long after the return.
-      Acquisition work = next.get();
-      limit.or(() -> !work.isRunning()).await(work.ended::await);
+      Acquisition work = next.get(0);
+      limit.or(() -> !work.hasGrace()).await(work.ended::await);
     }
-  }
-
-  private Optional<Acquisition> firstRunning(List<Acquisition> except) {
-    return holder.acquisitions().stream()
-        .filter(acquisition -> acquisition.isRunning() && !except.contains(acquisition))
-        .findFirst();
   }
 
   private Limit grace() {

@@ -120,8 +120,9 @@ public final class Tenure implements AutoCloseable {
 
   /**
    * Shuts the client down. Waiters and candidates leave, instances are drained, and leaders are
-   * asked to stop. Other work continues for the grace period, and may take further locks on the
-   * thread that has acquired its grant. Then it is asked to stop, through the signals of a loss.
+   * asked to stop. Other work, unless its grant is lost, continues for the grace period, and may
+   * take further locks on the thread that has acquired its grant. Then it is asked to stop, through
+   * the signals of a loss.
    *
    * <p>Grants are renewed, and calls are served, until the last grant is released. This method
    * returns then, or 2 s after the grace period, and does not wait for the task that calls it. The
@@ -131,16 +132,22 @@ public final class Tenure implements AutoCloseable {
    * the caller is a task under a grant.
    */
   public void close(Duration grace) {
-    stopWork(grace);
-    shutdown.afterwards(cluster::close);
+    shutdown.run(Arguments.seconds("the grace period", grace));
   }
 
   /**
-   * Does the same as {@link #close(Duration)}, but serves keys and resolvers until the client is
-   * closed. This is for frameworks that stop all work before they destroy any component.
+   * Drains the instances and leaves the elections for good. Work that other threads are doing now
+   * gets the grace period, and is then asked to stop. Locks and calls are served until the client
+   * is closed. This is for frameworks that stop work before they destroy any component.
    */
   public void stopWork(Duration grace) {
-    shutdown.run(Arguments.seconds("the grace period", grace));
+    shutdown.stopWork(Arguments.seconds("the grace period", grace));
+  }
+
+  /** Exempts this thread's present locks from {@link #stopWork}, as they last until the close. */
+  public void markLifelong() {
+    Thread thread = Thread.currentThread();
+    holder.acquisitions(one -> one.requester.equals(thread)).forEach(one -> one.isLifelong = true);
   }
 
   /** The options of a client. With any TLS option, all endpoints use TLS. */

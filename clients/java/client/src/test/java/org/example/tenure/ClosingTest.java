@@ -15,7 +15,6 @@ import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
@@ -160,18 +159,31 @@ final class ClosingTest extends ClientTestBase {
   }
 
   @Test
-  void workUnderALostGrantCanStillRecordItsFailure() throws Exception {
+  void lostGrantGetsNoGrace() throws Exception {
     Held held = client.lock(name).acquire();
     post("/v1/sessions/close", Json.of("session", held.acquisition.session.id));
     eventually(() -> !held.isValid());
-    client.lock(name + "/other").run(Held::check);
 
-    Future<?> closing = Threads.run(() -> client.close(HOUR));
-    assertThrows(TimeoutException.class, () -> closing.get(2, TimeUnit.SECONDS));
-    client.kv().put(name, "failed");
+    Threads.run(() -> client.close(HOUR)).get(1, TimeUnit.MINUTES);
+    assertFalse(held.release());
+  }
 
-    held.release();
-    closing.get();
+  @Test
+  void lossEndsTheGraceOfInnerLocksButTheFailureCanBeRecorded() throws Exception {
+    Task<RuntimeException> task =
+        term -> {
+          Held inner = client.lock(name).acquire();
+          Future<?> closing = Threads.run(() -> client.close(HOUR));
+          eventually(() -> !term.isValid());
+
+          post("/v1/elections/depose", Json.of("name", name).with("token", term.token()));
+          eventually(closing::isDone);
+          client.kv().put(name, "failed");
+          inner.release();
+        };
+
+    client.election(name).run("", task);
+    assertEquals("failed", db.kv().get(name).orElseThrow().value());
   }
 
   @Test

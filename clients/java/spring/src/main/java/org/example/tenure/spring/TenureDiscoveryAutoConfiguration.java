@@ -41,9 +41,8 @@ public final class TenureDiscoveryAutoConfiguration {
   @Bean
   @ConditionalOnMissingBean
   @ConditionalOnProperty(name = "spring.cloud.discovery.blocking.enabled", matchIfMissing = true)
-  TenureDiscoveryClient tenureDiscoveryClient(
-      Tenure tenure, ObjectProvider<ClusterMonitor> monitor) {
-    return new TenureDiscoveryClient(tenure, monitor.getIfAvailable());
+  TenureDiscoveryClient tenureDiscoveryClient(Tenure tenure) {
+    return new TenureDiscoveryClient(tenure);
   }
 
   @Bean
@@ -59,9 +58,8 @@ public final class TenureDiscoveryAutoConfiguration {
   static class Reactive {
     @Bean
     @ConditionalOnMissingBean
-    TenureReactiveDiscoveryClient tenureReactiveDiscoveryClient(
-        Tenure tenure, ObjectProvider<ClusterMonitor> monitor) {
-      return new TenureReactiveDiscoveryClient(tenure, monitor.getIfAvailable());
+    TenureReactiveDiscoveryClient tenureReactiveDiscoveryClient(Tenure tenure) {
+      return new TenureReactiveDiscoveryClient(tenure);
     }
   }
 

@@ -9,11 +9,9 @@ import java.util.Optional;
 import org.example.tenure.Instance;
 import org.example.tenure.Resolver;
 import org.example.tenure.Tenure;
-import org.jspecify.annotations.Nullable;
 import org.springframework.cloud.client.DefaultServiceInstance;
 import org.springframework.cloud.client.ServiceInstance;
 import org.springframework.cloud.client.discovery.DiscoveryClient;
-import org.springframework.util.Assert;
 
 /** Spring Cloud's view of the registry. */
 public final class TenureDiscoveryClient implements DiscoveryClient, AutoCloseable {
@@ -21,7 +19,6 @@ public final class TenureDiscoveryClient implements DiscoveryClient, AutoCloseab
   private static final int EMPTY_SERVICES_MAX = 32;
 
   private final Tenure tenure;
-  private final @Nullable ClusterMonitor monitor;
 
   /** The watched services, least recently used first. */
   private final Map<String, Resolver> resolvers = new LinkedHashMap<>(16, 0.75f, true);
@@ -29,12 +26,7 @@ public final class TenureDiscoveryClient implements DiscoveryClient, AutoCloseab
   private boolean isClosed;
 
   public TenureDiscoveryClient(Tenure tenure) {
-    this(tenure, null);
-  }
-
-  TenureDiscoveryClient(Tenure tenure, @Nullable ClusterMonitor monitor) {
     this.tenure = Objects.requireNonNull(tenure, "tenure");
-    this.monitor = monitor;
   }
 
   @Override
@@ -59,16 +51,9 @@ public final class TenureDiscoveryClient implements DiscoveryClient, AutoCloseab
     return tenure.services();
   }
 
-  /** Throws if the cluster is unusable. The auto-configured bean uses the last periodic check. */
+  /** Passes, as lookups outlast an outage. The indicator {@code tenure} shows the connection. */
   @Override
-  public void probe() {
-    if (monitor == null) {
-      tenure.ping();
-    } else {
-      ClusterMonitor.State state = monitor.state();
-      Assert.state(state.isUp(), state.error());
-    }
-  }
+  public void probe() {}
 
   /** Ends all watches. Tasks that outlast this can still look up services, but none is kept. */
   @Override

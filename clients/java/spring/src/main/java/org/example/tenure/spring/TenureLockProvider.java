@@ -81,16 +81,7 @@ public final class TenureLockProvider implements ExtensibleLockProvider {
     }
 
     long revision = previous.map(KeyValue::modRevision).orElse(0L);
-    return tryAcquire(name).flatMap(held -> start(task, held, revision));
-  }
-
-  private Optional<Held> tryAcquire(String name) {
-    try {
-      return tenure.lock(name).tryAcquire();
-    } catch (IllegalStateException e) {
-      // Some schedulers still fire while the client shuts down. The run is left to other instances.
-      return Optional.empty();
-    }
+    return tenure.lock(name).tryAcquire().flatMap(held -> start(task, held, revision));
   }
 
   private Optional<SimpleLock> start(LockConfiguration task, Held held, long revision) {

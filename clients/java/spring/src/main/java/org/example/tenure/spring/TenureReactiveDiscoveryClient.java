@@ -3,7 +3,6 @@ package org.example.tenure.spring;
 import java.util.List;
 import java.util.function.Supplier;
 import org.example.tenure.Tenure;
-import org.jspecify.annotations.Nullable;
 import org.springframework.cloud.client.ServiceInstance;
 import org.springframework.cloud.client.discovery.ReactiveDiscoveryClient;
 import reactor.core.publisher.Flux;
@@ -15,11 +14,7 @@ public final class TenureReactiveDiscoveryClient implements ReactiveDiscoveryCli
   private final TenureDiscoveryClient blocking;
 
   public TenureReactiveDiscoveryClient(Tenure tenure) {
-    this(tenure, null);
-  }
-
-  TenureReactiveDiscoveryClient(Tenure tenure, @Nullable ClusterMonitor monitor) {
-    blocking = new TenureDiscoveryClient(tenure, monitor);
+    blocking = new TenureDiscoveryClient(tenure);
   }
 
   @Override
@@ -39,7 +34,7 @@ public final class TenureReactiveDiscoveryClient implements ReactiveDiscoveryCli
 
   @Override
   public Mono<Void> reactiveProbe() {
-    return Mono.<Void>fromRunnable(blocking::probe).subscribeOn(Schedulers.boundedElastic());
+    return Mono.empty();
   }
 
   @Override

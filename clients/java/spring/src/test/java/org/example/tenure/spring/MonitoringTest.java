@@ -36,10 +36,13 @@ class MonitoringTest {
 
   @Test
   void healthFollowsAnOutage() throws Exception {
-    try (var context = Application.start("tenure.check-interval=50ms", "tenure.timeout=1s")) {
+    try (var context =
+        DiscoveryTest.instance(
+            Application.class, "tenure.check-interval=50ms", "tenure.timeout=1s")) {
       await(() -> status(context).equals("UP"));
       try (var outage = SecuredServer.SHARED.freeze()) {
         await(() -> status(context).equals("UNKNOWN"));
+        assertEquals("UP", context.getBean(HealthEndpoint.class).health().getStatus().getCode());
       }
       await(() -> status(context).equals("UP"));
     }
