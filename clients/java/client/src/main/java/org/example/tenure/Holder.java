@@ -104,7 +104,7 @@ final class Holder {
         // An interrupt is a request to stop, also if the code has wrapped it.
         boolean isInterrupt =
             e instanceof InterruptedException || e.getCause() instanceof InterruptedException;
-        if (!isInterrupt && !Thread.currentThread().isInterrupted()) {
+        if (!isInterrupt && !Thread.currentThread().isInterrupted() && !held.isReleaseRequested()) {
           held.acquisition.recordFailure(e);
         }
         throw e;

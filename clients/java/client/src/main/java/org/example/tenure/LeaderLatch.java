@@ -200,7 +200,7 @@ public final class LeaderLatch implements AutoCloseable {
     for (Listener listener : listeners) {
       if (!life.isReached()) {
         elected.add(listener);
-        tell(() -> startWork(listener, held, isStopped));
+        tell(() -> startWork(listener, held, life));
       }
     }
 
@@ -214,12 +214,11 @@ public final class LeaderLatch implements AutoCloseable {
     elected.forEach(listener -> tell(() -> listener.onEnded(held)));
   }
 
-  private static void startWork(Listener listener, Held held, BooleanSupplier isStopped)
-      throws Exception {
+  private static void startWork(Listener listener, Held held, Limit life) throws Exception {
     try {
       listener.onElected(held);
     } catch (Exception | Error e) {
-      if (!isStopped.getAsBoolean()) {
+      if (!life.isReached()) {
         held.fail(e);
       }
       throw e;

@@ -144,7 +144,8 @@ final class LiveRank {
 
       // A vacancy may begin during a reading, so two must fit.
       long needed = (long) Math.ceil(2 * took);
-      if (0 < settle && settle < needed && !function.wasTooSlow.getAndSet(true)) {
+      boolean hasQuorum = response.object("policy").number("quorum") > 0;
+      if (!hasQuorum && 0 < settle && settle < needed && !function.wasTooSlow.getAndSet(true)) {
         Log.warning(
             String.format(
                 Locale.ROOT,

@@ -7,6 +7,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import java.io.IOException;
 import java.util.List;
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Future;
 import org.junit.jupiter.api.Test;
 
 /** The record of a term whose work runs on a thread of the application. */
@@ -49,6 +50,26 @@ final class FailedTermTest extends ClientTestBase {
 
     client.election(name).run("", task);
     assertEquals(List.of("java.io.IOException"), failedTerms());
+  }
+
+  @Test
+  void errorDuringAHandoverIsNotAFailure() throws Exception {
+    Task<IOException> task =
+        term -> {
+          Fixtures.eventually(term::isReleaseRequested);
+          throw error;
+        };
+    Future<IOException> thrown =
+        Fixtures.background(
+            () -> assertThrows(IOException.class, () -> db.election(name).run("", task)));
+    Fixtures.eventually(() -> db.election(name).leader().isPresent());
+    db.election(name).id("next").latch("").start();
+    Json request = Json.of("name", name).with("detail", true);
+    Fixtures.eventually(() -> !post("/v1/elections/leader", request).list("candidates").isEmpty());
+
+    Fixtures.run(Fixtures.variable("TENURE_BIN") + "/tenure", "transfer", name, "--to", "next");
+    assertSame(error, thrown.get());
+    assertEquals(List.of(), failedTerms());
   }
 
   @Test

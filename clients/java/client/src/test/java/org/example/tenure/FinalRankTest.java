@@ -92,6 +92,21 @@ final class FinalRankTest extends ClientTestBase {
   }
 
   @Test
+  void slowFunctionGetsNoWarningAboutTheSettlingPeriod() {
+    List<String> warnings = fixtures.warningsAbout("tenure policy election " + name);
+    post("/v1/elections/policy", Json.of("name", name).with("set", Json.of("settle_s", 1)));
+
+    start(
+        replica.rank(
+            () -> {
+              Thread.sleep(600);
+              return read();
+            }));
+    eventually(() -> readings.get() >= 3);
+    assertEquals(List.of(), warnings);
+  }
+
+  @Test
   void finalRankNeedsARankFunction() {
     var error = assertThrows(IllegalArgumentException.class, () -> replica.rank(1).lead(""));
     assertTrue(error.getMessage().contains("needs a rank function"));
