@@ -173,6 +173,7 @@ func Open(endpoints string, options ...Option) (*Client, error) {
 	c.serving, c.endServing = context.WithCancelCause(context.Background())
 	context.AfterFunc(c.serving, pool.watchdog.wake)
 	c.pin.set(0, 0)
+	c.running.grants = map[mark]*Held{}
 	return c, nil
 }
 

@@ -12,8 +12,9 @@ import (
 	"sync"
 )
 
-// Shutdown ends the client after a grace period, which lasts until ctx ends. Running work is a function
-// under Do or DoOnce, or a lock from Acquire that has not been released.
+// Shutdown ends the client after a grace period, which lasts until ctx ends or all running work has lost its
+// grants. Running work is a function under Do or DoOnce, or a lock from Acquire that has not been released.
+// Defer Close instead of Shutdown, whose grace period would delay a panic.
 //
 // At once, waiters and candidates leave, leaders are asked to stop, and instances are drained. New requests
 // for a grant, session, lease or registration fail with ErrClosed, and so does Undrain.
@@ -30,7 +31,9 @@ import (
 func (c *Client) Shutdown(ctx context.Context) error {
 	result := c.startClosing(true)
 	go func() {
-		await(ctx, c.life.Done(), forever)
+		for ctx.Err() == nil && c.life.Err() == nil && c.running.deservesGrace() {
+			await(ctx, c.life.Done(), look)
+		}
 		c.endLife(ErrClosed)
 	}()
 

@@ -22,6 +22,7 @@ type Held struct {
 	enclosing []*Held
 	// admission is the period during which its work may start.
 	admission context.Context
+	isHandle  bool
 }
 
 func hold(a *acquisition, specs []*wire.LockSpec, guards ...*wire.Guard) *Held {

@@ -113,7 +113,9 @@ func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
 	}
 
 	a := held.acquisition
-	if !l.client.running.enterHandle(held.Held) {
+	id := takeMark()
+	held.isHandle = true
+	if !l.client.running.enter(id, held.Held) {
 		a.end()
 		return nil, errClosing
 	}
@@ -122,11 +124,11 @@ func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
 	defer a.session.lock.Unlock()
 	stop := context.AfterFunc(a.life, func() {
 		l.endIfDropped(a)
-		l.client.running.exitHandle()
+		l.client.running.exitHandle(id)
 	})
 	a.stopWatching = func() {
 		if stop() {
-			l.client.running.exitHandle()
+			l.client.running.exitHandle(id)
 		}
 	}
 	return held, nil

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -17,28 +18,23 @@ import (
 // running is a client's work: the functions that have not returned, and the handles that are not released.
 type running struct {
 	lock sync.Mutex
-	// grants has each grant by the mark on the stack of its function.
-	grants  map[mark]*Held
-	handles int
-	// idle is created by close, which also sets awaitsHandles. isIdle is set when the channel is closed.
-	idle          chan struct{}
-	awaitsHandles bool
-	isIdle        bool
+	// grants has each grant by the mark on the stack of its function. The mark of a handle is on no stack.
+	grants map[mark]*Held
+	// idle is created by close. isIdle is set when the channel is closed.
+	idle   chan struct{}
+	isIdle bool
 	// working counts the marks on stacks. Unlike grants, it omits those that are being released.
 	working atomic.Int64
 }
 
-// enter adds the grant of a function. It returns false if that may no longer start.
+// enter adds a grant. It returns false if its work may no longer start.
 func (r *running) enter(id mark, held *Held) bool {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	if !r.admits(held) {
+	if r.isIdle || held.admission.Err() != nil {
 		return false
 	}
 
-	if r.grants == nil {
-		r.grants = map[mark]*Held{}
-	}
 	r.grants[id] = held
 	return true
 }
@@ -50,26 +46,22 @@ func (r *running) exit(id mark) {
 	r.signalIfIdle()
 }
 
-// enterHandle is like enter for a grant from Acquire.
-func (r *running) enterHandle(held *Held) bool {
+func (r *running) exitHandle(id mark) {
+	r.exit(id)
+	id.free()
+}
+
+// deservesGrace reports whether any work runs that has not lost its grant.
+func (r *running) deservesGrace() bool {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	if !r.admits(held) {
-		return false
+	for _, held := range r.grants {
+		if end := context.Cause(held.acquisition.life); end == nil || end == errReleased || end == errResigned {
+			return true
+		}
 	}
-
-	r.handles++
-	return true
+	return false
 }
-
-func (r *running) exitHandle() {
-	r.lock.Lock()
-	defer r.lock.Unlock()
-	r.handles--
-	r.signalIfIdle()
-}
-
-func (r *running) admits(held *Held) bool { return !r.isIdle && held.admission.Err() == nil }
 
 // call runs the function of a grant that has entered.
 func (r *running) call(id mark, function func()) {
@@ -82,14 +74,14 @@ func (r *running) call(id mark, function func()) {
 func (r *running) close(awaitsHandles bool) <-chan struct{} {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	r.idle, r.awaitsHandles = make(chan struct{}), awaitsHandles
+	maps.DeleteFunc(r.grants, func(_ mark, held *Held) bool { return held.isHandle && !awaitsHandles })
+	r.idle = make(chan struct{})
 	r.signalIfIdle()
 	return r.idle
 }
 
 func (r *running) signalIfIdle() {
-	hasWork := len(r.grants) > 0 || r.awaitsHandles && r.handles > 0
-	if r.idle != nil && !r.isIdle && !hasWork {
+	if r.idle != nil && !r.isIdle && len(r.grants) == 0 {
 		r.isIdle = true
 		close(r.idle)
 	}

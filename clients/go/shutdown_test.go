@@ -206,3 +206,21 @@ func TestShutdownDrainsInstancesDespiteAnOutage(t *testing.T) {
 	must(t, errors.Join(held.Release(), next(t, shutdown)))
 	equal(t, deregistered.Load(), true)
 }
+
+func TestGracePeriodEndsWithTheLastValidGrant(t *testing.T) {
+	server := tenuretest.New(t)
+	db := connect(t, server.Endpoint(), tenure.Timeout(time.Second))
+	handle := acquire(t, db.Lock("handle"))
+
+	err := db.Lock("function").Do(t.Context(), func(context.Context, *tenure.Locked) error {
+		server.BreakLock("function", "test")
+		_, shutdown := beginShutdown(t, db)
+		is(t, db.Lock("inner").Do(t.Context(), nothing), tenure.ErrClosed)
+		must(t, handle.Check())
+
+		server.BreakLock("handle", "test")
+		mentions(t, next(t, shutdown), "still runs")
+		return handle.Release()
+	})
+	mentions(t, err, "broken")
+}

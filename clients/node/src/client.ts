@@ -77,9 +77,9 @@ export class Tenure implements AsyncDisposable {
    * stop: its signal aborts and `check` throws. However it returns after that, its call rejects, and a
    * job is recorded as failed.
    *
-   * Resolves when no work runs, or 5 s after the grace period. It does not wait for a callback from which
-   * it is called, also through a timer or listener created there. Until code has returned or released its
-   * handle, its grant is renewed, and calls for keys and services work.
+   * Resolves when no work runs, or 5 s after the grace period, which a lost grant does not get. It does not
+   * wait for a callback from which it is called, also through a timer or listener created there. Until code
+   * has returned or released its handle, its grant is renewed, and calls for keys and services work.
    */
   async shutdown(options: { graceMs?: number } = {}): Promise<void> {
     const graceMs = graceOf(options);
@@ -108,8 +108,8 @@ export class Tenure implements AsyncDisposable {
     this.#cluster.closing.set(new ClosedError("the client was closed"));
     this.#ending ??= this.#closeWhenIdle();
 
-    await this.#holder.waitForWork(callers, [this.#holder.grace.over]);
-    const running = await this.#holder.waitForWork(callers, [], patienceMs);
+    await this.#holder.waitForWork("graceEnded", callers);
+    const running = await this.#holder.waitForWork("stopped", callers, patienceMs);
     if (running) {
       const error = new Error(`${running.subject} has not been released`);
       this.#cluster.settings.warn("closing continues in the background", error);
@@ -119,7 +119,7 @@ export class Tenure implements AsyncDisposable {
   }
 
   async #closeWhenIdle(): Promise<void> {
-    await this.#holder.waitForWork();
+    await this.#holder.waitForWork("stopped");
     this.#holder.grace.endWithin(0);
 
     await Promise.all([this.#holder.closeSessions(), this.#deregisterAll()]);

@@ -250,3 +250,35 @@ test("an instance that the cluster has lost is not registered again during a shu
   job.resume();
   await Promise.all([job.result, shutdown]);
 });
+
+test("a lost grant gets neither a grace period nor further locks", { timeout: 60_000 }, async (t) => {
+  const db = connect(t);
+  const job = await startJob(db, () => db.locks.acquire(unique()));
+  const shutdown = db.shutdown(AMPLE);
+
+  await post("/v1/locks/break", { name: job.lock.name, token: String(job.lock.token), reason: "test" });
+  await shutdown;
+  job.resume();
+  await assert.rejects(job.result, ClosedError);
+});
+
+test("a leader whose campaign was stopped is awaited until it is deposed", { timeout: 60_000 }, async (t) => {
+  const db = connect(t);
+  const stop = new AbortController();
+  const [elected, resumed, closed] = [new Latch(), new Latch(), new Latch()];
+  const campaign = db.election(unique()).run("", { signal: stop.signal }, (term) => {
+    elected.set(term);
+    return waitAny([resumed]);
+  });
+  await waitAny([elected]);
+
+  stop.abort();
+  const shutdown = db.shutdown(AMPLE).then(() => closed.set());
+  assert.equal(await waitAny([closed], 5500), false);
+
+  const { name, token } = elected.reason as Held;
+  await post("/v1/elections/depose", { name, token: String(token) });
+  await shutdown;
+  resumed.set();
+  await campaign;
+});

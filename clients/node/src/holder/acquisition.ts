@@ -8,7 +8,7 @@ import { Latch, onAny, type Stops, throwIfStopped, waitAny } from "../latch.js";
 import { describe } from "../text.js";
 import type { Grace } from "./grace.js";
 import type { LiveRank, Reading } from "./rank.js";
-import { BRIEFLY_MS, describeEnd, type Guard, type Session, type Tracked } from "./session.js";
+import { BRIEFLY_MS, describeEnd, type Guard, type Session } from "./session.js";
 
 /** The response to Acquire or Stand. */
 interface Response extends Message {
@@ -36,13 +36,18 @@ export interface TermClaim {
 /** The parts of an acquisition that differ between locks and terms. */
 export type Claim = { kind: "lock"; name: string; fields: object; limit?: HoldLimit } | TermClaim;
 
-export class Acquisition implements Tracked {
+export class Acquisition {
+  /** Equal for requests that would get in each other's way. */
   readonly subject: string;
   /** The grant may no longer be relied on. */
   readonly loss = new Latch();
   /** The code should stop: the grant is lost, or it is still valid but the client is closing. */
   readonly stopRequest = new Latch();
+  /** A shutdown grants its code no more time: it has stopped, the grant is lost, or the period is over. */
+  readonly graceEnded = new Latch();
+  /** No code runs under it any more. */
   readonly stopped = new Latch();
+  /** Nothing is left to send. */
   readonly ended = new Latch();
   /** 0 until it is granted. */
   token = 0n;
@@ -78,6 +83,7 @@ export class Acquisition implements Tracked {
     this.#identity = { session_id: session.id, acquisition_id: this.#id, ...owner };
     this.stopped.onSet(session.loss.onSet((reason) => this.lose(describe(reason))));
     this.stopped.onSet(onAny([session.cluster.closing, grace.over], () => this.shouldStop()));
+    this.graceEnded.onSet(onAny([this.stopped, grace.over], () => this.graceEnded.set()));
     this.loss.onSet((reason) => this.stopRequest.set(reason));
   }
 
@@ -114,6 +120,7 @@ export class Acquisition implements Tracked {
   }
 
   lose(reason: string): void {
+    this.graceEnded.set();
     if (!this.loss.isSet) this.loss.set(new LostError(`${this.subject} is lost: ${reason}`));
   }
 
@@ -164,12 +171,12 @@ export class Acquisition implements Tracked {
       return;
     }
 
-    if (this.token > revision || this.loss.isSet) return;
+    if (this.token > revision) return;
     if (entry?.state !== "GRANTED" || BigInt(entry.token ?? 0) !== this.token) {
       return this.lose(describeEnd("it was revoked", entry?.revocation));
     }
 
-    const request = entry.handover ?? entry.release_requested;
+    const request = this.loss.isSet ? undefined : (entry.handover ?? entry.release_requested);
     const key = JSON.stringify(request);
     const text = entry.handover?.to_candidate_id ?? entry.release_requested?.reason ?? "";
     if (request && key !== this.asked?.key) for (const listener of this.listeners) listener(text);

@@ -8,7 +8,7 @@ import { Acquisition, type Claim } from "./acquisition.js";
 import { Grace } from "./grace.js";
 import { enforce } from "./limit.js";
 import { currentGrants } from "./scope.js";
-import { BRIEFLY_MS, Session, type Tracked } from "./session.js";
+import { BRIEFLY_MS, Session } from "./session.js";
 
 /** Time that the cluster gets after a wait limit. Shorter limits count as this long, to pass a frozen member. */
 const OVERRUN_MS = 2000;
@@ -22,7 +22,7 @@ export class Holder {
   constructor(readonly cluster: Cluster) {}
 
   /** The acquisitions under which code runs. */
-  get grants(): Tracked[] {
+  get grants(): Acquisition[] {
     return this.#sessions
       .flatMap((session) => [...session.acquisitions.values()])
       .filter((one) => one.isEntered && !one.stopped.isSet);
@@ -80,22 +80,21 @@ export class Holder {
     return enter(acquisition);
   }
 
-  /** Waits until code runs only under `excepted`. At a stop or the timeout, returns a grant still in use. */
+  /** Waits for an event of all grants but `excepted`. At the timeout, returns a grant that lacks it. */
   async waitForWork(
-    excepted: Tracked[] = [],
-    stops: Stops = [],
+    event: "graceEnded" | "stopped",
+    excepted: Acquisition[] = [],
     timeoutMs = Infinity,
-  ): Promise<Tracked | undefined> {
+  ): Promise<Acquisition | undefined> {
     const giveUp = now() + timeoutMs;
 
     // The work may take further locks meanwhile.
     for (;;) {
-      const grants = this.grants.filter((one) => !excepted.includes(one));
+      const grants = this.grants.filter((one) => !one[event].isSet && !excepted.includes(one));
       if (grants.length === 0) return undefined;
 
       for (const grant of grants) {
-        await waitAny([grant.stopped, ...stops], giveUp - now());
-        if (!grant.stopped.isSet) return grant;
+        if (!(await waitAny([grant[event]], giveUp - now()))) return grant;
       }
     }
   }
@@ -106,8 +105,8 @@ export class Holder {
 
   /** Ends the wait of a request in a closing client, as soon as it holds no lock around that request. */
   async #dismissAfter(outer: Acquisition[], cutoff: Latch): Promise<void> {
-    for (const { claim, session, stopped } of outer) {
-      if (claim.kind === "lock" && session.cluster === this.cluster) await waitAny([stopped, cutoff]);
+    for (const { claim, session, graceEnded } of outer) {
+      if (claim.kind === "lock" && session.cluster === this.cluster) await waitAny([graceEnded, cutoff]);
     }
     cutoff.set(this.cluster.closing.reason);
   }

@@ -9,6 +9,7 @@ import type { Timeline } from "../connection/timeline.js";
 import { isOutage, LostError, RefusedError } from "../errors.js";
 import { join, Latch, onAny, type Stops, waitAny } from "../latch.js";
 import { describe } from "../text.js";
+import type { Acquisition } from "./acquisition.js";
 import { Deadline } from "./deadline.js";
 import { IDENTITY } from "./identity.js";
 
@@ -48,19 +49,6 @@ interface News {
   ended?: End;
 }
 
-/** An acquisition, as its session sees it. */
-export interface Tracked {
-  /** Equal for requests that would get in each other's way. */
-  readonly subject: string;
-  readonly isEntered: boolean;
-  readonly loss: Latch;
-  /** No code runs under it any more. */
-  readonly stopped: Latch;
-  /** Nothing is left to send. */
-  readonly ended: Latch;
-  applyReport(): void;
-}
-
 const SESSIONS = Symbol.for("tenure-client.sessions");
 /** Lets the test server wait for a holder. It is global, because test frameworks reload modules. */
 export const liveSessions = ((globalThis as { [SESSIONS]?: Set<Session> })[SESSIONS] ??= new Set());
@@ -69,7 +57,7 @@ export class Session {
   readonly timeline: Timeline;
   readonly loss = new Latch();
   /** By id, in the order of their creation, until they have ended. */
-  readonly acquisitions = new Map<string, Tracked>();
+  readonly acquisitions = new Map<string, Acquisition>();
   /** The newest report. */
   report = { revision: 0n, entries: new Map<string, Entry>() };
   #knownRevision = 1n;
@@ -150,7 +138,7 @@ export class Session {
   }
 
   /** Returns the id for a new acquisition. */
-  add(acquisition: Tracked): string {
+  add(acquisition: Acquisition): string {
     const id = String(BigInt(this.#finishedIds.pop() ?? this.#slots++ << 40n) + 1n);
     this.acquisitions.set(id, acquisition);
     acquisition.ended.onSet(() => {
