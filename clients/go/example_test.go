@@ -21,7 +21,7 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer db.Shutdown(context.Background())
+	defer db.Close()
 
 	err = db.Lock("jobs/nightly").Do(context.Background(), func(ctx context.Context, held *tenure.Locked) error {
 		// The write is refused once another client may hold the lock.

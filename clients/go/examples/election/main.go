@@ -14,7 +14,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer db.Shutdown(context.Background())
+	defer db.Close()
 	election := db.Election("db/main")
 	candidate := tenure.Candidate{Value: "10.0.0.7:5432", Priority: 5}
 	err = election.Lead(context.Background(), candidate, func(ctx context.Context, term *tenure.Term) error {

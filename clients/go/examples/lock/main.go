@@ -16,7 +16,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer db.Shutdown(context.Background())
+	defer db.Close()
 	lock := db.Lock("jobs/nightly", tenure.Wait(5*time.Second))
 	err = lock.Do(context.Background(), func(ctx context.Context, held *tenure.Locked) error {
 		fmt.Printf("running under token %d, %v left\n", held.Token(), held.Remaining().Round(time.Second))

@@ -20,7 +20,7 @@ func run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	defer db.Shutdown(ctx)
+	defer db.Close()
 	me, err := db.Register(ctx, tenure.Instance{Service: "web", Port: 8080, Labels: map[string]string{"version": "2"}})
 	if err != nil {
 		return err
