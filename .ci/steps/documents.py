@@ -161,6 +161,8 @@ from tenure import Client
 db = Client()
 class replica:
     def position(): return 9000
+    def detach(ended_epoch): return 9000
+    def detach(ended_epoch): return 9000
     def promote(): print("promoted")
 BLOCK
 """
@@ -222,7 +224,7 @@ func main() {
 GO_RANK = """
 package main
 import ("context"; "fmt"; tenure "example.org/tenure.git/clients/go")
-func isRestoring() bool { return false }
+func stopFollowing(context.Context, int64) error { return nil }
 func replayedPosition(context.Context) (int64, error) { fmt.Print("ranked, "); return 9000, nil }
 func main() {
     db, _ := tenure.Open("127.0.0.1:2379")
@@ -257,15 +259,17 @@ func main() {
 GO_SHUTDOWN = """
 package main
 import (
-    "context"; "fmt"; "os/signal"; "syscall"; "time"
+    "context"; "errors"; "fmt"; "net/http"; "os/signal"; "syscall"; "time"
     tenure "example.org/tenure.git/clients/go"
 )
 func main() {
     terminated, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM)
     db, err := tenure.Open("127.0.0.1:2379")
+    me, _ := db.Register(terminated, tenure.Instance{Service: "deployed"})
+    server := &http.Server{}
     go db.Lock("deployed").Do(context.Background(), func(ctx context.Context, _ *tenure.Locked) error {
         syscall.Kill(syscall.Getpid(), syscall.SIGTERM)
-        time.Sleep(time.Second)
+        time.Sleep(3 * time.Second)
         fmt.Println("undisturbed", ctx.Err() == nil)
         return nil
     })
@@ -340,7 +344,11 @@ PAGES = {
         test="lock_client.py",
     ),
     "docs/elect-a-primary.md": Page(
-        {"--listen-dns": Serve(), "kill -KILL": Shell("survives")},
+        {
+            "final_rank=": Skip("it outlines a call in node.py, which the page runs"),
+            "--listen-dns": Serve(),
+            "kill -KILL": Shell("survives"),
+        },
         needs_member=False,
     ),
     "clients/python/README.md": Page(
@@ -353,7 +361,8 @@ PAGES = {
                 trigger="target/debug/tenure transfer db/main --to n2 || true",
             ),
             "rank=": Program("promoted", template=PYTHON_REPLICA),
-            "db.register": Program("found port 8080", template=PYTHON_SERVICE),
+            "check(ping)": Program("found port 8080", template=PYTHON_SERVICE),
+            "uvicorn.Server": Skip("the step `rolling-deploy` runs this server"),
             "signal.SIGTERM, lambda": Program("the loop has ended", template=PYTHON_WORKER),
             "db.kv.watch": Program(
                 "config/colour",
@@ -386,6 +395,7 @@ PAGES = {
         {
             "[dependencies]": Skip("a new project would compile all dependencies again, for minutes"),
             "#[tokio::main]": Program("found web-1"),
+            "axum::serve": Skip("it is a part of an application with other dependencies"),
         }
     ),
 }

@@ -1,196 +1,185 @@
-"""Runs PostgreSQL in one of three roles: detached, following or primary. Knows nothing of Tenure."""
+"""Keeps PostgreSQL in one of three roles: detached, following or primary. Knows nothing of Tenure."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import shutil
-import signal
-import subprocess
+import threading
 import time
-from pathlib import Path
 
-ENVIRONMENT = {"PATH": "/usr/lib/postgresql/15/bin:/usr/bin", "PGUSER": "postgres", "PGCONNECT_TIMEOUT": "5"}
-#: Ends a command if this process is killed, and changes its user, as PostgreSQL refuses to run as root.
-AS_POSTGRES = ["--reuid=postgres", "--regid=postgres", "--clear-groups"] if os.getuid() == 0 else []
-SETPRIV = ["setpriv", "--pdeathsig=QUIT", *AS_POSTGRES]
-COMMAND_SECONDS_MAX = 60
-STOP_SECONDS_MAX = 5
+from processes import DatabaseError, Server
+
+DETACH_SECONDS_MAX = 2
+START_SECONDS_MAX = 60
 #: A rank has an epoch above these bits, and an LSN in them.
 LSN_BITS = 46
 
 #: The latest term in this copy's WAL. It continues the WAL of the term `source` from `lsn` on.
 SCHEMA = "CREATE TABLE tenure_term AS SELECT 0::int8 AS epoch, 0::int8 AS source, 0::int8 AS lsn"
 POSITION = "SELECT epoch, pg_last_wal_replay_lsn() - '0/0' FROM tenure_term"
-HAS_REPLAYED_ALL = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval'"
+IS_DETACHED = """
+    SELECT 1 FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval'
+    AND current_setting('primary_conninfo') = '' AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver)
+    AND pg_last_wal_replay_lsn() >= coalesce(pg_last_wal_receive_lsn(), '0/0')"""
 
 log = logging.getLogger("database")
 
 
-class DatabaseError(Exception):
-    """PostgreSQL or one of its tools has failed."""
+def conninfo(address: str) -> str:
+    host, port = address.split(":")
+    return f"host={host} port={port} keepalives_idle=5 keepalives_interval=1"
 
 
 class Database:
-    """One node's PostgreSQL. Only `rank` may be called concurrently."""
+    """One node's copy of the database. The caller makes one change of role at a time."""
 
-    def __init__(self, directory: Path, address: str) -> None:
-        self.address = address
-        self.directory = directory
-        self.data = directory / "data"
-        self.host, self.port = address.split(":")
-        self.server: subprocess.Popen[bytes] | None = None
+    def __init__(self, server: Server) -> None:
+        self.server = server
+        self.data = server.directory / "data"
         self.role = ""
-
-        directory.mkdir(exist_ok=True)
-        if AS_POSTGRES:
-            shutil.chown(directory, "postgres")
 
     @property
     def exists(self) -> bool:
-        return self.data.exists()
+        return (self.data / "source").exists()
+
+    @property
+    def source(self) -> int:
+        """The term whose primary this database last was or followed."""
+        return int((self.data / "source").read_text()) if self.exists else 0
 
     def create(self) -> None:
         """Create an empty database, which the first primary's will replace."""
-        shutil.rmtree(self.directory / "new", ignore_errors=True)
-        self.run("initdb", "--auth=trust", "--username=postgres", "--encoding=UTF8", "new")
-        self.run("postgres", "--single", "-D", "new", "postgres", stdin=SCHEMA)
-        self.run("dd", "of=new/source", "conv=fsync", stdin="0")
-        (self.directory / "new").rename(self.data)
+        empty = self.server.directory / "empty"
+        shutil.rmtree(empty, ignore_errors=True)
+        self.server.run("initdb", "--auth=trust", "--username=postgres", "--encoding=UTF8", "empty")
+        self.server.run("postgres", "--single", "-D", "empty", "postgres", stdin=SCHEMA)
+        self.server.write("empty/source", "0")
+        empty.rename(self.data)
 
     def rank(self) -> int | None:
         """Return how far the WAL is replayed: a later term counts first, and then the LSN."""
         if not self.role:
             return None
-        epoch, lsn = self.query(POSITION)
+        epoch, lsn = self.server.query(POSITION)
         return epoch << LSN_BITS | lsn
 
     def detach(self) -> int:
-        """Stop receiving WAL and serving clients, replay the rest, and return the final rank."""
-        if not self.runs_as("detached"):
-            self.start("detached", HAS_REPLAYED_ALL, is_standby=True, listen_addresses="")
-        return self.rank() or 0
+        """Stop receiving WAL, replay the rest, and return the final rank."""
+        if self.role == "following":
+            self.server.configure()
 
-    def promote(self, epoch: int) -> None:
-        """Turn a detached database into the primary of a term."""
-        _, lsn = self.query(POSITION)
-        source = self.source
-        self.record_source(epoch)
+        # If the WAL ends within a record, only a restart shows that the replay is complete.
+        if not (self.role and self.wait_for(IS_DETACHED, DETACH_SECONDS_MAX)):
+            self.stop()
+            self.server.start()
+            if not self.wait_for(IS_DETACHED, START_SECONDS_MAX):
+                raise DatabaseError(f"PostgreSQL did not start; see {self.server.log}")
 
-        # No client can connect yet, so this update precedes all writes of the term in the WAL.
+        # While the agent hung, PostgreSQL may have received a later term from the same address.
+        epoch, lsn = self.server.query(POSITION)
+        if epoch > self.source:
+            self.server.write("data/source", str(epoch))
+        self.role = "detached"
+        return epoch << LSN_BITS | lsn
+
+    def promote(self, epoch: int) -> int:
+        """Make a detached database the primary. Return an LSN after the record of the term's start."""
+        update = f"UPDATE tenure_term SET epoch = {epoch}, source = {self.source}"
         self.role = ""
-        self.query("SELECT pg_promote()::int")
-        self.query(f"UPDATE tenure_term SET epoch = {epoch}, source = {source}, lsn = {lsn}")
+        self.server.write("data/source", str(epoch))
+        self.server.query("SELECT pg_promote()::int")
 
-        # The fence: a commit waits for a standby that follows this very term.
-        self.start("primary", "SELECT 1", is_standby=False, synchronous_standby_names=f"ANY 1 (term{epoch})")
+        (start,) = self.server.query(
+            f"SET synchronous_commit = local; BEGIN; {update}, lsn = pg_last_wal_replay_lsn() - '0/0';"
+            "COMMIT; SELECT pg_current_wal_flush_lsn() - '0/0'"
+        )
+        return start
 
-    def follow(self, primary: str, epoch: int) -> None:
-        """Stream from the primary of a term. Copy its database first if this one may have diverged."""
-        role = f"following {primary} in term {epoch}"
-        if self.runs_as(role):
-            return
+    def allow_commits(self, epoch: int, start: int) -> bool:
+        """Let the term's standbys complete commits, if one has its start. Return whether one has.
 
-        host, port = primary.split(":")
-        conninfo = f"host={host} port={port} application_name=term{epoch}"
-        if not (self.exists and self.can_stream_from(conninfo, epoch)):
-            self.copy(conninfo)
-        self.record_source(epoch)
-        self.start(role, "SELECT 1", is_standby=True, primary_conninfo=conninfo)
+        Before that, a standby could acknowledge a commit, and still have the rank of an earlier term.
+        """
+        has_start = f"application_name = 'term{epoch}' AND flush_lsn - '0/0' >= {start}"
+        if not self.server.query(f"SELECT 1 FROM pg_stat_replication WHERE {has_start}"):
+            return False
 
-    def can_stream_from(self, conninfo: str, epoch: int) -> bool:
-        """Return whether this WAL is certainly a prefix of the primary's."""
-        self.detach()
-        _, lsn = self.query(POSITION)
-        source, fork = self.query("SELECT source, lsn FROM tenure_term", conninfo)
-        return self.source == epoch or (self.source == source != 0 and lsn <= fork)
+        # Commits that already wait are released only by a standby's next response.
+        self.server.configure(standbys=f"term{epoch}")
+        self.server.query("SET synchronous_commit = local; UPDATE tenure_term SET epoch = epoch")
+        log.info("PostgreSQL is the primary of term %d", epoch)
+        return True
 
-    def copy(self, conninfo: str) -> None:
-        """Replace the data with a copy of the primary's. The old data stays until that is complete."""
-        log.info("copying the database from %s", conninfo)
+    def has_standby(self, epoch: int) -> bool:
+        """Return whether another node streams or copies from this primary."""
+        names = f"application_name IN ('term{epoch}', 'copy')"
+        return bool(self.server.query(f"SELECT 1 FROM pg_stat_replication WHERE {names}"))
+
+    def read_fork(self, primary: str, epoch: int) -> list[int]:
+        """Return the term that a primary continues, and the LSN at which it does."""
+        sql = f"SELECT source, lsn FROM tenure_term WHERE epoch = {epoch} AND NOT pg_is_in_recovery()"
+        if fork := self.server.query(sql, conninfo(primary)):
+            return fork
+        raise DatabaseError(f"{primary} is not the primary of term {epoch}")
+
+    def follow(self, primary: str, epoch: int, fork: list[int]) -> bool:
+        """Stream from a primary, if this WAL is certainly a prefix of its WAL. Return whether it is."""
+        source, fork_lsn = fork
+        lsn = self.detach() % 2**LSN_BITS
+        if not (self.source == epoch or (self.source == source != 0 and lsn <= fork_lsn)):
+            return False
+
+        self.server.write("data/source", str(epoch))
+        self.role = "following"
+        self.server.configure(primary=f"{conninfo(primary)} application_name=term{epoch}")
+        log.info("PostgreSQL follows %s in term %d", primary, epoch)
+        return True
+
+    def receiver(self) -> list[int]:
+        """Return the process ID of the WAL receiver, if it streams."""
+        return self.server.query("SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'")
+
+    def copy(self, primary: str, cancelled: threading.Event) -> None:
+        """Copy a primary's database beside this one. The copy's name lets it complete no commit."""
+        log.info("copying the database from %s", primary)
+        self.stop_copy()
         for leftover in ("new", "old"):
-            shutil.rmtree(self.directory / leftover, ignore_errors=True)
-        self.run("pg_basebackup", "--checkpoint=fast", "--pgdata=new", "--dbname", conninfo)
+            shutil.rmtree(self.server.directory / leftover, ignore_errors=True)
 
-        self.stop()
-        if self.exists:
-            self.data.rename(self.directory / "old")
-        (self.directory / "new").rename(self.data)
+        origin = f"{conninfo(primary)} application_name=copy"
+        copy = self.server.spawn("pg_basebackup", "--checkpoint=fast", "--no-sync", "-D", "new", "-d", origin)
+        while copy.poll() is None:
+            if cancelled.wait(0.05):
+                copy.kill()
+                copy.wait()
 
-    @property
-    def source(self) -> int:
-        """The term whose primary this database last was or followed."""
-        return int((self.data / "source").read_text())
+        if copy.returncode != 0:
+            self.stop_copy()
+            raise DatabaseError(f"the copy was cancelled or has failed; see {self.server.log}")
+        self.server.run("initdb", "--sync-only", "new")
 
-    def record_source(self, epoch: int) -> None:
-        if epoch < self.source:
-            raise DatabaseError(f"term {epoch} is older than this database's term {self.source}")
-        self.run("dd", "of=data/source.new", "conv=fsync", stdin=str(epoch))
-        (self.data / "source.new").rename(self.data / "source")
-        self.run("sync", "data", ".")
+    def stop_copy(self) -> None:
+        self.server.kill_all("pg_basebackup", ".")
 
-    def runs_as(self, role: str) -> bool:
-        return self.role == role and self.server is not None and self.server.poll() is None
-
-    def start(self, role: str, is_ready: str, is_standby: bool, **settings: str) -> None:
-        """Restart PostgreSQL with these settings, and wait until the query `is_ready` returns a row."""
-        self.stop()
-        if is_standby:
-            self.run("touch", "data/standby.signal")
-
-        command = [*SETPRIV, "postgres", "-D", "data", "-k", str(self.directory)]
-        settings = {"listen_addresses": self.host, "port": self.port, "wal_keep_size": "128MB", **settings}
-        command += [f"--{name}={value}" for name, value in settings.items()]
-        with (self.directory / "postgres.log").open("a") as output:
-            self.server = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                cwd=self.directory,
-                env=ENVIRONMENT,
-            )
-
-        give_up = time.monotonic() + COMMAND_SECONDS_MAX
-        while self.server.poll() is None and time.monotonic() < give_up:
-            time.sleep(0.05)
-            with contextlib.suppress(DatabaseError):
-                if self.query(is_ready):
-                    log.info("PostgreSQL is %s", role)
-                    self.role = role
-                    return
-        raise DatabaseError(f"PostgreSQL did not start; see {self.directory}/postgres.log")
+    def use_copy(self, epoch: int) -> None:
+        """Replace the data with the copy from a term, unless it has reached a later term meanwhile."""
+        if self.source <= epoch:
+            self.stop()
+            if self.data.exists():
+                self.data.rename(self.server.directory / "old")
+            (self.server.directory / "new").rename(self.data)
 
     def stop(self) -> None:
-        """Stop PostgreSQL. A primary first sends all its WAL to the standbys, if they respond in time."""
         self.role = ""
-        if self.server is None:
-            return
+        self.server.stop()
 
-        self.server.send_signal(signal.SIGINT)
-        try:
-            self.server.wait(STOP_SECONDS_MAX)
-        except subprocess.TimeoutExpired:
-            self.server.kill()
-            self.server.wait()
-
-    def query(self, sql: str, conninfo: str = "") -> list[int]:
-        """Return the integers that a statement selects, by default from this node's server."""
-        conninfo = conninfo or f"host='{self.directory}' port={self.port}"
-        return [int(value) for value in self.run("psql", "-XqAt", "-F", " ", "-c", sql, conninfo).split()]
-
-    def run(self, *command: str, stdin: str = "") -> str:
-        """Run a tool in the node's directory, and return its output."""
-        try:
-            return subprocess.check_output(
-                [*SETPRIV, *command],
-                input=stdin,
-                stderr=subprocess.PIPE,
-                text=True,
-                cwd=self.directory,
-                env=ENVIRONMENT,
-                timeout=COMMAND_SECONDS_MAX,
-            )
-        except subprocess.SubprocessError as error:
-            raise DatabaseError(f"{command[0]} failed: {getattr(error, 'stderr', '') or error}") from error
+    def wait_for(self, sql: str, seconds: float) -> bool:
+        """Return whether a query selects a row in time."""
+        give_up = time.monotonic() + seconds
+        while self.server.is_running and time.monotonic() < give_up:
+            with contextlib.suppress(DatabaseError):
+                if self.server.query(sql):
+                    return True
+            time.sleep(0.05)
+        return False

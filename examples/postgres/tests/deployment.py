@@ -1,13 +1,14 @@
-"""Three Tenure members and three nodes of the example on loopback, and the means to break them."""
+"""A Tenure cluster and three nodes of an example on loopback, and the means to break them."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import subprocess
-import sys
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -17,11 +18,11 @@ import dns.resolver
 import psutil
 import psycopg
 import tenure
-from launcher import Members, free_ports
+from launcher import Members, free_ports, post
 
-ELECTION = "db/main"
 LSN_BITS = 46
 PATIENCE_SECONDS = 60
+UNAVAILABLE = (psycopg.OperationalError, ConnectionError, TimeoutError)
 
 Value = TypeVar("Value")
 
@@ -30,11 +31,11 @@ def wait_for(subject: str, condition: Callable[[], Value | None]) -> Value:
     """Return the first true value of `condition`. A database that is unavailable counts as false."""
     give_up = time.monotonic() + PATIENCE_SECONDS
     while time.monotonic() < give_up:
-        with contextlib.suppress(psycopg.OperationalError):
+        with contextlib.suppress(*UNAVAILABLE):
             if value := condition():
                 return value
         time.sleep(0.1)
-    raise TimeoutError(f"waited {PATIENCE_SECONDS} s for {subject}")
+    raise AssertionError(f"waited {PATIENCE_SECONDS} s for {subject}")
 
 
 def send_signal(processes: list[psutil.Process], number: signal.Signals) -> None:
@@ -43,16 +44,22 @@ def send_signal(processes: list[psutil.Process], number: signal.Signals) -> None
             process.send_signal(number)
 
 
-class Node:
-    """A process of node.py, the agent, with its PostgreSQL."""
+class Node(ABC):
+    """An agent with its database."""
 
-    def __init__(self, number: int, port: int, home: Path, script: Path, endpoints: str) -> None:
+    election: str
+    script: Path
+    #: The name of the database's processes.
+    program: str
+
+    def __init__(self, number: int, port: int, home: Path, environment: dict[str, str]) -> None:
         self.name = f"n{number}"
         self.host = f"127.0.0.{10 + number}"
         self.port = port
+        self.directory = home / self.name
         self.log = home / f"{self.name}.log"
-        self.command = [sys.executable, "-B", script, self.name, f"{self.host}:{port}", home / self.name]
-        self.environment = {**os.environ, "TENURE_ENDPOINTS": endpoints}
+        self.command = [self.script, self.name, f"{self.host}:{port}", self.directory]
+        self.environment = environment
         self.agent: psutil.Popen | None = None
 
     def start(self) -> None:
@@ -68,42 +75,92 @@ class Node:
             paused += running
         return paused
 
+    def database(self) -> list[psutil.Process]:
+        """Return the database's processes, with the main one first."""
+        main = wait_for(self.program, lambda: self.child(self.program))
+        return [main, *main.children()]
+
+    def child(self, program: str) -> psutil.Process | None:
+        for process in self.agent.children():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if process.name() == program:
+                    return process
+        return None
+
+    def pause_agent(self) -> list[psutil.Process]:
+        """Stop all processes but the database's, and return those to resume."""
+        paused = self.pause()
+        send_signal(self.database(), signal.SIGCONT)
+        return paused
+
+    def destroy(self) -> None:
+        self.kill()
+        shutil.rmtree(self.directory)
+
     def kill(self) -> None:
         """Kill all processes of the node at once."""
         if self.agent is not None:
-            send_signal(self.pause(), signal.SIGKILL)
+            if self.agent.poll() is None:
+                send_signal(self.pause(), signal.SIGKILL)
             self.agent.wait()
             self.agent = None
 
-    def connect(self, **options: str) -> psycopg.Connection[Any]:
-        return psycopg.connect(
-            host=self.host, port=self.port, user="postgres", autocommit=True, connect_timeout=2, **options
-        )
+    @abstractmethod
+    def connect(self) -> contextlib.AbstractContextManager[Any]:
+        """Open a client's connection."""
 
-    def select(self, sql: str, *parameters: object) -> list[Any]:
-        """Return the first column of a query's result."""
-        with self.connect() as connection:
-            return [row[0] for row in connection.execute(sql, parameters)]
+    @abstractmethod
+    def prepare(self) -> None:
+        """Make the first primary ready for `write`."""
+
+    @abstractmethod
+    def write(self, connection: Any, row_id: int) -> int | None:
+        """Write a row. Return the primary's epoch if the write is acknowledged."""
+
+    @abstractmethod
+    def read(self) -> set[int]:
+        """Return the IDs of all rows."""
+
+    @abstractmethod
+    def count_standbys(self) -> int:
+        """Return how many standbys can acknowledge this primary's writes."""
+
+    @abstractmethod
+    def is_waiting(self, connection: Any) -> bool:
+        """Return whether a connection's write waits for a standby."""
+
+    @abstractmethod
+    def hold_back(self, standby: Node) -> None:
+        """Keep this primary's further writes from a standby."""
+
+    @abstractmethod
+    def refuse_standbys(self) -> None:
+        """Disconnect this primary's standbys, and refuse them for the rest of the term."""
+
+    @abstractmethod
+    def stall_copy(self, standby: Node, begin: Callable[[], None]) -> None:
+        """Call `begin`, and return when the standby's copy of this primary is stuck midway."""
 
 
 class Deployment:
     """All processes of a test, with their data and logs in `home`."""
 
-    def __init__(self, server: Path, script: Path, home: Path) -> None:
-        self.command_line = server.with_name("tenure")
-        self.members = Members(server, home)
+    def __init__(self, server: Path, kind: type[Node], home: Path, members: int) -> None:
+        self.name = kind.election
+        self.members = Members(server, home, members)
         self.dns_port, port = free_ports(2)
-        self.dns_hosts = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
-        self.nodes = [Node(number, port, home, script, self.members.endpoints) for number in (1, 2, 3)]
+        self.dns_hosts = ["127.0.0.1", "127.0.0.2", "127.0.0.3"][:members]
+        path = f"{server.parent}:{os.environ['PATH']}"
+        self.environment = {**os.environ, "TENURE_ENDPOINTS": self.members.endpoints, "PATH": path}
+        self.nodes = [kind(number, port, home, self.environment) for number in (1, 2, 3)]
         self.client = tenure.Client(self.members.endpoints)
-        self.election = self.client.election(ELECTION)
+        self.election = self.client.election(self.name)
 
     def start(self) -> None:
-        for number in range(3):
+        for number in range(len(self.members.names)):
             self.start_member(number)
         self.members.wait()
 
-        self.tenure("policy", "election", ELECTION, "--settle", "2s")
         for node in self.nodes:
             node.start()
 
@@ -116,9 +173,27 @@ class Deployment:
         self.client.close()
         self.members.close()
 
-    def tenure(self, *arguments: str) -> None:
-        command = [self.command_line, *arguments, "--endpoints", self.members.endpoints]
-        subprocess.run(command, stdout=subprocess.DEVNULL, timeout=PATIENCE_SECONDS, check=True)
+    def tenure(self, *arguments: str, status: int = 0) -> str:
+        """Run the command line, and return its output and its messages."""
+        command = ["tenure", *arguments]
+        result = subprocess.run(
+            command, capture_output=True, text=True, env=self.environment, timeout=PATIENCE_SECONDS
+        )
+        assert result.returncode == status, result
+        return result.stdout + result.stderr
+
+    def set_policy(self, *flags: str) -> None:
+        self.tenure("policy", "election", self.name, *flags)
+
+    def wait_for_lone_report(self, node: Node) -> None:
+        """Wait until the election is vacant, with the final rank of this node only."""
+
+        def has_reported() -> bool:
+            state = post(self.members.ports[0], "/v1/elections/leader", {"name": self.name, "detail": True})
+            reported = [one["id"] for one in state.get("candidates", []) if not one.get("report_missing")]
+            return state.get("pause") == "QUORUM" and reported == [node.name]
+
+        wait_for(f"a vacancy with the report of {node.name}", has_reported)
 
     def node(self, name: str) -> Node:
         return next(node for node in self.nodes if node.name == name)
@@ -140,8 +215,7 @@ class Deployment:
                 return None
 
             node = self.node(leader.id)
-            streaming = "SELECT pid FROM pg_stat_replication WHERE state = 'streaming' AND sync_priority > 0"
-            return node if len(node.select(streaming)) == 2 else None
+            return node if node.count_standbys() == 2 else None
 
         return wait_for("a primary with two standbys", primary)
 
@@ -151,8 +225,9 @@ class Deployment:
         resolver.port = self.dns_port
         resolver.nameservers = self.dns_hosts
         resolver.timeout = 0.5
+        name = ".".join(reversed(self.name.split("/")))
         try:
-            address = resolver.resolve("main.db.leader.tenure.", "A", lifetime=2)[0].address
+            address = resolver.resolve(f"{name}.leader.tenure.", "A", lifetime=2)[0].address
         except dns.exception.DNSException:
             return None
         return next(node for node in self.nodes if node.host == address)

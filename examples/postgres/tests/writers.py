@@ -11,10 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-import psycopg
-from deployment import Deployment, Node, wait_for
+from deployment import UNAVAILABLE, Deployment, Node, wait_for
 
-INSERT = "INSERT INTO written VALUES (%s) RETURNING (SELECT epoch FROM tenure_term)"
 WRITE_PAUSE_SECONDS = 0.02
 RETRY_PAUSE_SECONDS = 0.1
 
@@ -41,9 +39,7 @@ class Writers:
         self.stopped = threading.Event()
 
     def start(self, primary: Node) -> None:
-        with primary.connect() as connection:
-            connection.execute("CREATE TABLE written (id int8 PRIMARY KEY)")
-
+        primary.prepare()
         for client in ("dns", *(node.name for node in self.deployment.nodes)):
             threading.Thread(target=self.keep_writing, args=(client,), daemon=True).start()
 
@@ -53,20 +49,18 @@ class Writers:
             if node is None:
                 continue
 
-            with contextlib.suppress(psycopg.OperationalError), node.connect() as connection:
+            with contextlib.suppress(*UNAVAILABLE), node.connect() as connection:
                 while not self.stopped.wait(WRITE_PAUSE_SECONDS):
                     # The DNS name may have led to a former primary, so resolve it again.
                     if not self.write(client, node, connection) and client == "dns":
                         break
 
-    def write(self, client: str, node: Node, connection: psycopg.Connection[Any]) -> bool:
+    def write(self, client: str, node: Node, connection: Any) -> bool:
         """Insert a row, and return whether the node has acknowledged it."""
         row_id = next(self.ids)
         sent = time.monotonic()
-        try:
-            (epoch,) = connection.execute(INSERT, (row_id,)).fetchone()
-        except (psycopg.errors.ReadOnlySqlTransaction, psycopg.errors.UndefinedTable):
-            # A standby may not have replayed the table yet.
+        epoch = node.write(connection, row_id)
+        if epoch is None:
             self.stopped.wait(RETRY_PAUSE_SECONDS)
             return False
 
@@ -79,7 +73,7 @@ class Writers:
 
     def check_none_lost(self, primary: Node) -> None:
         acknowledged = {row.id for row in self.rows.copy()}
-        lost = acknowledged - set(primary.select("SELECT id FROM written"))
+        lost = acknowledged - primary.read()
         assert not lost, f"{primary.name} lacks {len(lost)} of {len(acknowledged)} acknowledged rows"
 
     def check_one_primary_at_a_time(self) -> None:

@@ -1,0 +1,166 @@
+"""The failure tests of the PostgreSQL example. .ci/steps/postgres.sh runs this."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import psutil
+import psycopg
+import scenarios
+from deployment import Deployment, Node, send_signal, wait_for
+from failover import main
+from scenarios import hold_back, wait_for_successor
+from writers import Writers
+
+
+class Postgres(Node):
+    election = "db/main"
+    script = Path(__file__).resolve().parents[1] / "node.py"
+    program = "postgres"
+
+    def connect(self) -> psycopg.Connection[Any]:
+        return psycopg.connect(
+            host=self.host, port=self.port, user="postgres", autocommit=True, connect_timeout=2
+        )
+
+    def select(self, sql: str, *parameters: object) -> list[Any]:
+        """Return the first column of a query's result."""
+        with self.connect() as connection:
+            return [row[0] for row in connection.execute(sql, parameters)]
+
+    def prepare(self) -> None:
+        with self.connect() as connection:
+            connection.execute("CREATE TABLE written (id int8 PRIMARY KEY)")
+
+    def write(self, connection: psycopg.Connection[Any], row_id: int) -> int | None:
+        # A write can precede the term's record in the table, but not that in this file.
+        insert = "INSERT INTO written VALUES (%s) RETURNING pg_read_file('source')::int"
+        try:
+            return connection.execute(insert, (row_id,)).fetchone()[0]
+        except (psycopg.errors.ReadOnlySqlTransaction, psycopg.errors.UndefinedTable):
+            # A standby may not have replayed the table yet.
+            return None
+
+    def read(self) -> set[int]:
+        return set(self.select("SELECT id FROM written"))
+
+    def count_standbys(self) -> int:
+        # The view hides the priority of a copy until that has flushed a segment, so compare the names.
+        is_named = "strpos(current_setting('synchronous_standby_names'), '(' || application_name || ')') > 0"
+        return len(
+            self.select(f"SELECT pid FROM pg_stat_replication WHERE state = 'streaming' AND {is_named}")
+        )
+
+    def is_waiting(self, connection: psycopg.Connection[Any]) -> bool:
+        waiting = self.select("SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+        return connection.info.backend_pid in waiting
+
+    def hold_back(self, standby: Postgres) -> None:
+        (receiver,) = standby.select("SELECT pid FROM pg_stat_wal_receiver")
+        (connection,) = psutil.Process(receiver).net_connections("tcp")
+        query = "SELECT pid FROM pg_stat_replication WHERE client_port = %s"
+        (sender,) = map(psutil.Process, self.select(query, connection.laddr.port))
+
+        def pause_while_idle() -> bool:
+            # At other moments, the sender may hold a lock that commits need.
+            sender.suspend()
+            wait_for("the WAL sender to stop", lambda: sender.status() == psutil.STATUS_STOPPED)
+            waits = self.select("SELECT wait_event FROM pg_stat_activity WHERE pid = %s", sender.pid)
+            if waits != ["WalSenderMain"]:
+                sender.resume()
+            return waits == ["WalSenderMain"]
+
+        wait_for("an idle WAL sender", pause_while_idle)
+
+    def refuse_standbys(self) -> None:
+        rules = self.directory / "data/pg_hba.conf"
+        original = rules.read_text()
+        rules.write_text(f"host replication all all reject\n{original}")
+        self.select("SELECT pg_reload_conf()")
+        self.select("SELECT pg_terminate_backend(pid) FROM pg_stat_replication")
+
+        # PostgreSQL keeps the loaded rules until the term ends.
+        rules.write_text(original)
+
+    def stall_copy(self, standby: Node, begin: Callable[[], None]) -> None:
+        padding = self.directory / "data/padding"
+        with padding.open("w") as sparse:
+            sparse.truncate(2**31)
+        padding.chmod(0o644)
+
+        begin()
+        streams = "SELECT pid FROM pg_stat_replication WHERE state = 'streaming'"
+        wait_for("the copy's stream of WAL", lambda: len(self.select(streams)) == 2)
+        standby.child("pg_basebackup").suspend()
+        padding.unlink()
+
+
+def crash_database(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Kill the primary's postmaster. The standbys must change their roles without a restart."""
+    postmasters = [node.database()[0] for node in deployment.standbys()]
+    killed = time.monotonic()
+    primary.database()[0].kill()
+
+    row = wait_for_successor(writers, primary, killed)
+    assert any(one.is_running() for one in postmasters), "both standbys have restarted"
+    return row.acknowledged - killed
+
+
+def kill_agent(_deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Kill the agent and the postmaster. Their hung children must not prevent the next start."""
+    postmaster, *children = primary.database()
+    killed = time.monotonic()
+    send_signal(children, signal.SIGSTOP)
+    send_signal([postmaster, primary.agent], signal.SIGKILL)
+    primary.agent.wait()
+
+    primary.start()
+    try:
+        wait_for("the end of the orphans", lambda: not any(one.is_running() for one in children))
+    finally:
+        send_signal(children, signal.SIGKILL)
+    return writers.wait_for_row("a write", lambda row: row.sent > killed + 1).acknowledged - killed
+
+
+def outrun_standby(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Remove the WAL that a stopped standby needs. It must copy the database when it returns."""
+    standby = deployment.standbys()[0]
+    killed = time.monotonic()
+    standby.kill()
+
+    with primary.connect() as connection:
+        for _ in range(11):
+            connection.execute("SELECT pg_switch_wal()")
+            connection.execute("CHECKPOINT")
+    row = writers.wait_for_row("a write", lambda row: row.sent > killed + 1)
+
+    standby.start()
+    wait_for("the standby to catch up", lambda: row.id in standby.read())
+    return writers.wait_for_row("a write", lambda row: row.sent > killed).acknowledged - killed
+
+
+def kill_two_nodes(deployment: Deployment, writers: Writers, primary: Node) -> float:
+    """Leave only a lagging standby. It must wait until the primary returns with its data."""
+    lagging, advanced = deployment.standbys()
+    hold_back(writers, primary, lagging)
+    killed = time.monotonic()
+    primary.kill()
+    advanced.kill()
+
+    deployment.wait_for_lone_report(lagging)
+    restarted = time.monotonic()
+    primary.start()
+
+    row = writers.wait_for_row("a write after the restart", lambda row: row.sent > restarted)
+    advanced.start()
+    return row.acknowledged - killed
+
+
+if __name__ == "__main__":
+    quick = [scenarios.kill_primary, scenarios.kill_during_copy, scenarios.switch_over]
+    own = [crash_database, kill_two_nodes, kill_agent, outrun_standby]
+    main(Postgres, [*scenarios.SHARED, *own], [*quick, crash_database, kill_two_nodes])
