@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from concurrent.futures import Future
 from typing import Any
 
@@ -148,6 +149,20 @@ def test_election_without_a_quorum_takes_no_final_reading(db: Client, name: str)
 
     replica.wait_for_readings(4)
     assert replica.ended_epochs == []
+
+
+def test_slow_function_causes_no_warning(db: Client, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    replica = Replica(5)
+
+    def slow() -> int:
+        time.sleep(0.6)
+        return replica.position()
+
+    post("/v1/elections/policy", name=name, set={"quorum": 2, "settle_s": 1})
+    background(db.election(name).lead(rank=slow, final_rank=replica.detach).stand)
+
+    replica.wait_for_readings(4)
+    assert "an outdated rank may decide" not in caplog.text
 
 
 def test_final_rank_needs_a_rank_function(db: Client) -> None:

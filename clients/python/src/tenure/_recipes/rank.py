@@ -144,7 +144,8 @@ class LiveRank:
 
         # A vacancy may begin during a reading, so two must fit.
         needed = math.ceil(2 * took)
-        settle = int(response.get("policy", {}).get("settle_s", 0))
+        policy = response.get("policy", {})
+        settle = 0 if int(policy.get("quorum", 0)) else int(policy.get("settle_s", 0))
         if 0 < settle < needed and not self._was_too_slow:
             self._was_too_slow = True
             warn(
