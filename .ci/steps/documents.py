@@ -162,7 +162,6 @@ db = Client()
 class replica:
     def position(): return 9000
     def detach(ended_epoch): return 9000
-    def detach(ended_epoch): return 9000
     def promote(): print("promoted")
 BLOCK
 """
