@@ -34,6 +34,8 @@ BALLAST_KEY = base64.b64encode(b"ballast").decode()
 class Deployment(Cluster):
     """Only the clients under test meet the environments. The orchestrator calls voters directly, as root."""
 
+    token_seconds = TOKEN_SECONDS
+
     def __init__(self, programs: Path, name: str, environments: tuple[str, ...], jwt: bool) -> None:
         super().__init__(programs / "tenured", programs / name, len(MEMBERS) + ("learner" in environments))
         self.cli = programs / "tenure"
@@ -88,10 +90,10 @@ class Deployment(Cluster):
             settings.update(bcrypt_cost=4, audit_log=self.home / f"{self.names[number]}.audit")
             if self.jwt:
                 settings["auth_token"] = (
-                    f"jwt,sign-method=HS256,priv-key={self.home}/jwt.key,ttl={TOKEN_SECONDS}s"
+                    f"jwt,sign-method=HS256,priv-key={self.home}/jwt.key,ttl={self.token_seconds}s"
                 )
             else:
-                settings["auth_token_ttl"] = TOKEN_SECONDS
+                settings["auth_token_ttl"] = self.token_seconds
 
         # The strict check would delay the learner by several seconds.
         super().start(number, "--strict-reconfig-check=false", *flags, **settings)
@@ -143,7 +145,7 @@ class Deployment(Cluster):
     async def log_in(self, port: int, name: str) -> str:
         """Return a token, which is empty if the member does not respond."""
         request = {"name": name, "password": self.password}
-        response = await call_once(port, "/v3/auth/authenticate", request, TOKEN_SECONDS)
+        response = await call_once(port, "/v3/auth/authenticate", request, self.token_seconds)
         return str(response["token"]) if response else ""
 
     async def operate(self, *arguments: str) -> None:

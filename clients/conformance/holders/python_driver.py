@@ -212,6 +212,54 @@ class Job:
             self.emit("tick", until=now() + held.remaining)
 
 
+class Candidate:
+    """Stands for term after term, until its client is closed or its work fails."""
+
+    def __init__(self, client: Any, command: dict[str, Any]) -> None:
+        self.election = client.election(command["election"])
+        self.id: str = command["job"]
+        self.fails_after: float = command["fails_after"]
+        self.rank: int = command["final_rank"]
+        self.options = {"id": self.id, "priority": command["priority"]}
+        if self.rank:
+            self.options.update(rank=lambda: self.rank, final_rank=self.final_rank)
+
+    def final_rank(self, ended_epoch: int) -> int:
+        emit(self.id, "final", token=ended_epoch)
+        return self.rank
+
+    @contextlib.contextmanager
+    def reporting(self, kind: str) -> Iterator[None]:
+        """Emit an event when the block ends, with its error."""
+        try:
+            yield
+        finally:
+            emit(self.id, kind, text=repr(sys.exc_info()[1]))
+
+    def run_blocking(self) -> None:
+        with contextlib.suppress(Exception), self.reporting("done"):
+            self.election.run(self.lead_blocking, **self.options)
+
+    async def run_async(self) -> None:
+        with contextlib.suppress(Exception), self.reporting("done"):
+            await self.election.run(self.lead_async, **self.options)
+
+    def lead_blocking(self, term: Any) -> None:
+        lost = threading.Event()
+        term.on_lost(lambda _: lost.set())
+
+        emit(self.id, "enter", token=term.token)
+        with self.reporting("exit"):
+            if not lost.wait(self.fails_after):
+                raise RuntimeError("the work failed")
+
+    async def lead_async(self, term: Any) -> None:
+        emit(self.id, "enter", token=term.token)
+        with self.reporting("exit"):
+            await asyncio.sleep(self.fails_after)
+            raise RuntimeError("the work failed")
+
+
 class Driver:
     """Executes commands on an event loop. The main thread is left to jobs that will be interrupted."""
 
@@ -230,7 +278,7 @@ class Driver:
         async for line in commands:
             command = json.loads(line)
             self.tasks = {name: task for name, task in self.tasks.items() if not task.done()}
-            if command["op"] in ("open", "close", "shutdown", "register", "start"):
+            if command["op"] in ("open", "close", "shutdown", "register", "start", "stand"):
                 getattr(self, command["op"])(command)
             elif job := self.jobs.get(command["job"]):
                 getattr(self, command["op"])(job)
@@ -280,6 +328,13 @@ class Driver:
             self.foreground.put(job)
         else:
             threading.Thread(target=job.run_blocking, daemon=True).start()
+
+    def stand(self, command: dict[str, Any]) -> None:
+        candidate = Candidate(self.clients[command["client"]], command)
+        if self.blocking:
+            threading.Thread(target=candidate.run_blocking, daemon=True).start()
+        else:
+            self.tasks[candidate.id] = asyncio.create_task(candidate.run_async())
 
     def finish(self, job: Job) -> None:
         job.command["linger"] = 0

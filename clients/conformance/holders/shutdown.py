@@ -11,7 +11,7 @@ from functools import partial
 from .drivers import Job, LibraryClient
 from .episode import LONG_TTL, Episode, Script
 from .history import Request, assume, now, require
-from .waiting import attempts, until
+from .waiting import HARD_LIMIT, attempts, until
 
 #: For each kind of work: the grace period in seconds, and the record of its job after a shutdown.
 OUTCOMES = {
@@ -130,6 +130,23 @@ async def job_at_shutdown(work: str, kind: str, episode: Episode) -> None:
     await successor.running()
 
 
+async def lost_grant(kind: str, episode: Episode) -> None:
+    """A shutdown gives no grace period to code that continues after the loss of its lock or term."""
+    client = await library_client(episode, kind)
+    for mode, action, scoped in (
+        ("exclusive", "break", False),
+        ("exclusive", "break", True),
+        ("term", "depose", False),
+    ):
+        resource = episode.resource(mode, f"-{len(client.jobs)}")
+        job = await episode.hold(resource, client, linger=2 * HARD_LIMIT, scoped=scoped)
+        await episode.revoke(resource, action, await episode.listed(job, granted=True))
+        await job.reaches("lost", rule="never-told")
+
+    client.shut_down(2 * HARD_LIMIT)
+    await has_shut_down(client)
+
+
 async def wait_for_instances(episode: Episode, expected: list[bool]) -> None:
     """Wait until the episode's service has instances that are routable, or not, as `expected` says."""
     async for _ in attempts("never-told", f"the routable instances never became {expected}"):
@@ -179,5 +196,6 @@ def scripts(kind: str) -> dict[str, Script]:
     if kind != "cli":
         table["stopped-job"] = partial(stopped_job, kind)
         table["grace-nothing-new"] = partial(nothing_new, kind)
+        table["grace-lost"] = partial(lost_grant, kind)
         table.update({f"grace-{work}": partial(job_at_shutdown, work, kind) for work in OUTCOMES})
     return {f"{kind}/shutdown-{name}": script for name, script in table.items()}

@@ -36,9 +36,20 @@ interface Start {
   write_after: number | null;
 }
 
+interface Stand {
+  op: "stand";
+  client: string;
+  job: string;
+  election: string;
+  priority: number;
+  fails_after: number;
+  final_rank: number;
+}
+
 type Command =
   | Open
   | Start
+  | Stand
   | { op: "close"; client: string }
   | { op: "shutdown"; client: string; grace: number }
   | { op: "register"; client: string; service: string }
@@ -194,6 +205,28 @@ class Job {
   }
 }
 
+/** Stands for term after term, until the client is closed or the work fails. */
+async function stand(db: Tenure, command: Stand): Promise<void> {
+  const { job, election, priority } = command;
+  const rank = (): number => command.final_rank;
+  const finalRank = (endedEpoch: number | bigint): number => {
+    emit(job, "final", { token: BigInt(endedEpoch) });
+    return rank();
+  };
+  const lead = async ({ token, signal }: Held): Promise<void> => {
+    emit(job, "enter", { token });
+    await sleep(command.fails_after * 1000, undefined, { signal }).finally(() => emit(job, "exit"));
+    throw new Error("the work failed");
+  };
+
+  try {
+    await db.election(election).run("", { id: job, priority, ...(rank() ? { rank, finalRank } : {}) }, lead);
+    emit(job, "done");
+  } catch (error) {
+    emit(job, "done", { text: String(error) });
+  }
+}
+
 const clients = new Map<string, Tenure>();
 const jobs = new Map<string, Job>();
 
@@ -216,6 +249,8 @@ for await (const line of createInterface(process.stdin)) {
     db.register(command.service, { id: command.client, host: "127.0.0.1", port: 80 }).catch(
       (error: unknown) => emit(command.client, "log", { text: String(error) }),
     );
+  } else if (command.op === "stand") {
+    void stand(clients.get(command.client)!, command);
   } else if (command.op === "start") {
     const job = new Job(clients.get(command.client)!, command);
     jobs.set(command.job, job);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
-use tenure_client::{Client, Error, Held, Kv, Locked, Options, Session};
+use tenure_client::{Client, Error, Held, Kv, Locked, Options, Session, Term};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::{AbortHandle, LocalSet, block_in_place, spawn_blocking, spawn_local};
@@ -74,6 +74,10 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
                     spawn_local(run(owner, command, job))
                 };
                 jobs.insert(id.clone(), JobControl { operations: sender, task: task.abort_handle() });
+                spawn_local(async move { emit(&id, "done", json!({ "text": format!("{:?}", task.await) })) });
+            }
+            ("stand", _) => {
+                let task = spawn_local(stand(owners[&client].clone(), command));
                 spawn_local(async move { emit(&id, "done", json!({ "text": format!("{:?}", task.await) })) });
             }
             ("cancel", Some(job)) => job.task.abort(),
@@ -192,6 +196,34 @@ async fn run(owner: Arc<Owner>, command: Value, job: Job) -> Result<(), Error> {
     let mut locked = lock.acquire().await?;
     work_with_conversions(job, &mut locked).await?;
     locked.release().await
+}
+
+/// Stands for term after term, as a `stand` command describes, until the client is closed.
+async fn stand(owner: Arc<Owner>, command: Value) -> Result<(), Error> {
+    let id = text(&command["job"]);
+    let priority = command["priority"].as_i64().unwrap_or_default() as i32;
+    let election = owner.client.election(text(&command["election"]));
+    let mut candidate = election.candidate(id.clone()).ttl(owner.ttl).priority(priority);
+
+    if let Some(rank) = command["final_rank"].as_i64().filter(|rank| *rank != 0) {
+        let id = id.clone();
+        candidate = candidate.rank_with(move || async move { Ok::<_, Error>(Some(rank)) });
+        candidate = candidate.final_rank_with(move |ended_epoch: i64| {
+            emit(&id, "final", json!({ "token": ended_epoch }));
+            async move { Ok::<_, Error>(Some(rank)) }
+        });
+    }
+
+    candidate.run_until(pending(), |term| lead(&id, term, seconds(&command["fails_after"]))).await
+}
+
+/// Works until the term is lost, or fails after the given time.
+async fn lead(job: &str, term: Term, fails_after: Duration) {
+    emit(job, "enter", json!({ "token": term.token() }));
+    if tokio::time::timeout(fails_after, term.lost()).await.is_err() {
+        term.fail("the work failed");
+    }
+    emit(job, "exit", json!({}));
 }
 
 /// Runs the job, and upgrades or downgrades its lock on command.

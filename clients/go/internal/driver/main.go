@@ -14,6 +14,7 @@ import (
 	"log"
 	"math"
 	"os"
+	"reflect"
 	"sync"
 	"time"
 
@@ -26,7 +27,7 @@ const tick = 100 * time.Millisecond
 
 type command struct {
 	Op, Client, Job, Endpoints, Mode, Candidate string
-	CACert, User, Password, Service             string
+	CACert, User, Password, Service, Election   string
 	Names                                       []string
 	TTL, Timeout, Delay, Linger, Grace          float64
 	Permits                                     uint32
@@ -34,6 +35,8 @@ type command struct {
 	Oblivious                                   bool
 	Slot                                        int64
 	WriteAfter                                  *float64 `json:"write_after"`
+	FailsAfter                                  float64  `json:"fails_after"`
+	FinalRank                                   int64    `json:"final_rank"`
 }
 
 type event struct {
@@ -78,6 +81,8 @@ func main() {
 			go shutDown(clients[c.Client], c)
 		case "register":
 			go register(clients[c.Client], c)
+		case "stand":
+			go stand(clients[c.Client], c)
 		case "start":
 			ctx, cancel := context.WithCancel(context.Background())
 			finished, finish := context.WithCancel(context.Background())
@@ -132,6 +137,35 @@ func register(client *tenure.Client, c command) {
 	if _, err := client.Register(context.Background(), instance); err != nil {
 		log.Printf("cannot register %s: %v", c.Client, err)
 	}
+}
+
+// stand campaigns for term after term, until the client is closed or the work fails.
+func stand(client *tenure.Client, c command) {
+	candidate := tenure.Candidate{ID: c.Job, Priority: c.Priority}
+	if c.FinalRank != 0 {
+		// Earlier versions of the library lack these fields.
+		set := func(field string, function any) {
+			reflect.ValueOf(&candidate).Elem().FieldByName(field).Set(reflect.ValueOf(function))
+		}
+		set("LiveRank", func(context.Context) (int64, error) { return c.FinalRank, nil })
+		set("FinalRank", func(_ context.Context, endedEpoch int64) (int64, error) {
+			emit(c.Job, event{Kind: "final", Token: endedEpoch})
+			return c.FinalRank, nil
+		})
+	}
+
+	err := client.Election(c.Election).Run(context.Background(), candidate, func(ctx context.Context, term *tenure.Term) error {
+		emit(c.Job, event{Kind: "enter", Token: term.Token()})
+		defer emit(c.Job, event{Kind: "exit"})
+
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(seconds(c.FailsAfter)):
+			return errors.New("the work failed")
+		}
+	})
+	emit(c.Job, event{Kind: "done", Text: fmt.Sprint(err)})
 }
 
 func (j *job) run(ctx context.Context) error {

@@ -11,6 +11,7 @@ import java.time.Instant;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Optional;
+import java.util.OptionalLong;
 import java.util.concurrent.ConcurrentHashMap;
 
 /** Runs the jobs of the holder test, which clients/conformance/README.md describes. */
@@ -46,6 +47,7 @@ public final class HolderDriver {
         jobs.put(work.id, work);
         work.thread.start();
       }
+      case "stand" -> new Thread(() -> stand(client, command)).start();
       case "finish" -> job.ifPresent(work -> work.isFinished = true);
       case "nest" -> job.ifPresent(work -> work.mustNest = true);
       case "cancel" -> job.ifPresent(work -> work.thread.interrupt());
@@ -73,9 +75,47 @@ public final class HolderDriver {
     new Thread(
             () -> {
               closing.run();
-              System.out.println(Json.of("time", now()).with("job", name).with("kind", "closed"));
+              emit(name, "closed", new Json());
             })
         .start();
+  }
+
+  /** Stands for term after term, until the client is closed or the work fails. */
+  private void stand(Tenure client, Json command) {
+    String id = command.text("job");
+    Election election =
+        client.election(command.text("election")).id(id).priority((int) command.number("priority"));
+
+    long rank = command.number("final_rank");
+    if (rank != 0) {
+      Election.FinalRank finalRank =
+          endedEpoch -> {
+            emit(id, "final", Json.of("token", endedEpoch));
+            return OptionalLong.of(rank);
+          };
+      election = election.rank(() -> OptionalLong.of(rank)).finalRank(finalRank);
+    }
+
+    try {
+      election.run("", term -> lead(id, term, duration(command, "fails_after")));
+      emit(id, "done", new Json());
+    } catch (InterruptedException | RuntimeException e) {
+      emit(id, "done", Json.of("text", e.toString()));
+    }
+  }
+
+  private void lead(String id, Held term, Duration failsAfter) throws InterruptedException {
+    emit(id, "enter", Json.of("token", term.token()));
+    try {
+      Thread.sleep(failsAfter.toMillis());
+      throw new IllegalStateException("the work failed");
+    } finally {
+      emit(id, "exit", new Json());
+    }
+  }
+
+  private void emit(String job, String kind, Json event) {
+    System.out.println(event.with("time", now()).with("job", job).with("kind", kind));
   }
 
   private double now() {
@@ -238,7 +278,7 @@ public final class HolderDriver {
     }
 
     private void emit(String kind, Json event) {
-      System.out.println(event.with("time", now()).with("job", id).with("kind", kind));
+      HolderDriver.this.emit(id, kind, event);
     }
   }
 }

@@ -1,0 +1,1 @@
+"""The table of outcomes for candidates that stand for term after term."""

@@ -1,0 +1,170 @@
+"""The rows of the table. Each must have the same result with every driver."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from functools import partial
+from typing import Callable
+
+from holders.api import Message
+from holders.deployment import USER, Deployment
+from holders.episode import LONG_TTL, Episode, Setup
+from holders.history import now, require
+from holders.scheduled import Outage
+from holders.waiting import attempts
+
+from .application import Application, Candidacy
+
+TTL = 8
+#: Seconds for which a fault lasts: longer than a TTL, a call's timeout and the interval of the start limit.
+FAULT_SECONDS = 3 * TTL
+
+
+class Cell(Episode):
+    """One row with one driver, in an election of its own."""
+
+    cluster: Deployment
+
+    def __init__(self, setup: Setup, cluster: Deployment, row: str, kind: str, outage: Outage) -> None:
+        super().__init__(setup, cluster, kind)
+        self.row = row
+        self.kind = kind
+        self.outage = outage
+        self.is_prepared = asyncio.Event()
+        self.applications: list[Application] = []
+
+    async def stand(self, ttl: int = TTL, **options: int) -> Application:
+        client = await self.client(self.kind, ttl)
+        self.applications.append(Application(client, Candidacy(self.name, **options), self.setup.home))
+        return self.applications[-1]
+
+    async def call(self, method: str, **request: object) -> Message:
+        return await self.cluster.call(f"elections/{method}", name=self.name, **request)
+
+    async def outage_begins(self) -> None:
+        self.is_prepared.set()
+        await self.outage.started.wait()
+        self.history.note("fault", "all members are down")
+
+    async def led_by(self, *applications: Application) -> Application:
+        """Wait until one of these has worked for `TTL`, in the term that the server calls current."""
+        async for _ in attempts("no-leader", "no expected candidate became a working leader"):
+            for one in applications:
+                require(not one.supervisor.done(), "gave-up", f"{one.id} no longer stands")
+
+            election = await self.call("leader")
+            token = 0 if election.get("vacant") else int(election["term"]["token"])
+            terms = [(one, one.working_term()) for one in applications]
+            leaders = {term.token: one for one, term in terms if term and term.time < now() - TTL}
+            if token in leaders:
+                break
+        return leaders[token]
+
+    async def problem_codes(self) -> set[str]:
+        problems = (await self.cluster.call("problems/list")).get("problems", [])
+        return {one["code"] for one in problems if one.get("name") == self.name}
+
+    async def failed_terms(self) -> int:
+        """Count the ended terms in which work has run, all of which must be recorded as failed."""
+        terms = (await self.call("history")).get("terms", [])
+        tokens = {event.token for event in self.history.events if event.kind == "enter"}
+        ended = [term for term in terms if "end" in term and int(term["token"]) in tokens]
+
+        for term in ended:
+            require(term.get("failed"), "wrong-result", f"epoch {term['epoch']} is not recorded as failed")
+        return len(ended)
+
+    async def close(self) -> None:
+        self.is_prepared.set()
+        for application in self.applications:
+            application.supervisor.cancel()
+        await super().close()
+
+
+async def start_in_outage(cell: Cell) -> None:
+    await cell.outage_begins()
+    candidate = await cell.stand()
+
+    await cell.outage.ended.wait()
+    await cell.led_by(candidate)
+
+
+async def long_outage(cell: Cell) -> None:
+    """Both the leader and its standby outlast the outage, and the lost term is no failure."""
+    candidates = [await cell.stand(), await cell.stand()]
+    await cell.led_by(*candidates)
+
+    await cell.outage_begins()
+    await cell.outage.ended.wait()
+    leader = await cell.led_by(*candidates)
+    terms = (await cell.call("history"))["terms"]
+    require(not any(term.get("failed") for term in terms), "wrong-result", "a lost term counts as failed")
+
+    leader.supervisor.cancel()
+    leader.client.close()
+    candidates.remove(leader)
+    await cell.led_by(*candidates)
+
+
+async def late_permission(cell: Cell) -> None:
+    cell.name = cell.name.removeprefix(cell.cluster.prefix)
+    candidate = await cell.stand()
+    await asyncio.sleep(FAULT_SECONDS)
+    require(not candidate.working_term(), "wrong-result", "the candidate leads without a permission")
+
+    await cell.cluster.operate("grant", USER, "election", cell.name)
+    await cell.led_by(candidate)
+
+
+async def failing_work(seconds: int, codes: set[str], cell: Cell) -> None:
+    """Two candidates whose work fails cause one of these problems, and make way for a sound one."""
+    for _ in range(2):
+        await cell.stand(LONG_TTL, fails_after=seconds)
+
+    async for _ in attempts("stuck", "fewer than three terms were given up", interval=1):
+        if await cell.failed_terms() >= 3:
+            break
+    async for _ in attempts("never-told", f"the election has none of {sorted(codes)}", interval=2):
+        if codes & await cell.problem_codes():
+            break
+
+    await cell.led_by(await cell.stand(LONG_TTL))
+
+
+async def quorum(cell: Cell) -> None:
+    """A lone candidate waits, and in each vacancy the greatest final rank beats the priority."""
+    await cell.call("policy", set={"quorum": 2})
+    behind = await cell.stand(LONG_TTL, priority=10, final_rank=5)
+    async for _ in attempts("stuck", "the lone candidate never reported its final rank"):
+        election = await cell.call("leader", detail=True)
+        require(election.get("vacant"), "wrong-result", "a lone candidate was elected")
+        if any("report" in one for one in election.get("candidates", [])):
+            break
+    require(election.get("pause") == "QUORUM", "wrong-result", f"expected the pause QUORUM, got {election}")
+
+    ahead = await cell.stand(LONG_TTL, final_rank=9)
+    await cell.led_by(ahead)
+    await cell.call("depose", token=(await cell.call("leader"))["term"]["token"])
+    await cell.led_by(ahead)
+
+    require(not cell.history.of(behind.id, "enter"), "wrong-result", "the priority beat the final rank")
+    ended = set(range(int((await cell.call("leader"))["term"]["epoch"])))
+    for one in (behind, ahead):
+        epochs = one.ended_epochs()
+        require(epochs == ended, "wrong-result", f"{one.id} got the ended epochs {epochs}, not {ended}")
+
+
+ROWS: dict[str, Callable[[Cell], Awaitable[None]]] = {
+    "start-in-outage": start_in_outage,
+    "long-outage": long_outage,
+    "late-permission": late_permission,
+    # These candidates can reach the start limit, which leaves the election vacant.
+    "fails-at-once": partial(failing_work, 0, {"election-unstable", "election-vacant"}),
+    "fails-later": partial(failing_work, 3, {"election-unstable"}),
+    "quorum": quorum,
+}
+#: In these, all members are killed once every cell is prepared.
+OUTAGE_ROWS = ("start-in-outage", "long-outage")
+#: In these, the candidates log in as a user who may use one prefix.
+USER_ROWS = ("late-permission", "quorum")
