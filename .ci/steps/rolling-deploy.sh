@@ -14,7 +14,7 @@ require_binary "$binaries/tenured"
 
 if [ $# = 0 ]; then
   PATH="$PATH:/usr/sbin" python3 server/tests/rolling_deploy/deploy.py "$binaries"
-  set -- spring nestjs net-http fastapi go python
+  set -- --count 10 spring nestjs net-http fastapi go python
 fi
 
 export PYTHONPATH="$PWD/clients/conformance:$PWD/clients/python/src"

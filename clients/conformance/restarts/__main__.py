@@ -31,7 +31,7 @@ def passes(name: str, count: int) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="restarts", description=__doc__)
-    parser.add_argument("--count", type=int, default=10, help="restarts of each application (10)")
+    parser.add_argument("--count", type=int, default=20, help="restarts of each application (20)")
     parser.add_argument("applications", nargs="*", help=f"any of {', '.join(TESTS)} (the first two)")
     options = parser.parse_args()
     if unknown := set(options.applications) - TESTS.keys():
