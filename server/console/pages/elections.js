@@ -8,9 +8,9 @@ import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
 import { loadElections } from "../lib/lists.js";
 import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, section, state, time } from "../lib/parts.js";
-import { problemsOf } from "../lib/problems.js";
+import { conditionOf, problemsOf } from "../lib/problems.js";
 import { Table } from "../lib/table.js";
-import { ago, clock, hex, now, span, successorWait, word } from "../lib/text.js";
+import { ago, clock, count, hex, now, span, successorWait, word } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/actions.js").Action} Action */
@@ -71,9 +71,33 @@ export function elections(context) {
  * @param {any} election
  * @returns {Kind}
  */
-export function electionKind({ name, vacant }) {
-  if (!vacant) return "good";
+export function electionKind({ name, term, vacant }) {
+  if (!vacant) return doubtAbout({ name, term }) ? "doubtful" : "good";
   return problemsOf("election", name).length > 0 ? "bad" : "idle";
+}
+
+/**
+ * Returns whether a leader has yet to say that its work has started.
+ *
+ * @param {any} term
+ * @returns {boolean}
+ */
+function isStarting(term) {
+  return Boolean(term?.leader?.proclaims_when_ready) && Number(term.seq ?? 0) === 0;
+}
+
+/**
+ * Returns why an election's leader may not be working, in one word.
+ *
+ * @param {any} election
+ * @returns {string | undefined}
+ */
+function doubtAbout({ name, term }) {
+  if (isStarting(term)) return "starting";
+
+  // The list of problems can be older than the term.
+  const problem = problemsOf("election", name).find(({ code }) => code !== "election-vacant");
+  return problem && conditionOf(problem).text;
 }
 
 /**
@@ -81,7 +105,10 @@ export function electionKind({ name, vacant }) {
  * @returns {Child}
  */
 export function leaderState(election) {
-  return state(electionKind(election), election.vacant ? "no leader" : (election.term?.leader?.id ?? "?"));
+  if (election.vacant) return state(electionKind(election), "no leader");
+
+  const doubt = doubtAbout(election);
+  return state(electionKind(election), `${election.term?.leader?.id ?? "?"}${doubt ? ` (${doubt})` : ""}`);
 }
 
 /** @param {any} term */
@@ -95,8 +122,10 @@ function isLost({ end }) {
  * @param {any} term
  * @returns {string}
  */
-export function endOf({ end, note }) {
-  return `${end ? word(end) : "current"}${note ? ` (${note})` : ""}`;
+export function endOf(term) {
+  const { end, failed, note } = term;
+  if (!end) return isStarting(term) ? "starting" : "current";
+  return `${failed ? "failed" : word(end)}${note ? ` (${note})` : ""}`;
 }
 
 /**
@@ -156,9 +185,9 @@ export function election(context, name) {
     view() {
       const { term, vacant, handover, candidates = [], policy = {} } = told;
       const leader = vacant ? undefined : term?.leader;
-      const kind = electionKind({ name, vacant });
+      const kind = electionKind({ name, term, vacant });
       return [
-        h("p", { class: "summary" }, state(kind, vacant ? "vacant" : "elected"), " ", leads(name, told)),
+        h("p", { class: "summary" }, state(kind, vacant ? "vacant" : (doubtAbout({ name, term }) ?? "elected")), " ", leads(name, told)),
         facts([
           ["Leader", leader && link("sessions", hex(leader.session_id), leader.id)],
           ["Leader since", leader && term.start_unix_ms && [time(term.start_unix_ms), ` (${ago(term.start_unix_ms)})`]],
@@ -166,6 +195,7 @@ export function election(context, name) {
           ["Value", leader && published(term) && h("code", {}, published(term))],
           ["Epoch", term?.epoch],
           ["Token", leader && term.token],
+          ["Quorum", Number(policy.quorum ?? 0) > 0 && count(Number(policy.quorum), "final rank")],
           ["Lock delay", policy.lock_delay_s && span(Number(policy.lock_delay_s))],
           ["Settle time", policy.settle_s && span(Number(policy.settle_s))],
           ["Labels", chips(labelTexts(leader?.labels))],
@@ -188,12 +218,14 @@ export function election(context, name) {
  * @param {any} told
  * @returns {string}
  */
-function leads(name, { term, vacant, pause = "NONE", candidates = [] }) {
+function leads(name, { term, vacant, pause = "NONE", reports, candidates = [], policy = {} }) {
   const next = candidates.find((/** @type {any} */ one) => !one.ineligible_reason);
   const none = candidates.length === 0 ? "No other candidates." : "No other candidate can be elected.";
-  const others = next ? `The next candidate is ${next.id}.` : none;
+  const successor = Number(policy.quorum ?? 0) > 0 ? "Final ranks will decide its successor." : `The next candidate is ${next?.id}.`;
+
+  if (pause === "QUORUM") return `${name} has no leader: ${reports}.`;
   if (vacant || !term) return `${name} has no leader. ${said(PAUSES, pause)}`;
-  return `${term.leader?.id ?? "?"} is the leader of ${name}. ${others}`;
+  return `${term.leader?.id ?? "?"} is the leader of ${name}${isStarting(term) ? ", but is not ready yet" : ""}. ${next ? successor : none}`;
 }
 
 /**
@@ -212,7 +244,7 @@ function candidateTable(context, name, told) {
     below: (one, columns) => actions.row(key(one), columns),
     columns: [
       { title: "Candidate", class: "name", cell: ({ session_id, id }) => link("sessions", hex(session_id), id) },
-      { title: "State", class: "bare", cell: (one) => (one.ineligible_reason ? state("idle", "ineligible") : state("good", "eligible")) },
+      { title: "State", class: "bare", cell: candidateState },
       { title: "Reason", cell: ({ ineligible_reason }) => ineligible_reason },
       { title: "Priority", class: "number", cell: ({ priority = 0 }) => String(priority) },
       { title: "Rank", class: "number", cell: ({ rank = "0" }) => rank },
@@ -224,12 +256,21 @@ function candidateTable(context, name, told) {
 }
 
 /**
+ * @param {any} candidate
+ * @returns {Child}
+ */
+function candidateState({ ineligible_reason, report_missing }) {
+  if (report_missing) return state("doubtful", "report missing");
+  return ineligible_reason ? state("idle", "ineligible") : state("good", "eligible");
+}
+
+/**
  * @param {any} term
  * @returns {Kind}
  */
-function termKind({ end, failed }) {
-  if (!end) return "good";
-  return failed ? "doubtful" : "idle";
+function termKind(term) {
+  if (!term.end) return isStarting(term) ? "doubtful" : "good";
+  return term.failed ? "doubtful" : "idle";
 }
 
 /**
@@ -327,6 +368,9 @@ const ABORTS = {
   SUPERSEDED: "Another candidate was elected during the transfer.",
   BUSY: "Another transfer is in progress.",
   NO_LEADER: "The election has no leader.",
+  TARGET_BEHIND: "Another candidate reported a greater final rank, and was elected instead.",
+  TARGET_SILENT: "The candidate did not report its final rank before the deadline.",
+  TOO_FEW_REPORTS: "Too few candidates stand or have reported a final rank for the quorum.",
   NONE: "The transfer was aborted.",
 };
 
@@ -337,12 +381,16 @@ const ABORTS = {
  * @param {any} told
  * @returns {Action}
  */
-function transferring({ cluster, permissions }, name, candidate, { term, vacant }) {
+function transferring({ cluster, permissions }, name, candidate, { term, vacant, policy = {} }) {
   const leader = vacant ? "The leader" : term?.leader?.id;
+  const outcome =
+    Number(policy.quorum ?? 0) > 0
+      ? `to ${candidate.id}, unless another candidate reports a greater final rank.`
+      : `directly to ${candidate.id}. On timeout, the leader is unchanged.`;
   return {
     label: "Transfer leadership",
     isPermitted: permissions.allow("WRITE", below("election", { name })),
-    says: `${leader} has 30 s to finish its work. Leadership of ${name} then passes directly to ${candidate.id}. On timeout, the leader is unchanged.`,
+    says: `${leader} has 30 s to finish its work. Leadership of ${name} then passes ${outcome}`,
     run: async () => {
       const request = {
         name,

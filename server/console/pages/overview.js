@@ -105,7 +105,7 @@ function cards({ services, elections, locks }, health) {
   return [
     card("members", "member", health?.members, tally(health?.members ?? [], memberKind, { good: "up", doubtful: "with a warning", bad: "failing" })),
     card("services", "service", services, shares(instances), count(total, "instance")),
-    card("elections", "election", elections, tally(elections ?? [], electionKind, { good: "with a leader", bad: "leaderless", idle: "vacated" })),
+    card("elections", "election", elections, tally(elections ?? [], electionKind, { good: "with a leader", doubtful: "starting or unstable", bad: "leaderless", idle: "vacated" })),
     card("locks", "lock", locks, tally(locks ?? [], (lock) => (lock.waiter_count ? "idle" : "good"), { good: "without waiters", idle: "with waiters" })),
   ];
 }

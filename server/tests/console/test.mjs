@@ -298,6 +298,38 @@ test("a failover has times and a timeline", async () => {
   await examine("failover");
 });
 
+test("an election shows missing reports, a starting leader and a failed term", async () => {
+  const name = "ledger";
+  await call("/v1/elections/policy", { name, set: { quorum: 2 } });
+  const sessions = { ahead: await stand(name, "ahead", { proclaims_when_ready: true }), behind: await stand(name, "behind") };
+  const report = (id, rank) => call("/v1/elections/update-candidate", { name, candidate_id: id, session_id: sessions[id], seq: 1, rank, ended_epoch: 0 });
+
+  await report("ahead", 9);
+  await open("elections/ledger");
+  await appears((await call("/v1/elections/leader", { name, detail: true })).reports);
+  await page.locator("dd", { hasText: "2 final ranks" }).waitFor();
+  assert.deepEqual(await page.locator("tr", { hasText: "report missing" }).locator("th").allTextContents(), ["behind"]);
+  await examine("missing report");
+
+  await report("behind", 5);
+  await appears("ahead is the leader of ledger, but is not ready yet.");
+  await open("elections");
+  await appears("ahead (starting)");
+
+  const { token } = (await call("/v1/elections/leader", { name })).term;
+  await call("/v1/elections/proclaim", { name, token, seq: 1, value: "ready" });
+  await open("elections/ledger");
+  await appears("ahead is the leader of ledger. Final ranks will decide its successor.");
+
+  await call("/v1/elections/resign", { name, token, failed: true, note: "exit code 3" });
+  await page.locator("td", { hasText: "failed (exit code 3)" }).waitFor();
+  await examine("failed term");
+
+  // Later tests count the problems.
+  for (const ID of Object.values(sessions)) await call("/v3/lease/revoke", { ID });
+  assert.ok((await call("/v1/elections/delete", { name })).deleted);
+});
+
 test("a refused action is shown as a failure", async () => {
   await open("services/accounts?instance=accounts-1");
   await press("Drain");
