@@ -13,6 +13,7 @@ from support import PATIENCE, Member, Proxy, background, eventually, post, requi
 
 from tenure import Client, Refused, Term, Unavailable, aio
 from tenure._connection.cluster import Cluster
+from tenure._latch import Latch, wait_any
 from tenure.testing import FakeServer
 
 RESIGN = "/v1/elections/resign"
@@ -39,9 +40,12 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """The pauses of `run` loops, which are cut short."""
     recorded = []
 
-    async def record(*_ends: object, timeout: float) -> None:
-        recorded.append(timeout)
-        await asyncio.sleep(0.05)
+    async def record(*latches: Latch, timeout: float) -> bool:
+        # A wait for a single latch is not a pause, but awaits the end of the previous candidacy.
+        if len(latches) > 1:
+            recorded.append(timeout)
+            timeout = 0.05
+        return await wait_any(*latches, timeout=timeout)
 
     monkeypatch.setattr("tenure._recipes.election.wait_any", record)
     return recorded
@@ -169,7 +173,8 @@ def test_loop_outlasts_an_outage_a_refused_login_and_a_missing_permission(
             db.election("e").run(print, wait=10 * PATIENCE)
 
         administer("user/grant", user="app", role="root")
-        eventually(lambda: election.is_leader)
+        eventually(lambda: election.is_leader or running.done())
+        assert not running.done(), running.exception()
     running.result(PATIENCE)
 
 

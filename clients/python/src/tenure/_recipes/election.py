@@ -8,7 +8,7 @@ import functools
 import math
 import secrets
 import socket
-from collections.abc import Awaitable, Iterator, Mapping
+from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass
 from typing import Any, Callable
 
@@ -186,8 +186,8 @@ class Retry:
         self._is_standing = False
         self._elected = -math.inf
         self._term: Acquisition | None = None
-        self._refusal_pauses = _pauses()
-        self._failure_pauses = _pauses()
+        self._refusal_pauses = _Pauses()
+        self._failure_pauses = _Pauses()
         #: The kinds of errors that were reported since the last term.
         self._reported: set[object] = set()
 
@@ -208,7 +208,7 @@ class Retry:
         self._is_standing = False
         self._elected = _clock.now()
         self._term = term
-        self._refusal_pauses = _pauses()
+        self._refusal_pauses = _Pauses()
         self._reported.clear()
 
     async def after_term(self) -> None:
@@ -217,7 +217,7 @@ class Retry:
             await wait_any(*self._ends, timeout=next(self._failure_pauses))
             return
 
-        self._failure_pauses = _pauses()
+        self._failure_pauses = _Pauses()
         if _clock.now() - self._elected < _BRIEF_TERM:
             await wait_any(*self._ends, timeout=self._backoff.pause())
         else:
@@ -265,11 +265,15 @@ class Retry:
             warn(text)
 
 
-def _pauses() -> Iterator[float]:
-    pause = _PAUSE_MIN
-    while True:
-        yield pause
-        pause = min(2 * pause, _PAUSE_MAX)
+class _Pauses:
+    """Pauses that double. The finalizer of a generator could swallow the exception of a signal."""
+
+    _pause = _PAUSE_MIN
+
+    def __next__(self) -> float:
+        pause = self._pause
+        self._pause = min(2 * pause, _PAUSE_MAX)
+        return pause
 
 
 def _is_failure(error: BaseException) -> bool:
