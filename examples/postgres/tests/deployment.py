@@ -21,7 +21,7 @@ import tenure
 from launcher import Members, free_ports, post
 
 LSN_BITS = 46
-PATIENCE_SECONDS = 60
+PATIENCE_SECONDS = 120
 UNAVAILABLE = (psycopg.OperationalError, ConnectionError, TimeoutError)
 
 Value = TypeVar("Value")

@@ -161,6 +161,6 @@ def kill_two_nodes(deployment: Deployment, writers: Writers, primary: Node) -> f
 
 
 if __name__ == "__main__":
-    quick = [scenarios.kill_primary, scenarios.kill_during_copy, scenarios.switch_over]
+    quick = [scenarios.kill_during_copy, scenarios.switch_over]
     own = [crash_database, kill_two_nodes, kill_agent, outrun_standby]
     main(Postgres, [*scenarios.SHARED, *own], [*quick, crash_database, kill_two_nodes])
