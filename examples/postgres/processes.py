@@ -24,6 +24,8 @@ SETTINGS = [
     "--wal_receiver_timeout=10s",
     "--wal_sender_timeout=10s",
     "--tcp_user_timeout=30s",
+    # The default leaves files in /dev/shm after a crash.
+    "--dynamic_shared_memory_type=mmap",
 ]
 
 
