@@ -70,6 +70,7 @@ func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context,
 		return Run{}, false, err
 	}
 	if skipped != nil {
+		job.noteSkip(ctx, *skipped)
 		return *skipped, false, job.checkSkip(*skipped)
 	}
 
@@ -133,6 +134,16 @@ func newOnceJob(lock *Lock, once Once, work func(context.Context, *Locked, Run) 
 	job := &onceJob{lock: lock, key: onceKey(name), once: once, work: work, triggered: once.now()}
 	job.slot, job.slotEnd, err = once.slotAt(job.triggered)
 	return job, err
+}
+
+// noteSkip tells the server of a trigger long after that of the slot's run, which may have been started
+// by hand. The skip stands even if that fails.
+func (j *onceJob) noteSkip(ctx context.Context, run Run) {
+	if j.once.Slot.IsZero() && j.triggered.Sub(run.Triggered) > 30*time.Minute {
+		trigger := &wire.JobTrigger{UnixMs: j.triggered.UnixMilli(), PeriodS: int64(j.once.Per.Seconds()), TimeZone: j.once.TimeZone}
+		in := &wire.CheckJobRequest{Name: j.lock.specs[0].GetName(), Trigger: trigger}
+		_ = j.lock.client.do(ctx, call{method: "/tenure.v1.Jobs/Check", in: in, out: &wire.CheckJobResponse{}})
+	}
 }
 
 // runUnder records the start, calls work and records its result, unless the slot is done.

@@ -82,6 +82,8 @@ func TestOnceRunsEachPeriodOnce(t *testing.T) {
 	equal(t, first.State, tenure.RunSucceeded)
 	equal(t, first.PID, int64(os.Getpid()))
 	equal(t, expectRan(t, lock, clockAt(50*time.Minute), false), first)
+	// The first run may have been started by hand.
+	equal(t, lastRun(t, lock).Triggered.Sub(hourly.Slot).Round(time.Minute), 50*time.Minute)
 
 	second := expectRan(t, lock, clockAt(61*time.Minute), true)
 	equal(t, second.Attempt, 1)

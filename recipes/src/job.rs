@@ -10,7 +10,7 @@ mod record;
 mod retire;
 mod slot;
 
-pub use calls::{Latest, Start, check, finish, inspect, start};
+pub use calls::{Latest, Start, check, finish, inspect, note_skip, start};
 pub use period::Zone;
 pub use record::{JITTER_DIVISOR, Record, RunState};
 pub use retire::retire;

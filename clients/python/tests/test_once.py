@@ -157,6 +157,8 @@ def test_each_period_runs_once(once: Once, endpoints: str, db: Client, name: str
     assert (first.ran, first.value) == (True, (first.run.token, "started"))
     assert (first.run.slot, first.run.state, first.run.pid) == (SLOT, "succeeded", os.getpid())
     assert once(endpoints, name, at=SLOT + HOUR - 3) == OnceResult(False, first.run)
+    # The first run may have been started by hand.
+    assert once(endpoints, name).run.trigger_unix_ms == (SLOT + HOUR - 3) * 1000
 
     second = once(endpoints, name, at=SLOT + HOUR)
     assert (second.ran, second.run.attempt) == (True, 1)

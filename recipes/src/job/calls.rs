@@ -1,5 +1,5 @@
-//! Reads and writes a job's record. Reads are linearizable. A write requires the holder's grant and
-//! the record that was read, so every call can be repeated, and a delayed copy changes nothing.
+//! Reads and writes a job's record. Reads are linearizable. A write requires the record that was
+//! read, and a start or result also the holder's grant, so a delayed copy of a call changes nothing.
 
 use tenure_proto::tenure::v1::FinishJobRequest;
 use tenure_proto::tenure::v1::check_job_response::Outcome;
@@ -61,6 +61,15 @@ pub fn check(name: &str, slot: &Slot, latest: Option<&Latest>) -> Result<(Outcom
         }
         _ => (Outcome::Due, None),
     })
+}
+
+/// Stores the result of [`Slot::rescheduled`], unless another caller writes the record first.
+pub async fn note_skip<P: Primitives>(primitives: &P, name: &str, slot: &Slot) -> Result<(), Error> {
+    let (last, mod_revision) = read(primitives, name).await?;
+    if let Some(run) = last.and_then(|run| slot.rescheduled(&run)) {
+        write(primitives, Step::default(), name, &run, mod_revision).await?;
+    }
+    Ok(())
 }
 
 /// Records the start of `slot` if it is due. The time in `runner` must be the server's.

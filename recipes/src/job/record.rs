@@ -8,7 +8,7 @@ use crate::refusal::{Reason, Refusal};
 /// Maximum length of [`Record::error`].
 const ERROR_BYTES_MAX: usize = 256;
 /// Time by which a trigger may follow its usual time.
-const GRACE_S: i64 = 1_800;
+pub(super) const GRACE_S: i64 = 1_800;
 /// A regular trigger varies by less than the period divided by this. For a day, that covers
 /// daylight saving time.
 pub const JITTER_DIVISOR: i64 = 20;

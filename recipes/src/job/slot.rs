@@ -4,7 +4,7 @@
 use tenure_proto::tenure::v1::JobTrigger;
 
 use super::period::{Zone, format_time};
-use super::record::{Record, RunState, check_slot};
+use super::record::{GRACE_S, Record, RunState, check_slot};
 use crate::planted::{self, Bug};
 use crate::refusal::{Reason, Refusal};
 
@@ -113,6 +113,17 @@ impl Slot {
         }
         // Version 0.2.0 records no trigger, and gives an early one the slot that is ending.
         run.trigger_unix_ms.is_none() && (-early_ms..early_ms).contains(&offset_ms)
+    }
+
+    /// Returns `run` with this trigger, if that is skipped so much later in the same slot that `run` may
+    /// have been started by hand. The next run is then not missed before this time.
+    pub fn rescheduled(&self, run: &Record) -> Option<Record> {
+        let is_same_slot = !self.is_named && (run.slot, run.period_s) == (self.start, self.period_s);
+        let is_later = self.trigger_unix_ms.saturating_sub(run.trigger_unix_ms?) > GRACE_S * 1_000;
+
+        // A job that still runs records its result only over an unchanged record.
+        (is_same_slot && is_later && self.is_done_by(run) && run.state != RunState::Started)
+            .then(|| Record { trigger_unix_ms: Some(self.trigger_unix_ms), ..run.clone() })
     }
 
     /// Examines a skip because of `run`. Fails if one of the two slots is evidently a mistake, and

@@ -101,6 +101,23 @@ fn rerun_repeats_the_failed_slot_and_leaves_the_next_one_free() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn skipped_trigger_replaces_the_time_of_an_earlier_run_by_hand() {
+    let member = Single::start(&[]);
+    let client = tenure_client::Client::connect(&member.address()).unwrap();
+    let hour_ms = |hour: i64| (1_719_792_000 + hour * 3_600) * 1_000;
+
+    for (hour, usual_hour) in [(14, 14), (23, 23), (15, 23)] {
+        let job = client.lock("job").once_per(std::time::Duration::from_secs(86_400));
+        let outcome = job.triggered_at(hour_ms(hour)).run(async |_, _| Ok::<_, String>(())).await.unwrap();
+        assert_eq!(matches!(outcome, tenure_client::OnceOutcome::Ran(_)), hour == 14);
+
+        let run = stored_run(&member);
+        assert_eq!((run.attempt, run.late_unix_ms()), (1, Some(hour_ms(24 + usual_hour) + 1_800_000)));
+    }
+    assert_eq!(stored_run(&member).missed(hour_ms(24 + 15)), None);
+}
+
 #[test]
 fn rerun_makes_up_the_latest_missed_slot() {
     let member = Single::start(&[]);

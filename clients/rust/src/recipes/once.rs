@@ -11,7 +11,8 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
 use futures::FutureExt;
-use tenure_proto::tenure::v1::JobTrigger;
+use tenure_grpc::tenure_v1::jobs_client::JobsClient;
+use tenure_proto::tenure::v1::{CheckJobRequest, JobTrigger};
 pub use tenure_recipes::job::RunState;
 use tenure_recipes::job::{Record, Slot};
 
@@ -19,6 +20,7 @@ pub use self::record::{INVALID_RUN, Run};
 pub use self::slot::{SLOT_IN_FUTURE, SLOT_IN_PAST, slot_at};
 pub use self::started::Started;
 use super::lock::Lock;
+use crate::connection::client::Retry;
 use crate::connection::clock::{unix_ms, whole_seconds};
 use crate::connection::error::Error;
 use crate::holder::held::Held;
@@ -206,11 +208,20 @@ impl Once {
 
     /// Starts the slot like [`Once::start`], as work that closing waits for.
     async fn start_running(&self) -> Result<Start, Error> {
-        let slot = self.current_slot()?;
+        let trigger = self.current_trigger()?;
+        let slot = Slot::of(&trigger).map_err(|refusal| Error::Setup(refusal.text))?;
         // One attempt, because this read precedes the wait limit.
         let timeout = self.lock.client().options().attempt_timeout;
         match tokio::time::timeout(timeout, self.last_record()).await.unwrap_or(Ok(None)) {
-            Ok(Some(run)) if slot.is_done_by(&run) => return skip(self.lock.name(), &slot, run),
+            Ok(Some(run)) if slot.is_done_by(&run) => {
+                if slot.rescheduled(&run).is_some() {
+                    // The server notes the later trigger. The skip stands without that.
+                    let request = CheckJobRequest { name: self.lock.name().into(), trigger: Some(trigger) };
+                    let send = |channel, request| async { JobsClient::new(channel).check(request).await };
+                    let _ = self.lock.client().call(Retry::Stateless, request, send).await;
+                }
+                return skip(self.lock.name(), &slot, run);
+            }
             Err(error) if !error.is_transient() => return Err(error),
             // Waiting for the lock may outlast an outage, and the key is read again then.
             Ok(_) | Err(_) => {}
@@ -236,8 +247,8 @@ impl Once {
         }
     }
 
-    /// Validates the options and returns the slot to run now.
-    fn current_slot(&self) -> Result<Slot, Error> {
+    /// Validates the options and returns the trigger of a run that starts now.
+    fn current_trigger(&self) -> Result<JobTrigger, Error> {
         if !self.lock.is_exclusive() {
             let name = self.lock.name();
             return Err(Error::Setup(format!(
@@ -250,12 +261,11 @@ impl Once {
             return Err(Error::Setup(text));
         }
 
-        let trigger = JobTrigger {
+        Ok(JobTrigger {
             unix_ms: self.triggered_unix_ms.unwrap_or_else(unix_ms),
             period_s: self.period.map_or(0, whole_seconds),
             ..self.trigger.clone()
-        };
-        Slot::of(&trigger).map_err(|refusal| Error::Setup(refusal.text))
+        })
     }
 
     async fn last_record(&self) -> Result<Option<Record>, Error> {

@@ -34,6 +34,14 @@ impl Jobs for JobsService {
 
         let slot = slot_of(&trigger.unwrap_or_default())?;
         let (outcome, warning) = job::check(&name, &slot, latest.as_ref()).map_err(reason::from_refusal)?;
+
+        // The skip stands even if the caller may only read the job, or this write fails.
+        if latest.as_ref().is_some_and(|latest| slot.rescheduled(&latest.run).is_some())
+            && let Ok(store) = self.store.open(&author, claims::to_run_job(&name)).await
+        {
+            let _ = job::note_skip(&store, &name, &slot).await;
+        }
+
         Ok(Response::new(CheckJobResponse {
             header: self.header(),
             outcome: outcome.into(),

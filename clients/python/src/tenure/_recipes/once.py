@@ -109,7 +109,12 @@ class Job:
 
         Raise `Closed` once a shutdown sets `refusal`.
         """
-        return self._is_done(await self._within(self.wait_limit(), self._read_early(), refusal))
+        is_done = self._is_done(await self._within(self.wait_limit(), self._read_early(), refusal))
+        if is_done and (trigger := self._slot.trigger_long_after(self.run)):
+            # The run may have been started by hand, so the server notes this time for the next one.
+            with contextlib.suppress(Error):
+                await self._scopes.call("/v1/jobs/check", {"name": self._name, "trigger": trigger})
+        return is_done
 
     async def _read_early(self) -> Run | None:
         """Read the record, through outages until the wait limit. It is read again under the lock."""

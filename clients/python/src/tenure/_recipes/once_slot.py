@@ -67,6 +67,12 @@ class Slot:
         # Version 0.2.0 records no trigger, and gives an early one the slot that is ending.
         return run.trigger_unix_ms is None and -self._early_ms <= offset_ms < self._early_ms
 
+    def trigger_long_after(self, run: Run) -> dict[str, object] | None:
+        """Return this trigger as a message if it follows that of `run` by over half an hour."""
+        if self._is_named or self.trigger_unix_ms - (run.trigger_unix_ms or 0) <= _HOUR * 1000 // 2:
+            return None
+        return {"unix_ms": self.trigger_unix_ms, "period_s": self.period, "time_zone": self.time_zone or ""}
+
     def check_skip(self, key: str, run: Run) -> str | None:
         """Refuse a skip that would hide a mistake. Return a warning if `run` had another schedule."""
         limit = _NAMED_LAG_MAX if self._is_named else self._skew_max
