@@ -284,7 +284,7 @@ groups:
           runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureElectionsWithoutLeader
         expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"election-vacant"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"election-vacant"} and on (job, instance) etcd_server_has_leader == 1) > 0'
-        for: 15m
+        for: 1m
         labels:
           severity: 'warning'
         annotations:

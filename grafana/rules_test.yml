@@ -18,6 +18,19 @@ tests:
           - {labels: '{code="service-down", name="web", severity="critical"}', value: 1}
           - {labels: '{code="job-late", severity="warning"}', value: 1}
 
+  # A vacancy is a problem within a minute, so its alert must follow within two.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="tenure", instance="a"}', values: '1x5'}
+      - {series: 'tenure_problem{job="tenure", instance="a", code="election-vacant", severity="error", name="db"}', values: '1x5'}
+      - {series: 'tenure_problem{job="tenure", instance="a", code="election-unstable", severity="warning", name="web"}', values: '1x5'}
+    promql_expr_test:
+      - expr: 'count by (alertname, name) (ALERTS{alertstate="firing", name!=""})'
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="TenureElectionsWithoutLeader", name="db"}', value: 1}
+          - {labels: '{alertname="TenureProblem", name="web"}', value: 1}
+
   # A broken link between followers alerts. Mixed versions and a refused request do not.
   - interval: 1m
     input_series:

@@ -20,7 +20,9 @@ pub(crate) mod keys;
 mod lookup;
 mod observe;
 mod ops;
+pub(crate) mod quorum;
 mod rules;
+pub(crate) mod stability;
 mod state;
 mod term;
 mod timer;
@@ -46,6 +48,7 @@ use transition::Transition;
 
 pub use campaign::Campaign;
 pub use observe::Observation;
+pub use stability::is_starting;
 pub use state::ineligible_reason;
 pub use transfer::TransferProgress;
 pub use validate::{CANDIDATES_MAX, VALUE_BYTES_MAX};
@@ -133,6 +136,7 @@ impl<P: Primitives> Elections<P> {
         let response = self.primitives.txn(State::read_txn(keys, candidates)).await?;
         let mut state = State::from_response(keys, response)?;
         state.unix_ms = self.primitives.term_unix_ms();
+        state.cluster_id = self.primitives.cluster_id();
 
         // The way a lost leader's session ended decides whether the lock delay applies.
         if let Some(leader) = state.lost_term().and_then(|term| term.leader.as_ref()) {

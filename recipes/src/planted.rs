@@ -29,6 +29,14 @@ pub enum Bug {
     LeakedSlot,
     /// The expiry of the last leader is not a problem.
     HiddenVacancy,
+    /// A new term forgets the failures of earlier ones.
+    ForgottenFailures,
+    /// A final rank from an earlier vacancy counts towards a quorum.
+    OldReport,
+    /// Priority outranks the final ranks.
+    PriorityFirst,
+    /// Two candidates with one id count twice towards a quorum.
+    DoubleReport,
 }
 
 thread_local! {

@@ -107,8 +107,13 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     }
 
     /// Returns the wall-clock time to store in an election's terms, in Unix milliseconds, or 0 if
-    /// the store records no times. For display only; no decision may depend on it.
+    /// the store records no times. It must not decide who leads.
     fn term_unix_ms(&self) -> i64 {
+        0
+    }
+
+    /// Returns a number that changes when the store is restored from a backup, or 0 if it has none.
+    fn cluster_id(&self) -> u64 {
         0
     }
 

@@ -2,8 +2,9 @@
 //! only show these problems. What was stopped on purpose is not one.
 
 mod codes;
+mod elections;
 mod forecast;
-mod grants;
+mod locks;
 pub mod members;
 mod metrics;
 mod services;
@@ -20,8 +21,9 @@ use crate::key::Root;
 use crate::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey, ServiceKey, Timer};
 use crate::registry::{DEPARTURES_MAX, FAILURES_KEPT};
 pub use codes::{Code, Kind, Severity};
+use elections::Elections;
 pub use forecast::Forecast;
-use grants::Grants;
+use locks::Locks;
 pub use metrics::Metrics;
 use services::Services;
 
@@ -44,6 +46,8 @@ pub struct Problem {
     pub is_explained: bool,
     /// The caller whose certificate this is about.
     pub user: Option<String>,
+    /// With `{}` for the subject's name.
+    pub remedy: &'static str,
 }
 
 impl Problem {
@@ -58,6 +62,7 @@ impl Problem {
             since_unix_ms: 0,
             is_explained: false,
             user: None,
+            remedy: code.remedy(),
         }
     }
 
@@ -87,6 +92,10 @@ impl Problem {
         Problem { since_unix_ms, ..self }
     }
 
+    fn with_remedy(self, remedy: &'static str) -> Problem {
+        Problem { remedy, ..self }
+    }
+
     pub fn to_message(&self) -> v1::Problem {
         let Problem { code, name, predicate, .. } = self;
         let kind = code.kind().as_str();
@@ -99,7 +108,7 @@ impl Problem {
                 Kind::Cluster => format!("the cluster {predicate}"),
                 _ => format!("{kind} {name} {predicate}"),
             },
-            remedy: code.remedy().replace("{}", &shell_word(name)),
+            remedy: self.remedy.replace("{}", &shell_word(name)),
             since_unix_ms: self.since_unix_ms,
             explained: self.is_explained,
             user: self.user.clone(),
@@ -132,7 +141,8 @@ pub struct Survey {
     now_unix_ms: i64,
     census: CensusBuilder,
     departures: usize,
-    grants: Grants,
+    elections: Elections,
+    locks: Locks,
     services: Services,
     jobs: Vec<Problem>,
 }
@@ -144,10 +154,17 @@ impl Survey {
             departures: 0,
             root,
             now_unix_ms,
-            grants: Grants::default(),
+            elections: Elections::default(),
+            locks: Locks::default(),
             services: Services::default(),
             jobs: Vec::new(),
         }
+    }
+
+    /// Sets the [`cluster_id`](crate::Primitives::cluster_id) of the store.
+    pub fn in_cluster(mut self, cluster_id: u64) -> Survey {
+        self.elections.cluster_id = cluster_id;
+        self
     }
 
     /// Examines the next key in key order. `value` is called only where the value matters.
@@ -164,25 +181,25 @@ impl Survey {
         self.census.add(&key, value);
 
         let now = self.now_unix_ms;
-        let Survey { grants, services, departures, .. } = self;
+        let Survey { elections, locks, services, departures, .. } = self;
         match &key {
             InternalKey::Election(name, ElectionKey::Candidate { .. }) => {
-                with(value(), |candidate| grants.election(name).candidates.push(candidate));
+                with(value(), |candidate| elections.named(name).candidates.push(candidate));
             }
-            InternalKey::ElectionPolicy(name) if grants.has_candidates(name) => {
-                with(value(), |policy| grants.election(name).policy = policy);
+            InternalKey::ElectionPolicy(name) if elections.has_candidates(name) => {
+                with(value(), |policy| elections.named(name).policy = policy);
             }
             InternalKey::Election(name, ElectionKey::LatestTerm) => {
-                with(value(), |term| grants.add_term(name, term))
+                with(value(), |term| elections.add_term(name, term))
             }
             InternalKey::Election(
                 name,
                 ElectionKey::Timer(Timer::Delay | Timer::Settle | Timer::Revocation),
             ) => {
-                grants.election(name).is_pausing = true;
+                elections.named(name).is_pausing = true;
             }
-            InternalKey::Lock(name, LockKey::Queued { .. }) if !grants.has_waiter(name) => {
-                with(value(), |waiter| grants.add_waiter(name, &waiter));
+            InternalKey::Lock(name, LockKey::Queued { .. }) if !locks.has_waiter(name) => {
+                with(value(), |waiter| locks.add_waiter(name, &waiter));
             }
             InternalKey::HostDrain => with(value(), |drain| services.add_host_drain(drain)),
             InternalKey::Departure(..) => {
@@ -235,7 +252,8 @@ impl Survey {
     /// Returns the problems, the most urgent first.
     pub fn finish(self) -> Vec<Problem> {
         let mut problems = self.jobs;
-        problems.extend(self.grants.problems(self.now_unix_ms));
+        problems.extend(self.elections.problems(self.now_unix_ms));
+        problems.extend(self.locks.problems(self.now_unix_ms));
         problems.extend(self.services.problems());
         problems.sort_unstable();
         problems

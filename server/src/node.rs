@@ -444,6 +444,7 @@ impl Node {
             clock: self.clock.clone(),
             authorizer: self.authorizer(),
             forfeitures: renewal::Forfeitures::default(),
+            cluster_id: self.peers.cluster().0,
         }))
     }
 

@@ -177,7 +177,7 @@ impl<P: Primitives> Elections<P> {
             }
 
             let key = keys.candidate(id, session);
-            let candidate = apply_update(&current.value, request);
+            let candidate = apply_update(&current.value, request, &state);
             let txn = TxnRequest {
                 compare: vec![ops::modified_at(key.clone(), current.mod_revision)],
                 success: vec![ops::put(key, &candidate, session)],
@@ -315,6 +315,8 @@ fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -
         value: request.value.clone(),
         acquisition_id: request.acquisition_id,
         live_rank: request.live_rank,
+        proclaims_when_ready: request.proclaims_when_ready,
+        since_unix_ms: state.unix_ms,
         ..Candidate::default()
     };
 
@@ -335,7 +337,7 @@ fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -
     txn.compare.push(ops::created_before(keys.candidates(), state.revision + room));
 
     // The policy's key lists the election, which may have been deleted since the read.
-    if state.policy.is_stored {
+    if state.policy.is_stored() {
         txn.compare.push(ops::exists(keys.policy()));
     } else {
         txn.compare.push(ops::created_at(keys.policy(), 0));
@@ -345,11 +347,17 @@ fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -
 }
 
 /// Returns the candidate with the fields that the request sets.
-fn apply_update(candidate: &Candidate, request: &UpdateCandidateRequest) -> Candidate {
+fn apply_update(candidate: &Candidate, request: &UpdateCandidateRequest, state: &State) -> Candidate {
+    // An ended term stays ended, so the transaction need not compare it.
+    let is_final = !state.has_leader && request.ended_epoch == Some(state.epoch());
+    let report = match request.rank {
+        _ if request.ineligible() => None,
+        Some(_) => is_final.then(|| state.vacancy()),
+        None => candidate.report,
+    };
+
     let labels = if request.replace_labels { &request.labels } else { &candidate.labels };
     Candidate {
-        id: candidate.id.clone(),
-        session_id: candidate.session_id,
         priority: request.priority.unwrap_or(candidate.priority),
         rank: request.rank.unwrap_or(candidate.rank),
         ineligible: request.ineligible.unwrap_or(candidate.ineligible),
@@ -358,8 +366,7 @@ fn apply_update(candidate: &Candidate, request: &UpdateCandidateRequest) -> Cand
         seq: request.seq,
         // Not stored: readers take it from the key's creation revision.
         since_revision: 0,
-        acquisition_id: candidate.acquisition_id,
-        live_rank: candidate.live_rank,
-        ineligible_reason: String::new(),
+        report,
+        ..candidate.clone()
     }
 }

@@ -9,13 +9,15 @@ use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::list_elections_response::Election;
 use tenure_proto::tenure::v1::{
     ElectionHistoryRequest, ElectionHistoryResponse, ElectionLeaderRequest, ElectionLeaderResponse,
-    ElectionPolicyRequest, ElectionPolicyResponse, ElectionTerm, ListElectionsRequest, ListElectionsResponse,
+    ElectionPolicy, ElectionPolicyRequest, ElectionPolicyResponse, ElectionTerm, ListElectionsRequest,
+    ListElectionsResponse,
 };
 
 use super::keys::{Keys, Timer};
 use super::state::{self, Candidates, State};
 use super::validate;
-use super::{Elections, UNKNOWN_MAX, header, ops};
+use super::{Attempts, Elections, header, ops};
+use crate::attempt::Attempt;
 use crate::guard;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::refusal::Error;
@@ -40,6 +42,7 @@ impl<P: Primitives> Elections<P> {
             term: state.last.as_ref().map(|last| last.value.clone()),
             guard: leading.map(|term| guard::of(&keys.leader(term.epoch), term.token)),
             pause: pause_reason(&state).into(),
+            awaits_reports: leading.is_none() && state.policy.has_quorum(),
             ..ElectionLeaderResponse::default()
         };
 
@@ -49,11 +52,17 @@ impl<P: Primitives> Elections<P> {
         {
             term.set_end(state.session_end.of_term());
         }
+        let reports = state.reports();
+        if response.pause() == Pause::Quorum {
+            response.reports = reports.describe(state.last_leader());
+        }
+
         if request.detail {
-            response.candidates = state.candidates.into_iter().map(|candidate| candidate.value).collect();
+            response.candidates = state.candidates.iter().map(|candidate| candidate.value.clone()).collect();
             for candidate in &mut response.candidates {
                 let reason = state::ineligible_reason(candidate, &state.policy.required_labels);
                 candidate.ineligible_reason = reason.unwrap_or_default();
+                candidate.report_missing = response.awaits_reports && !reports.includes(candidate);
             }
             response.handover = state.handover.map(|handover| handover.value);
             response.policy = Some(state.policy.to_message());
@@ -124,15 +133,7 @@ impl<P: Primitives> Elections<P> {
 
         if let Some(policy) = &request.set {
             validate::policy(policy)?;
-            if !self.read(&keys, Candidates::None).await?.policy.is_stored {
-                self.primitives.check_space(policy.encoded_len()).await?;
-            }
-
-            let txn = TxnRequest {
-                success: vec![ops::put(keys.policy(), policy, NO_LEASE)],
-                ..TxnRequest::default()
-            };
-            self.run_idempotent(txn).await?;
+            self.replace_policy(&keys, policy).await?;
             self.run_due_transitions(&keys).await?;
         }
 
@@ -204,15 +205,29 @@ impl<P: Primitives> Elections<P> {
         Ok(elections)
     }
 
-    /// Runs an idempotent transaction, and retries it after up to [`UNKNOWN_MAX`] lost responses.
-    async fn run_idempotent(&self, txn: TxnRequest) -> Result<(), Failure> {
-        for _ in 0..UNKNOWN_MAX {
-            match self.primitives.txn(txn.clone()).await {
-                Err(Failure::Unknown(_)) => {}
-                result => return result.map(|_| ()),
+    /// Stores a policy. One that does not mention a quorum keeps the current one.
+    async fn replace_policy(&self, keys: &Keys, policy: &ElectionPolicy) -> Result<(), Failure> {
+        let mut attempts = Attempts::default();
+        loop {
+            let current = self.read(keys, Candidates::None).await?.policy;
+            if !current.is_stored() {
+                self.primitives.check_space(policy.encoded_len()).await?;
+            }
+
+            let quorum = Some(policy.quorum.unwrap_or(current.quorum)).filter(|quorum| *quorum > 0);
+            let txn = TxnRequest {
+                compare: vec![ops::modified_at(keys.policy(), current.mod_revision)],
+                success: vec![ops::put(
+                    keys.policy(),
+                    &ElectionPolicy { quorum, ..policy.clone() },
+                    NO_LEASE,
+                )],
+                failure: Vec::new(),
+            };
+            if let Attempt::Done(_) = attempts.record(keys, self.commit(txn).await)? {
+                return Ok(());
             }
         }
-        self.primitives.txn(txn).await.map(|_| ())
     }
 }
 
@@ -232,6 +247,13 @@ fn pause_reason(state: &State) -> Pause {
         return Pause::LockDelay;
     }
 
+    if state.policy.has_quorum() && !state.candidates.is_empty() {
+        let reports = state.reports();
+        let awaits_target = state.handover_target().is_some_and(|target| !reports.includes(&target.value));
+        if reports.winner().is_none() || awaits_target {
+            return Pause::Quorum;
+        }
+    }
     if state.best_candidate().is_none() {
         return Pause::NoCandidate;
     }

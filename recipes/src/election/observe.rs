@@ -278,6 +278,7 @@ impl TermTracker {
             end_unix_ms: 0,
             note: String::new(),
             transfer_id: String::new(),
+            failed: false,
             ..term.clone()
         };
         self.running = Some(started.clone());

@@ -64,9 +64,9 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     };
 
     // If the designated successor is gone, the term continues, unless the leader is closing its
-    // session.
+    // session or cannot work.
     let is_successor_gone = (names_successor || handover.is_some()) && designated.is_none();
-    if is_successor_gone && !request.closing {
+    if is_successor_gone && !request.closing && !request.failed {
         // A switchover without its target can never complete, so abort it too.
         if handover.is_some() && handover_target.is_none() {
             return Verdict::Apply(Box::new(abort_handover(Reason::TargetGone)), Departure::NoSuchSuccessor);
@@ -87,17 +87,30 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
         None => (None, String::new()),
         Some(_) if handover_target.is_none() => (Some(aborted(Reason::TargetGone)), String::new()),
         Some(handover) if is_same_candidate(designated, handover_target) => {
-            (Some(HandoverChange::End(Phase::Committed, Reason::None)), handover.transfer_id.clone())
+            // With a quorum, it continues through the vacancy.
+            let committed = HandoverChange::End(Phase::Committed, Reason::None);
+            (Some(committed).filter(|_| !state.policy.has_quorum()), handover.transfer_id.clone())
         }
         Some(_) => (Some(aborted(Reason::Superseded)), String::new()),
     };
 
-    let succession =
-        if designated.is_some() { start_term(state, designated) } else { succeed_at_once(state) };
+    let succession = match designated {
+        None => succeed_at_once(state),
+        Some(_) if !state.policy.has_quorum() => start_term(state, designated),
+        Some(_) if handover.is_some() => Transition::default(),
+        Some(successor) => request_handover(Handover {
+            transfer_id: format!("resignation-{}", state.epoch()),
+            epoch: state.epoch(),
+            to_candidate_id: successor.value.id.clone(),
+            to_session_id: successor.value.session_id,
+            deadline_s: DEADLINE_S,
+            ..Handover::default()
+        }),
+    };
 
     let transition = Transition {
         end: Some(Ending { end, note: request.note.clone(), transfer_id, failed: request.failed }),
-        handover: handover_end,
+        handover: handover_end.or(succession.handover),
         stand_again: request.stand_again && !request.closing,
         ..succession
     };
@@ -169,6 +182,9 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
     let Some(target) = state.find_eligible(id, session) else {
         return Verdict::Respond(TransferStatus::Rejected(Reason::TargetGone));
     };
+    if !state.reports().is_attainable(term.leader.as_ref()) {
+        return Verdict::Respond(TransferStatus::Rejected(Reason::TooFewReports));
+    }
 
     let deadline_s = if request.deadline_s == 0 { DEADLINE_S } else { request.deadline_s };
     let handover = Handover {
@@ -207,7 +223,12 @@ fn due_with_leader(state: &State, term: &ElectionTerm) -> Option<Transition> {
     }
     let note = format!("did not hand over to {} within {} s", handover.to_candidate_id, handover.deadline_s);
     let ending = Ending { end: End::Deposed, note, transfer_id: handover.transfer_id.clone(), failed: false };
-    Some(remove_leader(state, ending, &handover.requested_by, handover.skip_delay))
+    let mut transition = remove_leader(state, ending, &handover.requested_by, handover.skip_delay);
+    if state.policy.has_quorum() {
+        // The target can report only from now on.
+        transition.timers.push((Timer::Deadline, handover.deadline_s));
+    }
+    Some(transition)
 }
 
 /// Starts a switchover to a better candidate if the policy preempts leaders and the minimum tenure
@@ -219,7 +240,9 @@ fn due_preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
 
     let best = state.best_candidate()?;
     let leader = term.leader.as_ref()?;
-    if best.value.priority <= leader.priority {
+    if best.value.priority <= leader.priority
+        || (state.policy.has_quorum() && !may_win(state, &best.value, leader))
+    {
         return None;
     }
 
@@ -235,6 +258,16 @@ fn due_preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
         preemption: true,
         skip_delay: false,
     }))
+}
+
+/// Returns whether a preemption is worth the vacancy that it causes under a quorum. A candidacy gets
+/// no second attempt, because a replica that always lags would otherwise end every term.
+fn may_win(state: &State, candidate: &Candidate, leader: &Candidate) -> bool {
+    let has_lost = state.transfers.iter().any(|ended| {
+        let is_target = |handover: &Handover| handover.to_candidate_id == candidate.id;
+        ended.mod_revision > candidate.since_revision && ended.value.handover.as_ref().is_some_and(is_target)
+    });
+    candidate.rank >= leader.rank && !has_lost && state.reports().is_attainable(Some(leader))
 }
 
 /// Returns the transition that is due while the election has no leader. A candidate is elected only
@@ -287,7 +320,38 @@ fn fill_vacancy(state: &State) -> Transition {
         }
     }
 
-    elect_successor(state)
+    if state.policy.has_quorum() { elect_by_quorum(state) } else { elect_successor(state) }
+}
+
+/// Elects the candidate with the greatest final rank, once enough have reported. The target of a
+/// switchover is awaited until the deadline, and wins a tie.
+fn elect_by_quorum(state: &State) -> Transition {
+    let reports = state.reports();
+    let winner = reports.winner().and_then(|winner| state.find_eligible(&winner.id, winner.session_id));
+    let elect = |candidate: Option<&StoredValue<Candidate>>, handover| {
+        let mut transition = candidate.map_or_else(Transition::default, |_| start_term(state, candidate));
+        // A report that has arrived since the read may be greater.
+        transition.start.iter_mut().for_each(|start| start.by_order = true);
+        Transition { handover, ..transition }
+    };
+
+    let Some(target) = state.handover_target() else {
+        return elect(winner, state.handover.as_ref().map(|_| aborted(Reason::TargetGone)));
+    };
+    let has_reported = reports.includes(&target.value);
+    let reason = match winner {
+        Some(winner) if has_reported && target.value.rank >= winner.value.rank => {
+            let end = state.last.as_ref().map(|last| last.value.end());
+            let was_voluntary = matches!(end, Some(End::Transferred | End::Closed));
+            let phase = if was_voluntary { Phase::Committed } else { Phase::Forced };
+            return elect(Some(target), Some(HandoverChange::End(phase, Reason::None)));
+        }
+        Some(_) if has_reported => Reason::TargetBehind,
+        _ if state.is_running(Timer::Deadline) => return Transition::default(),
+        _ if has_reported => Reason::TooFewReports,
+        _ => Reason::TargetSilent,
+    };
+    elect(winner, Some(aborted(reason)))
 }
 
 /// Builds the transition that removes a deposed or killed leader. `by` names the requester. Elects
@@ -324,8 +388,12 @@ fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> T
 }
 
 /// Elects a successor without a delay, except that live ranks get the settling period. They are
-/// final only after the leader has stopped.
+/// final only after the leader has stopped. With a quorum, every term ends in a vacancy.
 fn succeed_at_once(state: &State) -> Transition {
+    if state.policy.has_quorum() {
+        return Transition::default();
+    }
+
     let has_live_ranks = state.candidates.iter().any(|candidate| candidate.value.live_rank);
     if has_live_ranks { fill_vacancy(state) } else { elect_successor(state) }
 }

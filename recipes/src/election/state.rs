@@ -9,10 +9,13 @@ use tenure_proto::etcdserverpb::{TxnRequest, TxnResponse};
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::election_policy::Preemption;
 use tenure_proto::tenure::v1::election_term::End;
-use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, EndedTransfer, Handover};
+use tenure_proto::tenure::v1::{
+    Candidate, ElectionPolicy, ElectionTerm, EndedTransfer, Handover, RankReport,
+};
 
 use super::keys::{KeyRole, Keys, Timer};
 use super::ops;
+use super::quorum::Reports;
 use crate::planted::{self, Bug};
 use crate::primitives::Failure;
 
@@ -43,6 +46,7 @@ pub(super) struct State {
     pub session_end: SessionEnd,
     /// Time of the read, which a transition records in the terms that it starts and ends.
     pub unix_ms: i64,
+    pub cluster_id: u64,
 }
 
 /// The candidates that a read includes. Their keys are not in order of election, so finding the
@@ -58,7 +62,7 @@ pub(super) enum Candidates<'a> {
 }
 
 /// A key's value and its modification revision.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct StoredValue<T> {
     pub value: T,
     pub mod_revision: i64,
@@ -83,8 +87,10 @@ impl SessionEnd {
 /// The policy with defaults filled in.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Policy {
-    /// The policy has a key.
-    pub is_stored: bool,
+    /// Modification revision of the policy's key, or 0 if it has none.
+    pub mod_revision: i64,
+    /// 0 if there is none.
+    pub quorum: i64,
     pub settle_s: i64,
     pub lock_delay_s: i64,
     pub min_tenure_s: i64,
@@ -132,7 +138,7 @@ impl State {
 
         for kv in ops::range_responses(response).flat_map(|range| range.kvs) {
             if kv.key == keys.policy() {
-                policy = Some(decode::<ElectionPolicy>(&kv)?);
+                policy = Some(decode_stored(&kv)?);
                 continue;
             }
             match keys.parse_role(&kv.key) {
@@ -147,6 +153,10 @@ impl State {
         state.has_leader =
             leader_epoch.is_some() && leader_epoch == state.last.as_ref().map(|last| last.value.epoch);
         state.candidates.sort_by_key(|candidate| sort_key(&candidate.value));
+        if state.policy.has_quorum() && !planted::is(Bug::PriorityFirst) {
+            // The sort is stable, so priority and age still decide among equal ranks.
+            state.candidates.sort_by_key(|candidate| Reverse(candidate.value.rank));
+        }
         state.transfers.sort_by_key(|transfer| transfer.mod_revision);
         Ok(state)
     }
@@ -251,6 +261,17 @@ impl State {
         self.find_eligible(&handover.to_candidate_id, handover.to_session_id)
     }
 
+    /// Returns the report that a final rank after the latest term has.
+    pub(super) fn vacancy(&self) -> RankReport {
+        RankReport { ended_epoch: self.epoch(), cluster_id: self.cluster_id }
+    }
+
+    /// Returns who has reported a final rank after the latest term.
+    pub(super) fn reports(&self) -> Reports<'_> {
+        let candidates = self.candidates.iter().map(|stored| &stored.value);
+        Reports::new(self.policy.quorum, self.vacancy(), candidates, &self.policy.required_labels)
+    }
+
     /// Returns whether the settling period of the current vacancy has started. A period counts only
     /// while an eligible candidate that was present at its start is still waiting.
     pub(super) fn has_settling_started(&self) -> bool {
@@ -267,13 +288,13 @@ impl State {
 impl Policy {
     /// Converts the stored policy, if any. A grace period or history length of 0 selects the
     /// default.
-    pub(super) fn from_message(policy: Option<ElectionPolicy>) -> Policy {
-        let is_stored = policy.is_some();
-        let policy = policy.unwrap_or_default();
+    pub(super) fn from_message(policy: Option<StoredValue<ElectionPolicy>>) -> Policy {
+        let StoredValue { value: policy, mod_revision } = policy.unwrap_or_default();
         let or_default = |value: i64, fallback: i64| if value == 0 { fallback } else { value };
 
         Policy {
-            is_stored,
+            mod_revision,
+            quorum: policy.quorum(),
             settle_s: policy.settle_s,
             lock_delay_s: policy.lock_delay_s,
             min_tenure_s: policy.min_tenure_s,
@@ -295,7 +316,16 @@ impl Policy {
             preemption_grace_s: self.grace_s,
             history_terms: self.history_terms,
             required_labels: self.required_labels.clone(),
+            quorum: self.has_quorum().then_some(self.quorum),
         }
+    }
+
+    pub(super) fn is_stored(&self) -> bool {
+        self.mod_revision != 0
+    }
+
+    pub(super) fn has_quorum(&self) -> bool {
+        self.quorum > 0
     }
 
     /// Returns whether the candidate is eligible.

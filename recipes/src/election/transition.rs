@@ -10,8 +10,9 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::{Keys, Timer};
-use super::ops;
 use super::state::{State, StoredValue};
+use super::{ops, stability};
+use crate::planted::{self, Bug};
 use crate::primitives::NO_LEASE;
 use crate::step::Step;
 use crate::tracking::{self, revocation};
@@ -71,13 +72,34 @@ impl Transition {
     pub(super) fn next_term(&self, state: &State) -> Option<ElectionTerm> {
         let leader = self.start.as_ref()?.candidate.value.clone();
         let value = leader.value.clone();
+        let previous =
+            self.latest_term(state).filter(|_| !planted::is(Bug::ForgottenFailures)).unwrap_or_default();
+        let brief_since = stability::brief_since(&previous, &state.policy.to_message(), state.unix_ms);
+
         Some(ElectionTerm {
             epoch: state.epoch() + 1,
             value,
             leader: Some(leader),
             start_unix_ms: state.unix_ms,
+            failures_unix_ms: previous.failures_unix_ms,
+            brief_since_unix_ms: brief_since.unwrap_or(0),
             ..ElectionTerm::default()
         })
+    }
+
+    /// Returns the latest term of `state`, with the end that this transition gives it.
+    fn latest_term(&self, state: &State) -> Option<ElectionTerm> {
+        let mut record = state.last.as_ref()?.value.clone();
+        let Some(Ending { end, note, transfer_id, failed }) = &self.end else { return Some(record) };
+
+        debug_assert_ne!(*end, End::Running);
+        record.set_end(*end);
+        record.end_unix_ms = state.unix_ms;
+        record.note.clone_from(note);
+        record.failed = *failed;
+        record.transfer_id.clone_from(transfer_id);
+        stability::record_end(&mut record);
+        Some(record)
     }
 
     /// Returns `<epoch>/<transfer id>`. Timer lease ids are derived from this string, so that each
@@ -175,6 +197,8 @@ impl Transition {
         if let Some(Start { candidate, by_order }) = &self.start {
             let Candidate { id, session_id, .. } = &candidate.value;
             compares.push(ops::modified_at(keys.candidate(id, *session_id), candidate.mod_revision));
+            // A quorum applies from the revision that sets it.
+            compares.push(ops::modified_at(keys.policy(), state.policy.mod_revision));
             if *by_order && strict_order {
                 compares.push(ops::unchanged_since(keys.candidates(), state.revision));
             }
@@ -191,17 +215,7 @@ impl Transition {
     /// Appends the operations that record the end of the latest term and remove its leader. With
     /// `stand_again`, the leader becomes a candidate again.
     fn end_term(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
-        let (Some(Ending { end, note, transfer_id, failed }), Some(last)) = (&self.end, &state.last) else {
-            return;
-        };
-
-        debug_assert_ne!(*end, End::Running);
-        let mut record = last.value.clone();
-        record.set_end(*end);
-        record.end_unix_ms = state.unix_ms;
-        record.note.clone_from(note);
-        record.failed = *failed;
-        record.transfer_id.clone_from(transfer_id);
+        let (Some(Ending { end, .. }), Some(record)) = (&self.end, self.latest_term(state)) else { return };
         success.push(ops::put(keys.past_term(record.epoch), &record, NO_LEASE));
 
         // Trim the history. The first epoch is 1, so there is nothing to delete before it.
@@ -231,7 +245,8 @@ impl Transition {
         if self.stand_again
             && let Some(leader) = record.leader
         {
-            let candidate = Candidate { seq: 0, since_revision: 0, ..leader };
+            let candidate =
+                Candidate { seq: 0, since_revision: 0, since_unix_ms: state.unix_ms, report: None, ..leader };
             success.push(ops::put(
                 keys.candidate(&candidate.id, candidate.session_id),
                 &candidate,

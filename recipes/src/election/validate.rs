@@ -37,6 +37,12 @@ pub(super) fn update(request: &UpdateCandidateRequest) -> Result<(), Refusal> {
     candidate(&request.name, &request.candidate_id, request.session_id)?;
     check::labels(&request.labels)?;
     check_value(request.value())?;
+    if request.ended_epoch.is_some() && request.rank.is_none() {
+        return Err(Refusal::new(
+            Reason::Invalid,
+            "ended_epoch needs a rank; set both to report a final rank",
+        ));
+    }
     check_seq(request.seq)
 }
 
@@ -76,6 +82,7 @@ pub(super) fn policy(policy: &ElectionPolicy) -> Result<(), Refusal> {
     check_range("min_tenure_s", policy.min_tenure_s, TENURE_S_MAX)?;
     check_range("preemption_grace_s", policy.preemption_grace_s, PAUSE_S_MAX)?;
     check_range("history_terms", policy.history_terms, HISTORY_TERMS_MAX)?;
+    check_range("quorum", policy.quorum(), CANDIDATES_MAX as i64)?;
     check::labels(&policy.required_labels)
 }
 

@@ -99,6 +99,8 @@ codes! {
         "start more instances, or lower --min-available with `tenure policy service {}`";
     ElectionVacant "election-vacant" Error Election
         "start a candidate, or see `tenure why {}`; if it is gone for good, run `tenure retire election {}`";
+    ElectionUnstable "election-unstable" Warning Election
+        "see `tenure history {}` for how the terms ended, and the leaders' logs for the cause";
     ServiceUnstable "service-unstable" Warning Service
         "see `tenure history {}` for the reasons of the failures";
     MemberUnstable "member-unstable" Warning Member

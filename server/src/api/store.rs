@@ -225,6 +225,23 @@ impl ClientStore {
         self.0.store.authorizer().catch_up().await.map_err(status::from_error)
     }
 
+    /// Checks that all members support the feature level that `feature` needs.
+    pub async fn require_level(&self, level: u32, feature: &str) -> Result<(), Status> {
+        if self.0.store.has_level(level) {
+            return Ok(());
+        }
+
+        // This member may not have applied the new feature level yet, so catch up and check again.
+        self.catch_up().await?;
+        if self.0.store.has_level(level) {
+            return Ok(());
+        }
+
+        let text =
+            format!("tenure: a member runs an earlier version without {feature}; upgrade all members first");
+        Err(ErrorKind::Refused.status(Code::FailedPrecondition, text))
+    }
+
     pub fn is_auth_enabled(&self) -> bool {
         self.0.store.authorizer().is_enabled()
     }

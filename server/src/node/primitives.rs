@@ -61,6 +61,7 @@ pub(super) struct Handles {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) authorizer: Authorizer,
     pub(super) forfeitures: Forfeitures,
+    pub(super) cluster_id: u64,
 }
 
 /// The caller for whom a recipe writes, and the permissions that this caller needs.
@@ -80,6 +81,10 @@ impl Primitives for LocalStore {
 
     fn term_unix_ms(&self) -> i64 {
         if self.node.view.machine().level() >= level::TERM_TIMES { self.unix_ms() } else { 0 }
+    }
+
+    fn cluster_id(&self) -> u64 {
+        self.node.cluster_id
     }
 
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Failure> {

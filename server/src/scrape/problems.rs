@@ -40,6 +40,7 @@ pub struct Problems {
     clock: Arc<dyn Clock>,
     consensus: Consensus,
     members: Arc<MemberChecks>,
+    cluster_id: u64,
     job_names_max: usize,
     latest: Arc<Mutex<(Pace, Arc<Scan>)>>,
 }
@@ -74,6 +75,7 @@ impl Problems {
             clock: node.clock.clone(),
             consensus: node.consensus.clone(),
             members: Arc::new(MemberChecks::new(node, Observer::new(node, &config.name, registry, metrics))),
+            cluster_id: node.peers.cluster().0,
             job_names_max: config.job_metrics.metrics_max_jobs,
             latest: Arc::default(),
         }
@@ -134,7 +136,7 @@ impl Problems {
         let view = &self.view;
         let unix_ms = self.clock.unix_ms();
         let (start, end) = Root::server().below(&[]);
-        let mut survey = Survey::new(Root::server(), unix_ms.cast_signed());
+        let mut survey = Survey::new(Root::server(), unix_ms.cast_signed()).in_cluster(self.cluster_id);
         let mut has_all_values = true;
         for entry in scan::keys(view, Interval::new(&start, &end)) {
             survey.add_key(&entry.key, || {

@@ -52,7 +52,7 @@ const fn resource(name: &'static str, codes: &'static [Code], runbook: &'static 
 const SPECIFIC: [Alert; 11] = [
     warning("MembersDown", &[Code::MemberUnreachable], "3m", "a-member-is-down"),
     warning("ApplyBehind", &[Code::MemberLagging], "5m", "requests-are-slow"),
-    warning("ElectionsWithoutLeader", &[Code::ElectionVacant], "15m", "an-election-has-no-leader"),
+    warning("ElectionsWithoutLeader", &[Code::ElectionVacant], "1m", "an-election-has-no-leader"),
     warning("ServicesProtected", &[Code::ServiceProtected], "1m", "instances-are-lost"),
     // Every upgrade and every change of the members passes through these states.
     warning(

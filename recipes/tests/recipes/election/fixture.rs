@@ -82,6 +82,14 @@ impl Fixture {
         run(async move { elections.update_candidate(&request).await.unwrap() })
     }
 
+    /// Reports a final rank.
+    pub fn report(&self, id: &str, session: i64, ended_epoch: i64, rank: i64) {
+        let elections = self.elections();
+        let request =
+            UpdateCandidateRequest { seq: self.store.revision(), ..report(id, session, ended_epoch, rank) };
+        run(async move { elections.update_candidate(&request).await.unwrap() });
+    }
+
     pub fn proclaim(&self, token: i64, seq: i64, value: &str) -> election_proclaim_response::Outcome {
         let elections = self.elections();
         let request = ElectionProclaimRequest { name: NAME.into(), token, seq, value: value.into() };
@@ -183,6 +191,17 @@ impl Fixture {
 
 pub fn campaign(id: &str, session: i64) -> CampaignRequest {
     CampaignRequest { name: NAME.into(), session_id: session, candidate_id: id.into(), ..Default::default() }
+}
+
+pub fn report(id: &str, session: i64, ended_epoch: i64, rank: i64) -> UpdateCandidateRequest {
+    UpdateCandidateRequest {
+        name: NAME.into(),
+        session_id: session,
+        candidate_id: id.into(),
+        rank: Some(rank),
+        ended_epoch: Some(ended_epoch),
+        ..Default::default()
+    }
 }
 
 pub fn transfer(id: &str, to: &str) -> TransferRequest {

@@ -58,6 +58,9 @@ struct Server {
     /// Revision at which serializable reads see the store, if it is not the latest.
     stale_revision: Option<i64>,
     wakers: BTreeMap<StreamId, Waker>,
+    /// `None` if terms have no times.
+    unix_ms: Option<i64>,
+    cluster_id: u64,
 }
 
 /// A watch on a server in memory. Changes are buffered until they are read.
@@ -107,7 +110,19 @@ impl Store {
 
     /// Advances the clock. Leases that expire meanwhile are removed.
     pub fn advance(&self, ms: u64) {
-        self.server().change(|solo| solo.advance(ms));
+        let mut server = self.server();
+        server.unix_ms = server.unix_ms.map(|unix_ms| unix_ms + ms.cast_signed());
+        server.change(|solo| solo.advance(ms));
+    }
+
+    /// Gives terms their times from now on.
+    pub fn start_wall_clock(&self) {
+        self.server().unix_ms = Some(1_800_000_000_000);
+    }
+
+    /// Continues as a new cluster with the same data, as after a restore.
+    pub fn restore(&self) {
+        self.server().cluster_id += 1;
     }
 
     /// Changes the leader. Leases start with the remaining time that the log knows.
@@ -232,6 +247,14 @@ fn with_revision(header: ResponseHeader, revision: Option<i64>) -> ResponseHeade
 
 impl Primitives for Store {
     type Changes = StoreWatch;
+
+    fn term_unix_ms(&self) -> i64 {
+        self.server().unix_ms.unwrap_or(0)
+    }
+
+    fn cluster_id(&self) -> u64 {
+        self.server().cluster_id
+    }
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
         self.server().txn(&txn)

@@ -12,7 +12,7 @@ use tenure_proto::tenure::v1::transfer_event::Phase;
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::election::{self, Campaign, Observation, TransferProgress};
 use tenure_recipes::{Cause, Error, Failure, Root};
-use tenure_state::Revision;
+use tenure_state::{Revision, level};
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
 
@@ -190,6 +190,9 @@ impl ElectionsApi for ElectionsService {
             None => claims::to_read(ELECTION, &request.get_ref().name),
         };
         let store = self.store.open(&author, claims).await?;
+        if request.get_ref().set.as_ref().is_some_and(|policy| policy.quorum() > 0) {
+            self.store.require_level(level::ELECTION_QUORUM, "quorums for elections").await?;
+        }
 
         let response = elections(&store).policy(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(ElectionPolicyResponse { header: self.header(response.header), ..response }))

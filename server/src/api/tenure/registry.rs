@@ -16,7 +16,7 @@ use tenure_recipes::registry::{Delta, Follow, Update};
 use tenure_state::{Revision, level};
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::claims::{self, SERVICE};
 use crate::api::header::Headers;
@@ -27,7 +27,6 @@ use crate::api::streams::{self, ResponseStream};
 use crate::api::{reason, reply};
 use crate::checks::{CheckResults, LATEST_MAX};
 use crate::node::LocalStore;
-use crate::retry::ErrorKind;
 use crate::runtime::offload;
 
 /// Maximum time between two messages of a `Watch` stream.
@@ -64,7 +63,7 @@ impl Registry for RegistryService {
         let (store, request) = self.store.open_for(request, |_| claims).await?;
 
         if remote {
-            self.require_level(&store, level::REMOTE_INSTANCES, "health checks").await?;
+            self.store.require_level(level::REMOTE_INSTANCES, "health checks").await?;
         }
         Ok(Response::new(call_recipe!(self, store.register(request))))
     }
@@ -129,7 +128,7 @@ impl Registry for RegistryService {
         };
         let (store, request) = self.store.open_for(request, |_| claims).await?;
 
-        self.require_level(&store, level::HOST_DRAINS, "kept drains of hosts").await?;
+        self.store.require_level(level::HOST_DRAINS, "kept drains of hosts").await?;
         Ok(Response::new(call_recipe!(self, store.set_host_drain(request))))
     }
 
@@ -225,9 +224,10 @@ impl Registry for RegistryService {
     ) -> Result<Response<SetServicePolicyResponse>, Status> {
         let (store, request) = self.store.open_for(request, |_| claims::to_administer()).await?;
         if let Some(check) = request.policy.as_ref().and_then(|policy| policy.check.as_ref()) {
-            self.require_level(&store, level::REMOTE_INSTANCES, "health checks").await?;
+            self.store.require_level(level::REMOTE_INSTANCES, "health checks").await?;
             if has_options(check) {
-                self.require_level(&store, level::CHECK_OPTIONS, "URLs, HTTPS and headers in health checks")
+                self.store
+                    .require_level(level::CHECK_OPTIONS, "URLs, HTTPS and headers in health checks")
                     .await?;
             }
         }
@@ -277,23 +277,6 @@ impl RegistryService {
         if must_redact {
             header_values.into_iter().for_each(String::clear);
         }
-    }
-
-    /// Checks that all members support the feature level that `feature` needs.
-    async fn require_level(&self, store: &LocalStore, level: u32, feature: &str) -> Result<(), Status> {
-        if store.has_level(level) {
-            return Ok(());
-        }
-
-        // This member may not have applied the new feature level yet, so catch up and check again.
-        self.store.catch_up().await?;
-        if store.has_level(level) {
-            return Ok(());
-        }
-
-        let text =
-            format!("tenure: a member runs an earlier version without {feature}; upgrade all members first");
-        Err(ErrorKind::Refused.status(Code::FailedPrecondition, text))
     }
 
     /// Builds a full response header from a recipe's header, which carries only the revision.

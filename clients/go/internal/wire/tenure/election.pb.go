@@ -86,7 +86,7 @@ func (x ElectionTerm_End) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ElectionTerm_End.Descriptor instead.
 func (ElectionTerm_End) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{1, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{2, 0}
 }
 
 type CampaignEvent_Ended_Reason int32
@@ -141,7 +141,7 @@ func (x CampaignEvent_Ended_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CampaignEvent_Ended_Reason.Descriptor instead.
 func (CampaignEvent_Ended_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{4, 3, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 3, 0}
 }
 
 type StandResponse_Outcome int32
@@ -190,7 +190,7 @@ func (x StandResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StandResponse_Outcome.Descriptor instead.
 func (StandResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6, 0}
 }
 
 type UpdateCandidateResponse_Outcome int32
@@ -247,7 +247,7 @@ func (x UpdateCandidateResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use UpdateCandidateResponse_Outcome.Descriptor instead.
 func (UpdateCandidateResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{7, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{8, 0}
 }
 
 type ElectionProclaimResponse_Outcome int32
@@ -301,7 +301,7 @@ func (x ElectionProclaimResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ElectionProclaimResponse_Outcome.Descriptor instead.
 func (ElectionProclaimResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{9, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{10, 0}
 }
 
 type ElectionResignResponse_Outcome int32
@@ -357,7 +357,7 @@ func (x ElectionResignResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ElectionResignResponse_Outcome.Descriptor instead.
 func (ElectionResignResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{11, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{12, 0}
 }
 
 type WithdrawResponse_Outcome int32
@@ -410,7 +410,7 @@ func (x WithdrawResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WithdrawResponse_Outcome.Descriptor instead.
 func (WithdrawResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{13, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{14, 0}
 }
 
 type TransferEvent_Phase int32
@@ -419,10 +419,10 @@ const (
 	TransferEvent_UNSPECIFIED TransferEvent_Phase = 0
 	// The leader has been asked.
 	TransferEvent_REQUESTED TransferEvent_Phase = 1
-	// The leader was deposed or lost. The target will lead after the policy's delay.
+	// The leader's term has ended. The election waits for the policy's delay or quorum.
 	TransferEvent_VACANT TransferEvent_Phase = 2
-	// Handed over: the target's term started in the revision that ended the old one. Also if the
-	// target was already the leader.
+	// Handed over. Without a quorum, the target's term started in the revision that ended the old
+	// one. Also if the target was already the leader.
 	TransferEvent_COMMITTED TransferEvent_Phase = 3
 	// The target leads after the previous leader was deposed or lost.
 	TransferEvent_FORCED TransferEvent_Phase = 4
@@ -478,7 +478,7 @@ func (x TransferEvent_Phase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TransferEvent_Phase.Descriptor instead.
 func (TransferEvent_Phase) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{15, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{16, 0}
 }
 
 type TransferEvent_Reason int32
@@ -495,6 +495,12 @@ const (
 	TransferEvent_BUSY TransferEvent_Reason = 4
 	// The election is vacant.
 	TransferEvent_NO_LEADER TransferEvent_Reason = 5
+	// Another candidate reported a greater final rank, and leads.
+	TransferEvent_TARGET_BEHIND TransferEvent_Reason = 6
+	// The target did not report its final rank before the deadline.
+	TransferEvent_TARGET_SILENT TransferEvent_Reason = 7
+	// Too few candidates stand for the policy's quorum, or reported before the deadline.
+	TransferEvent_TOO_FEW_REPORTS TransferEvent_Reason = 8
 )
 
 // Enum value maps for TransferEvent_Reason.
@@ -506,14 +512,20 @@ var (
 		3: "SUPERSEDED",
 		4: "BUSY",
 		5: "NO_LEADER",
+		6: "TARGET_BEHIND",
+		7: "TARGET_SILENT",
+		8: "TOO_FEW_REPORTS",
 	}
 	TransferEvent_Reason_value = map[string]int32{
-		"NONE":        0,
-		"DEADLINE":    1,
-		"TARGET_GONE": 2,
-		"SUPERSEDED":  3,
-		"BUSY":        4,
-		"NO_LEADER":   5,
+		"NONE":            0,
+		"DEADLINE":        1,
+		"TARGET_GONE":     2,
+		"SUPERSEDED":      3,
+		"BUSY":            4,
+		"NO_LEADER":       5,
+		"TARGET_BEHIND":   6,
+		"TARGET_SILENT":   7,
+		"TOO_FEW_REPORTS": 8,
 	}
 )
 
@@ -541,7 +553,7 @@ func (x TransferEvent_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TransferEvent_Reason.Descriptor instead.
 func (TransferEvent_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{15, 1}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{16, 1}
 }
 
 // Reason why no candidate is being elected.
@@ -557,6 +569,8 @@ const (
 	ElectionLeaderResponse_NO_CANDIDATE ElectionLeaderResponse_Pause = 3
 	// The last term was revoked, and its leader may still be working.
 	ElectionLeaderResponse_REVOCATION ElectionLeaderResponse_Pause = 4
+	// Final ranks are missing: for the policy's quorum, or that of a transfer's target.
+	ElectionLeaderResponse_QUORUM ElectionLeaderResponse_Pause = 5
 )
 
 // Enum value maps for ElectionLeaderResponse_Pause.
@@ -567,6 +581,7 @@ var (
 		2: "SETTLE",
 		3: "NO_CANDIDATE",
 		4: "REVOCATION",
+		5: "QUORUM",
 	}
 	ElectionLeaderResponse_Pause_value = map[string]int32{
 		"NONE":         0,
@@ -574,6 +589,7 @@ var (
 		"SETTLE":       2,
 		"NO_CANDIDATE": 3,
 		"REVOCATION":   4,
+		"QUORUM":       5,
 	}
 )
 
@@ -601,7 +617,7 @@ func (x ElectionLeaderResponse_Pause) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ElectionLeaderResponse_Pause.Descriptor instead.
 func (ElectionLeaderResponse_Pause) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{18, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{19, 0}
 }
 
 type DeposeResponse_Outcome int32
@@ -652,7 +668,7 @@ func (x DeposeResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DeposeResponse_Outcome.Descriptor instead.
 func (DeposeResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{24, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{25, 0}
 }
 
 type ElectionPolicy_Preemption int32
@@ -701,7 +717,7 @@ func (x ElectionPolicy_Preemption) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ElectionPolicy_Preemption.Descriptor instead.
 func (ElectionPolicy_Preemption) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{25, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{26, 0}
 }
 
 // A candidate. Also the stored value of its key.
@@ -732,8 +748,16 @@ type Candidate struct {
 	LiveRank bool `protobuf:"varint,11,opt,name=live_rank,json=liveRank,proto3" json:"live_rank,omitempty"`
 	// Set only by `Leader`: why it cannot be elected, as a phrase. Empty if it can.
 	IneligibleReason string `protobuf:"bytes,12,opt,name=ineligible_reason,json=ineligibleReason,proto3" json:"ineligible_reason,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// As in CampaignRequest.
+	ProclaimsWhenReady bool `protobuf:"varint,13,opt,name=proclaims_when_ready,json=proclaimsWhenReady,proto3" json:"proclaims_when_ready,omitempty"`
+	// Set if `rank` was reported as final.
+	Report *RankReport `protobuf:"bytes,14,opt,name=report,proto3" json:"report,omitempty"`
+	// Set only by `Leader`: the election waits for final ranks, and lacks that of this candidate.
+	ReportMissing bool `protobuf:"varint,15,opt,name=report_missing,json=reportMissing,proto3" json:"report_missing,omitempty"`
+	// Time at which it became a candidate, like the times of a term.
+	SinceUnixMs   int64 `protobuf:"varint,16,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Candidate) Reset() {
@@ -850,6 +874,88 @@ func (x *Candidate) GetIneligibleReason() string {
 	return ""
 }
 
+func (x *Candidate) GetProclaimsWhenReady() bool {
+	if x != nil {
+		return x.ProclaimsWhenReady
+	}
+	return false
+}
+
+func (x *Candidate) GetReport() *RankReport {
+	if x != nil {
+		return x.Report
+	}
+	return nil
+}
+
+func (x *Candidate) GetReportMissing() bool {
+	if x != nil {
+		return x.ReportMissing
+	}
+	return false
+}
+
+func (x *Candidate) GetSinceUnixMs() int64 {
+	if x != nil {
+		return x.SinceUnixMs
+	}
+	return 0
+}
+
+// The vacancy for which a rank is final.
+type RankReport struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	EndedEpoch int64                  `protobuf:"varint,1,opt,name=ended_epoch,json=endedEpoch,proto3" json:"ended_epoch,omitempty"`
+	// Epochs can repeat after a restore, which changes this ID.
+	ClusterId     uint64 `protobuf:"varint,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RankReport) Reset() {
+	*x = RankReport{}
+	mi := &file_tenure_v1_election_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RankReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RankReport) ProtoMessage() {}
+
+func (x *RankReport) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_election_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RankReport.ProtoReflect.Descriptor instead.
+func (*RankReport) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *RankReport) GetEndedEpoch() int64 {
+	if x != nil {
+		return x.EndedEpoch
+	}
+	return 0
+}
+
+func (x *RankReport) GetClusterId() uint64 {
+	if x != nil {
+		return x.ClusterId
+	}
+	return 0
+}
+
 // One leader's term. Also the stored value of its key, where `token` and `end_revision` are left
 // out because the key's own revisions provide them.
 type ElectionTerm struct {
@@ -871,18 +977,24 @@ type ElectionTerm struct {
 	// The transfer that ended the term.
 	TransferId string `protobuf:"bytes,9,opt,name=transfer_id,json=transferId,proto3" json:"transfer_id,omitempty"`
 	// Times at which the start and the end were recorded, as Unix milliseconds of a member's clock.
-	// For display only. 0 if unknown: the term has not ended, or not all members stored times yet.
+	// They never decide who leads. 0 if unknown: the term has not ended, or not all members stored
+	// times yet.
 	StartUnixMs int64 `protobuf:"varint,10,opt,name=start_unix_ms,json=startUnixMs,proto3" json:"start_unix_ms,omitempty"`
 	EndUnixMs   int64 `protobuf:"varint,11,opt,name=end_unix_ms,json=endUnixMs,proto3" json:"end_unix_ms,omitempty"`
 	// The leader resigned because its work failed.
-	Failed        bool `protobuf:"varint,12,opt,name=failed,proto3" json:"failed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Failed bool `protobuf:"varint,12,opt,name=failed,proto3" json:"failed,omitempty"`
+	// The ends of the latest three terms up to this one that failed or lost their session, oldest
+	// first.
+	FailuresUnixMs []int64 `protobuf:"varint,13,rep,packed,name=failures_unix_ms,json=failuresUnixMs,proto3" json:"failures_unix_ms,omitempty"`
+	// Start of the unbroken series of brief terms that this one follows; 0 if there is none.
+	BriefSinceUnixMs int64 `protobuf:"varint,14,opt,name=brief_since_unix_ms,json=briefSinceUnixMs,proto3" json:"brief_since_unix_ms,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ElectionTerm) Reset() {
 	*x = ElectionTerm{}
-	mi := &file_tenure_v1_election_proto_msgTypes[1]
+	mi := &file_tenure_v1_election_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -894,7 +1006,7 @@ func (x *ElectionTerm) String() string {
 func (*ElectionTerm) ProtoMessage() {}
 
 func (x *ElectionTerm) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[1]
+	mi := &file_tenure_v1_election_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -907,7 +1019,7 @@ func (x *ElectionTerm) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionTerm.ProtoReflect.Descriptor instead.
 func (*ElectionTerm) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{1}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *ElectionTerm) GetEpoch() int64 {
@@ -994,6 +1106,20 @@ func (x *ElectionTerm) GetFailed() bool {
 	return false
 }
 
+func (x *ElectionTerm) GetFailuresUnixMs() []int64 {
+	if x != nil {
+		return x.FailuresUnixMs
+	}
+	return nil
+}
+
+func (x *ElectionTerm) GetBriefSinceUnixMs() int64 {
+	if x != nil {
+		return x.BriefSinceUnixMs
+	}
+	return 0
+}
+
 // A planned switchover in progress. Also the stored value of its key.
 type Handover struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -1016,7 +1142,7 @@ type Handover struct {
 
 func (x *Handover) Reset() {
 	*x = Handover{}
-	mi := &file_tenure_v1_election_proto_msgTypes[2]
+	mi := &file_tenure_v1_election_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1028,7 +1154,7 @@ func (x *Handover) String() string {
 func (*Handover) ProtoMessage() {}
 
 func (x *Handover) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[2]
+	mi := &file_tenure_v1_election_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1041,7 +1167,7 @@ func (x *Handover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Handover.ProtoReflect.Descriptor instead.
 func (*Handover) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{2}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Handover) GetTransferId() string {
@@ -1125,14 +1251,17 @@ type CampaignRequest struct {
 	AcquisitionId int64 `protobuf:"varint,10,opt,name=acquisition_id,json=acquisitionId,proto3" json:"acquisition_id,omitempty"`
 	// The candidate updates its rank when the election becomes vacant. While such a candidate waits,
 	// the policy's settling period also follows a resignation and `skip_delay`.
-	LiveRank      bool `protobuf:"varint,11,opt,name=live_rank,json=liveRank,proto3" json:"live_rank,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LiveRank bool `protobuf:"varint,11,opt,name=live_rank,json=liveRank,proto3" json:"live_rank,omitempty"`
+	// As the leader, the candidate calls Proclaim once its work has started. A term in which it does
+	// not is a problem.
+	ProclaimsWhenReady bool `protobuf:"varint,12,opt,name=proclaims_when_ready,json=proclaimsWhenReady,proto3" json:"proclaims_when_ready,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *CampaignRequest) Reset() {
 	*x = CampaignRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[3]
+	mi := &file_tenure_v1_election_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1144,7 +1273,7 @@ func (x *CampaignRequest) String() string {
 func (*CampaignRequest) ProtoMessage() {}
 
 func (x *CampaignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[3]
+	mi := &file_tenure_v1_election_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1157,7 +1286,7 @@ func (x *CampaignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignRequest.ProtoReflect.Descriptor instead.
 func (*CampaignRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{3}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *CampaignRequest) GetName() string {
@@ -1237,6 +1366,13 @@ func (x *CampaignRequest) GetLiveRank() bool {
 	return false
 }
 
+func (x *CampaignRequest) GetProclaimsWhenReady() bool {
+	if x != nil {
+		return x.ProclaimsWhenReady
+	}
+	return false
+}
+
 type CampaignEvent struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *etcd.ResponseHeader   `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -1255,7 +1391,7 @@ type CampaignEvent struct {
 
 func (x *CampaignEvent) Reset() {
 	*x = CampaignEvent{}
-	mi := &file_tenure_v1_election_proto_msgTypes[4]
+	mi := &file_tenure_v1_election_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1267,7 +1403,7 @@ func (x *CampaignEvent) String() string {
 func (*CampaignEvent) ProtoMessage() {}
 
 func (x *CampaignEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[4]
+	mi := &file_tenure_v1_election_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1280,7 +1416,7 @@ func (x *CampaignEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent.ProtoReflect.Descriptor instead.
 func (*CampaignEvent) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{4}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *CampaignEvent) GetHeader() *etcd.ResponseHeader {
@@ -1411,7 +1547,7 @@ type StandResponse struct {
 
 func (x *StandResponse) Reset() {
 	*x = StandResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[5]
+	mi := &file_tenure_v1_election_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1423,7 +1559,7 @@ func (x *StandResponse) String() string {
 func (*StandResponse) ProtoMessage() {}
 
 func (x *StandResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[5]
+	mi := &file_tenure_v1_election_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1436,7 +1572,7 @@ func (x *StandResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StandResponse.ProtoReflect.Descriptor instead.
 func (*StandResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *StandResponse) GetHeader() *etcd.ResponseHeader {
@@ -1496,13 +1632,18 @@ type UpdateCandidateRequest struct {
 	// Replaces all labels if `replace_labels` is set.
 	Labels        map[string]string `protobuf:"bytes,9,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	ReplaceLabels bool              `protobuf:"varint,10,opt,name=replace_labels,json=replaceLabels,proto3" json:"replace_labels,omitempty"`
+	// Reports `rank` as final, for the policy's quorum: the candidate has read it after it stopped
+	// following all terms up to this epoch, for good. Counts only if the election is vacant after that
+	// term; 0 is the vacancy before the first. A `rank` without this, or `ineligible`, withdraws the
+	// report.
+	EndedEpoch    *int64 `protobuf:"varint,11,opt,name=ended_epoch,json=endedEpoch,proto3,oneof" json:"ended_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateCandidateRequest) Reset() {
 	*x = UpdateCandidateRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[6]
+	mi := &file_tenure_v1_election_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1514,7 +1655,7 @@ func (x *UpdateCandidateRequest) String() string {
 func (*UpdateCandidateRequest) ProtoMessage() {}
 
 func (x *UpdateCandidateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[6]
+	mi := &file_tenure_v1_election_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1527,7 +1668,7 @@ func (x *UpdateCandidateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateCandidateRequest.ProtoReflect.Descriptor instead.
 func (*UpdateCandidateRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *UpdateCandidateRequest) GetName() string {
@@ -1600,6 +1741,13 @@ func (x *UpdateCandidateRequest) GetReplaceLabels() bool {
 	return false
 }
 
+func (x *UpdateCandidateRequest) GetEndedEpoch() int64 {
+	if x != nil && x.EndedEpoch != nil {
+		return *x.EndedEpoch
+	}
+	return 0
+}
+
 type UpdateCandidateResponse struct {
 	state         protoimpl.MessageState          `protogen:"open.v1"`
 	Header        *etcd.ResponseHeader            `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -1610,7 +1758,7 @@ type UpdateCandidateResponse struct {
 
 func (x *UpdateCandidateResponse) Reset() {
 	*x = UpdateCandidateResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[7]
+	mi := &file_tenure_v1_election_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1622,7 +1770,7 @@ func (x *UpdateCandidateResponse) String() string {
 func (*UpdateCandidateResponse) ProtoMessage() {}
 
 func (x *UpdateCandidateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[7]
+	mi := &file_tenure_v1_election_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1635,7 +1783,7 @@ func (x *UpdateCandidateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateCandidateResponse.ProtoReflect.Descriptor instead.
 func (*UpdateCandidateResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{7}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *UpdateCandidateResponse) GetHeader() *etcd.ResponseHeader {
@@ -1666,7 +1814,7 @@ type ElectionProclaimRequest struct {
 
 func (x *ElectionProclaimRequest) Reset() {
 	*x = ElectionProclaimRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[8]
+	mi := &file_tenure_v1_election_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1678,7 +1826,7 @@ func (x *ElectionProclaimRequest) String() string {
 func (*ElectionProclaimRequest) ProtoMessage() {}
 
 func (x *ElectionProclaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[8]
+	mi := &file_tenure_v1_election_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1691,7 +1839,7 @@ func (x *ElectionProclaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionProclaimRequest.ProtoReflect.Descriptor instead.
 func (*ElectionProclaimRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{8}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ElectionProclaimRequest) GetName() string {
@@ -1732,7 +1880,7 @@ type ElectionProclaimResponse struct {
 
 func (x *ElectionProclaimResponse) Reset() {
 	*x = ElectionProclaimResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[9]
+	mi := &file_tenure_v1_election_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1744,7 +1892,7 @@ func (x *ElectionProclaimResponse) String() string {
 func (*ElectionProclaimResponse) ProtoMessage() {}
 
 func (x *ElectionProclaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[9]
+	mi := &file_tenure_v1_election_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1757,7 +1905,7 @@ func (x *ElectionProclaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionProclaimResponse.ProtoReflect.Descriptor instead.
 func (*ElectionProclaimResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{9}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ElectionProclaimResponse) GetHeader() *etcd.ResponseHeader {
@@ -1787,7 +1935,8 @@ type ElectionResignRequest struct {
 	Note       string `protobuf:"bytes,6,opt,name=note,proto3" json:"note,omitempty"`
 	// Record the end as CLOSED: the leader is closing its session.
 	Closing bool `protobuf:"varint,7,opt,name=closing,proto3" json:"closing,omitempty"`
-	// The leader's work has failed, so a vacancy after it is a problem.
+	// The leader's work has failed, so the term ends even if its successor is gone. A vacancy after
+	// it is a problem, and so are repeated failures.
 	Failed        bool `protobuf:"varint,8,opt,name=failed,proto3" json:"failed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1795,7 +1944,7 @@ type ElectionResignRequest struct {
 
 func (x *ElectionResignRequest) Reset() {
 	*x = ElectionResignRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[10]
+	mi := &file_tenure_v1_election_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1807,7 +1956,7 @@ func (x *ElectionResignRequest) String() string {
 func (*ElectionResignRequest) ProtoMessage() {}
 
 func (x *ElectionResignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[10]
+	mi := &file_tenure_v1_election_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1820,7 +1969,7 @@ func (x *ElectionResignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionResignRequest.ProtoReflect.Descriptor instead.
 func (*ElectionResignRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{10}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ElectionResignRequest) GetName() string {
@@ -1891,7 +2040,7 @@ type ElectionResignResponse struct {
 
 func (x *ElectionResignResponse) Reset() {
 	*x = ElectionResignResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[11]
+	mi := &file_tenure_v1_election_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1903,7 +2052,7 @@ func (x *ElectionResignResponse) String() string {
 func (*ElectionResignResponse) ProtoMessage() {}
 
 func (x *ElectionResignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[11]
+	mi := &file_tenure_v1_election_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1916,7 +2065,7 @@ func (x *ElectionResignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionResignResponse.ProtoReflect.Descriptor instead.
 func (*ElectionResignResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{11}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ElectionResignResponse) GetHeader() *etcd.ResponseHeader {
@@ -1951,7 +2100,7 @@ type WithdrawRequest struct {
 
 func (x *WithdrawRequest) Reset() {
 	*x = WithdrawRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[12]
+	mi := &file_tenure_v1_election_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1963,7 +2112,7 @@ func (x *WithdrawRequest) String() string {
 func (*WithdrawRequest) ProtoMessage() {}
 
 func (x *WithdrawRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[12]
+	mi := &file_tenure_v1_election_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1976,7 +2125,7 @@ func (x *WithdrawRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WithdrawRequest.ProtoReflect.Descriptor instead.
 func (*WithdrawRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{12}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WithdrawRequest) GetName() string {
@@ -2010,7 +2159,7 @@ type WithdrawResponse struct {
 
 func (x *WithdrawResponse) Reset() {
 	*x = WithdrawResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[13]
+	mi := &file_tenure_v1_election_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2022,7 +2171,7 @@ func (x *WithdrawResponse) String() string {
 func (*WithdrawResponse) ProtoMessage() {}
 
 func (x *WithdrawResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[13]
+	mi := &file_tenure_v1_election_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2035,7 +2184,7 @@ func (x *WithdrawResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WithdrawResponse.ProtoReflect.Descriptor instead.
 func (*WithdrawResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{13}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WithdrawResponse) GetHeader() *etcd.ResponseHeader {
@@ -2076,7 +2225,7 @@ type TransferRequest struct {
 
 func (x *TransferRequest) Reset() {
 	*x = TransferRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[14]
+	mi := &file_tenure_v1_election_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2088,7 +2237,7 @@ func (x *TransferRequest) String() string {
 func (*TransferRequest) ProtoMessage() {}
 
 func (x *TransferRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[14]
+	mi := &file_tenure_v1_election_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2101,7 +2250,7 @@ func (x *TransferRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferRequest.ProtoReflect.Descriptor instead.
 func (*TransferRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{14}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *TransferRequest) GetName() string {
@@ -2175,7 +2324,7 @@ type TransferEvent struct {
 
 func (x *TransferEvent) Reset() {
 	*x = TransferEvent{}
-	mi := &file_tenure_v1_election_proto_msgTypes[15]
+	mi := &file_tenure_v1_election_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2187,7 +2336,7 @@ func (x *TransferEvent) String() string {
 func (*TransferEvent) ProtoMessage() {}
 
 func (x *TransferEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[15]
+	mi := &file_tenure_v1_election_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2200,7 +2349,7 @@ func (x *TransferEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferEvent.ProtoReflect.Descriptor instead.
 func (*TransferEvent) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{15}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *TransferEvent) GetHeader() *etcd.ResponseHeader {
@@ -2258,7 +2407,7 @@ type EndedTransfer struct {
 
 func (x *EndedTransfer) Reset() {
 	*x = EndedTransfer{}
-	mi := &file_tenure_v1_election_proto_msgTypes[16]
+	mi := &file_tenure_v1_election_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2270,7 +2419,7 @@ func (x *EndedTransfer) String() string {
 func (*EndedTransfer) ProtoMessage() {}
 
 func (x *EndedTransfer) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[16]
+	mi := &file_tenure_v1_election_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2283,7 +2432,7 @@ func (x *EndedTransfer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndedTransfer.ProtoReflect.Descriptor instead.
 func (*EndedTransfer) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{16}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *EndedTransfer) GetPhase() TransferEvent_Phase {
@@ -2325,7 +2474,7 @@ type ElectionLeaderRequest struct {
 
 func (x *ElectionLeaderRequest) Reset() {
 	*x = ElectionLeaderRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[17]
+	mi := &file_tenure_v1_election_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2337,7 +2486,7 @@ func (x *ElectionLeaderRequest) String() string {
 func (*ElectionLeaderRequest) ProtoMessage() {}
 
 func (x *ElectionLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[17]
+	mi := &file_tenure_v1_election_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2350,7 +2499,7 @@ func (x *ElectionLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionLeaderRequest.ProtoReflect.Descriptor instead.
 func (*ElectionLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{17}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ElectionLeaderRequest) GetName() string {
@@ -2377,16 +2526,21 @@ type ElectionLeaderResponse struct {
 	Guard *Guard                       `protobuf:"bytes,4,opt,name=guard,proto3" json:"guard,omitempty"`
 	Pause ElectionLeaderResponse_Pause `protobuf:"varint,5,opt,name=pause,proto3,enum=tenure.client.tenure.v1.ElectionLeaderResponse_Pause" json:"pause,omitempty"`
 	// In order of election: the first would be elected next.
-	Candidates    []*Candidate    `protobuf:"bytes,6,rep,name=candidates,proto3" json:"candidates,omitempty"`
-	Handover      *Handover       `protobuf:"bytes,7,opt,name=handover,proto3" json:"handover,omitempty"`
-	Policy        *ElectionPolicy `protobuf:"bytes,8,opt,name=policy,proto3" json:"policy,omitempty"`
+	Candidates []*Candidate    `protobuf:"bytes,6,rep,name=candidates,proto3" json:"candidates,omitempty"`
+	Handover   *Handover       `protobuf:"bytes,7,opt,name=handover,proto3" json:"handover,omitempty"`
+	Policy     *ElectionPolicy `protobuf:"bytes,8,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The election has a quorum and is vacant, so candidates should report their final ranks for the
+	// epoch of `term`, or for 0 if there is none.
+	AwaitsReports bool `protobuf:"varint,9,opt,name=awaits_reports,json=awaitsReports,proto3" json:"awaits_reports,omitempty"`
+	// With the pause QUORUM: who has reported and who has not, as a phrase.
+	Reports       string `protobuf:"bytes,10,opt,name=reports,proto3" json:"reports,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ElectionLeaderResponse) Reset() {
 	*x = ElectionLeaderResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[18]
+	mi := &file_tenure_v1_election_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2398,7 +2552,7 @@ func (x *ElectionLeaderResponse) String() string {
 func (*ElectionLeaderResponse) ProtoMessage() {}
 
 func (x *ElectionLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[18]
+	mi := &file_tenure_v1_election_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2411,7 +2565,7 @@ func (x *ElectionLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionLeaderResponse.ProtoReflect.Descriptor instead.
 func (*ElectionLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{18}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ElectionLeaderResponse) GetHeader() *etcd.ResponseHeader {
@@ -2470,6 +2624,20 @@ func (x *ElectionLeaderResponse) GetPolicy() *ElectionPolicy {
 	return nil
 }
 
+func (x *ElectionLeaderResponse) GetAwaitsReports() bool {
+	if x != nil {
+		return x.AwaitsReports
+	}
+	return false
+}
+
+func (x *ElectionLeaderResponse) GetReports() string {
+	if x != nil {
+		return x.Reports
+	}
+	return ""
+}
+
 type ElectionObserveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2481,7 +2649,7 @@ type ElectionObserveRequest struct {
 
 func (x *ElectionObserveRequest) Reset() {
 	*x = ElectionObserveRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[19]
+	mi := &file_tenure_v1_election_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2493,7 +2661,7 @@ func (x *ElectionObserveRequest) String() string {
 func (*ElectionObserveRequest) ProtoMessage() {}
 
 func (x *ElectionObserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[19]
+	mi := &file_tenure_v1_election_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2506,7 +2674,7 @@ func (x *ElectionObserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionObserveRequest.ProtoReflect.Descriptor instead.
 func (*ElectionObserveRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{19}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ElectionObserveRequest) GetName() string {
@@ -2541,7 +2709,7 @@ type ElectionEvent struct {
 
 func (x *ElectionEvent) Reset() {
 	*x = ElectionEvent{}
-	mi := &file_tenure_v1_election_proto_msgTypes[20]
+	mi := &file_tenure_v1_election_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2553,7 +2721,7 @@ func (x *ElectionEvent) String() string {
 func (*ElectionEvent) ProtoMessage() {}
 
 func (x *ElectionEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[20]
+	mi := &file_tenure_v1_election_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2566,7 +2734,7 @@ func (x *ElectionEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionEvent.ProtoReflect.Descriptor instead.
 func (*ElectionEvent) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{20}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ElectionEvent) GetHeader() *etcd.ResponseHeader {
@@ -2690,7 +2858,7 @@ type ElectionHistoryRequest struct {
 
 func (x *ElectionHistoryRequest) Reset() {
 	*x = ElectionHistoryRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[21]
+	mi := &file_tenure_v1_election_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2702,7 +2870,7 @@ func (x *ElectionHistoryRequest) String() string {
 func (*ElectionHistoryRequest) ProtoMessage() {}
 
 func (x *ElectionHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[21]
+	mi := &file_tenure_v1_election_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2715,7 +2883,7 @@ func (x *ElectionHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionHistoryRequest.ProtoReflect.Descriptor instead.
 func (*ElectionHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ElectionHistoryRequest) GetName() string {
@@ -2751,7 +2919,7 @@ type ElectionHistoryResponse struct {
 
 func (x *ElectionHistoryResponse) Reset() {
 	*x = ElectionHistoryResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[22]
+	mi := &file_tenure_v1_election_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2763,7 +2931,7 @@ func (x *ElectionHistoryResponse) String() string {
 func (*ElectionHistoryResponse) ProtoMessage() {}
 
 func (x *ElectionHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[22]
+	mi := &file_tenure_v1_election_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2776,7 +2944,7 @@ func (x *ElectionHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionHistoryResponse.ProtoReflect.Descriptor instead.
 func (*ElectionHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{22}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ElectionHistoryResponse) GetHeader() *etcd.ResponseHeader {
@@ -2815,7 +2983,7 @@ type DeposeRequest struct {
 
 func (x *DeposeRequest) Reset() {
 	*x = DeposeRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[23]
+	mi := &file_tenure_v1_election_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2827,7 +2995,7 @@ func (x *DeposeRequest) String() string {
 func (*DeposeRequest) ProtoMessage() {}
 
 func (x *DeposeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[23]
+	mi := &file_tenure_v1_election_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2840,7 +3008,7 @@ func (x *DeposeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeposeRequest.ProtoReflect.Descriptor instead.
 func (*DeposeRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{23}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DeposeRequest) GetName() string {
@@ -2886,7 +3054,7 @@ type DeposeResponse struct {
 
 func (x *DeposeResponse) Reset() {
 	*x = DeposeResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[24]
+	mi := &file_tenure_v1_election_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2898,7 +3066,7 @@ func (x *DeposeResponse) String() string {
 func (*DeposeResponse) ProtoMessage() {}
 
 func (x *DeposeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[24]
+	mi := &file_tenure_v1_election_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2911,7 +3079,7 @@ func (x *DeposeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeposeResponse.ProtoReflect.Descriptor instead.
 func (*DeposeResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{24}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeposeResponse) GetHeader() *etcd.ResponseHeader {
@@ -2960,13 +3128,18 @@ type ElectionPolicy struct {
 	HistoryTerms int64 `protobuf:"varint,6,opt,name=history_terms,json=historyTerms,proto3" json:"history_terms,omitempty"`
 	// Only candidates with all of these labels can be elected or be the target of a transfer.
 	RequiredLabels map[string]string `protobuf:"bytes,7,rep,name=required_labels,json=requiredLabels,proto3" json:"required_labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// A term starts only when this many eligible candidates with different ids have reported a final
+	// rank, and the greatest rank wins. Priority decides only among equal ranks. 0 to 1,000; 0: no
+	// quorum. A new policy without this field keeps the quorum, so that a client that does not know it
+	// cannot remove it.
+	Quorum        *int64 `protobuf:"varint,8,opt,name=quorum,proto3,oneof" json:"quorum,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ElectionPolicy) Reset() {
 	*x = ElectionPolicy{}
-	mi := &file_tenure_v1_election_proto_msgTypes[25]
+	mi := &file_tenure_v1_election_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2978,7 +3151,7 @@ func (x *ElectionPolicy) String() string {
 func (*ElectionPolicy) ProtoMessage() {}
 
 func (x *ElectionPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[25]
+	mi := &file_tenure_v1_election_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2991,7 +3164,7 @@ func (x *ElectionPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionPolicy.ProtoReflect.Descriptor instead.
 func (*ElectionPolicy) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{25}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ElectionPolicy) GetSettleS() int64 {
@@ -3043,6 +3216,13 @@ func (x *ElectionPolicy) GetRequiredLabels() map[string]string {
 	return nil
 }
 
+func (x *ElectionPolicy) GetQuorum() int64 {
+	if x != nil && x.Quorum != nil {
+		return *x.Quorum
+	}
+	return 0
+}
+
 type ElectionPolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -3054,7 +3234,7 @@ type ElectionPolicyRequest struct {
 
 func (x *ElectionPolicyRequest) Reset() {
 	*x = ElectionPolicyRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[26]
+	mi := &file_tenure_v1_election_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3066,7 +3246,7 @@ func (x *ElectionPolicyRequest) String() string {
 func (*ElectionPolicyRequest) ProtoMessage() {}
 
 func (x *ElectionPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[26]
+	mi := &file_tenure_v1_election_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3079,7 +3259,7 @@ func (x *ElectionPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionPolicyRequest.ProtoReflect.Descriptor instead.
 func (*ElectionPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{26}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ElectionPolicyRequest) GetName() string {
@@ -3106,7 +3286,7 @@ type ElectionPolicyResponse struct {
 
 func (x *ElectionPolicyResponse) Reset() {
 	*x = ElectionPolicyResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[27]
+	mi := &file_tenure_v1_election_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3118,7 +3298,7 @@ func (x *ElectionPolicyResponse) String() string {
 func (*ElectionPolicyResponse) ProtoMessage() {}
 
 func (x *ElectionPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[27]
+	mi := &file_tenure_v1_election_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3131,7 +3311,7 @@ func (x *ElectionPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionPolicyResponse.ProtoReflect.Descriptor instead.
 func (*ElectionPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{27}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ElectionPolicyResponse) GetHeader() *etcd.ResponseHeader {
@@ -3157,7 +3337,7 @@ type DeleteElectionRequest struct {
 
 func (x *DeleteElectionRequest) Reset() {
 	*x = DeleteElectionRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[28]
+	mi := &file_tenure_v1_election_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3169,7 +3349,7 @@ func (x *DeleteElectionRequest) String() string {
 func (*DeleteElectionRequest) ProtoMessage() {}
 
 func (x *DeleteElectionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[28]
+	mi := &file_tenure_v1_election_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3182,7 +3362,7 @@ func (x *DeleteElectionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteElectionRequest.ProtoReflect.Descriptor instead.
 func (*DeleteElectionRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{28}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DeleteElectionRequest) GetName() string {
@@ -3204,7 +3384,7 @@ type DeleteElectionResponse struct {
 
 func (x *DeleteElectionResponse) Reset() {
 	*x = DeleteElectionResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[29]
+	mi := &file_tenure_v1_election_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3216,7 +3396,7 @@ func (x *DeleteElectionResponse) String() string {
 func (*DeleteElectionResponse) ProtoMessage() {}
 
 func (x *DeleteElectionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[29]
+	mi := &file_tenure_v1_election_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3229,7 +3409,7 @@ func (x *DeleteElectionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteElectionResponse.ProtoReflect.Descriptor instead.
 func (*DeleteElectionResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{29}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DeleteElectionResponse) GetHeader() *etcd.ResponseHeader {
@@ -3260,7 +3440,7 @@ type ListElectionsRequest struct {
 
 func (x *ListElectionsRequest) Reset() {
 	*x = ListElectionsRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[30]
+	mi := &file_tenure_v1_election_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3272,7 +3452,7 @@ func (x *ListElectionsRequest) String() string {
 func (*ListElectionsRequest) ProtoMessage() {}
 
 func (x *ListElectionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[30]
+	mi := &file_tenure_v1_election_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3285,7 +3465,7 @@ func (x *ListElectionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListElectionsRequest.ProtoReflect.Descriptor instead.
 func (*ListElectionsRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{30}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListElectionsRequest) GetPrefix() string {
@@ -3321,7 +3501,7 @@ type ListElectionsResponse struct {
 
 func (x *ListElectionsResponse) Reset() {
 	*x = ListElectionsResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[31]
+	mi := &file_tenure_v1_election_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3333,7 +3513,7 @@ func (x *ListElectionsResponse) String() string {
 func (*ListElectionsResponse) ProtoMessage() {}
 
 func (x *ListElectionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[31]
+	mi := &file_tenure_v1_election_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3346,7 +3526,7 @@ func (x *ListElectionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListElectionsResponse.ProtoReflect.Descriptor instead.
 func (*ListElectionsResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{31}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListElectionsResponse) GetHeader() *etcd.ResponseHeader {
@@ -3382,7 +3562,7 @@ type CampaignEvent_Waiting struct {
 
 func (x *CampaignEvent_Waiting) Reset() {
 	*x = CampaignEvent_Waiting{}
-	mi := &file_tenure_v1_election_proto_msgTypes[34]
+	mi := &file_tenure_v1_election_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3394,7 +3574,7 @@ func (x *CampaignEvent_Waiting) String() string {
 func (*CampaignEvent_Waiting) ProtoMessage() {}
 
 func (x *CampaignEvent_Waiting) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[34]
+	mi := &file_tenure_v1_election_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3407,7 +3587,7 @@ func (x *CampaignEvent_Waiting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent_Waiting.ProtoReflect.Descriptor instead.
 func (*CampaignEvent_Waiting) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{4, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 0}
 }
 
 func (x *CampaignEvent_Waiting) GetAhead() int64 {
@@ -3435,7 +3615,7 @@ type CampaignEvent_Elected struct {
 
 func (x *CampaignEvent_Elected) Reset() {
 	*x = CampaignEvent_Elected{}
-	mi := &file_tenure_v1_election_proto_msgTypes[35]
+	mi := &file_tenure_v1_election_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3447,7 +3627,7 @@ func (x *CampaignEvent_Elected) String() string {
 func (*CampaignEvent_Elected) ProtoMessage() {}
 
 func (x *CampaignEvent_Elected) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[35]
+	mi := &file_tenure_v1_election_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3460,7 +3640,7 @@ func (x *CampaignEvent_Elected) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent_Elected.ProtoReflect.Descriptor instead.
 func (*CampaignEvent_Elected) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{4, 1}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 1}
 }
 
 func (x *CampaignEvent_Elected) GetEpoch() int64 {
@@ -3494,7 +3674,7 @@ type CampaignEvent_HandoverEnded struct {
 
 func (x *CampaignEvent_HandoverEnded) Reset() {
 	*x = CampaignEvent_HandoverEnded{}
-	mi := &file_tenure_v1_election_proto_msgTypes[36]
+	mi := &file_tenure_v1_election_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3506,7 +3686,7 @@ func (x *CampaignEvent_HandoverEnded) String() string {
 func (*CampaignEvent_HandoverEnded) ProtoMessage() {}
 
 func (x *CampaignEvent_HandoverEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[36]
+	mi := &file_tenure_v1_election_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3519,7 +3699,7 @@ func (x *CampaignEvent_HandoverEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent_HandoverEnded.ProtoReflect.Descriptor instead.
 func (*CampaignEvent_HandoverEnded) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{4, 2}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 2}
 }
 
 func (x *CampaignEvent_HandoverEnded) GetTransferId() string {
@@ -3542,7 +3722,7 @@ type CampaignEvent_Ended struct {
 
 func (x *CampaignEvent_Ended) Reset() {
 	*x = CampaignEvent_Ended{}
-	mi := &file_tenure_v1_election_proto_msgTypes[37]
+	mi := &file_tenure_v1_election_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3554,7 +3734,7 @@ func (x *CampaignEvent_Ended) String() string {
 func (*CampaignEvent_Ended) ProtoMessage() {}
 
 func (x *CampaignEvent_Ended) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[37]
+	mi := &file_tenure_v1_election_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3567,7 +3747,7 @@ func (x *CampaignEvent_Ended) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent_Ended.ProtoReflect.Descriptor instead.
 func (*CampaignEvent_Ended) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{4, 3}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 3}
 }
 
 func (x *CampaignEvent_Ended) GetReason() CampaignEvent_Ended_Reason {
@@ -3607,7 +3787,7 @@ type CampaignEvent_Progress struct {
 
 func (x *CampaignEvent_Progress) Reset() {
 	*x = CampaignEvent_Progress{}
-	mi := &file_tenure_v1_election_proto_msgTypes[38]
+	mi := &file_tenure_v1_election_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3619,7 +3799,7 @@ func (x *CampaignEvent_Progress) String() string {
 func (*CampaignEvent_Progress) ProtoMessage() {}
 
 func (x *CampaignEvent_Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[38]
+	mi := &file_tenure_v1_election_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3632,7 +3812,7 @@ func (x *CampaignEvent_Progress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent_Progress.ProtoReflect.Descriptor instead.
 func (*CampaignEvent_Progress) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{4, 4}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 4}
 }
 
 // Epochs `from` to `to`, both included, are no longer on record.
@@ -3646,7 +3826,7 @@ type ElectionEvent_Gap struct {
 
 func (x *ElectionEvent_Gap) Reset() {
 	*x = ElectionEvent_Gap{}
-	mi := &file_tenure_v1_election_proto_msgTypes[40]
+	mi := &file_tenure_v1_election_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3658,7 +3838,7 @@ func (x *ElectionEvent_Gap) String() string {
 func (*ElectionEvent_Gap) ProtoMessage() {}
 
 func (x *ElectionEvent_Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[40]
+	mi := &file_tenure_v1_election_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3671,7 +3851,7 @@ func (x *ElectionEvent_Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionEvent_Gap.ProtoReflect.Descriptor instead.
 func (*ElectionEvent_Gap) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{20, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21, 0}
 }
 
 func (x *ElectionEvent_Gap) GetFrom() int64 {
@@ -3699,7 +3879,7 @@ type ElectionEvent_Proclaimed struct {
 
 func (x *ElectionEvent_Proclaimed) Reset() {
 	*x = ElectionEvent_Proclaimed{}
-	mi := &file_tenure_v1_election_proto_msgTypes[41]
+	mi := &file_tenure_v1_election_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3711,7 +3891,7 @@ func (x *ElectionEvent_Proclaimed) String() string {
 func (*ElectionEvent_Proclaimed) ProtoMessage() {}
 
 func (x *ElectionEvent_Proclaimed) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[41]
+	mi := &file_tenure_v1_election_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3724,7 +3904,7 @@ func (x *ElectionEvent_Proclaimed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionEvent_Proclaimed.ProtoReflect.Descriptor instead.
 func (*ElectionEvent_Proclaimed) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{20, 1}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21, 1}
 }
 
 func (x *ElectionEvent_Proclaimed) GetEpoch() int64 {
@@ -3759,7 +3939,7 @@ type ElectionEvent_Vacant struct {
 
 func (x *ElectionEvent_Vacant) Reset() {
 	*x = ElectionEvent_Vacant{}
-	mi := &file_tenure_v1_election_proto_msgTypes[42]
+	mi := &file_tenure_v1_election_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3771,7 +3951,7 @@ func (x *ElectionEvent_Vacant) String() string {
 func (*ElectionEvent_Vacant) ProtoMessage() {}
 
 func (x *ElectionEvent_Vacant) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[42]
+	mi := &file_tenure_v1_election_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3784,7 +3964,7 @@ func (x *ElectionEvent_Vacant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionEvent_Vacant.ProtoReflect.Descriptor instead.
 func (*ElectionEvent_Vacant) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{20, 2}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21, 2}
 }
 
 func (x *ElectionEvent_Vacant) GetEpoch() int64 {
@@ -3803,7 +3983,7 @@ type ElectionEvent_Progress struct {
 
 func (x *ElectionEvent_Progress) Reset() {
 	*x = ElectionEvent_Progress{}
-	mi := &file_tenure_v1_election_proto_msgTypes[43]
+	mi := &file_tenure_v1_election_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3815,7 +3995,7 @@ func (x *ElectionEvent_Progress) String() string {
 func (*ElectionEvent_Progress) ProtoMessage() {}
 
 func (x *ElectionEvent_Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[43]
+	mi := &file_tenure_v1_election_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3828,7 +4008,7 @@ func (x *ElectionEvent_Progress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionEvent_Progress.ProtoReflect.Descriptor instead.
 func (*ElectionEvent_Progress) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{20, 3}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21, 3}
 }
 
 type ListElectionsResponse_Election struct {
@@ -3845,7 +4025,7 @@ type ListElectionsResponse_Election struct {
 
 func (x *ListElectionsResponse_Election) Reset() {
 	*x = ListElectionsResponse_Election{}
-	mi := &file_tenure_v1_election_proto_msgTypes[45]
+	mi := &file_tenure_v1_election_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3857,7 +4037,7 @@ func (x *ListElectionsResponse_Election) String() string {
 func (*ListElectionsResponse_Election) ProtoMessage() {}
 
 func (x *ListElectionsResponse_Election) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[45]
+	mi := &file_tenure_v1_election_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3870,7 +4050,7 @@ func (x *ListElectionsResponse_Election) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListElectionsResponse_Election.ProtoReflect.Descriptor instead.
 func (*ListElectionsResponse_Election) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{31, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{32, 0}
 }
 
 func (x *ListElectionsResponse_Election) GetName() string {
@@ -3905,7 +4085,7 @@ var File_tenure_v1_election_proto protoreflect.FileDescriptor
 
 const file_tenure_v1_election_proto_rawDesc = "" +
 	"\n" +
-	"\x18tenure/v1/election.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\x1a\x15tenure/v1/guard.proto\"\xcd\x03\n" +
+	"\x18tenure/v1/election.proto\x12\x17tenure.client.tenure.v1\x1a\x11etcd/header.proto\x1a\x15tenure/v1/guard.proto\"\x87\x05\n" +
 	"\tCandidate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
@@ -3922,10 +4102,20 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x0eacquisition_id\x18\n" +
 	" \x01(\x03R\racquisitionId\x12\x1b\n" +
 	"\tlive_rank\x18\v \x01(\bR\bliveRank\x12+\n" +
-	"\x11ineligible_reason\x18\f \x01(\tR\x10ineligibleReason\x1a9\n" +
+	"\x11ineligible_reason\x18\f \x01(\tR\x10ineligibleReason\x120\n" +
+	"\x14proclaims_when_ready\x18\r \x01(\bR\x12proclaimsWhenReady\x12;\n" +
+	"\x06report\x18\x0e \x01(\v2#.tenure.client.tenure.v1.RankReportR\x06report\x12%\n" +
+	"\x0ereport_missing\x18\x0f \x01(\bR\rreportMissing\x12\"\n" +
+	"\rsince_unix_ms\x18\x10 \x01(\x03R\vsinceUnixMs\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf0\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"L\n" +
+	"\n" +
+	"RankReport\x12\x1f\n" +
+	"\vended_epoch\x18\x01 \x01(\x03R\n" +
+	"endedEpoch\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x02 \x01(\x04R\tclusterId\"\xc9\x04\n" +
 	"\fElectionTerm\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x03R\x05token\x12:\n" +
@@ -3940,7 +4130,9 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\rstart_unix_ms\x18\n" +
 	" \x01(\x03R\vstartUnixMs\x12\x1e\n" +
 	"\vend_unix_ms\x18\v \x01(\x03R\tendUnixMs\x12\x16\n" +
-	"\x06failed\x18\f \x01(\bR\x06failed\"_\n" +
+	"\x06failed\x18\f \x01(\bR\x06failed\x12(\n" +
+	"\x10failures_unix_ms\x18\r \x03(\x03R\x0efailuresUnixMs\x12-\n" +
+	"\x13brief_since_unix_ms\x18\x0e \x01(\x03R\x10briefSinceUnixMs\"_\n" +
 	"\x03End\x12\v\n" +
 	"\aRUNNING\x10\x00\x12\f\n" +
 	"\bRESIGNED\x10\x01\x12\x0f\n" +
@@ -3963,7 +4155,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"preemption\x18\b \x01(\bR\n" +
 	"preemption\x12\x1d\n" +
 	"\n" +
-	"skip_delay\x18\t \x01(\bR\tskipDelay\"\xd0\x03\n" +
+	"skip_delay\x18\t \x01(\bR\tskipDelay\"\x82\x04\n" +
 	"\x0fCampaignRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -3979,7 +4171,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x16withdraw_on_disconnect\x18\t \x01(\bR\x14withdrawOnDisconnect\x12%\n" +
 	"\x0eacquisition_id\x18\n" +
 	" \x01(\x03R\racquisitionId\x12\x1b\n" +
-	"\tlive_rank\x18\v \x01(\bR\bliveRank\x1a9\n" +
+	"\tlive_rank\x18\v \x01(\bR\bliveRank\x120\n" +
+	"\x14proclaims_when_ready\x18\f \x01(\bR\x12proclaimsWhenReady\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\b\n" +
@@ -4026,7 +4219,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vUNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
 	"\x06QUEUED\x10\x01\x12\v\n" +
-	"\aLEADING\x10\x02\"\xe0\x03\n" +
+	"\aLEADING\x10\x02\"\x96\x04\n" +
 	"\x16UpdateCandidateRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -4041,14 +4234,17 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x05value\x18\b \x01(\tH\x03R\x05value\x88\x01\x01\x12S\n" +
 	"\x06labels\x18\t \x03(\v2;.tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntryR\x06labels\x12%\n" +
 	"\x0ereplace_labels\x18\n" +
-	" \x01(\bR\rreplaceLabels\x1a9\n" +
+	" \x01(\bR\rreplaceLabels\x12$\n" +
+	"\vended_epoch\x18\v \x01(\x03H\x04R\n" +
+	"endedEpoch\x88\x01\x01\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
 	"\t_priorityB\a\n" +
 	"\x05_rankB\r\n" +
 	"\v_ineligibleB\b\n" +
-	"\x06_value\"\x89\x02\n" +
+	"\x06_valueB\x0e\n" +
+	"\f_ended_epoch\"\x89\x02\n" +
 	"\x17UpdateCandidateResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12R\n" +
 	"\aoutcome\x18\x02 \x01(\x0e28.tenure.client.tenure.v1.UpdateCandidateResponse.OutcomeR\aoutcome\"V\n" +
@@ -4117,7 +4313,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x05force\x18\x06 \x01(\bR\x05force\x12!\n" +
 	"\frequested_by\x18\a \x01(\tR\vrequestedBy\x12\x1d\n" +
 	"\n" +
-	"skip_delay\x18\b \x01(\bR\tskipDelay\"\x90\x04\n" +
+	"skip_delay\x18\b \x01(\bR\tskipDelay\"\xcc\x04\n" +
 	"\rTransferEvent\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12B\n" +
 	"\x05phase\x18\x02 \x01(\x0e2,.tenure.client.tenure.v1.TransferEvent.PhaseR\x05phase\x12E\n" +
@@ -4134,7 +4330,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\n" +
 	"\x06FORCED\x10\x04\x12\v\n" +
 	"\aABORTED\x10\x05\x12\f\n" +
-	"\bPROGRESS\x10\x06\"Z\n" +
+	"\bPROGRESS\x10\x06\"\x95\x01\n" +
 	"\x06Reason\x12\b\n" +
 	"\x04NONE\x10\x00\x12\f\n" +
 	"\bDEADLINE\x10\x01\x12\x0f\n" +
@@ -4142,7 +4338,10 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\n" +
 	"SUPERSEDED\x10\x03\x12\b\n" +
 	"\x04BUSY\x10\x04\x12\r\n" +
-	"\tNO_LEADER\x10\x05\"\xef\x01\n" +
+	"\tNO_LEADER\x10\x05\x12\x11\n" +
+	"\rTARGET_BEHIND\x10\x06\x12\x11\n" +
+	"\rTARGET_SILENT\x10\a\x12\x13\n" +
+	"\x0fTOO_FEW_REPORTS\x10\b\"\xef\x01\n" +
 	"\rEndedTransfer\x12B\n" +
 	"\x05phase\x18\x01 \x01(\x0e2,.tenure.client.tenure.v1.TransferEvent.PhaseR\x05phase\x12E\n" +
 	"\x06reason\x18\x02 \x01(\x0e2-.tenure.client.tenure.v1.TransferEvent.ReasonR\x06reason\x12\x14\n" +
@@ -4150,7 +4349,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\bhandover\x18\x04 \x01(\v2!.tenure.client.tenure.v1.HandoverR\bhandover\"C\n" +
 	"\x15ElectionLeaderRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06detail\x18\x02 \x01(\bR\x06detail\"\xc7\x04\n" +
+	"\x06detail\x18\x02 \x01(\bR\x06detail\"\x94\x05\n" +
 	"\x16ElectionLeaderResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x16\n" +
 	"\x06vacant\x18\x02 \x01(\bR\x06vacant\x129\n" +
@@ -4161,7 +4360,10 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"candidates\x18\x06 \x03(\v2\".tenure.client.tenure.v1.CandidateR\n" +
 	"candidates\x12=\n" +
 	"\bhandover\x18\a \x01(\v2!.tenure.client.tenure.v1.HandoverR\bhandover\x12?\n" +
-	"\x06policy\x18\b \x01(\v2'.tenure.client.tenure.v1.ElectionPolicyR\x06policy\"O\n" +
+	"\x06policy\x18\b \x01(\v2'.tenure.client.tenure.v1.ElectionPolicyR\x06policy\x12%\n" +
+	"\x0eawaits_reports\x18\t \x01(\bR\rawaitsReports\x12\x18\n" +
+	"\areports\x18\n" +
+	" \x01(\tR\areports\"[\n" +
 	"\x05Pause\x12\b\n" +
 	"\x04NONE\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -4170,7 +4372,9 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x06SETTLE\x10\x02\x12\x10\n" +
 	"\fNO_CANDIDATE\x10\x03\x12\x0e\n" +
 	"\n" +
-	"REVOCATION\x10\x04\"K\n" +
+	"REVOCATION\x10\x04\x12\n" +
+	"\n" +
+	"\x06QUORUM\x10\x05\"K\n" +
 	"\x16ElectionObserveRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -4221,7 +4425,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\aOutcome\x12\x0f\n" +
 	"\vUNSPECIFIED\x10\x00\x12\v\n" +
 	"\aDEPOSED\x10\x01\x12\x0f\n" +
-	"\vNOT_CURRENT\x10\x02\"\xe6\x03\n" +
+	"\vNOT_CURRENT\x10\x02\"\x8e\x04\n" +
 	"\x0eElectionPolicy\x12\x19\n" +
 	"\bsettle_s\x18\x01 \x01(\x03R\asettleS\x12 \n" +
 	"\flock_delay_s\x18\x02 \x01(\x03R\n" +
@@ -4233,14 +4437,16 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"preemption\x12,\n" +
 	"\x12preemption_grace_s\x18\x05 \x01(\x03R\x10preemptionGraceS\x12#\n" +
 	"\rhistory_terms\x18\x06 \x01(\x03R\fhistoryTerms\x12d\n" +
-	"\x0frequired_labels\x18\a \x03(\v2;.tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntryR\x0erequiredLabels\x1aA\n" +
+	"\x0frequired_labels\x18\a \x03(\v2;.tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntryR\x0erequiredLabels\x12\x1b\n" +
+	"\x06quorum\x18\b \x01(\x03H\x00R\x06quorum\x88\x01\x01\x1aA\n" +
 	"\x13RequiredLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"%\n" +
 	"\n" +
 	"Preemption\x12\t\n" +
 	"\x05NEVER\x10\x00\x12\f\n" +
-	"\bGRACEFUL\x10\x01\"f\n" +
+	"\bGRACEFUL\x10\x01B\t\n" +
+	"\a_quorum\"f\n" +
 	"\x15ElectionPolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x129\n" +
 	"\x03set\x18\x02 \x01(\v2'.tenure.client.tenure.v1.ElectionPolicyR\x03set\"\x9d\x01\n" +
@@ -4281,7 +4487,7 @@ func file_tenure_v1_election_proto_rawDescGZIP() []byte {
 }
 
 var file_tenure_v1_election_proto_enumTypes = make([]protoimpl.EnumInfo, 12)
-var file_tenure_v1_election_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_tenure_v1_election_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_tenure_v1_election_proto_goTypes = []any{
 	(ElectionTerm_End)(0),                  // 0: tenure.client.tenure.v1.ElectionTerm.End
 	(CampaignEvent_Ended_Reason)(0),        // 1: tenure.client.tenure.v1.CampaignEvent.Ended.Reason
@@ -4296,125 +4502,127 @@ var file_tenure_v1_election_proto_goTypes = []any{
 	(DeposeResponse_Outcome)(0),            // 10: tenure.client.tenure.v1.DeposeResponse.Outcome
 	(ElectionPolicy_Preemption)(0),         // 11: tenure.client.tenure.v1.ElectionPolicy.Preemption
 	(*Candidate)(nil),                      // 12: tenure.client.tenure.v1.Candidate
-	(*ElectionTerm)(nil),                   // 13: tenure.client.tenure.v1.ElectionTerm
-	(*Handover)(nil),                       // 14: tenure.client.tenure.v1.Handover
-	(*CampaignRequest)(nil),                // 15: tenure.client.tenure.v1.CampaignRequest
-	(*CampaignEvent)(nil),                  // 16: tenure.client.tenure.v1.CampaignEvent
-	(*StandResponse)(nil),                  // 17: tenure.client.tenure.v1.StandResponse
-	(*UpdateCandidateRequest)(nil),         // 18: tenure.client.tenure.v1.UpdateCandidateRequest
-	(*UpdateCandidateResponse)(nil),        // 19: tenure.client.tenure.v1.UpdateCandidateResponse
-	(*ElectionProclaimRequest)(nil),        // 20: tenure.client.tenure.v1.ElectionProclaimRequest
-	(*ElectionProclaimResponse)(nil),       // 21: tenure.client.tenure.v1.ElectionProclaimResponse
-	(*ElectionResignRequest)(nil),          // 22: tenure.client.tenure.v1.ElectionResignRequest
-	(*ElectionResignResponse)(nil),         // 23: tenure.client.tenure.v1.ElectionResignResponse
-	(*WithdrawRequest)(nil),                // 24: tenure.client.tenure.v1.WithdrawRequest
-	(*WithdrawResponse)(nil),               // 25: tenure.client.tenure.v1.WithdrawResponse
-	(*TransferRequest)(nil),                // 26: tenure.client.tenure.v1.TransferRequest
-	(*TransferEvent)(nil),                  // 27: tenure.client.tenure.v1.TransferEvent
-	(*EndedTransfer)(nil),                  // 28: tenure.client.tenure.v1.EndedTransfer
-	(*ElectionLeaderRequest)(nil),          // 29: tenure.client.tenure.v1.ElectionLeaderRequest
-	(*ElectionLeaderResponse)(nil),         // 30: tenure.client.tenure.v1.ElectionLeaderResponse
-	(*ElectionObserveRequest)(nil),         // 31: tenure.client.tenure.v1.ElectionObserveRequest
-	(*ElectionEvent)(nil),                  // 32: tenure.client.tenure.v1.ElectionEvent
-	(*ElectionHistoryRequest)(nil),         // 33: tenure.client.tenure.v1.ElectionHistoryRequest
-	(*ElectionHistoryResponse)(nil),        // 34: tenure.client.tenure.v1.ElectionHistoryResponse
-	(*DeposeRequest)(nil),                  // 35: tenure.client.tenure.v1.DeposeRequest
-	(*DeposeResponse)(nil),                 // 36: tenure.client.tenure.v1.DeposeResponse
-	(*ElectionPolicy)(nil),                 // 37: tenure.client.tenure.v1.ElectionPolicy
-	(*ElectionPolicyRequest)(nil),          // 38: tenure.client.tenure.v1.ElectionPolicyRequest
-	(*ElectionPolicyResponse)(nil),         // 39: tenure.client.tenure.v1.ElectionPolicyResponse
-	(*DeleteElectionRequest)(nil),          // 40: tenure.client.tenure.v1.DeleteElectionRequest
-	(*DeleteElectionResponse)(nil),         // 41: tenure.client.tenure.v1.DeleteElectionResponse
-	(*ListElectionsRequest)(nil),           // 42: tenure.client.tenure.v1.ListElectionsRequest
-	(*ListElectionsResponse)(nil),          // 43: tenure.client.tenure.v1.ListElectionsResponse
-	nil,                                    // 44: tenure.client.tenure.v1.Candidate.LabelsEntry
-	nil,                                    // 45: tenure.client.tenure.v1.CampaignRequest.LabelsEntry
-	(*CampaignEvent_Waiting)(nil),          // 46: tenure.client.tenure.v1.CampaignEvent.Waiting
-	(*CampaignEvent_Elected)(nil),          // 47: tenure.client.tenure.v1.CampaignEvent.Elected
-	(*CampaignEvent_HandoverEnded)(nil),    // 48: tenure.client.tenure.v1.CampaignEvent.HandoverEnded
-	(*CampaignEvent_Ended)(nil),            // 49: tenure.client.tenure.v1.CampaignEvent.Ended
-	(*CampaignEvent_Progress)(nil),         // 50: tenure.client.tenure.v1.CampaignEvent.Progress
-	nil,                                    // 51: tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
-	(*ElectionEvent_Gap)(nil),              // 52: tenure.client.tenure.v1.ElectionEvent.Gap
-	(*ElectionEvent_Proclaimed)(nil),       // 53: tenure.client.tenure.v1.ElectionEvent.Proclaimed
-	(*ElectionEvent_Vacant)(nil),           // 54: tenure.client.tenure.v1.ElectionEvent.Vacant
-	(*ElectionEvent_Progress)(nil),         // 55: tenure.client.tenure.v1.ElectionEvent.Progress
-	nil,                                    // 56: tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
-	(*ListElectionsResponse_Election)(nil), // 57: tenure.client.tenure.v1.ListElectionsResponse.Election
-	(*etcd.ResponseHeader)(nil),            // 58: tenure.client.etcdserverpb.ResponseHeader
-	(*Guard)(nil),                          // 59: tenure.client.tenure.v1.Guard
+	(*RankReport)(nil),                     // 13: tenure.client.tenure.v1.RankReport
+	(*ElectionTerm)(nil),                   // 14: tenure.client.tenure.v1.ElectionTerm
+	(*Handover)(nil),                       // 15: tenure.client.tenure.v1.Handover
+	(*CampaignRequest)(nil),                // 16: tenure.client.tenure.v1.CampaignRequest
+	(*CampaignEvent)(nil),                  // 17: tenure.client.tenure.v1.CampaignEvent
+	(*StandResponse)(nil),                  // 18: tenure.client.tenure.v1.StandResponse
+	(*UpdateCandidateRequest)(nil),         // 19: tenure.client.tenure.v1.UpdateCandidateRequest
+	(*UpdateCandidateResponse)(nil),        // 20: tenure.client.tenure.v1.UpdateCandidateResponse
+	(*ElectionProclaimRequest)(nil),        // 21: tenure.client.tenure.v1.ElectionProclaimRequest
+	(*ElectionProclaimResponse)(nil),       // 22: tenure.client.tenure.v1.ElectionProclaimResponse
+	(*ElectionResignRequest)(nil),          // 23: tenure.client.tenure.v1.ElectionResignRequest
+	(*ElectionResignResponse)(nil),         // 24: tenure.client.tenure.v1.ElectionResignResponse
+	(*WithdrawRequest)(nil),                // 25: tenure.client.tenure.v1.WithdrawRequest
+	(*WithdrawResponse)(nil),               // 26: tenure.client.tenure.v1.WithdrawResponse
+	(*TransferRequest)(nil),                // 27: tenure.client.tenure.v1.TransferRequest
+	(*TransferEvent)(nil),                  // 28: tenure.client.tenure.v1.TransferEvent
+	(*EndedTransfer)(nil),                  // 29: tenure.client.tenure.v1.EndedTransfer
+	(*ElectionLeaderRequest)(nil),          // 30: tenure.client.tenure.v1.ElectionLeaderRequest
+	(*ElectionLeaderResponse)(nil),         // 31: tenure.client.tenure.v1.ElectionLeaderResponse
+	(*ElectionObserveRequest)(nil),         // 32: tenure.client.tenure.v1.ElectionObserveRequest
+	(*ElectionEvent)(nil),                  // 33: tenure.client.tenure.v1.ElectionEvent
+	(*ElectionHistoryRequest)(nil),         // 34: tenure.client.tenure.v1.ElectionHistoryRequest
+	(*ElectionHistoryResponse)(nil),        // 35: tenure.client.tenure.v1.ElectionHistoryResponse
+	(*DeposeRequest)(nil),                  // 36: tenure.client.tenure.v1.DeposeRequest
+	(*DeposeResponse)(nil),                 // 37: tenure.client.tenure.v1.DeposeResponse
+	(*ElectionPolicy)(nil),                 // 38: tenure.client.tenure.v1.ElectionPolicy
+	(*ElectionPolicyRequest)(nil),          // 39: tenure.client.tenure.v1.ElectionPolicyRequest
+	(*ElectionPolicyResponse)(nil),         // 40: tenure.client.tenure.v1.ElectionPolicyResponse
+	(*DeleteElectionRequest)(nil),          // 41: tenure.client.tenure.v1.DeleteElectionRequest
+	(*DeleteElectionResponse)(nil),         // 42: tenure.client.tenure.v1.DeleteElectionResponse
+	(*ListElectionsRequest)(nil),           // 43: tenure.client.tenure.v1.ListElectionsRequest
+	(*ListElectionsResponse)(nil),          // 44: tenure.client.tenure.v1.ListElectionsResponse
+	nil,                                    // 45: tenure.client.tenure.v1.Candidate.LabelsEntry
+	nil,                                    // 46: tenure.client.tenure.v1.CampaignRequest.LabelsEntry
+	(*CampaignEvent_Waiting)(nil),          // 47: tenure.client.tenure.v1.CampaignEvent.Waiting
+	(*CampaignEvent_Elected)(nil),          // 48: tenure.client.tenure.v1.CampaignEvent.Elected
+	(*CampaignEvent_HandoverEnded)(nil),    // 49: tenure.client.tenure.v1.CampaignEvent.HandoverEnded
+	(*CampaignEvent_Ended)(nil),            // 50: tenure.client.tenure.v1.CampaignEvent.Ended
+	(*CampaignEvent_Progress)(nil),         // 51: tenure.client.tenure.v1.CampaignEvent.Progress
+	nil,                                    // 52: tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
+	(*ElectionEvent_Gap)(nil),              // 53: tenure.client.tenure.v1.ElectionEvent.Gap
+	(*ElectionEvent_Proclaimed)(nil),       // 54: tenure.client.tenure.v1.ElectionEvent.Proclaimed
+	(*ElectionEvent_Vacant)(nil),           // 55: tenure.client.tenure.v1.ElectionEvent.Vacant
+	(*ElectionEvent_Progress)(nil),         // 56: tenure.client.tenure.v1.ElectionEvent.Progress
+	nil,                                    // 57: tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
+	(*ListElectionsResponse_Election)(nil), // 58: tenure.client.tenure.v1.ListElectionsResponse.Election
+	(*etcd.ResponseHeader)(nil),            // 59: tenure.client.etcdserverpb.ResponseHeader
+	(*Guard)(nil),                          // 60: tenure.client.tenure.v1.Guard
 }
 var file_tenure_v1_election_proto_depIdxs = []int32{
-	44, // 0: tenure.client.tenure.v1.Candidate.labels:type_name -> tenure.client.tenure.v1.Candidate.LabelsEntry
-	12, // 1: tenure.client.tenure.v1.ElectionTerm.leader:type_name -> tenure.client.tenure.v1.Candidate
-	0,  // 2: tenure.client.tenure.v1.ElectionTerm.end:type_name -> tenure.client.tenure.v1.ElectionTerm.End
-	45, // 3: tenure.client.tenure.v1.CampaignRequest.labels:type_name -> tenure.client.tenure.v1.CampaignRequest.LabelsEntry
-	58, // 4: tenure.client.tenure.v1.CampaignEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	46, // 5: tenure.client.tenure.v1.CampaignEvent.waiting:type_name -> tenure.client.tenure.v1.CampaignEvent.Waiting
-	47, // 6: tenure.client.tenure.v1.CampaignEvent.elected:type_name -> tenure.client.tenure.v1.CampaignEvent.Elected
-	14, // 7: tenure.client.tenure.v1.CampaignEvent.handover_requested:type_name -> tenure.client.tenure.v1.Handover
-	48, // 8: tenure.client.tenure.v1.CampaignEvent.handover_ended:type_name -> tenure.client.tenure.v1.CampaignEvent.HandoverEnded
-	49, // 9: tenure.client.tenure.v1.CampaignEvent.ended:type_name -> tenure.client.tenure.v1.CampaignEvent.Ended
-	50, // 10: tenure.client.tenure.v1.CampaignEvent.progress:type_name -> tenure.client.tenure.v1.CampaignEvent.Progress
-	58, // 11: tenure.client.tenure.v1.StandResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	2,  // 12: tenure.client.tenure.v1.StandResponse.outcome:type_name -> tenure.client.tenure.v1.StandResponse.Outcome
-	13, // 13: tenure.client.tenure.v1.StandResponse.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	59, // 14: tenure.client.tenure.v1.StandResponse.guard:type_name -> tenure.client.tenure.v1.Guard
-	14, // 15: tenure.client.tenure.v1.StandResponse.handover:type_name -> tenure.client.tenure.v1.Handover
-	51, // 16: tenure.client.tenure.v1.UpdateCandidateRequest.labels:type_name -> tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
-	58, // 17: tenure.client.tenure.v1.UpdateCandidateResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	3,  // 18: tenure.client.tenure.v1.UpdateCandidateResponse.outcome:type_name -> tenure.client.tenure.v1.UpdateCandidateResponse.Outcome
-	58, // 19: tenure.client.tenure.v1.ElectionProclaimResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	4,  // 20: tenure.client.tenure.v1.ElectionProclaimResponse.outcome:type_name -> tenure.client.tenure.v1.ElectionProclaimResponse.Outcome
-	58, // 21: tenure.client.tenure.v1.ElectionResignResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	5,  // 22: tenure.client.tenure.v1.ElectionResignResponse.outcome:type_name -> tenure.client.tenure.v1.ElectionResignResponse.Outcome
-	13, // 23: tenure.client.tenure.v1.ElectionResignResponse.next:type_name -> tenure.client.tenure.v1.ElectionTerm
-	58, // 24: tenure.client.tenure.v1.WithdrawResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	6,  // 25: tenure.client.tenure.v1.WithdrawResponse.outcome:type_name -> tenure.client.tenure.v1.WithdrawResponse.Outcome
-	58, // 26: tenure.client.tenure.v1.TransferEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	7,  // 27: tenure.client.tenure.v1.TransferEvent.phase:type_name -> tenure.client.tenure.v1.TransferEvent.Phase
-	8,  // 28: tenure.client.tenure.v1.TransferEvent.reason:type_name -> tenure.client.tenure.v1.TransferEvent.Reason
-	14, // 29: tenure.client.tenure.v1.TransferEvent.handover:type_name -> tenure.client.tenure.v1.Handover
-	7,  // 30: tenure.client.tenure.v1.EndedTransfer.phase:type_name -> tenure.client.tenure.v1.TransferEvent.Phase
-	8,  // 31: tenure.client.tenure.v1.EndedTransfer.reason:type_name -> tenure.client.tenure.v1.TransferEvent.Reason
-	14, // 32: tenure.client.tenure.v1.EndedTransfer.handover:type_name -> tenure.client.tenure.v1.Handover
-	58, // 33: tenure.client.tenure.v1.ElectionLeaderResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	13, // 34: tenure.client.tenure.v1.ElectionLeaderResponse.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	59, // 35: tenure.client.tenure.v1.ElectionLeaderResponse.guard:type_name -> tenure.client.tenure.v1.Guard
-	9,  // 36: tenure.client.tenure.v1.ElectionLeaderResponse.pause:type_name -> tenure.client.tenure.v1.ElectionLeaderResponse.Pause
-	12, // 37: tenure.client.tenure.v1.ElectionLeaderResponse.candidates:type_name -> tenure.client.tenure.v1.Candidate
-	14, // 38: tenure.client.tenure.v1.ElectionLeaderResponse.handover:type_name -> tenure.client.tenure.v1.Handover
-	37, // 39: tenure.client.tenure.v1.ElectionLeaderResponse.policy:type_name -> tenure.client.tenure.v1.ElectionPolicy
-	58, // 40: tenure.client.tenure.v1.ElectionEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	13, // 41: tenure.client.tenure.v1.ElectionEvent.started:type_name -> tenure.client.tenure.v1.ElectionTerm
-	13, // 42: tenure.client.tenure.v1.ElectionEvent.ended:type_name -> tenure.client.tenure.v1.ElectionTerm
-	53, // 43: tenure.client.tenure.v1.ElectionEvent.proclaimed:type_name -> tenure.client.tenure.v1.ElectionEvent.Proclaimed
-	54, // 44: tenure.client.tenure.v1.ElectionEvent.vacant:type_name -> tenure.client.tenure.v1.ElectionEvent.Vacant
-	52, // 45: tenure.client.tenure.v1.ElectionEvent.gap:type_name -> tenure.client.tenure.v1.ElectionEvent.Gap
-	55, // 46: tenure.client.tenure.v1.ElectionEvent.progress:type_name -> tenure.client.tenure.v1.ElectionEvent.Progress
-	58, // 47: tenure.client.tenure.v1.ElectionHistoryResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	13, // 48: tenure.client.tenure.v1.ElectionHistoryResponse.terms:type_name -> tenure.client.tenure.v1.ElectionTerm
-	58, // 49: tenure.client.tenure.v1.DeposeResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	10, // 50: tenure.client.tenure.v1.DeposeResponse.outcome:type_name -> tenure.client.tenure.v1.DeposeResponse.Outcome
-	13, // 51: tenure.client.tenure.v1.DeposeResponse.next:type_name -> tenure.client.tenure.v1.ElectionTerm
-	11, // 52: tenure.client.tenure.v1.ElectionPolicy.preemption:type_name -> tenure.client.tenure.v1.ElectionPolicy.Preemption
-	56, // 53: tenure.client.tenure.v1.ElectionPolicy.required_labels:type_name -> tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
-	37, // 54: tenure.client.tenure.v1.ElectionPolicyRequest.set:type_name -> tenure.client.tenure.v1.ElectionPolicy
-	58, // 55: tenure.client.tenure.v1.ElectionPolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	37, // 56: tenure.client.tenure.v1.ElectionPolicyResponse.policy:type_name -> tenure.client.tenure.v1.ElectionPolicy
-	58, // 57: tenure.client.tenure.v1.DeleteElectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	58, // 58: tenure.client.tenure.v1.ListElectionsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	57, // 59: tenure.client.tenure.v1.ListElectionsResponse.elections:type_name -> tenure.client.tenure.v1.ListElectionsResponse.Election
-	13, // 60: tenure.client.tenure.v1.CampaignEvent.Waiting.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	59, // 61: tenure.client.tenure.v1.CampaignEvent.Elected.guard:type_name -> tenure.client.tenure.v1.Guard
-	1,  // 62: tenure.client.tenure.v1.CampaignEvent.Ended.reason:type_name -> tenure.client.tenure.v1.CampaignEvent.Ended.Reason
-	0,  // 63: tenure.client.tenure.v1.CampaignEvent.Ended.end:type_name -> tenure.client.tenure.v1.ElectionTerm.End
-	13, // 64: tenure.client.tenure.v1.ListElectionsResponse.Election.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	65, // [65:65] is the sub-list for method output_type
-	65, // [65:65] is the sub-list for method input_type
-	65, // [65:65] is the sub-list for extension type_name
-	65, // [65:65] is the sub-list for extension extendee
-	0,  // [0:65] is the sub-list for field type_name
+	45, // 0: tenure.client.tenure.v1.Candidate.labels:type_name -> tenure.client.tenure.v1.Candidate.LabelsEntry
+	13, // 1: tenure.client.tenure.v1.Candidate.report:type_name -> tenure.client.tenure.v1.RankReport
+	12, // 2: tenure.client.tenure.v1.ElectionTerm.leader:type_name -> tenure.client.tenure.v1.Candidate
+	0,  // 3: tenure.client.tenure.v1.ElectionTerm.end:type_name -> tenure.client.tenure.v1.ElectionTerm.End
+	46, // 4: tenure.client.tenure.v1.CampaignRequest.labels:type_name -> tenure.client.tenure.v1.CampaignRequest.LabelsEntry
+	59, // 5: tenure.client.tenure.v1.CampaignEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	47, // 6: tenure.client.tenure.v1.CampaignEvent.waiting:type_name -> tenure.client.tenure.v1.CampaignEvent.Waiting
+	48, // 7: tenure.client.tenure.v1.CampaignEvent.elected:type_name -> tenure.client.tenure.v1.CampaignEvent.Elected
+	15, // 8: tenure.client.tenure.v1.CampaignEvent.handover_requested:type_name -> tenure.client.tenure.v1.Handover
+	49, // 9: tenure.client.tenure.v1.CampaignEvent.handover_ended:type_name -> tenure.client.tenure.v1.CampaignEvent.HandoverEnded
+	50, // 10: tenure.client.tenure.v1.CampaignEvent.ended:type_name -> tenure.client.tenure.v1.CampaignEvent.Ended
+	51, // 11: tenure.client.tenure.v1.CampaignEvent.progress:type_name -> tenure.client.tenure.v1.CampaignEvent.Progress
+	59, // 12: tenure.client.tenure.v1.StandResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	2,  // 13: tenure.client.tenure.v1.StandResponse.outcome:type_name -> tenure.client.tenure.v1.StandResponse.Outcome
+	14, // 14: tenure.client.tenure.v1.StandResponse.term:type_name -> tenure.client.tenure.v1.ElectionTerm
+	60, // 15: tenure.client.tenure.v1.StandResponse.guard:type_name -> tenure.client.tenure.v1.Guard
+	15, // 16: tenure.client.tenure.v1.StandResponse.handover:type_name -> tenure.client.tenure.v1.Handover
+	52, // 17: tenure.client.tenure.v1.UpdateCandidateRequest.labels:type_name -> tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
+	59, // 18: tenure.client.tenure.v1.UpdateCandidateResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	3,  // 19: tenure.client.tenure.v1.UpdateCandidateResponse.outcome:type_name -> tenure.client.tenure.v1.UpdateCandidateResponse.Outcome
+	59, // 20: tenure.client.tenure.v1.ElectionProclaimResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	4,  // 21: tenure.client.tenure.v1.ElectionProclaimResponse.outcome:type_name -> tenure.client.tenure.v1.ElectionProclaimResponse.Outcome
+	59, // 22: tenure.client.tenure.v1.ElectionResignResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	5,  // 23: tenure.client.tenure.v1.ElectionResignResponse.outcome:type_name -> tenure.client.tenure.v1.ElectionResignResponse.Outcome
+	14, // 24: tenure.client.tenure.v1.ElectionResignResponse.next:type_name -> tenure.client.tenure.v1.ElectionTerm
+	59, // 25: tenure.client.tenure.v1.WithdrawResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	6,  // 26: tenure.client.tenure.v1.WithdrawResponse.outcome:type_name -> tenure.client.tenure.v1.WithdrawResponse.Outcome
+	59, // 27: tenure.client.tenure.v1.TransferEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	7,  // 28: tenure.client.tenure.v1.TransferEvent.phase:type_name -> tenure.client.tenure.v1.TransferEvent.Phase
+	8,  // 29: tenure.client.tenure.v1.TransferEvent.reason:type_name -> tenure.client.tenure.v1.TransferEvent.Reason
+	15, // 30: tenure.client.tenure.v1.TransferEvent.handover:type_name -> tenure.client.tenure.v1.Handover
+	7,  // 31: tenure.client.tenure.v1.EndedTransfer.phase:type_name -> tenure.client.tenure.v1.TransferEvent.Phase
+	8,  // 32: tenure.client.tenure.v1.EndedTransfer.reason:type_name -> tenure.client.tenure.v1.TransferEvent.Reason
+	15, // 33: tenure.client.tenure.v1.EndedTransfer.handover:type_name -> tenure.client.tenure.v1.Handover
+	59, // 34: tenure.client.tenure.v1.ElectionLeaderResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	14, // 35: tenure.client.tenure.v1.ElectionLeaderResponse.term:type_name -> tenure.client.tenure.v1.ElectionTerm
+	60, // 36: tenure.client.tenure.v1.ElectionLeaderResponse.guard:type_name -> tenure.client.tenure.v1.Guard
+	9,  // 37: tenure.client.tenure.v1.ElectionLeaderResponse.pause:type_name -> tenure.client.tenure.v1.ElectionLeaderResponse.Pause
+	12, // 38: tenure.client.tenure.v1.ElectionLeaderResponse.candidates:type_name -> tenure.client.tenure.v1.Candidate
+	15, // 39: tenure.client.tenure.v1.ElectionLeaderResponse.handover:type_name -> tenure.client.tenure.v1.Handover
+	38, // 40: tenure.client.tenure.v1.ElectionLeaderResponse.policy:type_name -> tenure.client.tenure.v1.ElectionPolicy
+	59, // 41: tenure.client.tenure.v1.ElectionEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	14, // 42: tenure.client.tenure.v1.ElectionEvent.started:type_name -> tenure.client.tenure.v1.ElectionTerm
+	14, // 43: tenure.client.tenure.v1.ElectionEvent.ended:type_name -> tenure.client.tenure.v1.ElectionTerm
+	54, // 44: tenure.client.tenure.v1.ElectionEvent.proclaimed:type_name -> tenure.client.tenure.v1.ElectionEvent.Proclaimed
+	55, // 45: tenure.client.tenure.v1.ElectionEvent.vacant:type_name -> tenure.client.tenure.v1.ElectionEvent.Vacant
+	53, // 46: tenure.client.tenure.v1.ElectionEvent.gap:type_name -> tenure.client.tenure.v1.ElectionEvent.Gap
+	56, // 47: tenure.client.tenure.v1.ElectionEvent.progress:type_name -> tenure.client.tenure.v1.ElectionEvent.Progress
+	59, // 48: tenure.client.tenure.v1.ElectionHistoryResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	14, // 49: tenure.client.tenure.v1.ElectionHistoryResponse.terms:type_name -> tenure.client.tenure.v1.ElectionTerm
+	59, // 50: tenure.client.tenure.v1.DeposeResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	10, // 51: tenure.client.tenure.v1.DeposeResponse.outcome:type_name -> tenure.client.tenure.v1.DeposeResponse.Outcome
+	14, // 52: tenure.client.tenure.v1.DeposeResponse.next:type_name -> tenure.client.tenure.v1.ElectionTerm
+	11, // 53: tenure.client.tenure.v1.ElectionPolicy.preemption:type_name -> tenure.client.tenure.v1.ElectionPolicy.Preemption
+	57, // 54: tenure.client.tenure.v1.ElectionPolicy.required_labels:type_name -> tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
+	38, // 55: tenure.client.tenure.v1.ElectionPolicyRequest.set:type_name -> tenure.client.tenure.v1.ElectionPolicy
+	59, // 56: tenure.client.tenure.v1.ElectionPolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	38, // 57: tenure.client.tenure.v1.ElectionPolicyResponse.policy:type_name -> tenure.client.tenure.v1.ElectionPolicy
+	59, // 58: tenure.client.tenure.v1.DeleteElectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	59, // 59: tenure.client.tenure.v1.ListElectionsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	58, // 60: tenure.client.tenure.v1.ListElectionsResponse.elections:type_name -> tenure.client.tenure.v1.ListElectionsResponse.Election
+	14, // 61: tenure.client.tenure.v1.CampaignEvent.Waiting.term:type_name -> tenure.client.tenure.v1.ElectionTerm
+	60, // 62: tenure.client.tenure.v1.CampaignEvent.Elected.guard:type_name -> tenure.client.tenure.v1.Guard
+	1,  // 63: tenure.client.tenure.v1.CampaignEvent.Ended.reason:type_name -> tenure.client.tenure.v1.CampaignEvent.Ended.Reason
+	0,  // 64: tenure.client.tenure.v1.CampaignEvent.Ended.end:type_name -> tenure.client.tenure.v1.ElectionTerm.End
+	14, // 65: tenure.client.tenure.v1.ListElectionsResponse.Election.term:type_name -> tenure.client.tenure.v1.ElectionTerm
+	66, // [66:66] is the sub-list for method output_type
+	66, // [66:66] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_election_proto_init() }
@@ -4423,7 +4631,7 @@ func file_tenure_v1_election_proto_init() {
 		return
 	}
 	file_tenure_v1_guard_proto_init()
-	file_tenure_v1_election_proto_msgTypes[4].OneofWrappers = []any{
+	file_tenure_v1_election_proto_msgTypes[5].OneofWrappers = []any{
 		(*CampaignEvent_Waiting_)(nil),
 		(*CampaignEvent_Elected_)(nil),
 		(*CampaignEvent_HandoverRequested)(nil),
@@ -4431,8 +4639,8 @@ func file_tenure_v1_election_proto_init() {
 		(*CampaignEvent_Ended_)(nil),
 		(*CampaignEvent_Progress_)(nil),
 	}
-	file_tenure_v1_election_proto_msgTypes[6].OneofWrappers = []any{}
-	file_tenure_v1_election_proto_msgTypes[20].OneofWrappers = []any{
+	file_tenure_v1_election_proto_msgTypes[7].OneofWrappers = []any{}
+	file_tenure_v1_election_proto_msgTypes[21].OneofWrappers = []any{
 		(*ElectionEvent_Started)(nil),
 		(*ElectionEvent_Ended)(nil),
 		(*ElectionEvent_Proclaimed_)(nil),
@@ -4440,13 +4648,14 @@ func file_tenure_v1_election_proto_init() {
 		(*ElectionEvent_Gap_)(nil),
 		(*ElectionEvent_Progress_)(nil),
 	}
+	file_tenure_v1_election_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tenure_v1_election_proto_rawDesc), len(file_tenure_v1_election_proto_rawDesc)),
 			NumEnums:      12,
-			NumMessages:   46,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

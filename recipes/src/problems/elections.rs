@@ -1,0 +1,169 @@
+//! The rules for elections, which judge by the result: a leader that works and stays.
+
+use std::collections::BTreeMap;
+
+use tenure_proto::tenure::v1::election_term::End;
+use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, RankReport};
+
+use super::{Code, Problem};
+use crate::election::ineligible_reason;
+use crate::election::quorum::Reports;
+use crate::election::stability::{BRIEF_MS, brief_since, is_starting};
+use crate::planted::{self, Bug};
+
+/// Time without a working leader that no cause excuses. With the default TTL, it ends a minute after
+/// a leader's death.
+const LEADERLESS_MS: i64 = 45_000;
+
+const LOWER_QUORUM: &str = "start or repair the missing candidates; if they are lost for good, run \
+    `tenure policy election {} --quorum N` with a lower N, which loses the commits that only they had";
+const REPLACE_LEADER: &str =
+    "read the leader's log for the result of its health check; `tenure break {}` lets another candidate try";
+
+#[derive(Default)]
+pub(super) struct Elections {
+    pub cluster_id: u64,
+    by_name: BTreeMap<String, Election>,
+}
+
+#[derive(Default)]
+pub(super) struct Election {
+    /// Kept only during a vacancy.
+    pub candidates: Vec<Candidate>,
+    pub policy: ElectionPolicy,
+    /// The policy or a revocation delays the next term.
+    pub is_pausing: bool,
+    /// The latest term, without its values and labels.
+    term: Option<ElectionTerm>,
+}
+
+impl Elections {
+    pub fn named(&mut self, name: &str) -> &mut Election {
+        self.by_name.entry(name.to_owned()).or_default()
+    }
+
+    pub fn add_term(&mut self, name: &str, term: ElectionTerm) {
+        let election = self.named(name);
+        if term.end() == End::Running {
+            election.candidates = Vec::new();
+        }
+
+        let leader =
+            term.leader.map(|leader| Candidate { value: String::new(), labels: BTreeMap::new(), ..leader });
+        election.term = Some(ElectionTerm { leader, value: String::new(), ..term });
+    }
+
+    pub fn has_candidates(&self, name: &str) -> bool {
+        self.by_name.get(name).is_some_and(|election| !election.candidates.is_empty())
+    }
+
+    /// An election can have both problems, so that short vacancies do not restart the other's alert.
+    pub fn problems(&self, now_unix_ms: i64) -> impl Iterator<Item = Problem> {
+        self.by_name.iter().flat_map(move |(name, election)| {
+            let vacant = match election.running_term() {
+                Some(term) => unready_leader(name, term, now_unix_ms),
+                None => election.vacancy(name, self.cluster_id, now_unix_ms),
+            };
+            vacant.into_iter().chain(election.instability(name, now_unix_ms))
+        })
+    }
+}
+
+impl Election {
+    fn running_term(&self) -> Option<&ElectionTerm> {
+        self.term.as_ref().filter(|term| term.end() == End::Running)
+    }
+
+    fn last_leader(&self) -> Option<&Candidate> {
+        self.term.as_ref()?.leader.as_ref()
+    }
+
+    /// Returns how the last term ended, unless its leader left on purpose.
+    fn failure(&self) -> Option<&'static str> {
+        let term = self.term.as_ref()?;
+        match term.end() {
+            End::SessionExpired if planted::is(Bug::HiddenVacancy) => None,
+            End::SessionExpired => Some("lost its session"),
+            End::Deposed => Some("was deposed"),
+            _ => term.failed.then_some("resigned after a failure"),
+        }
+    }
+
+    /// Reports a vacancy at once if it cannot end by itself, and otherwise once it has lasted too long.
+    fn vacancy(&self, name: &str, cluster_id: u64, now_unix_ms: i64) -> Option<Problem> {
+        let (ended_epoch, ended_unix_ms) =
+            self.term.as_ref().map_or((0, 0), |term| (term.epoch, term.end_unix_ms));
+        let problem =
+            |predicate: &str| Problem::new(Code::ElectionVacant, name, predicate).since(ended_unix_ms);
+        let Some(first_unix_ms) = self.candidates.iter().map(|candidate| candidate.since_unix_ms).min()
+        else {
+            let id = self.last_leader().map_or("", |leader| &leader.id);
+            return Some(problem(&format!("has no leader and no candidates: {id} {}", self.failure()?)));
+        };
+
+        // After an orderly end, a leader is missed only since a candidate has stood.
+        let has_failed = self.failure().is_some();
+        let since_unix_ms = if has_failed { ended_unix_ms } else { ended_unix_ms.max(first_unix_ms) };
+        let is_overdue = is_long_ago(since_unix_ms, now_unix_ms);
+
+        let labels = &self.policy.required_labels;
+        let vacancy = RankReport { ended_epoch, cluster_id };
+        let reports = Reports::new(self.policy.quorum(), vacancy, self.candidates.iter(), labels);
+        if self.policy.quorum() > 0 && reports.winner().is_none() {
+            let predicate = format!("has no leader: {}", reports.describe(self.last_leader()));
+            // A leader that has handed over is about to stand again.
+            let has_handed_over = self.term.as_ref().is_some_and(|term| term.end() == End::Transferred);
+            let returning = self.last_leader().filter(|_| !has_failed);
+            let is_stuck = (has_failed || has_handed_over) && !reports.is_attainable(returning);
+            return (is_stuck || is_overdue).then(|| problem(&predicate).with_remedy(LOWER_QUORUM));
+        }
+
+        if self.candidates.iter().all(|candidate| ineligible_reason(candidate, labels).is_some()) {
+            return (is_overdue || !self.is_pausing)
+                .then(|| problem("has no leader, because no candidate can be elected"));
+        }
+        is_overdue.then(|| {
+            problem("has no leader, although a candidate waits")
+                .with_remedy("see `tenure why {}` for the delay")
+        })
+    }
+
+    fn instability(&self, name: &str, now_unix_ms: i64) -> Option<Problem> {
+        let term = self.term.as_ref()?;
+        let brief =
+            brief_since(term, &self.policy, now_unix_ms).filter(|since| is_long_ago(*since, now_unix_ms));
+        let is_in_use =
+            self.running_term().is_some() || !self.candidates.is_empty() || self.failure().is_some();
+
+        let predicate = "has lost its leader through a failure";
+        let repeated = Problem::if_repeated(
+            Code::ElectionUnstable,
+            name,
+            predicate,
+            &term.failures_unix_ms,
+            now_unix_ms,
+        );
+        repeated.filter(|_| is_in_use).or_else(|| {
+            // A single slow start is not a series.
+            let brief = brief.filter(|_| {
+                term.brief_since_unix_ms > 0 && unready_leader(name, term, now_unix_ms).is_none()
+            });
+            let predicate =
+                format!("keeps losing its leaders before they have worked for {} s", BRIEF_MS / 1_000);
+            Some(Problem::new(Code::ElectionUnstable, name, predicate).since(brief?))
+        })
+    }
+}
+
+fn unready_leader(name: &str, term: &ElectionTerm, now_unix_ms: i64) -> Option<Problem> {
+    let leader = term.leader.as_ref().filter(|_| term.end() == End::Running && is_starting(term))?;
+
+    let since_unix_ms = term.start_unix_ms;
+    let predicate = format!("has no working leader: {} was elected, but has not become ready", leader.id);
+    let problem = Problem::new(Code::ElectionVacant, name, predicate).since(since_unix_ms);
+    is_long_ago(since_unix_ms, now_unix_ms).then(|| problem.with_remedy(REPLACE_LEADER))
+}
+
+fn is_long_ago(unix_ms: i64, now_unix_ms: i64) -> bool {
+    unix_ms > 0 && now_unix_ms.saturating_sub(unix_ms) >= LEADERLESS_MS
+}

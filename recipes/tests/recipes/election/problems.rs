@@ -1,0 +1,145 @@
+//! The problems of elections over time: each way to have no working leader, and each harmless one.
+
+use tenure_proto::tenure::v1::*;
+use tenure_recipes::problems::Code::{self, ElectionUnstable, ElectionVacant};
+use tenure_recipes::problems::{Problem, Survey};
+use tenure_recipes::{Primitives, Root};
+
+use super::fixture::{Fixture, NAME, campaign};
+use super::quorum::three_replicas;
+
+fn election() -> Fixture {
+    let fixture = Fixture::with([1, 2]);
+    fixture.store.start_wall_clock();
+    fixture
+}
+
+fn problems(fixture: &Fixture) -> Vec<Problem> {
+    let mut survey = Survey::new(Root::server(), fixture.store.term_unix_ms());
+    for kv in fixture.store.keys(b"") {
+        survey.add_key(&kv.key, || Some(kv.value));
+    }
+    survey.finish()
+}
+
+fn codes_after(fixture: &Fixture, seconds: u64) -> Vec<Code> {
+    fixture.advance(seconds, &[1, 2, 3]);
+    fixture.reconcile();
+    problems(fixture).iter().map(|problem| problem.code).collect()
+}
+
+fn resignation(fixture: &Fixture) -> ElectionResignRequest {
+    ElectionResignRequest {
+        name: NAME.into(),
+        token: fixture.token(),
+        stand_again: true,
+        ..Default::default()
+    }
+}
+
+#[test]
+fn three_failed_terms_are_a_problem_for_a_while_whatever_the_policy() {
+    let fixture = election();
+    fixture.set_policy(ElectionPolicy { settle_s: 5, history_terms: 1, ..Default::default() });
+    fixture.stand("a", 1);
+    for _ in 0..3 {
+        assert_eq!(codes_after(&fixture, 7), []);
+        fixture.resign_as(ElectionResignRequest { failed: true, ..resignation(&fixture) });
+    }
+
+    assert_eq!(codes_after(&fixture, 0), [ElectionUnstable]);
+    assert_eq!(codes_after(&fixture, 7), [ElectionUnstable]);
+    assert_eq!(codes_after(&fixture, 900), []);
+}
+
+#[test]
+fn lost_sessions_count_as_failures_until_all_have_left_on_purpose() {
+    let fixture = election();
+    for session in 11..14 {
+        fixture.open(session);
+        fixture.stand("a", session);
+        fixture.store.expire(session);
+    }
+    assert_eq!(codes_after(&fixture, 0), [ElectionVacant, ElectionUnstable]);
+
+    fixture.stand("a", 1);
+    assert_eq!(codes_after(&fixture, 0), [ElectionUnstable]);
+    fixture.withdraw("a", 1);
+    assert_eq!(codes_after(&fixture, 0), []);
+}
+
+#[test]
+fn brief_terms_are_a_problem_only_without_a_reason_or_a_break() {
+    for (note, vacancy_s, expected) in [("", 0, &[ElectionUnstable][..]), ("stopped", 0, &[]), ("", 60, &[])]
+    {
+        let fixture = election();
+        for _ in 0..25 {
+            fixture.advance(vacancy_s, &[1]);
+            fixture.stand("a", 1);
+            fixture.advance(2, &[1]);
+            fixture.resign_as(ElectionResignRequest {
+                note: note.into(),
+                stand_again: false,
+                ..resignation(&fixture)
+            });
+        }
+
+        fixture.stand("a", 1);
+        assert_eq!(codes_after(&fixture, 1), expected);
+        assert_eq!(codes_after(&fixture, 5), []);
+    }
+}
+
+#[test]
+fn long_pause_is_a_problem_counted_from_the_first_candidate() {
+    let fixture = election();
+    fixture.stand("a", 1);
+    fixture.withdraw("a", 1);
+    fixture.set_policy(ElectionPolicy { settle_s: 100, ..Default::default() });
+    assert_eq!(codes_after(&fixture, 600), []);
+
+    fixture.stand("a", 1);
+    assert_eq!(codes_after(&fixture, 44), []);
+    assert_eq!(codes_after(&fixture, 1), [ElectionVacant]);
+}
+
+#[test]
+fn leader_that_stays_unready_is_a_problem() {
+    let fixture = election();
+    fixture.stand_as(CampaignRequest { proclaims_when_ready: true, ..campaign("a", 1) });
+    assert_eq!(codes_after(&fixture, 44), []);
+    assert_eq!(codes_after(&fixture, 1), [ElectionVacant]);
+
+    fixture.proclaim(fixture.token(), 1, "");
+    assert_eq!(codes_after(&fixture, 0), []);
+}
+
+#[test]
+fn missing_report_is_named_and_at_once_if_it_cannot_come() {
+    let fixture = three_replicas();
+    fixture.store.expire(1);
+    fixture.report("b", 2, 1, 10);
+    assert_eq!(codes_after(&fixture, 44), []);
+    assert_eq!(codes_after(&fixture, 1), [ElectionVacant]);
+    let problem = problems(&fixture)[0].to_message();
+    assert!(problem.message.contains("none from c") && problem.remedy.contains("--quorum"), "{problem:?}");
+
+    let fixture = three_replicas();
+    fixture.store.expire(1);
+    fixture.store.expire(3);
+    assert_eq!(codes_after(&fixture, 0), [ElectionVacant]);
+}
+
+#[test]
+fn failed_leader_leaves_even_if_its_successor_is_gone() {
+    let fixture = election();
+    fixture.stand("a", 1);
+    let successor_id = "b".into();
+    fixture.resign_as(ElectionResignRequest {
+        failed: true,
+        successor_id,
+        stand_again: false,
+        ..resignation(&fixture)
+    });
+    assert_eq!(codes_after(&fixture, 0), [ElectionVacant]);
+}
