@@ -25,18 +25,14 @@ async fn main() -> Result<(), Error> {
     let client = Client::connect(&endpoints)?;
 
     let candidate = client.election("db/main").candidate(&node).ttl(Duration::from_secs(5));
-    loop {
+    println!("{node}: standing by");
+
+    // After a handover, a loss or an outage, the node becomes a candidate again.
+    let lead = |term| async {
+        serve_as_primary(&node, term).await;
         println!("{node}: standing by");
-        match candidate.run(|term| serve_as_primary(&node, term)).await {
-            // The node has handed over or lost its term. It becomes a candidate again.
-            Ok(()) => {}
-            Err(Error::Lost(reason)) => println!("{node}: no longer primary: {reason}"),
-            Err(Error::Unavailable(reason) | Error::Unknown(reason)) => {
-                println!("{node}: retrying: {reason}")
-            }
-            Err(error) => return Err(error),
-        }
-    }
+    };
+    candidate.run_until(std::future::pending(), lead).await
 }
 
 /// Writes periodically until the leadership is lost or a handover is requested. The writes are

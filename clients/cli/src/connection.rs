@@ -3,6 +3,7 @@
 pub mod certificates;
 mod handshake;
 pub mod login;
+pub mod patience;
 mod probe;
 
 use std::io::IsTerminal;

@@ -15,6 +15,8 @@ pub struct Failure {
     no_response: bool,
     /// The user lacks the permission for a request.
     is_denied: bool,
+    /// The same request may succeed later.
+    is_temporary: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +65,8 @@ const REMEDIES: [(&str, &str); 10] = [
 /// Distinguishes errors that a member returned from calls without a response.
 impl From<tenure_client::Error> for Failure {
     fn from(error: tenure_client::Error) -> Failure {
-        match error {
+        let is_temporary = error.is_temporary();
+        let failure = match error {
             tenure_client::Error::Unavailable(_) => {
                 Failure { no_response: true, ..Failure::unreachable(error) }
             }
@@ -78,18 +81,23 @@ impl From<tenure_client::Error> for Failure {
                 Failure { is_denied: true, ..Failure::failed(error) }
             }
             error => Failure::failed(error),
-        }
+        };
+        Failure { is_temporary, ..failure }
     }
 }
 
 impl Failure {
     fn new(kind: Kind, text: impl fmt::Display) -> Failure {
-        Failure { kind, text: text.to_string(), no_response: false, is_denied: false }
+        Failure { kind, text: text.to_string(), no_response: false, is_denied: false, is_temporary: false }
     }
 
     /// Returns whether a request was refused for lack of permission.
     pub fn is_denied(&self) -> bool {
         self.is_denied
+    }
+
+    pub fn is_temporary(&self) -> bool {
+        self.is_temporary
     }
 
     /// Returns whether the failed request received no response, so that the cause is unknown.

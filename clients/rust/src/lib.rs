@@ -107,7 +107,7 @@ pub use holder::waiter::ReplaceableSession;
 pub use recipes::balance::Picked;
 pub use recipes::check::{CheckResult, CheckTimes};
 pub use recipes::deadlock::DEADLOCK;
-pub use recipes::election::{Candidate, Election, Term};
+pub use recipes::election::{Candidate, Election};
 pub use recipes::lock::{Lock, Locked};
 pub use recipes::observer::Observer;
 pub use recipes::once::{
@@ -115,6 +115,7 @@ pub use recipes::once::{
 };
 pub use recipes::registry::{ALREADY_REGISTERED, Instance, Registered, Registry};
 pub use recipes::resolver::Resolver;
+pub use recipes::term::Term;
 
 impl Client {
     /// Returns access to keys and values.

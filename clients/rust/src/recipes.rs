@@ -20,3 +20,4 @@ pub(crate) mod once;
 mod rank;
 pub(crate) mod registry;
 pub(crate) mod resolver;
+pub(crate) mod term;

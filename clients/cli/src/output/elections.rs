@@ -29,6 +29,7 @@ pub const TERMS: Table<ElectionTerm> = Table(&[
     Column::text("DURATION", |term| json!(format_length(term))),
     Column::json("value", |term| json!(leader_value(term))),
     Column::json("end", |term| json!(term.end().as_str_name())),
+    Column::json("failed", |term| json!(term.failed)),
     Column::json("endRevision", |term| json!(term.end_revision)),
     Column::json("startUnixMs", |term| json!(term.start_unix_ms)),
     Column::json("endUnixMs", |term| json!(term.end_unix_ms)),

@@ -278,7 +278,7 @@ fn doctor_finds_a_member_of_an_earlier_release() {
     let expected: &[&str] = match earlier_level() {
         tenure_state::level::LATEST if has_same_version => &[],
         // Releases before 0.4.0 cannot list their problems.
-        ..7 => &["mixed-versions", "member-unchecked"],
+        ..=6 => &["mixed-versions", "member-unchecked"],
         _ => &["mixed-versions"],
     };
     expect_findings(&endpoint, &[], expected);

@@ -14,12 +14,12 @@ fn stand(member: &Single, id: &str, flags: &[&str]) -> Running {
 }
 
 /// Returns `Null` until the election has a candidate.
-fn election(member: &Single) -> Value {
+pub fn election(member: &Single) -> Value {
     let shown: Value = serde_json::from_slice(&member.run("show db -o json").stdout).unwrap_or_default();
     shown["election"].clone()
 }
 
-fn wait_for_leader(member: &Single, id: &str) -> Value {
+pub fn wait_for_leader(member: &Single, id: &str) -> Value {
     until(&format!("{id} leads"), || {
         let election = election(member);
         election["vacant"] == false && election["term"]["leader"] == id
@@ -99,4 +99,32 @@ fn eligibility_follows_the_rank_command_and_every_display_says_why() {
     }
     assert!(member.ok("why db").contains("has no settling period"));
     member.ok("transfer db --to near");
+}
+
+#[test]
+fn quorum_waits_for_slow_final_ranks_and_fails_a_transfer_to_a_lagging_replica() {
+    let member = Single::start(&[]);
+    member.ok("policy election db --quorum 2");
+    let _lagging = stand(&member, "lagging", &["--priority", "9", "--rank-command", "echo 90"]);
+    let _fixed = stand(&member, "fixed", &[]);
+    until("only one report is missing", || {
+        let election = election(&member);
+        election["missingReports"] == json!(["fixed"]) && election["candidates"][0] == "lagging"
+    });
+    for display in ["why db", "show db"] {
+        assert!(
+            member.ok(display).contains("1 of 2 required final ranks reported, by lagging; none from fixed")
+        );
+    }
+
+    // The final reading takes longer than an ordinary one may.
+    let detach = r#"[ "$TENURE_ENDED_EPOCH" = 0 ] && sleep 2.5 && echo 100"#;
+    let _first = stand(&member, "first", &["--ttl", "6s", "--rank-command", detach]);
+    wait_for_leader(&member, "first");
+
+    let _second = stand(&member, "second", &["--rank-command", "echo 100"]);
+    until("a third replica stands", || election(&member)["candidates"][0] == "second");
+    let (code, stderr) = member.err("transfer db --to lagging");
+    assert!(code == 1 && stderr.contains("lagging is behind"), "{code}: {stderr}");
+    assert_eq!(election(&member)["term"]["leader"], "second");
 }

@@ -15,22 +15,22 @@ use crate::fixture::{Client, Cluster, free_ports, run_err, run_ok, tenure};
 const RUNNERS: [&[&str]; 4] =
     [&["lock", "x"], &["sem", "y", "--capacity", "2"], &["elect", "z"], &["register", "s", "--port", "1"]];
 
-/// Runs a command through all subcommands at once. Returns their exit codes and error messages.
+/// Runs a command through several subcommands at once. Returns their exit codes and error messages.
 /// Panics if the command was run.
-fn run_rejected(endpoints: &str, command: &str) -> Vec<(i32, String)> {
+fn run_rejected(runners: &[&[&str]], endpoints: &str) -> Vec<(i32, String)> {
     let home = tempfile::tempdir().unwrap();
     let marker = home.path().join("was-run");
-    let script = format!("touch {}; {command}", marker.display());
+    let script = format!("touch {}", marker.display());
     let start = |subcommand: &&[&str]| {
         let mut tenure = Command::new(env!("CARGO_BIN_EXE_tenure"));
         tenure
             .args(*subcommand)
-            .args(["--endpoints", endpoints, "--", "sh", "-c", &script])
+            .args(["--ttl", "2s", "--endpoints", endpoints, "--", "sh", "-c", &script])
             .stdin(Stdio::null());
         tenure.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     };
 
-    let started: Vec<_> = RUNNERS.iter().map(start).collect();
+    let started: Vec<_> = runners.iter().map(start).collect();
     let results = started.into_iter().map(|tenure| tenure.wait_with_output().unwrap());
     let results =
         results.map(|output| (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap()));
@@ -54,7 +54,7 @@ fn lost_quorum_exits_77_and_reports_reachable_members() {
     cluster.kill(2);
 
     // One address is enough to find the other members.
-    for (code, stderr) in run_rejected(&cluster.endpoint(0), "true") {
+    for (code, stderr) in run_rejected(&RUNNERS, &cluster.endpoint(0)) {
         assert!(code == 77 && stderr.contains("no leader: 1 of 3 voters reachable"), "{code}: {stderr}");
     }
 
@@ -74,7 +74,7 @@ fn unreachable_server_fails_fast_with_a_hint() {
     assert!(start.elapsed() < Duration::from_secs(8));
     assert!(code == 3 && stderr.contains(&unreachable) && stderr.contains("`tenured`"), "{code}: {stderr}");
 
-    for (code, stderr) in run_rejected(&unreachable, "true") {
+    for (code, stderr) in run_rejected(&RUNNERS, &unreachable) {
         assert!(code == 77 && stderr.contains("`tenured`"), "{code}: {stderr}");
     }
     let args = ["snapshot", "save", "/dev/null", "--endpoints", &unreachable];
@@ -113,7 +113,10 @@ async fn rejected_commands_have_distinct_exit_codes() {
     // Raise the alarm that a server raises when its quota is used up.
     let alarm = AlarmRequest { action: 1, member_id: 0, alarm: 1 };
     Client::connect(&endpoint).maintenance.alarm(alarm).await.unwrap();
-    for (code, stderr) in run_rejected(&endpoint, "true") {
+    // Without a limit, a candidate would wait for space.
+    let runners =
+        RUNNERS.map(|runner| if runner[0] == "elect" { &["elect", "z", "--wait", "1s"] } else { runner });
+    for (code, stderr) in run_rejected(&runners, &endpoint) {
         assert!(code == 77 && stderr.contains("quota"), "{code}: {stderr}");
     }
     cluster.stop();

@@ -45,7 +45,7 @@ fn lock_sets_environment_and_forwards_exit_code() {
     let (code, _) = run_err(&["lock", "x", "--endpoints", &endpoint, "--", "no-such-program-anywhere"]);
     assert_eq!(code, 127);
     let unreachable = format!("127.0.0.1:{}", free_ports(1));
-    let (code, stderr) = run_err(&["lock", "x", "--endpoints", &unreachable, "--", "true"]);
+    let (code, stderr) = run_err(&["lock", "x", "--try", "--endpoints", &unreachable, "--", "true"]);
     assert!(code == 77 && stderr.contains(&unreachable), "{code}: {stderr}");
     cluster.stop();
 }

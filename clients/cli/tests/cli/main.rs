@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod backups;
+mod candidates;
 mod clients_after_restore;
 mod cluster;
 mod cutover;

@@ -88,6 +88,23 @@ impl Error {
         matches!(self, Error::Refused { code: Code::ResourceExhausted, .. })
     }
 
+    /// Returns whether the cluster could not serve the call for now: it is unavailable, full, or was
+    /// just recovered.
+    pub fn is_temporary(&self) -> bool {
+        self.is_transient() || self.is_exhausted() || self.reason() == CLUSTER_CHANGED
+    }
+
+    /// Returns whether a login was refused or a permission is missing, which an operator can change.
+    pub fn is_unauthorized(&self) -> bool {
+        // etcd's code for these is INVALID_ARGUMENT.
+        const LOGIN_ERRORS: [&str; 2] =
+            ["etcdserver: authentication failed", "etcdserver: user name is empty"];
+
+        let Error::Refused { code, text, .. } = self else { return false };
+        matches!(code, Code::PermissionDenied | Code::Unauthenticated)
+            || LOGIN_ERRORS.iter().any(|start| text.starts_with(start))
+    }
+
     pub(crate) fn cluster_changed(text: String) -> Error {
         Error::Refused { code: Code::FailedPrecondition, reason: CLUSTER_CHANGED.to_owned(), text }
     }

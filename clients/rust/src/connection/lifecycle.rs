@@ -55,6 +55,8 @@ pub(crate) struct Lifecycle {
     pub running: watch::Sender<()>,
     /// Has one receiver for each grant that has not been released.
     pub grants: watch::Sender<()>,
+    /// Has one receiver for each grant that has not ended. Only those get a grace period.
+    pub valid_grants: watch::Sender<()>,
     is_shutting_down: watch::Sender<bool>,
 }
 
@@ -66,6 +68,7 @@ impl Lifecycle {
             events: broadcast::Sender::new(EVENTS_MAX),
             running: watch::Sender::new(()),
             grants: watch::Sender::new(()),
+            valid_grants: watch::Sender::new(()),
             is_shutting_down: watch::Sender::new(false),
         }
     }

@@ -128,7 +128,11 @@ impl Acquisition {
     /// happen if the response was delayed.
     pub fn accept(&mut self, token: i64, guard: Option<Guard>) -> Result<Held, Error> {
         let grant = self.held.as_ref().map_or_else(|| Grant::new(token), |held| held.grant().clone());
-        grant.update(|status| status.token = token);
+        let grace = self.session().client().lifecycle().valid_grants.subscribe();
+        grant.update(|status| {
+            status.token = token;
+            status.grace = status.end.is_none().then_some(grace);
+        });
         self.session().core().ledger.lock().record(self.id, &grant);
 
         let held = Held::new(self.identity.clone(), Guard { token, ..guard.unwrap_or_default() }, grant);
@@ -175,6 +179,7 @@ impl Acquisition {
         }
 
         let held = self.held.as_ref()?;
+        held.grant().update(|status| status.grace = None);
         if held.check_valid().is_err() {
             return None;
         }
@@ -230,7 +235,12 @@ impl Acquisition {
                 Ok(response.outcome() == ReleaseOutcome::Released)
             }
             Kind::Term => {
-                let request = ElectionResignRequest { name, token, ..ElectionResignRequest::default() };
+                let failure =
+                    self.held.as_ref().and_then(|held| held.grant().read(|status| status.failure.clone()));
+                let failed = failure.is_some();
+                let note = failure.unwrap_or_default();
+                let request =
+                    ElectionResignRequest { name, token, failed, note, ..ElectionResignRequest::default() };
                 let send = |channel, request| async move { elections(channel).resign(request).await };
                 let response = session.core().client.call(Retry::Idempotent, request, send).await?;
                 // RESIGNED is also returned if another client resigned this term with

@@ -34,7 +34,7 @@ impl Client {
     ///
     /// Nothing new starts: waiters and candidates fail with [`Error::Closed`], instances are drained,
     /// and leaders are asked to stop. Work under a lock gets `grace` to finish, and may take further
-    /// locks meanwhile. The client [closes](Client::close) when all grants are released, or after
+    /// locks meanwhile. The client [closes](Client::close) when all grants have ended, or after
     /// `grace`. A job that has not returned by then is recorded as failed. A [`Locked`](crate::Locked)
     /// counts as work, and keeps its lock until it is released or dropped.
     ///
@@ -47,7 +47,7 @@ impl Client {
         // A task continues even if this call is cancelled.
         let client = self.clone();
         let grace_period = tokio::spawn(async move {
-            let _ = tokio::time::timeout(grace, client.lifecycle().grants.closed()).await;
+            let _ = tokio::time::timeout(grace, client.lifecycle().valid_grants.closed()).await;
             client.begin_closing();
         });
         if !nesting::enclosing_in(self).is_empty() {

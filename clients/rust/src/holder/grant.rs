@@ -21,8 +21,12 @@ pub(crate) struct Status {
     pub handover: Option<Handover>,
     /// The holder has learnt that its session is closing, and so may return early.
     pub has_seen_closing: bool,
+    /// The note of a term whose work has failed.
+    pub failure: Option<String>,
     /// Never cleared.
     pub end: Option<End>,
+    /// Keeps a shutdown in its grace period.
+    pub grace: Option<watch::Receiver<()>>,
 }
 
 #[derive(Clone)]
@@ -67,6 +71,7 @@ impl Grant {
         self.update(|status| {
             let end = status.end.get_or_insert_with(|| End { reason: reason.to_owned(), limit });
             end.limit = end.limit.min(limit);
+            status.grace = None;
         });
     }
 

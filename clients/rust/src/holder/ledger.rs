@@ -92,9 +92,13 @@ impl Ledger {
         };
 
         let limit = self.deadline.limit();
-        for grant in self.live.values().filter_map(|entry| entry.grant.as_ref()) {
+        for grant in self.grants() {
             grant.end(&reason, limit);
         }
+    }
+
+    pub fn grants(&self) -> impl Iterator<Item = &Grant> {
+        self.live.values().filter_map(|entry| entry.grant.as_ref())
     }
 
     /// Extends the session's deadline after a successful renewal. The attached report is applied

@@ -41,6 +41,7 @@ pub(crate) async fn maintain(session: Arc<SessionCore>) {
         never = sweep_leftovers(&session) => match never {},
     };
 
+    session.ledger.lock().grants().for_each(|grant| grant.update(|status| status.grace = None));
     if loss != Loss::Closed {
         tracing::warn!(session = format_args!("{:x}", session.id), reason = %loss, "session lost");
         session.client.lifecycle().announce(session.id, ConnectionState::Lost);

@@ -46,6 +46,12 @@ impl ReplaceableSession {
         self.current.lock().clone()
     }
 
+    /// Fails if the session was closed or killed, so that the next wait will not replace it.
+    pub fn check(&self) -> Result<(), Error> {
+        let session = self.current();
+        if has_lapsed(&session) { Ok(()) } else { session.check() }
+    }
+
     /// Returns the current session, after replacing it if an outage has ended it.
     async fn usable(&self, wait: Wait) -> Result<Session, Error> {
         let session = self.current();
@@ -82,8 +88,7 @@ impl SessionSource {
         match self {
             SessionSource::Own => Ok(()),
             SessionSource::Fixed(session) => session.check(),
-            SessionSource::Replaceable(session) if has_lapsed(&session.current()) => Ok(()),
-            SessionSource::Replaceable(session) => session.current().check(),
+            SessionSource::Replaceable(session) => session.check(),
         }
     }
 

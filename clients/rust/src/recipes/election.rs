@@ -4,31 +4,28 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::future::{Future, pending};
-use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use tenure_proto::tenure::v1::acquisition::State as ReportedState;
 use tenure_proto::tenure::v1::campaign_event::Elected;
-use tenure_proto::tenure::v1::election_proclaim_response::Outcome as ProclaimOutcome;
 use tenure_proto::tenure::v1::stand_response::Outcome as StandOutcome;
 use tenure_proto::tenure::v1::{
-    CampaignRequest, ElectionHistoryRequest, ElectionLeaderRequest, ElectionLeaderResponse,
-    ElectionProclaimRequest, ElectionTerm, Handover,
+    CampaignRequest, ElectionHistoryRequest, ElectionLeaderRequest, ElectionLeaderResponse, ElectionTerm,
 };
 
 use super::deadlock::EnclosingHolders;
 use super::observer::Observer;
-use super::rank::LiveRank;
+use super::rank::{FinalRank, LiveRank};
+use super::term::{Leadership, Term};
 use crate::api::stubs::elections;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::{Client, Retry};
 use crate::connection::clock::{Moment, sleep_until};
 use crate::connection::error::Error;
+use crate::connection::split::report;
 use crate::holder::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
-use crate::holder::held::Held;
 use crate::holder::session::{Session, with_process_labels};
 use crate::holder::untracked::Campaign;
 use crate::holder::waiter::{ReplaceableSession, SessionSource, Wait};
@@ -37,6 +34,9 @@ use crate::holder::waiter::{ReplaceableSession, SessionSource, Wait};
 const HISTORY_MAX: i64 = 1_000;
 /// Length below which terms make the pause before the next one grow, because each one costs writes.
 const BRIEF_TERM: Duration = Duration::from_secs(1);
+/// Bounds of the pause after a refusal or a failed term.
+const SETBACK_PAUSE_MIN: Duration = Duration::from_secs(1);
+const SETBACK_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Time that the first reading of a rank gets even if the wait is shorter.
 const FIRST_READING_MIN: Duration = Duration::from_secs(1);
 
@@ -46,18 +46,16 @@ const FIRST_READING_MIN: Duration = Duration::from_secs(1);
 /// # async fn serve() {}
 /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
 /// let candidate = client.election("db/main").candidate("n1").value("10.0.0.1:5432");
-/// loop {
-///     candidate
-///         .run(|term| async move {
-///             println!("leading, epoch {}, token {}", term.epoch(), term.token());
-///             tokio::select! {
-///                 () = serve() => {}
-///                 error = term.lost() => println!("stopping: {error}"),
-///                 handover = term.handover() => println!("{} is to take over", handover.to_candidate_id),
-///             }
-///         })
-///         .await?;
-/// }
+/// candidate
+///     .run_until(std::future::pending(), |term| async move {
+///         println!("leading, epoch {}, token {}", term.epoch(), term.token());
+///         tokio::select! {
+///             () = serve() => term.fail("the server has stopped"),
+///             error = term.lost() => println!("stopping: {error}"),
+///             handover = term.handover() => println!("{} is to take over", handover.to_candidate_id),
+///         }
+///     })
+///     .await
 /// # }
 /// ```
 #[derive(Clone)]
@@ -83,6 +81,7 @@ impl Election {
             client: self.client.clone(),
             request,
             live_rank: None,
+            final_rank: None,
             ttl: Duration::from_secs(15),
             session: SessionSource::Own,
             outer_sessions: Vec::new(),
@@ -124,6 +123,7 @@ pub struct Candidate {
     client: Client,
     request: CampaignRequest,
     live_rank: Option<Arc<LiveRank>>,
+    final_rank: Option<FinalRank>,
     ttl: Duration,
     session: SessionSource,
     outer_sessions: Vec<i64>,
@@ -162,6 +162,25 @@ impl Candidate {
         E: Display,
     {
         self.live_rank = Some(LiveRank::new(function));
+        self
+    }
+
+    /// Sets the function that gives the final rank in an election with a quorum. It receives the epoch
+    /// that has ended, must stop following all terms up to that one for good, and has 60 s. It is called
+    /// again if the function of [`Candidate::rank_with`], which is required, then gives another rank.
+    pub fn final_rank_with<A, E>(mut self, function: impl Fn(i64) -> A + Send + Sync + 'static) -> Candidate
+    where
+        A: Future<Output = Result<Option<i64>, E>> + Send + 'static,
+        E: Display,
+    {
+        self.final_rank = Some(FinalRank::new(function));
+        self
+    }
+
+    /// Declares that the leader calls [`Term::proclaim`] once its work has started. A term in which it
+    /// does not is reported as a problem.
+    pub fn proclaims_when_ready(mut self) -> Candidate {
+        self.request.proclaims_when_ready = true;
         self
     }
 
@@ -239,11 +258,11 @@ impl Candidate {
     }
 
     /// Runs `lead` for one term after another until `stop` completes. Campaigns again after every
-    /// term, loss and outage. `stop` ends a running term as a loss does: [`Held::lost`] returns,
+    /// term, loss and outage. `stop` ends a running term as a loss does: [`lost`](crate::Held::lost) returns,
     /// and the leader resigns once `lead` has ended.
     ///
-    /// Fails if the candidate is invalid or not permitted, the client is closed, or the session of
-    /// [`Candidate::session`] is lost.
+    /// A refused login or a missing permission is logged and retried. Fails if the candidate is
+    /// invalid, the client is closed, or the session of [`Candidate::session`] is lost.
     pub async fn run_until<F, A>(&self, stop: impl Future<Output = ()>, mut lead: F) -> Result<(), Error>
     where
         F: FnMut(Term) -> A,
@@ -254,7 +273,7 @@ impl Candidate {
         let mut pause = Duration::ZERO;
         loop {
             let campaign = async move {
-                tokio::time::sleep(pause).await;
+                self.pause(pause).await;
                 self.campaign_with_retries().await
             };
             let leadership = tokio::select! {
@@ -264,14 +283,15 @@ impl Candidate {
             };
 
             let elected_at = Moment::now();
-            let held = leadership.term.held.clone();
+            let held = leadership.term.clone();
             let mut leading = pin!(leadership.run(&mut lead));
             tokio::select! {
                 _ = &mut leading => {
                     if Moment::now().since(elected_at) >= BRIEF_TERM {
                         backoff = Backoff::default();
                     }
-                    pause = backoff.next_delay();
+                    let has_failed = held.grant().read(|status| status.failure.is_some());
+                    pause = if has_failed { after_setback(pause) } else { backoff.next_delay() };
                     continue;
                 }
                 () = &mut stop => held.end("the candidate was stopped"),
@@ -283,9 +303,11 @@ impl Candidate {
         }
     }
 
-    /// Campaigns until elected. Retries after outages, full queues and the loss of its session.
+    /// Campaigns until elected. Retries after everything that time or an operator can repair.
     async fn campaign_with_retries(&self) -> Result<Leadership, Error> {
         let mut backoff = Backoff::default();
+        let mut pause = Duration::ZERO;
+        let mut reported = None;
         loop {
             match self.wait_until_elected(None).await {
                 Ok(Some(leadership)) => return Ok(leadership),
@@ -293,8 +315,20 @@ impl Candidate {
                 Ok(None) | Err(Error::Lost(_)) => {
                     self.session.check()?;
                 }
-                Err(error) if error.is_transient() || error.is_exhausted() => {
+                Err(error) if error.is_transient() => {
                     tracing::warn!(election = self.request.name, %error, "campaign failed; retrying");
+                }
+                Err(error) if error.is_temporary() || error.is_unauthorized() => {
+                    if reported.as_ref() != Some(&error) {
+                        report(format!(
+                            "cannot stand in election {} yet, retrying: {error}",
+                            self.request.name
+                        ));
+                    }
+                    reported = Some(error);
+                    pause = after_setback(pause);
+                    self.pause(pause).await;
+                    continue;
                 }
                 Err(error) => return Err(error),
             }
@@ -302,9 +336,20 @@ impl Candidate {
         }
     }
 
+    /// Waits before the next candidacy, which a shutdown fails at once.
+    async fn pause(&self, duration: Duration) {
+        let _ = tokio::time::timeout(duration, self.client.lifecycle().shutdown_begun()).await;
+    }
+
     /// Opens a session if necessary, and campaigns until elected. Returns `None` if `limit` elapses
     /// first.
     async fn wait_until_elected(&self, limit: Option<Duration>) -> Result<Option<Leadership>, Error> {
+        if self.final_rank.is_some() && self.live_rank.is_none() {
+            return Err(Error::Setup(
+                "final_rank_with needs a rank function; also call rank_with".to_owned(),
+            ));
+        }
+
         let wait = Wait::new(limit);
         let campaign = |session| self.campaign_in(session, wait, limit.is_some());
         self.session.wait(&self.client, Kind::Term, self.ttl, wait, campaign).await
@@ -369,7 +414,9 @@ impl Candidate {
             let client = identity.session.restrict(&self.client)?;
             let follow_rank = async {
                 match &self.live_rank {
-                    Some(rank) => Box::pin(rank.follow(&client, &request, rank_period)).await,
+                    Some(rank) => {
+                        Box::pin(rank.follow(&client, &request, rank_period, self.final_rank.as_ref())).await
+                    }
                     None => pending().await,
                 }
             };
@@ -396,8 +443,7 @@ impl Candidate {
                 if let Some(stream) = stream {
                     acquisition.follow(stream.follow(held.clone()));
                 }
-                let term = Term { held, epoch: elected.epoch, seq: Arc::default() };
-                return Ok(Some(Leadership { term, acquisition }));
+                return Ok(Some(Leadership::new(held, elected.epoch, acquisition)));
             }
 
             // Either the deadline has passed, or the server has ended the candidacy.
@@ -459,69 +505,6 @@ impl Candidate {
     }
 }
 
-/// A term whose code has not started yet.
-struct Leadership {
-    term: Term,
-    acquisition: Acquisition,
-}
-
-impl Leadership {
-    /// Runs `lead` under the term, and resigns afterwards.
-    async fn run<A: Future>(self, lead: impl FnOnce(Term) -> A) -> Result<A::Output, Error> {
-        let result = self.term.run_guarded(|| lead(self.term.clone())).await;
-        // The work is done even if no member responds. Resigning then continues in the background.
-        let _ = self.acquisition.end().await;
-        result
-    }
-}
-
-/// A term that this candidate leads. It dereferences to [`Held`].
-#[derive(Clone)]
-pub struct Term {
-    held: Held,
-    epoch: i64,
-    /// Sequence number of the last published value.
-    seq: Arc<AtomicI64>,
-}
-
-impl Deref for Term {
-    type Target = Held;
-
-    fn deref(&self) -> &Held {
-        &self.held
-    }
-}
-
-impl Term {
-    /// Returns the number of the term: 1 for the election's first term, then increasing by one.
-    pub fn epoch(&self) -> i64 {
-        self.epoch
-    }
-
-    /// Waits until a planned switchover asks this leader to step down. If the leader's code returns
-    /// before the switchover's deadline, leadership passes to the successor atomically.
-    pub async fn handover(&self) -> Handover {
-        self.grant().wait_for(|status| status.handover.clone()).await
-    }
-
-    /// Publishes a new value for this leader, which observers receive. Returns [`Error::Stale`] if
-    /// the term has ended.
-    pub async fn proclaim(&self, value: impl Into<String>) -> Result<(), Error> {
-        // The sequence number keeps a delayed request from overwriting a later value.
-        let seq = self.seq.fetch_add(1, Ordering::Relaxed) + 1;
-        let name = self.name().to_owned();
-        let token = self.token();
-        let value = value.into();
-        let request = ElectionProclaimRequest { name, token, seq, value };
-
-        let send = |channel, request| async move { elections(channel).proclaim(request).await };
-        let response = self.session().core().client.call(Retry::Idempotent, request, send).await?;
-        match response.outcome() {
-            ProclaimOutcome::NotCurrent => Err(Error::Stale("cannot proclaim: the term has ended".into())),
-            // `Superseded` means that this value or a later one is already published.
-            ProclaimOutcome::Proclaimed | ProclaimOutcome::Superseded | ProclaimOutcome::Unspecified => {
-                Ok(())
-            }
-        }
-    }
+fn after_setback(previous_pause: Duration) -> Duration {
+    (previous_pause * 2).clamp(SETBACK_PAUSE_MIN, SETBACK_PAUSE_MAX)
 }

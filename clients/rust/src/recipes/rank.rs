@@ -24,6 +24,8 @@ use crate::connection::split::report;
 const VACANT_PERIOD: Duration = Duration::from_millis(500);
 /// Duration up to which a reading suits even the shortest settling period.
 const QUICK_READING: Duration = Duration::from_millis(500);
+/// Time limit of the function for a final rank, which may have to stop a replica first.
+const FINAL_READING_MAX: Duration = Duration::from_secs(60);
 
 /// Numbers the updates of all candidacies, so that a delayed one cannot block those of a later one.
 fn next_seq() -> i64 {
@@ -35,9 +37,25 @@ fn next_seq() -> i64 {
 /// A rank, or `None` for an ineligible candidate.
 type Reading = Option<i64>;
 
+type Call = BoxFuture<'static, Result<Reading, String>>;
+
+/// The application's function for its rank after the end of a term.
+#[derive(Clone)]
+pub(super) struct FinalRank(Arc<dyn Fn(i64) -> Call + Send + Sync>);
+
+impl FinalRank {
+    pub fn new<A, E>(function: impl Fn(i64) -> A + Send + Sync + 'static) -> FinalRank
+    where
+        A: Future<Output = Result<Reading, E>> + Send + 'static,
+        E: Display,
+    {
+        FinalRank(Arc::new(move |epoch| function(epoch).map_err(|error| error.to_string()).boxed()))
+    }
+}
+
 /// The application's function for its rank.
 pub(super) struct LiveRank {
-    function: Box<dyn Fn() -> BoxFuture<'static, Result<Reading, String>> + Send + Sync>,
+    function: Box<dyn Fn() -> Call + Send + Sync>,
     /// Held during a call. One that blocks its thread cannot be cancelled, and must not be repeated.
     running: Mutex<()>,
     is_failing: AtomicBool,
@@ -61,13 +79,22 @@ impl LiveRank {
         })
     }
 
-    /// Calls the function in a task of its own, which is cancelled after `limit`.
     pub async fn read(self: &Arc<Self>, limit: Duration) -> Reading {
+        let rank = self.clone();
+        self.call(move || (rank.function)(), limit).await
+    }
+
+    /// Calls a function in a task of its own, which is cancelled after `limit`.
+    async fn call(
+        self: &Arc<Self>,
+        function: impl FnOnce() -> Call + Send + 'static,
+        limit: Duration,
+    ) -> Reading {
         let rank = self.clone();
         let mut call = JoinSet::new();
         call.spawn(async move {
             let _running = rank.running.lock().await;
-            (rank.function)().await
+            function().await
         });
 
         let result = match tokio::time::timeout(limit, call.join_next()).await {
@@ -91,17 +118,29 @@ impl LiveRank {
         client: &Client,
         request: &CampaignRequest,
         period: Duration,
+        final_rank: Option<&FinalRank>,
     ) -> Infallible {
         let mut vacancies =
             Vacancies { observer: Some(Observer::new(client.clone(), &request.name, 0)), is_vacant: false };
         let mut sent = (!request.ineligible).then_some(request.rank);
+        let mut reported_epoch = None;
+        let mut is_withdrawn = false;
 
         loop {
-            let pause = if vacancies.is_vacant { VACANT_PERIOD.min(period) } else { period };
-            let _ = tokio::time::timeout(pause, vacancies.next()).await;
+            if !is_withdrawn {
+                let pause = if vacancies.is_vacant { VACANT_PERIOD.min(period) } else { period };
+                let _ = tokio::time::timeout(pause, vacancies.next()).await;
+            }
 
+            let due_epoch =
+                awaited_epoch(client, &request.name).await.filter(|epoch| Some(*epoch) != reported_epoch);
             let started = Moment::now();
-            let reading = self.read(period).await;
+            let reading = match due_epoch.zip(final_rank.cloned()) {
+                Some((epoch, FinalRank(function))) => {
+                    self.call(move || function(epoch), FINAL_READING_MAX).await
+                }
+                None => self.read(period).await,
+            };
             let took = Moment::now().since(started);
             if reading.is_some() && took > QUICK_READING && !self.was_too_slow.load(Ordering::Relaxed) {
                 client.pool().spawn(self.clone().warn_if_too_slow(
@@ -110,7 +149,13 @@ impl LiveRank {
                     took,
                 ));
             }
-            if reading == sent && !self.is_in_doubt.load(Ordering::Relaxed) {
+
+            // A report stands until the rank changes.
+            let new_report = due_epoch.filter(|_| reading.is_some());
+            is_withdrawn = due_epoch.is_none() && reported_epoch.is_some() && reading != sent;
+            if new_report.is_some() || reading != sent {
+                reported_epoch = new_report;
+            } else if !self.is_in_doubt.load(Ordering::Relaxed) {
                 continue;
             }
             sent = reading;
@@ -123,6 +168,7 @@ impl LiveRank {
                 seq: next_seq(),
                 rank: reading,
                 ineligible: Some(reading.is_none()),
+                ended_epoch: reported_epoch,
                 ..UpdateCandidateRequest::default()
             };
             let response = client.admin().update_candidate(update).await;
@@ -136,7 +182,7 @@ impl LiveRank {
     async fn warn_if_too_slow(self: Arc<Self>, client: Client, name: String, took: Duration) {
         let request = ElectionLeaderRequest { name: name.clone(), detail: true };
         let Ok(response) = client.admin().election(request).await else { return };
-        let settle_s = response.policy.unwrap_or_default().settle_s;
+        let settle_s = response.policy.filter(|policy| policy.quorum() == 0).unwrap_or_default().settle_s;
         let needed_s = whole_seconds(took * 2);
 
         if (1..needed_s).contains(&settle_s) && !self.was_too_slow.swap(true, Ordering::Relaxed) {
@@ -146,6 +192,14 @@ impl LiveRank {
             ));
         }
     }
+}
+
+/// Returns the ended epoch if the election waits for final ranks. Unlike an observer's event, this
+/// response is never outdated when it is sent.
+async fn awaited_epoch(client: &Client, name: &str) -> Option<i64> {
+    let request = ElectionLeaderRequest { name: name.to_owned(), detail: false };
+    let response = client.admin().election(request).await.ok()?;
+    response.awaits_reports.then(|| response.term.map_or(0, |term| term.epoch))
 }
 
 /// Follows whether an election has a leader.

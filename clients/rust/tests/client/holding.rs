@@ -419,3 +419,20 @@ async fn candidate_keeps_running_while_quota_is_exceeded() {
     let run = candidate.run_until(elected.notified(), |_| async { elected.notify_one() });
     tokio::join!(fixture::with_timeout(run), free_space).0.unwrap();
 }
+
+#[tokio::test]
+async fn failure_or_panic_of_a_leader_is_recorded() {
+    let cluster = Cluster::single();
+    let election = cluster.client().election("e");
+    let candidate = election.candidate("a");
+
+    candidate.run(async |_| {}).await.unwrap();
+    candidate.run(async |term| term.fail("no database")).await.unwrap();
+    let panicking =
+        tokio::spawn(async move { candidate.run(async |term| assert_eq!(term.epoch(), 0)).await });
+    assert!(panicking.await.unwrap_err().is_panic());
+
+    let terms = election.history(3).await.unwrap();
+    let ends: Vec<_> = terms.iter().map(|term| (term.failed, term.note.as_str())).collect();
+    assert_eq!(ends, [(true, "the leader's work panicked"), (true, "no database"), (false, "")]);
+}

@@ -3,19 +3,23 @@
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::ffi::OsString;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use tenure_client::proto::tenure::v1::ElectionResignRequest;
-use tenure_client::{Candidate, Client, Held, Term};
+use tenure_client::{Candidate, Client, Error, Held, ReplaceableSession, Term};
 
+use super::leader_check::{CheckFlags, wait_for_failure};
 use super::rank_command::RankCommand;
 use crate::child::options::StopOptions;
-use crate::child::{Job, Running, environment, outer_sessions, wait_for_loss};
+use crate::child::{Job, Lost, Running, environment, outer_sessions, wait_for_loss};
 use crate::commands::inspection::{show, why};
 use crate::commands::locks::lock::{acquire_failure, close_session, open_session};
+use crate::commands::registry::health_check::LocalCheck;
 use crate::connection::Endpoints;
+use crate::connection::patience::Patience;
 use crate::failure::Failure;
 use crate::output::warn;
 use crate::signals::{self, Signals};
@@ -26,25 +30,36 @@ Campaigns in the election and runs the command once elected. The command receive
 the environment variables listed in `tenure lock --help`. It receives SIGTERM when the leadership is
 lost or an operator runs `tenure transfer`. The leadership is handed over after the command exits.
 
+Without --wait, the candidate outlasts outages, a full quota and a missing permission. If it has never
+reached the cluster or logged in, it gives up after one --ttl.
+
+With --check, the value is published when the check first passes. After three consecutive failures
+from then on, the command is stopped and the term ends as failed. HTTP status 429 and a script's exit
+code 1 are only warnings, so end a script with `|| exit 2`.
+
 Among equal priorities, the candidate with the greatest rank wins. --rank-command runs while the
 candidate waits: every third of --ttl, and twice per second during a vacancy. If it fails, prints no
 integer, or takes more than a quarter of --ttl, the candidate is ineligible until it succeeds again.
-Set `tenure policy election NAME --settle 2s`, so that the ranks after the leader's end decide. That
-period must be twice as long as the command takes.
+
+Replicas need `tenure policy election NAME --quorum N`. After each term, --rank-command then receives
+TENURE_ENDED_EPOCH, and has 55s to stop following that term and print its final rank.
 
 Exit codes: that of the command; 75 --wait expired or a signal arrived before the election; 76 the
-leadership was lost while the command ran; 77 the cluster is unreachable, has no leader or rejected
+leadership was lost or the check kept failing; 77 the cluster is unreachable, has no leader or rejected
 the request; 124 --timeout expired; 126 the command is not executable; 127 it was not found. With
 75, 77, 126 and 127 the command was not run.
 
 Examples:
-  tenure elect db/main --value 10.0.0.1:5432 --kill-mode mixed -- ./serve.sh
+  tenure elect db/main --value 10.0.0.1:5432 --check tcp --kill-mode mixed -- ./serve.sh
   tenure elect db/main --rank-command ./replayed-position.sh --label zone=eu-1 -- ./serve.sh
   tenure elect worker --kill-mode mixed --stop-timeout 20s --ttl 60s -- celery -A tasks worker
   while sleep 1; do tenure elect db/main --id $(hostname) --priority 5 -- ./serve.sh; done";
 
-/// Longest delay that noting a failed command adds during an outage.
+/// Longest delay that noting a stopped command adds during an outage.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that a command has to stop after its check has failed.
+const UNHEALTHY_GRACE: Duration = Duration::from_secs(5);
+const UNHEALTHY: &str = "the health check keeps failing";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -73,6 +88,8 @@ pub struct Elect {
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse_ttl)]
     ttl: Duration,
     #[command(flatten)]
+    check: CheckFlags,
+    #[command(flatten)]
     stop: StopOptions,
     #[command(flatten)]
     labels: labels::LabelOptions,
@@ -87,8 +104,29 @@ pub struct Elect {
 #[derive(Default)]
 struct Progress {
     is_elected: Cell<bool>,
+    /// A signal or `--timeout` stops the command.
+    is_stopping: Cell<bool>,
+    is_handing_over: Cell<bool>,
+    is_unhealthy: Cell<bool>,
     /// The command's exit code, or the reason why there is none.
     exit_code: Cell<Option<Result<u8, Failure>>>,
+}
+
+impl Progress {
+    /// Returns the note for a term whose command has this result, and whether the term has failed.
+    fn ending(&self, result: &Result<u8, Failure>) -> Option<(String, bool)> {
+        match result {
+            _ if self.is_unhealthy.get() => Some((UNHEALTHY.to_owned(), true)),
+            Ok(0) => self.is_stopping.get().then(|| ("the command was stopped".to_owned(), false)),
+            Ok(code) => {
+                // A command that SIGHUP, SIGINT or SIGTERM has ended was stopped on purpose too.
+                let is_intended =
+                    self.is_stopping.get() || self.is_handing_over.get() || matches!(code, 129 | 130 | 143);
+                Some((format!("the command exited with code {code}"), !is_intended))
+            }
+            Err(failure) => failure.ending_note().map(|note| (note.to_owned(), true)),
+        }
+    }
 }
 
 impl Elect {
@@ -96,10 +134,13 @@ impl Elect {
     /// code. Fails if a signal arrives or `--wait` ends before the election.
     pub async fn run(mut self) -> Result<u8, Failure> {
         self.stop.check_ttl(self.ttl)?;
+        let check = self.check.check(&self.value).map_err(Failure::usage)?;
 
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let mut labels = self.labels.labels(&self.command);
-        let session = open_session(&client, self.ttl, labels.clone(), &self.name, &mut self.wait).await?;
+        let patience = self.wait.is_none().then(|| Patience::of_candidate(self.ttl));
+        let session =
+            open_session(&client, self.ttl, labels.clone(), &self.name, &mut self.wait, patience).await?;
         labels.extend(self.label.clone());
 
         let id = self.id.clone().unwrap_or_else(labels::hostname);
@@ -108,7 +149,9 @@ impl Elect {
             .candidate(id)
             .replaceable_session(&session)
             .nested_in(outer_sessions());
-        let candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
+        let candidate = candidate.priority(self.priority).labels(labels);
+        let candidate =
+            if check.is_some() { candidate.proclaims_when_ready() } else { candidate.value(&self.value) };
         let candidate = self.with_rank(candidate, &client);
 
         let mut signals = Signals::listen().map_err(Failure::before_command)?;
@@ -120,23 +163,7 @@ impl Elect {
 
         let progress = Progress::default();
         let campaign_result = {
-            let campaign = candidate.run_within(self.wait.unwrap_or(Duration::MAX), |term| async {
-                progress.is_elected.set(true);
-                let token = term.token();
-                let result = self.lead(term).await;
-                let note = match &result {
-                    Ok(0) => None,
-                    Ok(code) => Some(format!("the command exited with code {code}")),
-                    Err(failure) => failure.ending_note().map(str::to_owned),
-                };
-                // A command that SIGHUP, SIGINT or SIGTERM has ended was stopped on purpose.
-                let failed = !matches!(result, Ok(129 | 130 | 143));
-                progress.exit_code.set(Some(result));
-                if let Some(note) = note {
-                    self.resign(&client, token, note, failed).await;
-                }
-            });
-            let mut campaign = std::pin::pin!(campaign);
+            let mut campaign = std::pin::pin!(self.campaign(&candidate, &session, check.as_ref(), &progress));
             loop {
                 tokio::select! {
                     result = &mut campaign => break result,
@@ -165,8 +192,37 @@ impl Elect {
             (Some(exit_code), _) => exit_code,
             (None, Err(error)) if progress.is_elected.get() => Err(Failure::lost(error)),
             (None, Err(error)) => Err(acquire_failure(error, self.wait.is_some())),
-            (None, Ok(_)) => {
+            (None, Ok(())) => {
                 Err(Failure::not_acquired(format!("not elected in {} within --wait", self.name)))
+            }
+        }
+    }
+
+    /// Stands until the candidate has led one term, or `--wait` has passed.
+    async fn campaign(
+        &self,
+        candidate: &Candidate,
+        session: &ReplaceableSession,
+        check: Option<&LocalCheck>,
+        progress: &Progress,
+    ) -> Result<(), Error> {
+        let lead = |term: Term| async move {
+            progress.is_elected.set(true);
+            let result = self.lead(&term, check, progress).await;
+            let ending = progress.ending(&result);
+            progress.exit_code.set(Some(result));
+            if let Some((note, failed)) = ending {
+                resign(&term, note, failed).await;
+            }
+        };
+
+        let mut patience = Patience::of_candidate(self.ttl);
+        loop {
+            match candidate.run_within(self.wait.unwrap_or(Duration::MAX), lead).await {
+                Err(error) if self.wait.is_none() && !progress.is_elected.get() => {
+                    patience.keep_waiting(session, error).await?
+                }
+                result => return result.map(drop),
             }
         }
     }
@@ -177,36 +233,73 @@ impl Elect {
         tokio::spawn(warn_of_missing_settling(client.clone(), self.name.clone()));
 
         let command = Arc::new(RankCommand::new(script, self.ttl));
-        candidate.rank_with(move || {
+        let read = move |ended_epoch| {
             let command = command.clone();
-            async move { Ok::<_, Infallible>(command.read().await) }
-        })
-    }
-
-    /// Resigns with a note for the history. If that fails, the library resigns without one.
-    async fn resign(&self, client: &Client, token: i64, note: String, failed: bool) {
-        let request =
-            ElectionResignRequest { name: self.name.clone(), token, note, failed, ..Default::default() };
-        let _ = tokio::time::timeout(NOTE_TIMEOUT, client.admin().resign(request)).await;
+            async move { Ok::<_, Infallible>(command.read(ended_epoch).await) }
+        };
+        let read_final = read.clone();
+        candidate.rank_with(move || read(None)).final_rank_with(move |epoch| read_final(Some(epoch)))
     }
 
     /// Runs the command during `term` and returns its exit code.
-    async fn lead(&self, term: Term) -> Result<u8, Failure> {
-        let mut environment = environment(&term, &self.endpoints);
+    async fn lead(
+        &self,
+        term: &Term,
+        check: Option<&LocalCheck>,
+        progress: &Progress,
+    ) -> Result<u8, Failure> {
+        let mut environment = environment(term, &self.endpoints);
         environment.push(("TENURE_EPOCH", term.epoch().to_string()));
         warn(&format!("leading {}, epoch {}, token {}", term.name(), term.epoch(), term.token()));
 
         let running = Running::start(Job {
             command: self.command.clone(),
             environment,
-            held: Some(Held::clone(&term)),
+            held: Some(Held::clone(term)),
             options: self.stop,
         })
         .await?;
-        let stop_request =
-            async { format!("handover to {} requested", term.handover().await.to_candidate_id) };
-        running.wait(wait_for_loss(&term), stop_request).await
+
+        let loss = async {
+            tokio::select! {
+                lost = wait_for_loss(term) => lost,
+                lost = self.watch_health(term, check, progress) => lost,
+            }
+        };
+        let stop_request = async {
+            let successor = term.handover().await.to_candidate_id;
+            progress.is_handing_over.set(true);
+            format!("handover to {successor} requested")
+        };
+        running.wait_delaying_stop(loss, stop_request, async { progress.is_stopping.set(true) }).await
     }
+
+    /// Returns when the check keeps failing, except while the owner stops the command. A handover is no
+    /// exception, because nothing else would end a command that hangs in it.
+    async fn watch_health(&self, term: &Term, check: Option<&LocalCheck>, progress: &Progress) -> Lost {
+        let Some(check) = check else { return pending().await };
+        wait_for_failure(check.clone(), term, &self.value).await;
+        if progress.is_stopping.get() {
+            return pending().await;
+        }
+
+        progress.is_unhealthy.set(true);
+        Lost { reason: UNHEALTHY.to_owned(), grace: UNHEALTHY_GRACE }
+    }
+}
+
+/// Has the term end with a note for the history. During an outage, only that of a failure is kept.
+async fn resign(term: &Term, note: String, failed: bool) {
+    if failed {
+        return term.fail(note);
+    }
+    let request = ElectionResignRequest {
+        name: term.name().to_owned(),
+        token: term.token(),
+        note,
+        ..Default::default()
+    };
+    let _ = tokio::time::timeout(NOTE_TIMEOUT, term.session().client().admin().resign(request)).await;
 }
 
 async fn warn_of_missing_settling(client: Client, name: String) {

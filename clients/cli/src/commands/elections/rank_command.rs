@@ -14,6 +14,9 @@ use crate::output::{escape, warn};
 
 /// Number of bytes that are kept from the start of each output stream.
 const OUTPUT_MAX: u64 = 512;
+/// Time limit of a final reading. Like the other one, it is shorter than the library's.
+const FINAL_TIMEOUT: Duration = Duration::from_secs(55);
+const ENDED_EPOCH: &str = "TENURE_ENDED_EPOCH";
 
 pub struct RankCommand {
     script: String,
@@ -28,11 +31,13 @@ impl RankCommand {
     }
 
     /// Returns the rank, or `None` if the command fails. Reports each change between the two.
-    pub async fn read(&self) -> Option<i64> {
-        let result = match tokio::time::timeout(self.timeout, run(&self.script)).await {
+    /// `ended_epoch` makes the reading a final one.
+    pub async fn read(&self, ended_epoch: Option<i64>) -> Option<i64> {
+        let timeout = if ended_epoch.is_some() { FINAL_TIMEOUT } else { self.timeout };
+        let result = match tokio::time::timeout(timeout, run(&self.script, ended_epoch)).await {
             Ok(Ok(result)) => result,
             Ok(Err(error)) => Err(format!("cannot be run: {error}")),
-            Err(_) => Err(format!("did not finish within {:?}", self.timeout)),
+            Err(_) => Err(format!("did not finish within {timeout:?}")),
         };
 
         match (&result, self.is_failing.swap(result.is_err(), Ordering::Relaxed)) {
@@ -45,9 +50,10 @@ impl RankCommand {
 }
 
 /// Returns the number that a script prints, or what it did instead. Leaves no process behind.
-async fn run(script: &str) -> io::Result<Result<i64, String>> {
+async fn run(script: &str, ended_epoch: Option<i64>) -> io::Result<Result<i64, String>> {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", script]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.env_remove(ENDED_EPOCH).envs(ended_epoch.map(|epoch| (ENDED_EPOCH, epoch.to_string())));
     let mut child = command.process_group(0).spawn()?;
     let group = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).map(ProcessGroupGuard);
 
@@ -85,7 +91,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_number_from_a_successful_command_is_a_rank() {
-        let rank = async |script: &str| run(script).await.unwrap();
+        let rank = async |script: &str| run(script, None).await.unwrap();
         assert_eq!(rank("echo ' -42'; yes | head -c 1000000 >&2").await, Ok(-42));
         assert_eq!(rank("sleep 600 & echo 7").await, Ok(7));
 

@@ -19,6 +19,9 @@ Requests a handover from the leader. The old term ends and the new one starts in
 A leader that misses the deadline keeps its leadership, unless --force is set: it is then deposed,
 and the successor waits for the deposed leader to stop, for at most one session TTL.
 
+With a quorum, the election is vacant until the final ranks are reported. If the target's is not the
+greatest, or misses the deadline, the best candidate leads and the transfer fails.
+
 Examples:
   tenure transfer db/main --to n2
   tenure transfer db/main --to n2 --deadline 60s --force";
@@ -53,6 +56,7 @@ impl Transfer {
         // The transfer ID must be unique, so it combines the host name, the process ID and the
         // current leader's fencing token.
         let state = show::inspect_election(&client, &self.name).await?;
+        let has_quorum = state.policy.is_some_and(|policy| policy.quorum() > 0);
         let ElectionTerm { token, leader, .. } = state.term.unwrap_or_default();
         let request = TransferRequest {
             name: self.name.clone(),
@@ -76,6 +80,7 @@ impl Transfer {
                     if let Some(leader) = &leader
                         && leader.acquisition_id != 0
                         && !self.skip_delay
+                        && (self.force || !has_quorum)
                     {
                         announce_confirmation_wait(&client, leader.session_id).await;
                     }
@@ -107,6 +112,16 @@ fn abort_message(reason: Reason, to: &str, candidates: &[Candidate]) -> String {
             format!("{to} is not an eligible candidate{cause}")
         }
         Reason::Superseded => "another candidate was elected during the transfer".to_owned(),
+        Reason::TargetBehind => {
+            format!("{to} is behind: another candidate reported a greater final rank, and leads")
+        }
+        Reason::TargetSilent => {
+            format!("{to} did not report its final rank before the deadline; see `tenure why`")
+        }
+        Reason::TooFewReports => {
+            "too few candidates can report a final rank for the election's quorum; see `tenure why`"
+                .to_owned()
+        }
         Reason::Busy => "another transfer is in progress".to_owned(),
         Reason::NoLeader => "the election has no leader".to_owned(),
         Reason::None => "the transfer was aborted".to_owned(),

@@ -31,6 +31,7 @@ Without flags, prints the current policy.
 
 Examples:
   tenure policy election db/main
+  tenure policy election db/main --quorum 2
   tenure policy election db/main --settle 5s --preemption graceful
   tenure policy election db/main --required-label zone=eu-1    # for `tenure elect --label zone=eu-1`";
 
@@ -81,6 +82,10 @@ pub struct Lock {
 pub struct Election {
     /// Name of the election
     name: String,
+    /// Start a term only when N candidates have reported a final rank, and elect the greatest; with
+    /// each commit on W of M replicas, N must exceed M - W; 0 means no quorum
+    #[arg(long, value_name = "N")]
+    quorum: Option<u32>,
     /// Time for which a vacant election waits for better candidates and their final ranks
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     settle: Option<Duration>,
@@ -226,6 +231,8 @@ impl Election {
         let mut policy = admin.election_policy(request(None)).await?.policy.unwrap_or_default();
 
         let before = policy.clone();
+        let quorum = self.quorum.map(i64::from);
+        policy.quorum = quorum.or(policy.quorum);
         set_if_some(&mut policy.settle_s, self.settle.map(whole_seconds));
         set_if_some(&mut policy.lock_delay_s, self.lock_delay.map(whole_seconds));
         set_if_some(&mut policy.min_tenure_s, self.min_tenure.map(whole_seconds));
@@ -242,6 +249,11 @@ impl Election {
 
         if policy != before {
             policy = admin.election_policy(request(Some(policy))).await?.policy.unwrap_or_default();
+        }
+        if quorum.is_some_and(|quorum| quorum != policy.quorum()) {
+            return Err(Failure::failed(
+                "the quorum was not set: a member runs an earlier version without quorums for elections; upgrade all members first",
+            ));
         }
 
         output::print(self.output.format, election_fields(&policy, self.output.format))
@@ -325,6 +337,7 @@ fn election_fields(policy: &ElectionPolicy, format: Format) -> Vec<Field> {
         with_default(grace, default_grace_s, format),
         with_default(history_terms, default_history_terms, format),
         Field::new("requiredLabels", "required labels", labels.join(",")),
+        Field::new("quorum", "quorum", policy.quorum()),
     ]
 }
 

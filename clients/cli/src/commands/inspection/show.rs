@@ -4,7 +4,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use tenure_client::Client;
 use tenure_client::proto::tenure::v1::*;
-use tenure_recipes::election::ineligible_reason;
+use tenure_recipes::election::{ineligible_reason, is_starting};
 
 use super::denials::Denials;
 use super::why;
@@ -160,12 +160,14 @@ async fn describe_election(client: &Client, name: &str) -> Result<Option<(String
 
     let ineligible = state.candidates.iter().filter(|candidate| !candidate.ineligible_reason.is_empty());
     let ineligible = ineligible.map(|one| json!({ "id": one.id, "reason": one.ineligible_reason }));
+    let unreported = state.candidates.iter().filter(|candidate| candidate.report_missing);
     let json = json!({
         "vacant": state.vacant,
         "pause": state.pause().as_str_name(),
         "term": state.term.as_ref().map(|term| TERMS.object(term)),
         "candidates": state.candidates.iter().map(|candidate| candidate.id.clone()).collect::<Vec<_>>(),
         "ineligible": ineligible.collect::<Vec<_>>(),
+        "missingReports": unreported.map(|candidate| &candidate.id).collect::<Vec<_>>(),
         "handoverTo": state.handover.as_ref().map(|handover| handover.to_candidate_id.clone()),
     });
     Ok(Some((text, json)))
@@ -183,6 +185,12 @@ fn leadership_text(name: &str, state: &ElectionLeaderResponse) -> String {
             term.token
         )),
         None => text.push_str(&format!("vacant: {}", state.pause().as_str_name().to_lowercase())),
+    }
+    if !state.vacant && state.term.as_ref().is_some_and(is_starting) {
+        text.push_str(", not ready yet");
+    }
+    if !state.reports.is_empty() {
+        text.push_str(&format!("\n{}", escape(&state.reports)));
     }
     if let Some(process) = leader_process(state) {
         let role = if state.vacant { "waiting for the revoked leader, process" } else { "process" };

@@ -7,6 +7,7 @@ use tenure_client::proto::tenure::v1::election_leader_response::Pause;
 use tenure_client::proto::tenure::v1::{
     ElectionLeaderResponse, InspectLockResponse, LockHolder, LockMode, LockSummary, LockWaiter,
 };
+use tenure_recipes::election::is_starting;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -228,10 +229,13 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
             )
         }
         None => {
-            format!("The election {name} has no leader: {}.", describe_pause(state.pause()))
+            format!("The election {name} has no leader: {}.", describe_pause(state))
         }
     };
 
+    if !state.vacant && state.term.as_ref().is_some_and(is_starting) {
+        text.push_str(" The leader is not ready yet.");
+    }
     if let Some(process) = leader_process(state) {
         text.push_str(&format!(" The leader runs as process {process}."));
     }
@@ -259,20 +263,21 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
 }
 
 pub fn lacks_settling(state: &ElectionLeaderResponse) -> bool {
-    state.policy.as_ref().is_none_or(|policy| policy.settle_s == 0)
+    state.policy.as_ref().is_none_or(|policy| policy.settle_s == 0 && policy.quorum() == 0)
 }
 
 /// Returns the rest of a sentence about an election whose candidates have live ranks.
 pub fn describe_missing_settling(name: &str) -> String {
     format!(
         "has no settling period, so ranks from before the leader's end decide; run \
-         `tenure policy election {name} --settle 2s`"
+         `tenure policy election {name} --settle 2s`, or for replicas `--quorum N`"
     )
 }
 
 /// Returns the reason why a vacant election elects no candidate.
-fn describe_pause(pause: Pause) -> &'static str {
-    match pause {
+fn describe_pause(state: &ElectionLeaderResponse) -> &str {
+    match state.pause() {
+        Pause::Quorum => &state.reports,
         Pause::LockDelay => "the last leader was lost, and the lock delay has not expired",
         Pause::Revocation => {
             "the last term was revoked; the successor waits until the deposed leader has stopped, \

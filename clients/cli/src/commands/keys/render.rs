@@ -42,6 +42,7 @@ Templates use Jinja syntax and can call these functions:
   service(\"canary.web\")  those with a tag, as in DNS; also service(\"web\", tag=\"canary\")
   services()             the names of all services; services(\"team/\") selects a prefix
   leader(\"db/main\")      the value that the leader of an election publishes
+  leader_epoch(NAME)     the epoch of that leader's term
   env(\"HOME\")            an environment variable
 
 The filters `fromjson` and `tojson` parse and write JSON.

@@ -15,6 +15,7 @@ use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, ReplaceableSession, St
 use self::once::{OnceArgs, Plan};
 use crate::child::options::StopOptions;
 use crate::child::{Job, Running, environment, outer_sessions, runnable, wait_for_loss};
+use crate::connection::patience::Patience;
 use crate::connection::{Endpoints, explain_delay};
 use crate::failure::Failure;
 use crate::output::{jobs, warn};
@@ -122,7 +123,9 @@ impl AcquireArgs {
 
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = self.labels.labels(&self.command);
-        let session = open_session(&client, self.ttl, labels.clone(), name, &mut self.wait).await?;
+        let is_standby = self.wait_limit().is_none() && !once.is_job();
+        let patience = is_standby.then(|| Patience::new(self.ttl));
+        let session = open_session(&client, self.ttl, labels.clone(), name, &mut self.wait, patience).await?;
 
         let mut lock = configure(client.lock(name)).replaceable_session(&session).nested_in(outer_sessions());
         for (key, value) in labels {
@@ -149,9 +152,16 @@ impl AcquireArgs {
     /// Acquires the lock, runs the command and releases the lock.
     async fn run_locked(&self, name: &str, lock: &Lock, session: &ReplaceableSession) -> Result<u8, Failure> {
         let acquisition = async {
-            match self.wait_limit() {
-                Some(wait) => lock.acquire_within(wait).await,
-                None => lock.acquire().await.map(Some),
+            if let Some(wait) = self.wait_limit() {
+                return lock.acquire_within(wait).await;
+            }
+
+            let mut patience = Patience::new(self.ttl);
+            loop {
+                match lock.acquire().await {
+                    Ok(grant) => return Ok(Some(grant)),
+                    Err(error) => patience.keep_waiting(session, error).await?,
+                }
             }
         };
         let grant = self.wait_for(acquisition, name, session).await?;
@@ -254,12 +264,21 @@ pub async fn open_session(
     labels: BTreeMap<String, String>,
     name: &str,
     wait: &mut Option<Duration>,
+    patience: Option<Patience>,
 ) -> Result<ReplaceableSession, Failure> {
     let start = Instant::now();
+    let may_take_long = wait.is_some() || patience.is_some();
+    let open = async || ReplaceableSession::open(client, ttl, labels.clone(), *wait).await;
+    let attempts = async {
+        match patience {
+            Some(mut patience) => patience.open(open).await,
+            None => Ok(open().await?),
+        }
+    };
     let opening = async {
         tokio::select! {
-            opened = ReplaceableSession::open(client, ttl, labels, *wait) => opened.map_err(Failure::from),
-            failure = explain_delay(), if wait.is_some() => Err(failure),
+            opened = attempts => opened,
+            failure = explain_delay(), if may_take_long => Err(failure),
         }
     };
     let opened = signals::unless_signalled(opening).await.map_err(Failure::before_command)?;

@@ -37,7 +37,7 @@ const EXIT_MARKER: &str = "<tenure-exit>";
 const LOG_BURST: u32 = 5;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Health check flags of `tenure register`.
+/// Health check flags of `tenure register` and `tenure elect`.
 #[derive(Args)]
 pub struct Checks {
     /// Health check to pass before receiving traffic: a URL, http:/PATH, https:/PATH, tcp, grpc,
@@ -52,7 +52,7 @@ pub struct Checks {
     check_timeout: Option<Duration>,
     /// Number of consecutive failed checks after which the instance is critical; a policy with
     /// `--down` adds further heartbeats [default: 3]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "check", conflicts_with = "remote")]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "check")]
     check_failures: Option<u32>,
     #[command(flatten)]
     request: RequestFlags,
@@ -181,6 +181,11 @@ impl Checks {
         Ok(Some(LocalCheck { check, host, port, times }))
     }
 
+    /// Returns whether the check connects to a port that it does not name.
+    pub fn needs_port(&self) -> bool {
+        matches!(&self.check, Some(Check::Probe(probe)) if probe.port == 0 && probe.server_name.is_empty())
+    }
+
     /// Returns the check for the members to run, if there is one. The parts of a URL that equal
     /// `host` and `port` are left out, so that the check fits the service's other instances too.
     pub fn remote(&self, host: &str, port: u16) -> Result<Option<HealthCheck>, String> {
@@ -209,7 +214,7 @@ pub struct LocalCheck {
     check: Check,
     host: String,
     port: u16,
-    times: CheckTimes,
+    pub times: CheckTimes,
 }
 
 impl LocalCheck {
@@ -218,16 +223,13 @@ impl LocalCheck {
         // `run` applies the timeout itself, so that a timeout is logged like any other failure.
         let times =
             CheckTimes { timeout: self.times.timeout.saturating_add(Duration::from_secs(1)), ..self.times };
-        let logged = Mutex::new(LoggedVerdict { verdict: Verdict::PASSING, at: Instant::now(), count: 0 });
-        let check = Arc::new(LoggedCheck {
-            check: self,
-            name,
-            endpoints,
-            logged,
-            is_passing: AtomicBool::new(false),
-        });
-
+        let check = self.logged(name, endpoints);
         instance.check(times, move || check.clone().run())
+    }
+
+    pub fn logged(self, name: String, endpoints: Vec<Endpoint>) -> Arc<LoggedCheck> {
+        let logged = Mutex::new(LoggedVerdict { verdict: Verdict::PASSING, at: Instant::now(), count: 0 });
+        Arc::new(LoggedCheck { check: self, name, endpoints, logged, is_passing: AtomicBool::new(false) })
     }
 
     pub async fn run(&self) -> Verdict {
@@ -246,7 +248,7 @@ impl LocalCheck {
 }
 
 /// A local check that remembers its verdict, so that only changes are logged.
-struct LoggedCheck {
+pub struct LoggedCheck {
     check: LocalCheck,
     /// The instance's name in log lines.
     name: String,
@@ -277,7 +279,7 @@ impl LoggedVerdict {
 
 impl LoggedCheck {
     /// Runs the check once, and logs the verdict if it differs from the previous one.
-    async fn run(self: Arc<Self>) -> CheckResult {
+    pub async fn run(self: Arc<Self>) -> CheckResult {
         let verdict = self.check.run().await;
 
         let passes = verdict.health == Health::Passing;

@@ -176,7 +176,7 @@ impl Register {
         if !self.no_wait {
             tokio::select! {
                 biased;
-                result = children.reap_during(keeper.register()) => result.map_err(Failure::before_command)?,
+                result = children.reap_during(keeper.register_patiently()) => result.map_err(Failure::before_command)?,
                 signal = signals.next_unmerged() => {
                     let signal = signals::name(signal);
                     return Err(Failure::not_acquired(format!("received {signal} before the registration")));

@@ -79,7 +79,12 @@ fn environment(lookup: Lookup) -> Environment<'static> {
     };
     add_function("key", |key| Dependency::Key(raw_text::to_bytes(&key)));
     add_function("keys", |prefix| Dependency::Keys(raw_text::to_bytes(&prefix)));
-    add_function("leader", Dependency::Leader);
+    for (function, field) in [("leader", "value"), ("leader_epoch", "epoch")] {
+        let read = read.clone();
+        environment.add_function(function, move |name: String| {
+            read(Dependency::Leader(name)).map(|leader| leader.get_attr(field).unwrap_or_default())
+        });
+    }
 
     let read_service = read.clone();
     environment.add_function("service", move |name: String, arguments: Rest<ValueOrKwargs>| {

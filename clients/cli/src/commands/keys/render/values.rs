@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tenure_client::Client;
 use tenure_client::proto::etcdserverpb::ResponseHeader;
 use tenure_client::proto::tenure::v1::{ElectionLeaderRequest, Instance};
+use tenure_recipes::election::is_starting;
 use tenure_recipes::registry::{has_tag, traffic_shares};
 
 use super::raw_text;
@@ -30,6 +31,7 @@ pub enum Dependency {
     },
     /// The names of all services with a prefix.
     Services(String),
+    /// The `value` and the `epoch` of an election's leader, which must come from one reading.
     Leader(String),
 }
 
@@ -129,8 +131,8 @@ impl Values {
             Dependency::Leader(name) => {
                 let request = ElectionLeaderRequest { name: name.clone(), detail: false };
                 let response = self.client.admin().election(request).await?;
-                let term = response.term.filter(|_| !response.vacant);
-                let value = term.map_or(Value::UNDEFINED, |term| elections::leader_value(&term).into());
+                let term = response.term.filter(|term| !response.vacant && !is_starting(term));
+                let value = term.map_or(Value::UNDEFINED, |term| minijinja::context! { value => elections::leader_value(&term), epoch => term.epoch });
                 Ok((value, revision_of(response.header)))
             }
         }

@@ -55,7 +55,7 @@ pub struct Description {
     #[command(flatten)]
     checks: Checks,
     /// Register an external instance that the members health-check, without running a command
-    #[arg(long, requires = "host")]
+    #[arg(long, requires = "host", conflicts_with = "check_failures")]
     remote: bool,
 }
 

@@ -12,11 +12,14 @@ use super::address::Address;
 use super::description::{Name, Planned};
 use super::instances::Instances;
 use super::{address, file, remote};
+use crate::connection::patience::Patience;
 use crate::failure::Failure;
 use crate::output::warn;
 
 /// Average pause between two attempts.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Stands in for the TTL of a service's policy, which cannot be read during an outage.
+const DEFAULT_TTL: Duration = Duration::from_secs(15);
 
 pub struct Keeper<'a> {
     client: Client,
@@ -94,11 +97,25 @@ impl<'a> Keeper<'a> {
     /// Registers the instances in order, up to the first failure.
     pub async fn register(&mut self) -> Result<(), Failure> {
         self.apply_remote().await?;
-        for plan in std::mem::take(&mut self.due_local) {
+        while let Some(plan) = self.due_local.first().cloned() {
             self.apply_local(&plan).await?;
+            self.due_local.remove(0);
         }
         self.is_settled = true;
         Ok(())
+    }
+
+    /// Registers the instances, and outlasts an outage of up to the first one's TTL.
+    pub async fn register_patiently(&mut self) -> Result<(), Failure> {
+        let ttl_s = self.due_local.first().map(|plan| plan.registration.ttl_s).filter(|ttl_s| *ttl_s > 0);
+        let mut patience =
+            Patience::new(ttl_s.map_or(DEFAULT_TTL, |ttl_s| Duration::from_secs(ttl_s.unsigned_abs())));
+        loop {
+            match self.register().await {
+                Err(failure) if failure.is_temporary() => patience.pause(failure).await?,
+                result => return result,
+            }
+        }
     }
 
     /// Retries until all instances are registered.

@@ -1,0 +1,92 @@
+//! Decides how long a command without a wait limit keeps trying. A service manager gives up on a
+//! process that keeps exiting at once, so that nothing would run after an outage.
+
+use std::time::{Duration, Instant};
+
+use tenure_client::{Error, ReplaceableSession};
+
+use crate::failure::Failure;
+use crate::output::warn;
+
+/// Average pause during an outage.
+const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
+/// Average pause after a refusal, which the server may have to audit or delay.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
+
+pub struct Patience {
+    /// `None` keeps trying for ever.
+    limit: Option<Duration>,
+    started: Instant,
+    /// A candidate also outlasts the refusals that an operator can repair.
+    is_candidate: bool,
+    /// The refusal that was printed last. The inner `None` stands for an outage, whose message varies.
+    reported: Option<Option<String>>,
+}
+
+impl Patience {
+    /// Tries for `ttl`, so that wrong endpoints are still reported, and without a limit once a session
+    /// has been opened.
+    pub fn new(ttl: Duration) -> Patience {
+        Patience { limit: Some(ttl), started: Instant::now(), is_candidate: false, reported: None }
+    }
+
+    pub fn of_candidate(ttl: Duration) -> Patience {
+        Patience { is_candidate: true, ..Patience::new(ttl) }
+    }
+
+    /// Repeats the opening of the first session.
+    pub async fn open<T>(&mut self, open: impl AsyncFn() -> Result<T, Error>) -> Result<T, Failure> {
+        loop {
+            let error = match open().await {
+                Err(error) if self.outlasts(&error) => error,
+                result => return Ok(result?),
+            };
+
+            // After a refused login, only a new process can have another password.
+            let is_admitted =
+                |code| matches!(code, tonic::Code::ResourceExhausted | tonic::Code::PermissionDenied);
+            if self.is_candidate && matches!(error, Error::Refused { code, .. } if is_admitted(code)) {
+                self.limit = None;
+            }
+            self.pause(error.into()).await?;
+        }
+    }
+
+    /// Pauses before the next wait in `session`, or returns `error` if waiting again cannot help.
+    pub async fn keep_waiting(&mut self, session: &ReplaceableSession, error: Error) -> Result<(), Error> {
+        let has_lapsed = matches!(error, Error::Lost(_));
+        if session.check().is_err() || !(has_lapsed || self.outlasts(&error)) {
+            return Err(error);
+        }
+
+        self.limit = None;
+        self.pause(error.clone().into()).await.map_err(|_| error)
+    }
+
+    /// Prints a new cause and pauses, or returns `failure` once the limit has passed.
+    pub async fn pause(&mut self, failure: Failure) -> Result<(), Failure> {
+        if self.limit.is_some_and(|limit| self.started.elapsed() >= limit) {
+            return Err(failure);
+        }
+
+        let refusal = (!failure.had_no_response()).then(|| failure.message());
+        let pause = if refusal.is_some() { REFUSAL_PAUSE } else { OUTAGE_PAUSE };
+        if self.reported.as_ref() != Some(&refusal) {
+            let limit = self.limit.map(|limit| format!(" for {limit:?}")).unwrap_or_default();
+            warn(&format!("retrying{limit}: {}", failure.message()));
+            self.reported = Some(refusal);
+        }
+
+        // The jitter spreads out machines that have started together.
+        tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
+        Ok(())
+    }
+
+    fn outlasts(&self, error: &Error) -> bool {
+        if self.is_candidate {
+            return error.is_temporary() || error.is_unauthorized();
+        }
+        // The limit of a lock's queue exists to turn callers away.
+        error.is_temporary() && error.reason() != "QUEUE_FULL"
+    }
+}

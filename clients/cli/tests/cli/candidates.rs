@@ -1,0 +1,110 @@
+//! Tests that candidates and standbys keep waiting, and that a leader gives up if its work fails.
+
+use std::fs;
+use std::process::Command;
+
+use rustix::process::Signal;
+use tempfile::NamedTempFile;
+
+use crate::elections::{election, wait_for_leader};
+use crate::fixture::running::{Running, until};
+use crate::fixture::single::Single;
+
+/// Starts `tenure` with the words of `line`, and returns it with its log.
+fn start(member: &Single, line: &str) -> (Running, NamedTempFile) {
+    let log = NamedTempFile::new().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+    command.env("TENURE_ENDPOINTS", member.address()).args(shell_words::split(line).unwrap());
+    (Running::spawn(command.stderr(log.reopen().unwrap())), log)
+}
+
+fn wait_for_line(log: &NamedTempFile, text: &str) {
+    until(text, || fs::read_to_string(log).unwrap().contains(text));
+}
+
+#[test]
+fn commands_that_start_during_an_outage_run_after_it() {
+    let mut member = Single::start(&[]);
+    member.server.stop();
+    let started = ["elect db", "lock db", "register db --port 1"]
+        .map(|line| start(&member, &format!("{line} --ttl 5m -- true")));
+    started.iter().for_each(|(_, log)| wait_for_line(log, "retrying for 300s"));
+
+    member.server.restart();
+    assert_eq!(started.map(|(running, _)| running.wait_exit_code()), [0; 3]);
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn standbys_outlast_their_sessions() {
+    let mut member = Single::start(&[]);
+    let holders = ["elect", "lock"].map(|verb| {
+        start(&member, &format!("{verb} db --ttl 5m -- sh -c 'echo works >&2; exec sleep 1000'"))
+    });
+    holders.iter().for_each(|(_, log)| wait_for_line(log, "works"));
+    let standbys = ["elect", "lock"].map(|verb| start(&member, &format!("{verb} db --ttl 5s -- true")));
+    until("both wait", || {
+        ["Waiting candidates: 1", "Next is"].iter().all(|text| member.ok("why db").contains(text))
+    });
+
+    member.server.stop();
+    standbys.iter().for_each(|(_, log)| wait_for_line(log, "retrying: lost"));
+    member.server.restart();
+    holders.iter().for_each(|(holder, _)| holder.signal(Signal::TERM));
+    assert_eq!(standbys.map(|(running, _)| running.wait_exit_code()), [0; 2]);
+}
+
+#[test]
+fn check_publishes_the_value_and_ends_the_term_of_a_hung_leader() {
+    let member = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+    let health = home.path().join("health");
+    let template = home.path().join("template");
+    fs::write(&template, "{{ leader('db') | default('none') }} {{ leader_epoch('db') | default(0) }}")
+        .unwrap();
+    let render = || member.ok(&format!("render --dry-run {0}={0}.out", template.display()));
+
+    // More failures than the limit are no failure before the first pass.
+    let check =
+        format!("--check 'exec:echo >> {0}.runs; test -e {0} || exit 2' --every 50ms", health.display());
+    let (leader, _log) = start(
+        &member,
+        &format!(
+            "elect db --id a --value here {check} --stop-timeout 100ms -- sh -c 'kill -STOP $$; sleep 1000'"
+        ),
+    );
+    until("five checks have failed", || {
+        fs::read(health.with_extension("runs")).is_ok_and(|runs| runs.len() > 5)
+    });
+    assert!(member.ok("why db").contains("The leader is not ready yet"));
+    assert!(render().contains("none 0"));
+
+    fs::write(&health, "").unwrap();
+    until("the value is published", || render().contains("here 1"));
+
+    fs::remove_file(&health).unwrap();
+    assert_eq!(leader.wait_exit_code(), 76);
+    let term = &election(&member)["term"];
+    assert!(term["failed"] == true && term["note"] == "the health check keeps failing", "{term}");
+}
+
+#[test]
+fn check_without_an_address_is_refused() {
+    let (code, stderr) = crate::fixture::run_err(&["elect", "db", "--check", "tcp", "--", "true"]);
+    assert!(code == 2 && stderr.contains("--check needs an address"), "{code}: {stderr}");
+}
+
+#[test]
+fn exit_code_is_a_failure_unless_the_command_was_asked_to_stop() {
+    let member = Single::start(&[]);
+    assert_eq!(member.err("elect db -- false").0, 1);
+    assert_eq!(election(&member)["term"]["failed"], true);
+
+    let script = r#"trap "exit 1" TERM; echo works >&2; while :; do sleep 0.1; done"#;
+    let (leader, log) = start(&member, &format!("elect db --id a -- sh -c '{script}'"));
+    wait_for_leader(&member, "a");
+    wait_for_line(&log, "works");
+    leader.signal(Signal::TERM);
+    assert_eq!(leader.wait_exit_code(), 1);
+    assert_eq!(election(&member)["term"]["failed"], false);
+}
