@@ -13,6 +13,7 @@ mod operator;
 mod process;
 mod record;
 mod replacement;
+mod replicas;
 mod work;
 
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::journal::Journal;
 use crate::member::{CrashKind, Member};
 use crate::network::Network;
 use context::Context;
-pub use elections::ELECTIONS;
+pub use elections::{ELECTIONS, Election, Role};
 use faults::Faults;
 pub use inspection::Inspection;
 pub use instances::{SERVICES, instance_id};

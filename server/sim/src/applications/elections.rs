@@ -8,22 +8,51 @@ use tenure_client::{Candidate, Error, Term};
 use super::APPLICATIONS;
 use super::context::Context;
 use super::instances::instance_id;
+use super::replicas;
 use super::work::Work;
 
 pub struct Election {
     pub name: &'static str,
     /// Indexes of the hosts.
     pub candidates: Range<usize>,
-    pub has_live_ranks: bool,
+    pub role: Role,
 }
 
-pub static ELECTIONS: [Election; 3] = [
-    Election { name: "scheduler", candidates: 0..APPLICATIONS, has_live_ranks: false },
-    Election { name: "database", candidates: 2..5, has_live_ranks: true },
-    Election { name: "singleton", candidates: 0..1, has_live_ranks: false },
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    Plain,
+    /// The candidates have random live ranks.
+    Ranked,
+    /// The candidates are replicas that commit on a majority.
+    Replicated,
+    /// Every leader's work fails, also after the faults.
+    Broken,
+}
+
+/// The operator transfers only the first four.
+pub static ELECTIONS: [Election; 6] = [
+    Election { name: "scheduler", candidates: 0..APPLICATIONS, role: Role::Plain },
+    Election { name: "database", candidates: 2..5, role: Role::Ranked },
+    Election { name: "three-replicas", candidates: 0..3, role: Role::Replicated },
+    Election { name: "five-replicas", candidates: 1..6, role: Role::Replicated },
+    Election { name: "singleton", candidates: 0..1, role: Role::Plain },
+    Election { name: "broken", candidates: 4..6, role: Role::Broken },
 ];
 
+impl Election {
+    pub fn quorum(&self) -> Option<usize> {
+        (self.role == Role::Replicated).then(|| self.candidates.len() / 2 + 1)
+    }
+}
+
 pub async fn run(context: Context, election: &'static Election) {
+    if election.role == Role::Replicated {
+        while !context.record().has_policies {
+            context.pause(50).await;
+        }
+        tokio::spawn(replicas::replicate(context.clone(), election));
+    }
+
     loop {
         let result = campaign(&context, election).await;
         context.expect("a campaign", result);
@@ -31,25 +60,27 @@ pub async fn run(context: Context, election: &'static Election) {
     }
 }
 
-async fn campaign(context: &Context, election: &Election) -> Result<(), Error> {
+async fn campaign(context: &Context, election: &'static Election) -> Result<(), Error> {
     let candidate = configure(context, election).await?;
     let work = Work { is_stubborn: context.one_in(2), ..Work::new(context) };
 
     if context.one_in(5) && !context.is_calm() {
-        candidate.run_within(context.up_to(2_000), |term| lead(context, term, work)).await.map(drop)
+        candidate.run_within(context.up_to(2_000), |term| lead(context, election, term, work)).await.map(drop)
     } else {
-        candidate.run(|term| lead(context, term, work)).await
+        candidate.run(|term| lead(context, election, term, work)).await
     }
 }
 
-async fn configure(context: &Context, election: &Election) -> Result<Candidate, Error> {
+async fn configure(context: &Context, election: &'static Election) -> Result<Candidate, Error> {
     let candidate = context.client.election(election.name).candidate(instance_id(context.index));
     let candidate =
         candidate.ttl(context.ttl()).priority(context.below(2) as i32).rank(context.below(3) as i64);
     let candidate =
         if context.one_in(2) { candidate } else { candidate.session(&context.shared_session().await?) };
-    if !election.has_live_ranks {
-        return Ok(candidate);
+    match election.role {
+        Role::Plain | Role::Broken => return Ok(candidate),
+        Role::Replicated => return Ok(replicas::with_ranks(candidate, context, election)),
+        Role::Ranked => {}
     }
 
     let context = context.clone();
@@ -60,11 +91,19 @@ async fn configure(context: &Context, election: &Election) -> Result<Candidate, 
 }
 
 /// Leads until a random time before the faults end, or until a handover that it does not ignore.
-async fn lead(context: &Context, term: Term, work: Work) {
+async fn lead(context: &Context, election: &'static Election, term: Term, work: Work) {
+    if election.role == Role::Replicated {
+        replicas::promote(context, election, term.epoch());
+    }
+
+    let is_broken = election.role == Role::Broken;
     let tires = async {
-        context.pause(2_500).await;
-        if context.is_calm() {
+        context.pause(if is_broken { 1_000 } else { 2_500 }).await;
+        if context.is_calm() && !is_broken {
             std::future::pending().await
+        }
+        if is_broken || context.one_in(4) {
+            term.fail("the work failed");
         }
     };
     let hands_over = !context.one_in(3);

@@ -15,7 +15,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::context::Context;
-use super::elections::ELECTIONS;
+use super::elections::{ELECTIONS, Role};
 use super::instances::{SERVICES, instance_id};
 use super::jobs::JOBS;
 use super::locks::LOCKS;
@@ -27,6 +27,7 @@ pub async fn run(context: Context) {
     while set_policies(&context).await.is_err() {
         context.pause(200).await;
     }
+    context.record().has_policies = true;
 
     while !context.is_calm() {
         if let Ok(result) = tokio::time::timeout(PATIENCE, intervene(&context)).await {
@@ -44,7 +45,8 @@ async fn set_policies(context: &Context) -> Result<(), Error> {
     for election in &ELECTIONS {
         let preemption = if context.one_in(3) { Preemption::Graceful } else { Preemption::Never };
         let policy = ElectionPolicy {
-            settle_s: election.has_live_ranks.into(),
+            settle_s: (election.role == Role::Ranked).into(),
+            quorum: election.quorum().map(|quorum| quorum as i64),
             lock_delay_s: context.below(2) as i64,
             preemption: preemption.into(),
             min_tenure_s: context.below(2) as i64,
@@ -110,7 +112,7 @@ async fn depose(context: &Context, skip_delay: bool) -> Result<(), Error> {
 
 /// Starts a switchover, and does not wait for its outcome.
 async fn transfer(context: &Context) -> Result<(), Error> {
-    let name = ELECTIONS[context.below(2) as usize].name;
+    let name = ELECTIONS[context.below(4) as usize].name;
     let candidates = context.client.election(name).leader().await?.candidates;
     let Some(target) = context.choose(&candidates) else { return Ok(()) };
 

@@ -5,12 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::inspection::Inspection;
+use super::replicas::Replicas;
 use crate::journal::Moment;
 
 #[derive(Default)]
 pub struct Record {
     /// Set once the faults have ended.
     pub is_calm: bool,
+    /// The operator has set the policies.
+    pub has_policies: bool,
+    /// The data behind each election with a quorum, which outlasts the processes.
+    pub replicas: BTreeMap<&'static str, Replicas>,
     /// The pid of each host's running process, by the host's index.
     pub live: BTreeMap<usize, u32>,
     /// Ordered by their first action.

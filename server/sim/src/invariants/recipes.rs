@@ -5,6 +5,7 @@
 //! be reached once the faults have ended.
 
 mod best_candidate;
+mod commits;
 mod event_history;
 mod exclusion;
 mod guards;
@@ -24,6 +25,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(guards::Guards::default()),
         Box::new(queue_order::QueueOrder::default()),
         Box::new(best_candidate::BestCandidate::default()),
+        Box::new(commits::Commits),
         Box::new(slots::Slots::default()),
         Box::new(event_history::EventHistory),
         Box::new(NoRefusals),

@@ -1,5 +1,5 @@
 //! A term goes to the eligible candidate with the greatest priority, then rank, then age, unless a
-//! switchover names another eligible one.
+//! switchover names another eligible one. `commits` judges the elections with a quorum.
 
 use std::cmp::Reverse;
 
@@ -8,6 +8,7 @@ use tenure_proto::tenure::v1::{Candidate, Handover};
 
 use super::replay::{Change, INTERNAL, Replay, decode, segments};
 use super::{CheckContext, Invariant};
+use crate::applications::ELECTIONS;
 
 #[derive(Default)]
 pub struct BestCandidate {
@@ -35,6 +36,10 @@ fn check_terms(change: &Change<'_>) -> Result<(), String> {
         let winner = change.before.get(&candidacy).unwrap_or(leader_kv);
         if decode::<Candidate>(winner).ineligible {
             return Err(format!("the ineligible {leader:?} was elected"));
+        }
+
+        if ELECTIONS.iter().any(|election| election.name == name && election.quorum().is_some()) {
+            continue;
         }
 
         let handover =

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::progress::Situation;
-use crate::applications::{APPLICATIONS, ELECTIONS, JOBS, LastRun, SERVICES, instance_id};
+use crate::applications::{APPLICATIONS, ELECTIONS, JOBS, LastRun, Role, SERVICES, instance_id};
 
 /// Number of failures from which a subject may be called unstable.
 const REPEATED: usize = 3;
@@ -12,21 +12,25 @@ const REPEATED: usize = 3;
 /// Pairs of code and name.
 type Problems = BTreeSet<(String, String)>;
 
-/// `failures` has the number of failures of each service's instances.
+/// `failures` has the number of failures of each service's instances, and of each election's leaders.
 pub fn check(situation: &Situation<'_>, failures: &BTreeMap<String, usize>) -> Result<(), String> {
     let mut expected = of_jobs(situation)?;
     expected.extend(of_services(situation));
 
     let vacant =
-        ELECTIONS.iter().filter(|election| !election.candidates.clone().any(|host| situation.is_live(host)));
+        ELECTIONS.iter().filter(|election| !situation.has_leader(election) && !situation.can_elect(election));
     expected.extend(vacant.map(|election| problem("election-vacant", election.name)));
+    let broken = ELECTIONS.iter().filter(|election| election.role == Role::Broken);
+    expected.extend(broken.map(|election| problem("election-unstable", election.name)));
     let down = (0..situation.members.len()).filter(|member| !situation.members[*member]);
     expected.extend(down.map(|member| problem("member-unreachable", &format!("m{}", member + 1))));
 
-    // These two describe the past. A member sees only the outages that one of its samples meets.
+    // These describe the past. A member sees only the outages that one of its samples meets.
     let is_history = |(code, name): &(String, String)| match code.as_str() {
         "member-unstable" => true,
-        "service-unstable" => failures.get(name).is_some_and(|count| *count >= REPEATED),
+        "service-unstable" | "election-unstable" => {
+            failures.get(name).is_some_and(|count| *count >= REPEATED)
+        }
         _ => false,
     };
 
@@ -34,7 +38,7 @@ pub fn check(situation: &Situation<'_>, failures: &BTreeMap<String, usize>) -> R
         let response = &inspection.problems;
         let mut listed: Problems =
             response.problems.iter().map(|found| problem(&found.code, &found.name)).collect();
-        listed.retain(|found| !is_history(found));
+        listed.retain(|found| expected.contains(found) || !is_history(found));
         if listed != expected {
             return Err(format!("member {member} lists {listed:?}, not {expected:?}"));
         }

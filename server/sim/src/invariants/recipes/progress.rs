@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::history_entry::State;
-use tenure_proto::tenure::v1::{Health, InstanceRecord, Session};
+use tenure_proto::tenure::v1::{ElectionTerm, Health, InstanceRecord, Session};
 
 use super::event_history::instance_state;
 use super::problems;
 use super::replay::{Change, INTERNAL, Replay, below, decode, segments};
-use crate::applications::{ELECTIONS, Inspection, Record, SERVICES, instance_id};
+use crate::applications::{ELECTIONS, Election, Inspection, Record, Role, SERVICES, instance_id};
 use crate::history::History;
 use crate::journal::Moment;
 
@@ -33,7 +34,8 @@ pub struct Progress {
     replay: Replay,
     /// The pid that opened each session, by the session's segment of a key.
     owners: BTreeMap<String, u32>,
-    /// Number of times that an instance of each service has failed or was restarted.
+    /// Number of times that an instance of each service has failed or was restarted, and of each
+    /// election's failed terms.
     failures: BTreeMap<String, usize>,
 }
 
@@ -108,6 +110,16 @@ impl Situation<'_> {
         self.record.drained.as_ref().is_some_and(|drained| drained.contains(&(service, host)))
     }
 
+    pub(super) fn has_leader(&self, election: &Election) -> bool {
+        let mut terms = self.record.holdings.iter().rev().filter(|holding| holding.name == election.name);
+        terms.any(|term| self.record.is_live(term.pid) && term.last_action.ms + ACTIVE_MS > self.now_ms)
+    }
+
+    pub(super) fn can_elect(&self, election: &Election) -> bool {
+        election.candidates.clone().filter(|host| self.is_live(*host)).count()
+            >= election.quorum().unwrap_or(1)
+    }
+
     pub(super) fn is_live(&self, host: usize) -> bool {
         self.record.live.contains_key(&host)
     }
@@ -126,6 +138,12 @@ fn count_failures(change: &Change<'_>, failures: &mut BTreeMap<String, usize>) {
     let incarnation = |kv| decode::<InstanceRecord>(kv).registration.map(|own| own.incarnation);
 
     for (key, kv) in &change.puts {
+        if let ["election", name, "term", "past", _] = segments(key)[..] {
+            let term: ElectionTerm = decode(kv);
+            *failures.entry(name.to_owned()).or_default() +=
+                usize::from(term.failed || term.end() == End::SessionExpired);
+        }
+
         let (["registry", service, "instance", _], Some(before)) =
             (&segments(key)[..], change.before.get(key))
         else {
@@ -150,17 +168,11 @@ fn check_waiters(record: &Record) -> Result<(), String> {
 }
 
 fn check_leaders(situation: &Situation<'_>) -> Result<(), String> {
-    let record = situation.record;
-    for election in &ELECTIONS {
-        let mut terms = record.holdings.iter().rev().filter(|holding| holding.name == election.name);
-        let has_leader =
-            terms.any(|term| record.is_live(term.pid) && term.last_action.ms + ACTIVE_MS > situation.now_ms);
-
-        if !has_leader && election.candidates.clone().any(|host| situation.is_live(host)) {
-            return Err(format!("no candidate leads {}", election.name));
-        }
+    let mut working = ELECTIONS.iter().filter(|election| election.role != Role::Broken);
+    match working.find(|election| !situation.has_leader(election) && situation.can_elect(election)) {
+        Some(election) => Err(format!("no candidate leads {}", election.name)),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 fn check_routable(situation: &Situation<'_>) -> Result<(), String> {

@@ -1,0 +1,121 @@
+//! A database whose replicas commit on a majority, and rely on the election's quorum alone. A former
+//! primary keeps writing, and the others keep following it, until their final readings.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+
+use tenure_client::Candidate;
+
+use super::context::Context;
+use super::elections::Election;
+
+/// The epoch in which each entry was written.
+type Log = Vec<i64>;
+
+#[derive(Default)]
+pub struct Replicas {
+    /// By host.
+    replicas: BTreeMap<usize, Replica>,
+    /// By epoch.
+    primaries: BTreeMap<i64, Primary>,
+}
+
+#[derive(Default)]
+struct Replica {
+    log: Log,
+    /// It follows no term up to this one.
+    ended_epoch: i64,
+}
+
+struct Primary {
+    host: usize,
+    log: Log,
+    /// The hosts that have stored the log up to each length.
+    copies: BTreeMap<usize, BTreeSet<usize>>,
+    /// Length of the acknowledged part.
+    committed: usize,
+}
+
+impl Replicas {
+    /// Checks that each primary has what earlier ones have acknowledged, even after its election.
+    pub fn check(&self) -> Result<(), String> {
+        let mut committed: &[i64] = &[];
+        for (epoch, Primary { host, log, committed: length, .. }) in &self.primaries {
+            if !log.starts_with(committed) {
+                return Err(format!(
+                    "host {host} leads epoch {epoch} with {log:?}, which lacks {committed:?}"
+                ));
+            }
+            committed = &log[..committed.len().max(*length)];
+        }
+        Ok(())
+    }
+
+    /// Lets a primary write an entry, or a standby copy the log of the latest primary.
+    fn step(&mut self, host: usize, quorum: usize) {
+        let replica = self.replicas.entry(host).or_default();
+        let own_epoch = replica.log.last().copied().filter(|epoch| *epoch > replica.ended_epoch);
+        let Some(epoch) = own_epoch.or_else(|| self.primaries.keys().last().copied()) else { return };
+        let Some(primary) = self.primaries.get_mut(&epoch).filter(|_| epoch > replica.ended_epoch) else {
+            return;
+        };
+
+        if primary.host == host {
+            primary.log.push(epoch);
+        }
+        replica.log.clone_from(&primary.log);
+
+        let copies = primary.copies.entry(primary.log.len()).or_default();
+        copies.extend([primary.host, host]);
+        if copies.len() >= quorum {
+            primary.committed = primary.log.len();
+        }
+    }
+
+    /// Stops following the terms up to `ended_epoch`, and returns the position. A later epoch outranks
+    /// any length.
+    fn rank(&mut self, host: usize, ended_epoch: i64) -> i64 {
+        let replica = self.replicas.entry(host).or_default();
+        replica.ended_epoch = replica.ended_epoch.max(ended_epoch);
+        replica.log.last().map_or(0, |epoch| (epoch << 32) + replica.log.len() as i64)
+    }
+}
+
+pub fn with_ranks(candidate: Candidate, context: &Context, election: &'static Election) -> Candidate {
+    let context = context.clone();
+    let read = move |ended_epoch: i64| {
+        let context = context.clone();
+        async move {
+            context.pause(150).await;
+            let rank =
+                context.record().replicas.entry(election.name).or_default().rank(context.index, ended_epoch);
+            context.pause(150).await;
+            Ok::<_, Infallible>(Some(rank))
+        }
+    };
+    candidate.final_rank_with(read.clone()).rank_with(move || read(0))
+}
+
+/// Makes this host the primary of `epoch`, which starts with an entry of its own.
+pub fn promote(context: &Context, election: &Election, epoch: i64) {
+    let mut record = context.record();
+    let replicas = record.replicas.entry(election.name).or_default();
+    let replica = replicas.replicas.entry(context.index).or_default();
+    if epoch <= replica.ended_epoch || replica.log.last() > Some(&epoch) {
+        return;
+    }
+
+    replica.log.push(epoch);
+    let primary =
+        Primary { host: context.index, log: replica.log.clone(), copies: BTreeMap::new(), committed: 0 };
+    replicas.primaries.insert(epoch, primary);
+}
+
+/// Writes or copies at random times, so that the replicas lag by different amounts.
+pub async fn replicate(context: Context, election: &Election) {
+    let quorum = election.quorum().expect("replicas have a quorum");
+    while !context.is_calm() {
+        context.pause(if context.one_in(4) { 2_000 } else { 200 }).await;
+        context.record().replicas.entry(election.name).or_default().step(context.index, quorum);
+    }
+}
