@@ -29,6 +29,8 @@ STAGED_ELSEWHERE = {
     "stale-peer-urls",
     "unreclaimed-space",
 }
+#: The feature level of the earlier release, which cannot return once the cluster has passed it.
+EARLIER_LEVEL = 7
 HOSTS = [f"host-{number}" for number in range(5)]
 SERVICES = [f"app-{number}" for number in range(20)]
 
@@ -177,6 +179,18 @@ def services_and_elections(stage: Stage) -> None:
     stage.tenure("doctor --strict")
 
 
+def failing_leaders(stage: Stage) -> None:
+    """A crash loop stays a problem while a candidate leads."""
+    for _ in range(3):
+        stage.tenure("elect looping -- false", 1)
+    session = stage.open_session()
+    stage.call("/v1/elections/stand", name="looping", candidate_id="a", session_id=session)
+    stage.expect("election-unstable looping")
+
+    stage.call("/v1/sessions/close", session=session)
+    stage.expect()
+
+
 def passing_time(stage: Stage) -> None:
     sessions = [stage.open_session(), stage.open_session()]
     for session in sessions:
@@ -267,6 +281,10 @@ def broken_link(stage: Stage) -> None:
 
 
 def rollback_and_upgrade(stage: Stage, earlier: Path) -> None:
+    # Version 0.4.0 would take the standby for a problem.
+    stage.call("/v3/lease/revoke", ID=harmless_events(stage)["standby"])
+    for name in ("a", "b", "c"):
+        stage.register("trio", name)
     stage.register("trio", "c", health="CRITICAL")
     stage.stop("trio", "c")
     stage.restart_member(2, earlier)
@@ -288,23 +306,26 @@ def rollback_and_upgrade(stage: Stage, earlier: Path) -> None:
 
 
 def main() -> None:
+    # `tenure doctor` fails while the level is held, so the rollback has a cluster of its own.
+    with contextlib.ExitStack() as cleanup:
+        home = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        held = Stage(Path(sys.argv[1]).resolve(), home, cleanup, max_feature_level=EARLIER_LEVEL)
+        rollback_and_upgrade(held, Path(sys.argv[2]))
+
     with contextlib.ExitStack() as cleanup:
         home = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
         stage = Stage(Path(sys.argv[1]).resolve(), home, cleanup)
         sessions = harmless_events(stage)
         failing_instances(stage, sessions)
         services_and_elections(stage)
+        failing_leaders(stage)
         passing_time(stage)
         broken_link(stage)
-
-        # Version 0.4.0 would take the standby for a problem.
-        stage.call("/v3/lease/revoke", ID=sessions["standby"])
-        rollback_and_upgrade(stage, Path(sys.argv[2]))
         stage.advance_to(145)
         failing_members(stage)
 
         codes = set(re.findall(r'tenure_problems\{code="(.*?)"', fetch(stage.members.ports[0], "/metrics")))
-        assert codes == stage.seen | STAGED_ELSEWHERE, f"not staged: {codes - stage.seen}"
+        assert codes == stage.seen | held.seen | STAGED_ELSEWHERE, f"not staged: {codes - stage.seen}"
         manual = (ROOT / "docs/monitoring.md").read_text()
         assert all(f"`{code}`" in manual for code in codes), "docs/monitoring.md lacks a code"
 

@@ -67,7 +67,8 @@ class RelayedMembers(Members):
 class Stage:
     """Three members on a small disk, and a Prometheus that watches them."""
 
-    def __init__(self, binaries: Path, home: Path, cleanup: contextlib.ExitStack) -> None:
+    def __init__(self, binaries: Path, home: Path, cleanup: contextlib.ExitStack, **flags: object) -> None:
+        self.flags = flags
         self.binaries = binaries
         self.home = home
         self.stops: Counter[tuple[str, str]] = Counter()
@@ -102,6 +103,7 @@ class Stage:
             cert_file=self.home / "member.crt",
             key_file=self.home / "member.key",
             quota_backend_bytes=4 * MIB,
+            **self.flags,
         )
 
     def restart_member(self, number: int, binaries: Path) -> None:
