@@ -108,3 +108,18 @@ fn exit_code_is_a_failure_unless_the_command_was_asked_to_stop() {
     assert_eq!(leader.wait_exit_code(), 1);
     assert_eq!(election(&member)["term"]["failed"], false);
 }
+
+#[test]
+fn check_counts_failures_while_the_value_cannot_be_published() {
+    let mut member = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+    let health = home.path().join("health");
+
+    // The check passes only once.
+    let check = format!("--check 'exec:rm {} || exit 2' --every 50ms", health.display());
+    let (_leader, log) = start(&member, &format!("elect db --ttl 10m {check} -- sleep 1000"));
+    wait_for_line(&log, "leading db");
+    member.server.stop();
+    fs::write(&health, "").unwrap();
+    wait_for_line(&log, "the health check keeps failing");
+}

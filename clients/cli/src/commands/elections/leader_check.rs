@@ -57,24 +57,35 @@ pub async fn wait_for_failure(check: LocalCheck, term: &Term, value: &str) {
     let check = check.logged(term.name().to_owned(), Vec::new());
 
     // The server reports a leader that stays in this loop.
-    loop {
-        if check.clone().run().await.health == Health::Passing {
-            let Err(error) = term.proclaim(value).await else { break };
-            warn(&format!("cannot publish the value yet: {error}"));
-        }
+    while check.clone().run().await.health != Health::Passing {
         tokio::time::sleep(times.every.min(STARTING_INTERVAL)).await;
     }
 
-    let mut failures: u32 = 0;
-    let mut started = Instant::now();
-    loop {
-        tokio::time::sleep(times.every.saturating_sub(started.elapsed())).await;
-        started = Instant::now();
-
-        let health = check.clone().run().await.health;
-        failures = if health == Health::Passing { 0 } else { failures.saturating_add(1) };
-        if health == Health::Critical && failures >= times.failures {
-            return;
+    // A request without a response may have been applied, so failures count meanwhile.
+    let publish = async {
+        while let Err(error) = term.proclaim(value).await {
+            warn(&format!("cannot publish the value yet: {error}"));
+            tokio::time::sleep(STARTING_INTERVAL).await;
         }
+        std::future::pending().await
+    };
+
+    let count_failures = async {
+        let mut failures: u32 = 0;
+        let mut started = Instant::now();
+        loop {
+            tokio::time::sleep(times.every.saturating_sub(started.elapsed())).await;
+            started = Instant::now();
+
+            let health = check.clone().run().await.health;
+            failures = if health == Health::Passing { 0 } else { failures.saturating_add(1) };
+            if health == Health::Critical && failures >= times.failures {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = publish => {}
+        () = count_failures => {}
     }
 }
