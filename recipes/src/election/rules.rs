@@ -35,7 +35,7 @@ pub(super) enum TransferStatus {
     InProgress(Handover),
     Finished(EndedTransfer),
     /// The target already leads.
-    AlreadyLeader(ElectionTerm),
+    AlreadyLeader(Box<ElectionTerm>),
     Rejected(Reason),
 }
 
@@ -177,7 +177,7 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
     let session = request.to_session_id;
     let is_target = |leader: &Candidate| leader.id == *id && (session == 0 || leader.session_id == session);
     if term.leader.as_ref().is_some_and(is_target) {
-        return Verdict::Respond(TransferStatus::AlreadyLeader(term.clone()));
+        return Verdict::Respond(TransferStatus::AlreadyLeader(Box::new(term.clone())));
     }
     let Some(target) = state.find_eligible(id, session) else {
         return Verdict::Respond(TransferStatus::Rejected(Reason::TargetGone));

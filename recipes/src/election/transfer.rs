@@ -35,6 +35,20 @@ impl<P: Primitives> Elections<P> {
     /// Starts a switchover, or follows the one with the same id.
     pub async fn transfer(&self, request: &TransferRequest) -> Result<TransferProgress<P>, Error> {
         validate::transfer(request)?;
+
+        // In a full store, the leader cannot stand again, so the quorum must not depend on it.
+        if let Err(full @ Failure::Exhausted(_)) = self.primitives.check_space(0).await {
+            let state = self.read(&self.keys(&request.name), state::Candidates::All).await?;
+            let is_other = state.last_leader().is_some_and(|leader| leader.id != request.to_candidate_id);
+            if state.has_leader
+                && is_other
+                && state.handover.is_none()
+                && !state.reports().is_attainable(None)
+            {
+                return Err(full.into());
+            }
+        }
+
         let mut progress = TransferProgress {
             elections: self.clone(),
             keys: self.keys(&request.name),

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use serde_json::{Value, json};
+use tenure_proto::etcdserverpb::AlarmRequest;
 
 use crate::fixture::running::{Running, until};
 use crate::fixture::single::Single;
@@ -127,4 +128,18 @@ fn quorum_waits_for_slow_final_ranks_and_fails_a_transfer_to_a_lagging_replica()
     let (code, stderr) = member.err("transfer db --to lagging");
     assert!(code == 1 && stderr.contains("lagging is behind"), "{code}: {stderr}");
     assert_eq!(election(&member)["term"]["leader"], "second");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_store_refuses_a_transfer_whose_quorum_needs_the_leader() {
+    let member = Single::start(&[]);
+    member.ok("policy election db --quorum 2");
+    let _primary = stand(&member, "primary", &["--rank-command", "echo 2"]);
+    let _standby = stand(&member, "standby", &["--rank-command", "echo 1"]);
+    wait_for_leader(&member, "primary");
+
+    member.client().maintenance.alarm(AlarmRequest { action: 1, member_id: 0, alarm: 1 }).await.unwrap();
+    let (code, stderr) = member.err("transfer db --to standby --deadline 2s");
+    assert!(code == 1 && stderr.contains("quota"), "{code}: {stderr}");
+    assert_eq!(election(&member)["vacant"], false);
 }
