@@ -31,6 +31,7 @@ mod grpc;
 mod leases;
 mod process;
 mod quota;
+mod recent_syncs;
 mod registry;
 mod requests;
 mod responses;

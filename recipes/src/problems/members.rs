@@ -117,16 +117,11 @@ pub fn quota_use(metrics: &Metrics) -> Option<(f64, f64)> {
     Some((used, metrics.value("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0)?))
 }
 
-/// Returns the number and the total duration of a member's fsyncs since its start.
-pub fn fsyncs(metrics: &Metrics) -> [f64; 2] {
-    ["count", "sum"]
-        .map(|part| metrics.value(&format!("etcd_disk_wal_fsync_duration_seconds_{part}")).unwrap_or(0.0))
-}
-
-/// Returns the average duration of the [`fsyncs`] after `earlier`, or 0 if they are too few.
-pub fn average_fsync_s(metrics: &Metrics, [earlier_count, earlier_s]: [f64; 2]) -> f64 {
-    let [count, total_s] = fsyncs(metrics);
-    if count - earlier_count < FSYNCS_MIN { 0.0 } else { (total_s - earlier_s) / (count - earlier_count) }
+/// Returns the average duration of a member's fsyncs since its start, or 0 if they are too few.
+fn average_fsync_s(metrics: &Metrics) -> f64 {
+    let [count, total_s] = ["count", "sum"]
+        .map(|part| metrics.value(&format!("etcd_disk_wal_fsync_duration_seconds_{part}")).unwrap_or(0.0));
+    if count < FSYNCS_MIN { 0.0 } else { total_s / count }
 }
 
 /// Adds the caller whose certificate expires first to a member's facts.
@@ -267,13 +262,13 @@ impl Member {
     fn slow_disk(&self, fsync_max: Duration) -> Option<Problem> {
         let waited_s = self.metrics.value("tenure_disk_write_wait_seconds").unwrap_or(0.0);
         if waited_s >= STALL_S {
-            let predicate = format!("has a write that has been waiting for {waited_s:.0} s");
+            let predicate = format!("has been waiting for its disk for {waited_s:.0} s");
             return Some(self.problem(Code::SlowDisk, predicate).error_if(true));
         }
 
         // Versions up to 0.4.0 only have the average since their start.
         let recent_s = self.metrics.value("tenure_disk_recent_fsync_seconds");
-        let average_s = recent_s.unwrap_or_else(|| average_fsync_s(&self.metrics, [0.0; 2]));
+        let average_s = recent_s.unwrap_or_else(|| average_fsync_s(&self.metrics));
         let predicate = format!("has a slow disk: an fsync takes {:.1} ms on average", average_s * 1e3);
         (average_s > fsync_max.as_secs_f64()).then(|| self.problem(Code::SlowDisk, predicate))
     }

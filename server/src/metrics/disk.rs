@@ -3,11 +3,16 @@
 
 use std::time::Duration;
 
-use super::{Counter, Gauge, Histogram, Registry};
+use parking_lot::Mutex;
+
+use super::recent_syncs::RecentSyncs;
+use super::{Counter, Gauge, Histogram, Registry, Stopwatch};
 
 pub const LOG_BATCH_ENTRIES: &str = "tenure_log_batch_entries";
 
 pub struct Disk {
+    started: Stopwatch,
+    recent_syncs: Mutex<RecentSyncs>,
     log_sync: Histogram,
     log_write: Histogram,
     log_bytes: Counter,
@@ -22,6 +27,8 @@ pub struct Disk {
 impl Disk {
     pub fn new(registry: &Registry) -> Disk {
         Disk {
+            started: Stopwatch::start(),
+            recent_syncs: Mutex::default(),
             log_sync: registry
                 .histogram(("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsync calls."), &[]),
             log_write: registry.histogram(
@@ -66,6 +73,12 @@ impl Disk {
         self.log_write.record(write);
         self.log_bytes.increment(bytes);
         self.log_batch.record(entries as f64);
+        self.recent_syncs.lock().record(self.started.elapsed().as_secs(), write + sync);
+    }
+
+    /// Returns the average duration of the log's recent syncs, or zero if there were too few.
+    pub fn recent_sync(&self) -> Duration {
+        self.recent_syncs.lock().average(self.started.elapsed().as_secs())
     }
 
     pub fn store_committed(&self, elapsed: Duration) {

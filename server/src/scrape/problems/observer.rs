@@ -1,7 +1,7 @@
 //! Gathers this member's facts: its metrics, and the problems that only it can see. Those are its
 //! own faults, its links to the others, and the trends of its space. Needs no quorum.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tenure_proto::internal::{MemberFacts, Observation};
 use tenure_recipes::problems::{Code, Forecast, Metrics, Problem, members, within};
 use tokio::sync::Mutex;
 
-use crate::metrics::Registry;
+use crate::metrics::{Meters, Registry};
 use crate::node::{Members, Node};
 use crate::raft::Consensus;
 use crate::runtime::clock::Clock;
@@ -18,8 +18,6 @@ use crate::scrape::FactMetrics;
 use crate::scrape::cached::{Cached, Responses};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time over which the duration of fsyncs is averaged.
-const FSYNC_WINDOW_MS: u64 = 300_000;
 /// Number of outages of each other member whose times are kept.
 const OUTAGES_KEPT: usize = 8;
 
@@ -29,14 +27,13 @@ pub struct Observer {
     members: Members,
     clock: Arc<dyn Clock>,
     registry: Arc<Registry>,
+    meters: Arc<Meters>,
     applied_indexes: Cached<u64>,
     state: Arc<Mutex<State>>,
 }
 
 struct State {
     metrics: FactMetrics,
-    /// The totals of fsyncs with their times, from the last before the window.
-    fsyncs: VecDeque<(u64, [f64; 2])>,
     quota_forecast: Forecast,
     disk_forecasts: BTreeMap<String, Forecast>,
     links: BTreeMap<u64, Link>,
@@ -64,7 +61,6 @@ impl Observer {
         });
         let state = State {
             metrics,
-            fsyncs: [(0, [0.0; 2])].into(),
             quota_forecast: Forecast::default(),
             disk_forecasts: BTreeMap::new(),
             links: BTreeMap::new(),
@@ -77,12 +73,13 @@ impl Observer {
             members: node.members.clone(),
             clock: node.clock.clone(),
             registry,
+            meters: node.meters.clone(),
             applied_indexes,
             state: Arc::new(Mutex::new(state)),
         }
     }
 
-    /// Feeds the windows and the forecasts, so that they do not depend on requests. Never returns.
+    /// Feeds the forecasts, so that they do not depend on requests. Never returns.
     pub async fn sample(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
@@ -123,24 +120,16 @@ impl Observer {
         state.metrics.update();
         let mut metrics = Metrics::parse(&self.registry.render_selected(|name| !name.starts_with("grpc_")));
 
-        let now_ms = self.clock.now_ms();
-        while state.fsyncs.get(1).is_some_and(|(at_ms, _)| now_ms - at_ms >= FSYNC_WINDOW_MS) {
-            state.fsyncs.pop_front();
-        }
-        let average_s = members::average_fsync_s(&metrics, state.fsyncs[0].1);
-        if state.fsyncs.back().is_some_and(|(at_ms, _)| now_ms - at_ms >= FSYNC_WINDOW_MS / 10) {
-            state.fsyncs.push_back((now_ms, members::fsyncs(&metrics)));
-        }
-
+        let average_s = self.meters.disk.recent_sync().as_secs_f64();
         let recent = (
             "tenure_disk_recent_fsync_seconds",
-            "Average duration of the log's fsyncs in the last five minutes; 0 if there were fewer than ten.",
+            "Average duration of the log's fsyncs in the last minute, in which each second counts once; 0 if there were too few.",
         );
         self.registry.gauge(recent, &[]).set(average_s);
         metrics.0.insert(recent.0.to_owned(), average_s);
 
         // This stays out of the registry, because its page needs no login.
-        if let Some((expiry_s, user)) = state.metrics.certificates.earliest_caller(now_ms) {
+        if let Some((expiry_s, user)) = state.metrics.certificates.earliest_caller(self.clock.now_ms()) {
             members::add_caller(&mut metrics, &user, expiry_s);
         }
         metrics
