@@ -66,7 +66,7 @@ use tenure_disk::wal::Wal;
 use tenure_proto::internal::MemberPublish;
 use tenure_proto::internal::command::Operation;
 use tenure_recipes::{Root, election, lock, v2};
-use tenure_state::{Effect, Machine, Position};
+use tenure_state::{Effect, LessorLimits, Machine, Position};
 use tokio::task::JoinSet;
 
 pub use crate::raft::View;
@@ -123,6 +123,7 @@ pub struct Settings {
     /// Highest feature level that this member lets the cluster reach.
     pub feature_level_max: u32,
     pub leader_priority: u32,
+    pub lessor: LessorLimits,
     pub sweep: Pace,
     /// Maximum size of the newest values that are kept in memory, in bytes.
     pub record_bytes_max: usize,
@@ -292,7 +293,12 @@ impl Node {
         let listeners = Arc::new(ApplyListeners {
             recorder,
             watches: Watches::new(view.clone(), settings.recent_change_bytes_max),
-            shared_lessor: Arc::new(SharedLessor::new(view.clone(), clock.clone(), settings.meters.clone())),
+            shared_lessor: Arc::new(SharedLessor::new(
+                view.clone(),
+                settings.lessor,
+                clock.clone(),
+                settings.meters.clone(),
+            )),
             sweeper: sweeper.clone(),
             membership: members::MembershipTracker::new(member_id, view.clone(), peers.clone()),
             pending: pending.clone(),

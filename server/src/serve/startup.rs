@@ -351,6 +351,7 @@ fn node_settings(
         },
         feature_level_max: config.membership.feature_level_max,
         leader_priority: config.membership.leader_priority,
+        lessor: tenure_state::LessorLimits::default(),
         sweep: Pace {
             keys_per_step: config.compaction.batch_limit as usize,
             step_delay: config.compaction.sleep_interval,

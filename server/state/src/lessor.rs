@@ -39,9 +39,9 @@
 //! - A member that was restarted, received a snapshot or sees other voters has lost its records. It
 //!   assumes the full TTL from that moment, until the leader has sent it the current times
 //!   ([`Lessor::lease_sync`]). This costs time only if a majority is in that state when a leader is
-//!   elected, and no more than since the last checkpoint. Checkpoints are written when a lease has
-//!   not been renewed for two fifths of its TTL ([`Countdown::checkpoint_due`]), which never
-//!   happens to clients that renew every third, and again each time half of the rest has passed.
+//!   elected, and no more than since the last checkpoint. Only long leases have checkpoints
+//!   ([`LessorLimits`]). They are written when a lease has not been renewed for two fifths of its
+//!   TTL ([`Countdown::checkpoint_due`]), and again each time half of the rest has passed.
 //! - When very many leases end together, they are spread out ([`LessorLimits`]).
 //!
 //! The caller must ensure two things. A member accepts renewals, times and report requests only
@@ -102,11 +102,15 @@ pub struct LessorLimits {
     /// Maximum interval at which the remaining time of idle leases is replicated; `None` disables
     /// it.
     pub checkpoint_interval_ms: Option<u64>,
+    /// Longest TTL of an ordinary lease. Such a lease gets no checkpoints, so that none of its
+    /// renewals waits for the log.
+    pub ordinary_ttl_max_s: i64,
 }
 
 impl LessorLimits {
-    fn checkpoint_interval_s(&self) -> Option<i64> {
-        let interval_ms = self.checkpoint_interval_ms?;
+    /// Returns the maximum interval between the checkpoints of a lease, or `None` if it gets none.
+    fn checkpoint_interval_s(&self, ttl_s: i64) -> Option<i64> {
+        let interval_ms = self.checkpoint_interval_ms.filter(|_| ttl_s > self.ordinary_ttl_max_s)?;
         Some(i64::try_from(interval_ms / 1_000).unwrap_or(i64::MAX).max(1))
     }
 }
@@ -117,6 +121,7 @@ impl Default for LessorLimits {
             expiries_per_second: 2_000,
             spread_ms_max: 10_000,
             checkpoint_interval_ms: Some(300_000),
+            ordinary_ttl_max_s: 300,
         }
     }
 }
@@ -188,6 +193,10 @@ impl Lessor {
     /// Returns the term in which this member was promoted, or `None` if it is not the leader.
     pub fn term(&self) -> Option<u64> {
         self.timers.as_ref().map(|timers| timers.term)
+    }
+
+    pub fn limits(&self) -> LessorLimits {
+        self.limits
     }
 
     /// Returns the number of lease timers, which is 0 on a follower.

@@ -35,6 +35,7 @@ fn settings(member: MemberId) -> Settings {
         membership: Rules { strict: true, learners_max: 1 },
         feature_level_max: tenure_state::level::LATEST,
         leader_priority: 0,
+        lessor: tenure_state::LessorLimits::default(),
         sweep: Pace { keys_per_step: 16, step_delay: Duration::from_millis(10) },
         record_bytes_max: usize::MAX,
         recent_change_bytes_max: 16 << 20,

@@ -39,6 +39,7 @@ fn settings() -> Settings {
         membership: Rules { strict: true, learners_max: 1 },
         feature_level_max: tenure_state::level::LATEST,
         leader_priority: 0,
+        lessor: tenure_state::LessorLimits::default(),
         sweep: Pace { keys_per_step: 1_000, step_delay: Duration::from_millis(1) },
         record_bytes_max: 1 << 20,
         recent_change_bytes_max: 16 << 20,

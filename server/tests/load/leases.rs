@@ -283,49 +283,6 @@ async fn renewed_lease_survives_restarts() {
     assert_eq!(client.keep_alive(1).await, 6);
 }
 
-/// The holder disappears, and then one leader after the other. Each new leader takes over the
-/// remaining time of the lease, so it ends about one election after its TTL. If every leader
-/// started a new countdown, it would last one TTL longer for each.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes too long for the default run"]
-async fn abandoned_lease_expires_despite_leader_changes() {
-    let _machine = crate::MACHINE.read().await;
-    const TTL: i64 = 12;
-    let mut cluster = Cluster::start(3);
-    let first = cluster.leader().await;
-    let mut client = Client::connect(&cluster.members[first]).await;
-    let sent_at = Instant::now();
-    client.grant(1, TTL).await;
-    client.put("held".to_owned(), 1).await;
-
-    let before = cluster.status(first).await.unwrap().raft_applied_index;
-    // The next entry is the checkpoint of the lease.
-    for member in 0..3 {
-        while cluster.status(member).await.is_none_or(|status| status.raft_applied_index <= before) {
-            assert!(sent_at.elapsed() < WAIT_TIMEOUT, "the lease was not checkpointed");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    }
-
-    let mut leader = first;
-    for _ in 0..2 {
-        cluster.members[leader].kill();
-        let next = cluster.leader_other_than(Some(leader)).await;
-        cluster.members[leader].restart();
-        cluster.wait_until_caught_up(leader).await;
-        leader = next;
-    }
-
-    let mut client = Client::connect(&cluster.members[leader]).await;
-    while client.has("held").await {
-        assert!(sent_at.elapsed() < WAIT_TIMEOUT, "the lease never ended");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let lifetime = sent_at.elapsed();
-    assert!(lifetime >= Duration::from_secs(TTL as u64), "it ended after {lifetime:?}");
-    eprintln!("a lease of {TTL} s that was left alone ended after {lifetime:?}, under its third leader");
-}
-
 /// Waits until all members know the remaining times that the leader knows.
 async fn wait_for_lease_times(cluster: &Cluster) {
     let started = Instant::now();
@@ -337,8 +294,8 @@ async fn wait_for_lease_times(cluster: &Cluster) {
     }
 }
 
-/// No leader lives long enough here to write a checkpoint. The renewals that the members were told
-/// of are enough.
+/// The holder disappears, and then one leader after the other. The lease is too short for
+/// checkpoints, but the renewals that the members were told of are enough.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes too long for the default run"]
 async fn abandoned_lease_expires_on_time_without_a_checkpoint() {

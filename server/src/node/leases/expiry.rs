@@ -46,9 +46,14 @@ pub struct SharedLessor {
 
 impl SharedLessor {
     /// Creates a lessor with the leases in `view`. Call this before any further entry is applied.
-    pub fn new(view: Arc<View>, clock: Arc<dyn Clock>, meters: Arc<Meters>) -> SharedLessor {
+    pub fn new(
+        view: Arc<View>,
+        limits: LessorLimits,
+        clock: Arc<dyn Clock>,
+        meters: Arc<Meters>,
+    ) -> SharedLessor {
         let shared_lessor = SharedLessor {
-            lessor: Mutex::new(Lessor::new(LessorLimits::default())),
+            lessor: Mutex::new(Lessor::new(limits)),
             stalls: Mutex::default(),
             view,
             clock,
@@ -172,19 +177,14 @@ async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u6
     let extension_ms = peers.response_timeout().as_millis() as u64;
     let applied = consensus.applied();
     let shared_lessor = leases.shared_lessor.clone();
+    let limits = shared_lessor.lessor.lock().limits();
 
     // `inspect` pauses apply, so no grant or revocation is missed while the timers are built.
     let promotion = leases.view.inspect(move |view| {
         let applied_index = *applied.borrow();
         let now = shared_lessor.now();
-        let timers = LeaseTimers::new(
-            term,
-            applied_index,
-            now,
-            view.machine().leases().iter(),
-            extension_ms,
-            &LessorLimits::default(),
-        );
+        let timers =
+            LeaseTimers::new(term, applied_index, now, view.machine().leases().iter(), extension_ms, &limits);
 
         *shared_lessor.stalls.lock() = Stalls::starting_at(now);
         shared_lessor.lessor.lock().promote_with(timers);

@@ -137,7 +137,7 @@ impl Countdown {
 /// leases, this waits for two fifths of the TTL or for a third plus one second, whichever is
 /// longer, but at most for the checkpoint interval.
 fn first_checkpoint_s(ttl_s: i64, limits: &LessorLimits) -> i64 {
-    let Some(interval_s) = limits.checkpoint_interval_s() else { return 0 };
+    let Some(interval_s) = limits.checkpoint_interval_s(ttl_s) else { return 0 };
     let two_fifths = ttl_s.saturating_mul(2) / 5;
     let third_plus_one = ttl_s.saturating_add(2) / 3 + 1;
     let elapsed_s = two_fifths.max(third_plus_one).min(interval_s);
@@ -149,7 +149,7 @@ fn first_checkpoint_s(ttl_s: i64, limits: &LessorLimits) -> i64 {
 /// A checkpoint is due after half of `remaining_s` or after the checkpoint interval, whichever is
 /// shorter. The last eighth of the TTL has no checkpoints, to bound their number.
 fn next_checkpoint_s(ttl_s: i64, remaining_s: i64, limits: &LessorLimits) -> i64 {
-    let Some(interval_s) = limits.checkpoint_interval_s() else { return 0 };
+    let Some(interval_s) = limits.checkpoint_interval_s(ttl_s) else { return 0 };
     let next_s = (remaining_s / 2).max(remaining_s.saturating_sub(interval_s));
     if next_s > ttl_s / 8 { next_s } else { 0 }
 }

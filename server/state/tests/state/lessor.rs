@@ -8,8 +8,12 @@ use tenure_state::{
 };
 
 const EXTENSION_MS: u64 = 1_000;
-const NO_CHECKPOINTS: LessorLimits =
-    LessorLimits { expiries_per_second: 1_000, spread_ms_max: 10_000, checkpoint_interval_ms: None };
+const NO_CHECKPOINTS: LessorLimits = LessorLimits {
+    expiries_per_second: 1_000,
+    spread_ms_max: 10_000,
+    checkpoint_interval_ms: None,
+    ordinary_ttl_max_s: 0,
+};
 const CHECKPOINTING: LessorLimits = LessorLimits { checkpoint_interval_ms: Some(300_000), ..NO_CHECKPOINTS };
 
 fn leader(pace: LessorLimits) -> Lessor {
@@ -196,7 +200,7 @@ fn new_leader_sets_deadline_to_checkpoint_plus_extension() {
 
 #[test]
 fn expiries_are_rate_limited_after_leader_change() {
-    let pace = LessorLimits { expiries_per_second: 100, spread_ms_max: 10_000, checkpoint_interval_ms: None };
+    let pace = LessorLimits { expiries_per_second: 100, ..NO_CHECKPOINTS };
     // The first number of leases fits the pace. With the second, the limit on the extra time
     // requires a higher rate.
     for (leases, per_second) in [(950, 100), (5_000, 500)] {
@@ -342,6 +346,18 @@ fn idle_lease_is_checkpointed_periodically() {
         vec![],
         "too little time remains for a checkpoint"
     );
+}
+
+#[test]
+fn only_leases_above_five_minutes_need_the_log_for_a_late_renewal() {
+    let mut lessor = leader(LessorLimits::default());
+    lessor.apply_effect(&granted(1, 300, 5), Millis(0));
+    lessor.apply_effect(&granted(2, 301, 6), Millis(0));
+
+    let checkpoint = Checkpoint { id: LeaseId(2), epoch: 6, remaining_s: 2 };
+    assert_eq!(lessor.checkpoints_due(Millis(299_000), 10), vec![checkpoint]);
+    assert_eq!(renew(&mut lessor, 1, 299_999, 299_999), Renewal::Renewed { ttl_s: 300 });
+    assert_eq!(renew(&mut lessor, 2, 299_999, 299_999), Renewal::ResetCheckpoint { epoch: 6, ttl_s: 301 });
 }
 
 #[test]

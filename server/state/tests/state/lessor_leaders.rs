@@ -9,8 +9,12 @@ use tenure_state::{
     Checkpoint, Effect, Lease, LeaseId, LeaseOwner, Lessor, LessorLimits, Millis, QuorumReport, Renewal,
 };
 
-const PACE: LessorLimits =
-    LessorLimits { expiries_per_second: 1_000, spread_ms_max: 10_000, checkpoint_interval_ms: Some(300_000) };
+const PACE: LessorLimits = LessorLimits {
+    expiries_per_second: 1_000,
+    spread_ms_max: 10_000,
+    checkpoint_interval_ms: Some(300_000),
+    ordinary_ttl_max_s: 0,
+};
 const ELECTION_MS: u64 = 1_000;
 const LEASE: LeaseId = LeaseId(1);
 /// Interval at which the members check their lessors.

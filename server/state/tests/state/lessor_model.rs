@@ -11,8 +11,12 @@ use tenure_state::{
     RecordStatus, Renewal,
 };
 
-const PACE: LessorLimits =
-    LessorLimits { expiries_per_second: 1_000, spread_ms_max: 10_000, checkpoint_interval_ms: Some(7_000) };
+const PACE: LessorLimits = LessorLimits {
+    expiries_per_second: 1_000,
+    spread_ms_max: 10_000,
+    checkpoint_interval_ms: Some(7_000),
+    ordinary_ttl_max_s: 0,
+};
 const MEMBERS: usize = 3;
 
 #[derive(Clone, Debug)]
