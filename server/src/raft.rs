@@ -40,10 +40,12 @@ mod log_limit;
 mod membership;
 mod monitor;
 mod network;
+mod own_vote;
 mod revocations;
 mod runtime;
 mod snapshot;
 mod sole_voter;
+mod store_reads;
 #[cfg(test)]
 mod suite;
 mod types;
@@ -86,6 +88,7 @@ use failure_detector::FailureDetector;
 use log_guard::LogGuard;
 use log_holds::LogHolds;
 use log_limit::LogLimit;
+use own_vote::OwnVote;
 use revocations::Revocations;
 use sole_voter::SoleVoter;
 use types::{CommittedLeaderId, Peer, ProposalResponder, TypeConfig};
@@ -177,7 +180,8 @@ impl Consensus {
             network::SnapshotReceiver { view: view.clone(), record_bytes_max: options.record_bytes_max };
         let sole_voter = SoleVoter::new(options.member);
         let inspector = wal.inspector();
-        let log = log::Log::new(wal, sole_voter.clone());
+        let own_vote = OwnVote::new(peers.response_timeout());
+        let log = log::Log::new(wal, sole_voter.clone(), own_vote.clone());
         let guard = log.guard();
         let durable = log.durable();
         let revocations = log.revocations.clone();
@@ -199,7 +203,13 @@ impl Consensus {
         contacts.lock().priority = options.priority;
         let interval = Duration::from_millis(options.heartbeat_ms);
         let heartbeats = network::Heartbeats { interval, contacts: contacts.clone() };
-        let network = network::Network::new(peers.clone(), heartbeats, holds.clone(), options.meters.clone());
+        let network = network::Network::new(
+            peers.clone(),
+            heartbeats,
+            own_vote.clone(),
+            holds.clone(),
+            options.meters.clone(),
+        );
         let raft = openraft::Raft::new(options.member, config, network, log, machine).await;
         let raft = Raft::new(raft.map_err(StartError::new)?);
         let view = Arc::downgrade(&view);
@@ -207,7 +217,8 @@ impl Consensus {
         tokio::spawn(LogLimit { raft: raft.clone(), wal: inspector.clone(), view, holds, kept_bytes }.run());
 
         let meters = options.meters.leaders.clone();
-        let parts = monitor::Parts { raft, peers, contacts, guard, applied, meters };
+        let pre_vote = options.pre_vote;
+        let parts = monitor::Parts { raft, peers, contacts, guard, own_vote, pre_vote, applied, meters };
         Ok(Consensus::supervise(parts, inspector, snapshot_receiver, durable, sole_voter, revocations))
     }
 
@@ -221,7 +232,7 @@ impl Consensus {
         sole_voter: SoleVoter,
         revocations: Revocations,
     ) -> Consensus {
-        let monitor::Parts { raft, peers, contacts, guard, applied, meters } = parts.clone();
+        let monitor::Parts { raft, peers, contacts, guard, own_vote, applied, meters, .. } = parts.clone();
 
         // A committed vote for this member means that it was the leader before the restart.
         if let Some(vote) = wal.vote().filter(|vote| vote.committed && vote.node == peers.local_id().0) {
@@ -237,7 +248,7 @@ impl Consensus {
         let leadership = leadership::track(raft.clone(), peers.clone(), view, health.clone(), meters);
         let inbound =
             network::Inbound::start(raft.clone(), guard.clone(), contacts.clone(), peers.response_timeout());
-        let detector = FailureDetector::start(raft.clone(), peers.clone(), inbound.clone());
+        let detector = FailureDetector::start(raft.clone(), peers.clone(), inbound.clone(), own_vote);
         let replication =
             network::Service::new(raft.clone(), peers.clone(), snapshot_receiver, inbound, detector);
 

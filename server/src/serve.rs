@@ -207,6 +207,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
         signal = &mut signal => return log_early_stop(signal),
         started = startup.start_node(meters) => started?,
     };
+    tenure_disk::store::forbid_waiting();
     startup.remember_lost_entries(&node);
 
     let ids = (identity.cluster, identity.member);

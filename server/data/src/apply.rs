@@ -13,6 +13,7 @@ use tenure_state::{
 /// Entries that are applied together. The store gets all their writes at once.
 pub struct Batch<'a> {
     machine: &'a mut Machine,
+    store: &'a Store,
     pending: PendingWrites<'a>,
     /// Members with an admitted proposal. Their lists of seen proposals must be written.
     proposers: Vec<u64>,
@@ -32,7 +33,13 @@ impl<'a> Batch<'a> {
     /// Begins a batch of about `entries` entries.
     pub fn new(machine: &'a mut Machine, store: &'a Store, entries: usize) -> Batch<'a> {
         let pending = PendingWrites::new(store, machine.revision(), entries);
-        Batch { machine, pending, proposers: Vec::new(), last_admission: None }
+        Batch { machine, store, pending, proposers: Vec::new(), last_admission: None }
+    }
+
+    /// Makes the steps read earlier records from `past`, instead of waiting for the store.
+    pub fn reading(mut self, past: &'a dyn Records) -> Batch<'a> {
+        self.pending.past = past;
+        self
     }
 
     /// Checks whether a proposal is a duplicate, and records its id. The caller must apply the
@@ -94,7 +101,7 @@ impl<'a> Batch<'a> {
     /// current and compacted revisions are filled in here.
     pub fn write(mut self, applied: internal::Applied) -> Result<(), Fatal> {
         let applied = self.finalize_writes(applied);
-        self.pending.store.write(self.pending.writes, applied)
+        self.store.write(self.pending.writes, applied)
     }
 
     /// Commits and writes a large command as the batch's only entry. Also returns the leases that
@@ -107,7 +114,7 @@ impl<'a> Batch<'a> {
         let removed_leases = self.machine.commit(assembled.commit);
         let applied = self.finalize_writes(applied);
 
-        self.pending.store.write_prepared(assembled.writes, self.pending.writes, applied)?;
+        self.store.write_prepared(assembled.writes, self.pending.writes, applied)?;
         Ok((assembled.outcome, removed_leases))
     }
 
@@ -160,9 +167,9 @@ fn to_members(membership: &Membership) -> Vec<Member> {
 }
 
 /// The writes of a batch of entries that have not reached the store yet. Finds records among them
-/// and in the store.
+/// and in the past.
 struct PendingWrites<'a> {
-    store: &'a Store,
+    past: &'a dyn Records,
     /// The store's revision before the batch. Records up to this revision are not among the writes.
     base: Revision,
     writes: Vec<Write>,
@@ -171,9 +178,9 @@ struct PendingWrites<'a> {
 }
 
 impl<'a> PendingWrites<'a> {
-    fn new(store: &'a Store, base: Revision, entries: usize) -> PendingWrites<'a> {
+    fn new(past: &'a dyn Records, base: Revision, entries: usize) -> PendingWrites<'a> {
         PendingWrites {
-            store,
+            past,
             base,
             writes: Vec::with_capacity(entries),
             records: Vec::with_capacity(entries),
@@ -213,7 +220,11 @@ impl Records for PendingWrites<'_> {
     fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
         match self.find_record(record_id) {
             Some(bytes) => Ok(Some(bytes.clone())),
-            None => self.store.record(record_id),
+            None => self.past.record(record_id),
         }
+    }
+
+    fn request(&self, record_id: RecordId) -> bool {
+        record_id.revision() > self.base || self.past.request(record_id)
     }
 }

@@ -27,6 +27,9 @@
 //! A record is looked up in the backlog, then in the database. A batch leaves the backlog only
 //! after the database shows it, so a reader that keeps this order never misses a write.
 //!
+//! Any read of the database may wait for seconds, even if its blocks are cached: fjall holds a lock
+//! while it syncs its list of tables. A thread that must not wait reads through [`Resident`].
+//!
 //! | task or thread | owns | waits for |
 //! |---|---|---|
 //! | the apply task | `write`, in order | [`Store::capacity`] |
@@ -58,6 +61,7 @@ mod options;
 mod read_ahead;
 mod reclaim;
 mod reclaim_outcome;
+mod resident;
 mod retire;
 mod scan;
 mod shared;
@@ -73,18 +77,20 @@ use bytes::Bytes;
 use tenure_state::{Fatal, RecordId, Records, Write};
 
 pub use self::batch::Prepared;
-pub use self::install::{InstallError, Installer, Sealed};
+pub use self::install::{InstallError, Installer, Sealed, Switched};
 pub use self::memory::Memory;
 pub use self::open_error::OpenError;
 pub use self::options::{Observer, StoreEvent, StoreOptions};
 pub use self::read_ahead::ReadAhead;
 pub use self::reclaim::copy_bytes;
 pub use self::reclaim_outcome::{ReclaimError, Reclaimed};
+pub use self::resident::{Loaded, Resident, forbid_waiting};
 pub use self::scan::{Chunk, MetaScan, Scan};
 pub use self::shared::{Capacity, Drained, StoreStats};
 pub use self::snapshot::Snapshot;
 
 use self::batch::Batch;
+use self::resident::assert_may_wait;
 use self::shared::{ReclaimDone, Shared};
 use self::thread::StoreThread;
 use crate::usage;
@@ -158,6 +164,7 @@ impl Store {
     /// Makes all earlier writes durable. Returns the last durable applied position, or `None` if
     /// the store is empty. Blocks for 2 to 40 ms or more, so do not call it from async code.
     pub fn sync(&self) -> Result<Option<Bytes>, Fatal> {
+        assert_may_wait();
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         self.sync_then(Box::new(move |outcome| drop(sender.send(outcome))));
         receiver.recv().unwrap_or_else(|_| {
@@ -218,7 +225,7 @@ impl Store {
     }
 
     /// Returns a consistent view of what is committed, in O(1). Await [`Store::drained`] first to
-    /// include all earlier writes.
+    /// include all earlier writes. Blocks on disk I/O.
     pub fn snapshot(&self) -> Result<Snapshot, Fatal> {
         Snapshot::take(self.shared().engine())
     }
@@ -230,6 +237,7 @@ impl Store {
 
     /// Returns the current sizes. Blocks while it lists the store's files.
     pub fn stats(&self) -> StoreStats {
+        assert_may_wait();
         self.shared().stats()
     }
 

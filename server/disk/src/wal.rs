@@ -303,6 +303,12 @@ impl Wal {
         self.owner.drain_if_eager();
     }
 
+    /// Marks the saved vote as committed. That is written together with the next write, and becomes
+    /// durable no later than it.
+    pub fn commit_vote(&self) {
+        self.owner.shared.commit_vote();
+    }
+
     /// Returns the last saved vote.
     pub fn vote(&self) -> Option<Vote> {
         self.owner.shared.state().vote

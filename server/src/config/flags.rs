@@ -131,7 +131,7 @@ pub(super) struct MemberFlags {
     /// Maximum size of one file of the Raft log; at least twice --max-request-bytes. Not in etcd.
     #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = parse_bytes)]
     pub log_segment_bytes: u64,
-    /// Size of the cache for the latest values of keys (0: disabled). Other caches use up to 49 MiB
+    /// Size of the cache for the latest values of keys (0: disabled). Other caches use up to 65 MiB
     /// in addition, and shrink if this flag is below 128MiB. Not in etcd.
     #[arg(long, default_value = "128MiB", value_name = "SIZE", value_parser = parse_bytes)]
     pub value_cache_bytes: u64,

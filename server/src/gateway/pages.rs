@@ -313,9 +313,10 @@ pub(super) fn before_node(uri: &Uri, reason: &str, registry: &Registry) -> Respo
     }
 }
 
-/// Returns the linearizable read that health checks make. The key need not exist.
+/// Returns the linearizable read that health checks make. The key need not exist. A count needs
+/// only the index, so a slow disk cannot delay it.
 fn probe_request() -> RangeRequest {
-    RangeRequest { key: "health".into(), limit: 1, ..RangeRequest::default() }
+    RangeRequest { key: "health".into(), count_only: true, ..RangeRequest::default() }
 }
 
 /// Builds the `/version` response. The versions have no suffix, because some clients parse them.

@@ -29,8 +29,10 @@ impl Leaders {
             "tenure_leader_unreachable",
             "Whether this member receives the leader's heartbeats but cannot connect to it.",
         );
-        let wait =
-            ("tenure_disk_write_wait_seconds", "Time that the current write has been waiting for the disk.");
+        let wait = (
+            "tenure_disk_write_wait_seconds",
+            "Time that the current write, or read of the store, has been waiting for the disk.",
+        );
 
         Leaders {
             changes_seen,

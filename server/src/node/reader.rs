@@ -1,6 +1,7 @@
 //! Reads of keys. Linearizable reads need a leadership confirmation; serializable ones use this
 //! member's current state. A small read completes under one hold of the machine's lock, where its
-//! revision and the caller's permission are decided. A larger one continues from there in steps.
+//! revision and the caller's permission are decided. One that is larger, or needs the disk, continues
+//! from there in steps.
 
 mod scans;
 mod writes;
@@ -8,7 +9,8 @@ mod writes;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use tenure_disk::store::Loaded;
+use tenure_proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tenure_proto::internal::Author;
 use tenure_proto::tenure::v1::{LastChange, LastChangesResponse};
 use tenure_state::{Comparison, Effort, Fatal, Interval, Machine, Records, Revision, Scan, changed_by, txn};
@@ -17,7 +19,7 @@ use super::error::Error;
 use super::read_index::ReadIndex;
 use crate::budget::{self, Budget, Reservation};
 use crate::planted::{self, Bug};
-use crate::raft::{Unavailable, View};
+use crate::raft::{HistoryGuard, Unavailable, View};
 use crate::runtime::bulk;
 use scans::Scans;
 
@@ -103,24 +105,7 @@ impl Reader {
             (machine.revision(), self.view.retain_history())
         };
 
-        // Evaluate the compares in steps, because each may cover many keys.
-        let mut comparison = Comparison::at(revision);
-        let mut effort = FIRST_STEP;
-        let succeeded = loop {
-            let store = self.view.store();
-            let outcome = comparison.step(
-                &request.compare,
-                self.view.machine_for(&history)?.index(),
-                store,
-                &mut effort,
-            )?;
-            match outcome {
-                Some(succeeded) => break succeeded,
-                None => bulk::turn().await,
-            }
-            effort = Effort::STEP;
-        };
-
+        let succeeded = self.compare(&request.compare, revision, &history).await?;
         let mut scans = txn::scans(&*self.view.machine_for(&history)?, request, succeeded, revision)?;
         let is_complete = self.read_if_small(&*self.view.machine_for(&history)?, &mut scans, budget)?;
         let (ranges, reservation) = if is_complete {
@@ -131,8 +116,41 @@ impl Reader {
         Ok(Read { response: txn::response(succeeded, ranges, revision), revision, reservation })
     }
 
-    /// Tries to complete the scans inline. Returns false if they are large enough to require
-    /// yielding or a memory reservation.
+    /// Evaluates compares at `revision`. Does so in steps, because each may cover many keys or need
+    /// values from the disk.
+    async fn compare(
+        &self,
+        compares: &[Compare],
+        revision: Revision,
+        history: &HistoryGuard,
+    ) -> Result<bool, Error> {
+        let mut comparison = Comparison::at(revision);
+        let mut effort = FIRST_STEP;
+        let mut loaded = Loaded::default();
+
+        loop {
+            let missing = {
+                let resident = self.view.store().resident(std::mem::take(&mut loaded));
+                let machine = self.view.machine_for(history)?;
+                if let Some(holds) = comparison.step(compares, machine.index(), &resident, &mut effort)? {
+                    return Ok(holds);
+                }
+                resident.into_missing()
+            };
+
+            if missing.is_empty() {
+                bulk::turn().await;
+            } else {
+                let view = self.view.clone();
+                let load = self.view.store_reads().run(move || view.store().load(&missing));
+                loaded = Box::pin(load).await.map_err(|_| Unavailable::Stopped)??;
+            }
+            effort = Effort::STEP;
+        }
+    }
+
+    /// Tries to complete the scans inline. Returns false if they need the disk, or are large enough
+    /// to require yielding or a memory reservation.
     fn read_if_small(
         &self,
         machine: &Machine,
@@ -148,8 +166,9 @@ impl Reader {
             return Ok(false);
         }
 
+        let resident = self.view.store().resident(Loaded::default());
         for scan in scans {
-            let is_complete = scan.try_complete(machine.index(), self.view.store(), &mut effort)?;
+            let is_complete = scan.try_complete(machine.index(), &resident, &mut effort)?;
             if !is_complete {
                 return Ok(false);
             }

@@ -211,7 +211,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // No entry is being applied, so once the store has caught up, it is exactly at
         // `applied`. If the store has failed, taking the snapshot fails too.
         let _ = self.view.store().drained().await;
-        SnapshotBuilder::new(&self.view, self.applied, self.membership.clone())
+        SnapshotBuilder::new(self.view.clone(), self.applied, self.membership.clone()).await
     }
 
     async fn install_snapshot(&mut self, meta: &snapshot::Meta, data: Data) -> io::Result<()> {

@@ -1,5 +1,5 @@
-//! Measures how long this member's writes wait for its disks. Time counts only while the member
-//! runs, so a pause of the process does not look like a hung disk.
+//! Measures how long this member's writes, and reads of its store, wait for its disks. Time counts
+//! only while the member runs, so a pause of the process does not look like a hung disk.
 
 use std::sync::Weak;
 
@@ -64,12 +64,20 @@ pub struct DiskSampler {
     log_write: Option<u64>,
     /// Completes when the store has written the entries up to this index.
     store_write: Option<(Drained, u64)>,
+    store_read: Option<u64>,
     report: DiskReport,
 }
 
 impl DiskSampler {
     pub fn new(wal: Inspector, view: Weak<View>) -> DiskSampler {
-        DiskSampler { wal, view, log_write: None, store_write: None, report: DiskReport::default() }
+        DiskSampler {
+            wal,
+            view,
+            log_write: None,
+            store_write: None,
+            store_read: None,
+            report: DiskReport::default(),
+        }
     }
 
     /// Takes a sample, `elapsed_ms` after the previous one. Returns how long the log and the store
@@ -86,6 +94,11 @@ impl DiskSampler {
             self.store_write = self.view.upgrade().map(|view| (view.store().drained(), applied));
             self.poll_store();
         }
+
+        // Apply writes nothing while it waits for a read, so such a stall must count too.
+        let oldest_read = self.view.upgrade().and_then(|view| view.store_reads().oldest());
+        let previous = std::mem::replace(&mut self.store_read, oldest_read);
+        let store_pending = store_pending || (previous.is_some() && previous == oldest_read);
 
         // A wait restarts with each completed write. A peak follows the wait up, and decays slowly.
         let next_wait = |is_pending: bool, wait_ms: u64| if is_pending { wait_ms + elapsed_ms } else { 0 };

@@ -31,6 +31,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Raft;
 use super::network::{self, Inbound};
+use super::own_vote::OwnVote;
 use super::types::{Membership, TypeConfig, Vote};
 use crate::peers::Peers;
 
@@ -51,6 +52,7 @@ pub struct FailureDetector {
     stream_ended: mpsc::Sender<()>,
     resigned: mpsc::Sender<Vote>,
     raft: Raft,
+    own_vote: OwnVote,
     /// The vote of the leader that is suspected.
     suspected: Arc<Mutex<Option<Vote>>>,
 }
@@ -67,11 +69,16 @@ impl Drop for WatchedStream {
 
 impl FailureDetector {
     /// Spawns the task that starts an early election when the leader exits or resigns.
-    pub fn start(raft: Raft, peers: Peers, inbound: Inbound) -> FailureDetector {
+    pub fn start(raft: Raft, peers: Peers, inbound: Inbound, own_vote: OwnVote) -> FailureDetector {
         let (stream_ended, mut streams) = mpsc::channel(1);
         let (resigned, mut resignations) = mpsc::channel(1);
-        let detector =
-            FailureDetector { stream_ended, resigned, raft: raft.clone(), suspected: Arc::default() };
+        let detector = FailureDetector {
+            stream_ended,
+            resigned,
+            raft: raft.clone(),
+            own_vote,
+            suspected: Arc::default(),
+        };
         let suspected = detector.suspected.clone();
 
         tokio::spawn(async move {
@@ -105,7 +112,8 @@ impl FailureDetector {
         self.raft.vote(request).await
     }
 
-    /// Responds to a request for a pre-vote. The lease of a suspected leader does not count.
+    /// Responds to a request for a pre-vote. The lease of a suspected leader does not count, but an
+    /// election that this member protects does.
     pub async fn pre_vote(
         &self,
         request: VoteRequest<TypeConfig>,
@@ -115,6 +123,7 @@ impl FailureDetector {
         let is_eligible = request.vote.leader_id.term > response.vote.leader_id.term
             && request.last_log_id >= response.last_log_id;
         response.vote_granted |= is_eligible && self.suspects(response.vote);
+        response.vote_granted &= !self.own_vote.is_protecting();
         Ok(response)
     }
 

@@ -10,12 +10,13 @@ use futures::{Stream, TryStreamExt, stream};
 use openraft::EntryPayload;
 use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tenure_data::entry::Proposal;
-use tenure_disk::wal::Wal;
+use tenure_disk::wal::{self, Wal};
 use tokio::sync::oneshot;
 
 use super::codec;
 use super::durable::{DurabilityRecorder, Durable};
 use super::log_guard::LogGuard;
+use super::own_vote::OwnVote;
 use super::revocations::Revocations;
 use super::sole_voter::SoleVoter;
 use super::types::{Entry, LeaderTerm, LogId, TypeConfig, Vote};
@@ -32,17 +33,18 @@ pub struct Log {
     wal: Wal,
     guard: LogGuard,
     recorder: DurabilityRecorder,
+    own_vote: OwnVote,
     pub sole_voter: SoleVoter,
     pub revocations: Revocations,
 }
 
 impl Log {
-    pub fn new(wal: Wal, sole_voter: SoleVoter) -> Log {
+    pub fn new(wal: Wal, sole_voter: SoleVoter, own_vote: OwnVote) -> Log {
         let vote = wal.vote().map(|vote| LeaderTerm { term: vote.term, member: vote.node });
         let recorder =
             DurabilityRecorder::new(wal.state().last.map_or(0, |id| id.index), vote.unwrap_or_default());
         let revocations = Revocations::new(sole_voter.member);
-        Log { guard: LogGuard::new(wal.inspector()), wal, recorder, sole_voter, revocations }
+        Log { guard: LogGuard::new(wal.inspector()), wal, recorder, own_vote, sole_voter, revocations }
     }
 
     pub fn guard(&self) -> LogGuard {
@@ -67,6 +69,19 @@ impl Log {
             }
             wal.wake();
         });
+    }
+
+    /// Saves a vote, and waits until it is durable.
+    async fn write_vote(&self, vote: wal::Vote) -> io::Result<()> {
+        let (done, durable) = oneshot::channel();
+        self.wal.save_vote(vote, move |outcome| {
+            // Fails only if the member is stopping and no longer waits.
+            let _ = done.send(outcome);
+        });
+        durable.await.map_err(|_| io::Error::other("the log was closed while a vote was being saved"))??;
+
+        self.recorder.voted(LeaderTerm { term: vote.term, member: vote.node });
+        Ok(())
     }
 
     /// Reads the commands of the first of these consecutive entries, up to [`READ_BYTES_MAX`].
@@ -189,14 +204,18 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let (done, durable) = oneshot::channel();
-        self.wal.save_vote(codec::to_disk_vote(vote), move |outcome| {
-            // Fails only if the member is stopping and no longer waits.
-            let _ = done.send(outcome);
-        });
-        durable.await.map_err(|_| io::Error::other("the log was closed while a vote was being saved"))??;
+        self.own_vote.saving(*vote);
+        let disk_vote = codec::to_disk_vote(vote);
 
-        self.recorder.voted(LeaderTerm { term: vote.leader_id.term, member: vote.leader_id.node_id });
+        // The vote itself is durable already. A member that forgets who won has broken no promise, so
+        // the result shares a sync with the leader's first entry.
+        if vote.committed && self.wal.vote() == Some(wal::Vote { committed: false, ..disk_vote }) {
+            self.wal.commit_vote();
+        } else {
+            self.write_vote(disk_vote).await?;
+        }
+
+        self.own_vote.saved(*vote);
         Ok(())
     }
 
@@ -262,9 +281,10 @@ impl RaftLogStorage<TypeConfig> for Log {
 pub(super) mod tests {
     use std::path::Path;
     use std::sync::Arc;
+    use std::time::Duration;
 
     use tenure_disk::FakeDisk;
-    use tenure_disk::wal::{self, WalOptions, Workers};
+    use tenure_disk::wal::{WalOptions, Workers};
     use tenure_proto::etcdserverpb::PutRequest;
     use tenure_proto::internal::{Command, command::Operation};
 
@@ -288,7 +308,7 @@ pub(super) mod tests {
         let payload =
             Proposal::encode(Command { operation: Some(Operation::Put(put)), ..Command::default() }, 0);
         wal.append((1..=6).map(|index| (id(index), payload.clone().into())).collect(), Result::unwrap);
-        Log::new(wal, SoleVoter::new(1))
+        Log::new(wal, SoleVoter::new(1), OwnVote::new(Duration::ZERO))
     }
 
     #[tokio::test]

@@ -22,6 +22,7 @@ use super::disks::{Disk, DiskSampler};
 use super::handover::{Cluster, Voter};
 use super::health::{Health, Problem};
 use super::log_guard::LogGuard;
+use super::own_vote::OwnVote;
 use super::types::{LeaderTerm, TypeConfig, Vote};
 use super::{Raft, View};
 use crate::metrics::Leaders;
@@ -59,6 +60,9 @@ pub struct Parts {
     pub peers: Peers,
     pub contacts: Contacts,
     pub guard: LogGuard,
+    pub own_vote: OwnVote,
+    /// Value of `--pre-vote`.
+    pub pre_vote: bool,
     pub applied: watch::Receiver<u64>,
     pub meters: Leaders,
 }
@@ -165,6 +169,8 @@ impl Monitor {
         // A member with a stalled disk would be a poor leader, so it campaigns only as a last resort.
         let may_campaign = self.stalled.is_none() || silent_ticks >= LAST_RESORT_TICKS;
         self.parts.raft.runtime_config().elect(may_campaign);
+        // Only a pre-vote shows whether the running election is still waiting for a disk.
+        self.parts.raft.runtime_config().pre_vote(self.parts.pre_vote || self.parts.own_vote.is_undecided());
 
         let cluster_problem = if is_leader {
             self.check_as_leader(&mut table, &metrics)
@@ -232,7 +238,7 @@ impl Monitor {
         if let Some(disk) = stalled {
             tracing::warn!(
                 waited_ms = disk.wait_ms(disks),
-                "{}: a write has not completed; check the device and its file system",
+                "{}: an operation has not completed; check the device and its file system",
                 Problem::DiskStalled(disk)
             );
         } else if let Some(disk) = previous {

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join, ready};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -50,11 +50,13 @@ pub use service::{Service, SnapshotReceiver};
 use super::contacts::Contacts;
 use super::distance::Distance;
 use super::log_holds::LogHolds;
+use super::own_vote::OwnVote;
 use super::snapshot::{Data, Snapshot};
 use super::types::{Peer, TypeConfig, Vote};
 use crate::metrics::{self, Meters};
 use crate::peers::{Lane, Peers};
 use crate::runtime::background::{Background, Priority};
+use crate::runtime::offload::Large;
 use chunks::SnapshotSplitter;
 use heartbeat_stream::HeartbeatStream;
 
@@ -79,6 +81,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Network {
     peers: Peers,
     heartbeats: Heartbeats,
+    own_vote: OwnVote,
     holds: LogHolds,
     meters: Arc<Meters>,
 }
@@ -91,8 +94,14 @@ pub struct Heartbeats {
 }
 
 impl Network {
-    pub fn new(peers: Peers, heartbeats: Heartbeats, holds: LogHolds, meters: Arc<Meters>) -> Network {
-        Network { peers, heartbeats, holds, meters }
+    pub fn new(
+        peers: Peers,
+        heartbeats: Heartbeats,
+        own_vote: OwnVote,
+        holds: LogHolds,
+        meters: Arc<Meters>,
+    ) -> Network {
+        Network { peers, heartbeats, own_vote, holds, meters }
     }
 
     /// Creates a lazy connection to `target`, and stores its addresses in the peer table.
@@ -104,6 +113,7 @@ impl Network {
             purpose,
             heartbeats: self.heartbeats.clone(),
             heartbeat_stream: None,
+            own_vote: self.own_vote.clone(),
             distance: Distance::default(),
             silence: Silence::default(),
             holds: self.holds.clone(),
@@ -126,6 +136,7 @@ pub struct Connection {
     heartbeats: Heartbeats,
     /// The stream of heartbeats, as long as it works.
     heartbeat_stream: Option<HeartbeatStream>,
+    own_vote: OwnVote,
     distance: Distance,
     silence: Silence,
     holds: LogHolds,
@@ -217,20 +228,24 @@ impl Connection {
         self.heartbeats.contacts.replication_failed(self.target, error);
     }
 
-    /// Makes a unary call to the peer, with a timeout of one election timeout.
+    /// Makes a unary call to the peer. Gives up after one election timeout, but not before `obsolete`
+    /// has completed.
     async fn unary_call<T, R>(
         &self,
         message: T,
+        obsolete: impl Future<Output = ()>,
         call: impl AsyncFnOnce(
             ReplicationClient<Channel>,
             tonic::Request<T>,
         ) -> Result<tonic::Response<R>, tonic::Status>,
     ) -> Result<R, RPCError<TypeConfig>> {
         let pending = call(self.client(Lane::Control)?, self.peers.request_to(self.target, message));
-        match tokio::time::timeout(self.peers.response_timeout(), pending).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(self.status_error(&status).into()),
-            Err(_) => Err(self.unreachable("the request timed out").into()),
+        let timed_out = join(tokio::time::sleep(self.peers.response_timeout()), obsolete);
+
+        tokio::select! {
+            biased;
+            response = pending => Ok(response.map_err(|status| self.status_error(&status))?.into_inner()),
+            _ = timed_out => Err(self.unreachable("the request timed out").into()),
         }
     }
 
@@ -366,8 +381,9 @@ impl NetVote<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // The voter responds once its vote is on disk, which may take any time.
         let is_pre_vote = false;
-        self.request_vote(&request, is_pre_vote).await
+        self.request_vote(&request, is_pre_vote, self.own_vote.wait_for_end_of(request.vote)).await
     }
 
     async fn pre_vote(
@@ -375,8 +391,12 @@ impl NetVote<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.own_vote.is_protecting() {
+            return Err(self.unreachable("the previous election may still succeed").into());
+        }
+
         let is_pre_vote = true;
-        self.request_vote(&request, is_pre_vote).await
+        self.request_vote(&request, is_pre_vote, ready(())).await
     }
 }
 
@@ -385,10 +405,12 @@ impl Connection {
         &self,
         request: &VoteRequest<TypeConfig>,
         is_pre_vote: bool,
+        obsolete: impl Future<Output = ()>,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let message = message::encode_ballot_request(request, is_pre_vote);
-        let response =
-            self.unary_call(message, async |mut client, request| client.ballot(request).await).await?;
+        let response = self
+            .unary_call(message, obsolete, async |mut client, request| client.ballot(request).await)
+            .await?;
         message::decode_ballot_response(response).map_err(|error| self.unreachable(error).into())
     }
 }
@@ -400,8 +422,9 @@ impl NetTransferLeader<TypeConfig> for Connection {
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let message = message::encode_transfer_request(&request);
-        let response =
-            self.unary_call(message, async |mut client, request| client.transfer(request).await).await?;
+        let response = self
+            .unary_call(message, ready(()), async |mut client, request| client.transfer(request).await)
+            .await?;
         message::decode_transfer_response(response, &request).map_err(|error| self.unreachable(error).into())
     }
 }
@@ -446,10 +469,11 @@ impl Connection {
         snapshot: StoreSnapshot,
         install_timeout: Duration,
     ) -> Result<SnapshotResponse<TypeConfig>, Unreachable<TypeConfig>> {
-        let splitter = SnapshotSplitter::new(&snapshot, message::encode_vote(&vote))
-            .map_err(|error| self.unreachable(error))?;
         let background =
             Background::start("snapshot-send", Priority::Low).map_err(|error| self.unreachable(error))?;
+        let open = move || SnapshotSplitter::new(&snapshot, message::encode_vote(&vote)).map(Large::new);
+        let opened = background.run(open).await.map_err(io::Error::other).flatten();
+        let splitter = opened.map_err(|error| self.unreachable(error))?;
         let (chunks, receiver) = mpsc::channel(READ_AHEAD_CHUNKS);
 
         let mut client = self.client(Lane::Snapshot)?;
@@ -480,14 +504,14 @@ impl Connection {
 /// Reads a snapshot on a background thread and sends it in chunks. Pauses after each chunk in
 /// proportion to the time the chunk took, so that the transfer slows down under load.
 async fn send_chunks(
-    mut splitter: SnapshotSplitter,
+    mut splitter: Large<SnapshotSplitter>,
     chunks: mpsc::Sender<SnapshotPiece>,
     background: Background,
 ) -> io::Result<()> {
     loop {
         let started = Instant::now();
         let read = background.run(move || {
-            let chunk = splitter.next_chunk();
+            let chunk = splitter.get_mut().next_chunk();
             (splitter, chunk)
         });
         let chunk;

@@ -16,6 +16,7 @@ use tenure_state::{Fatal, Load, Machine, RecordId, Revision};
 use super::codec;
 use super::types::{LogId, StoredMembership, TypeConfig};
 use super::view::View;
+use crate::runtime::offload::Large;
 use crate::runtime::simulation;
 
 pub type Meta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
@@ -25,8 +26,8 @@ pub type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Data>;
 pub enum Data {
     /// In this member's store, ready to be read.
     Local(StoreSnapshot),
-    /// Beside this member's store, ready to replace it.
-    Received(Box<ReceivedState>),
+    /// Beside this member's store, ready to replace it. Dropping it deletes its files.
+    Received(Large<Box<ReceivedState>>),
 }
 
 pub struct SnapshotBuilder {
@@ -37,9 +38,17 @@ pub struct SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    pub fn new(view: &Arc<View>, applied: Option<LogId>, membership: StoredMembership) -> SnapshotBuilder {
+    pub async fn new(
+        view: Arc<View>,
+        applied: Option<LogId>,
+        membership: StoredMembership,
+    ) -> SnapshotBuilder {
+        let store = view.store().clone();
+        let taken = view.store_reads().run_at_once(move || store.snapshot()).await;
+        let snapshot = taken.map_err(|aborted| Fatal(aborted.to_string())).flatten();
+
         let meta = Meta { last_log_id: applied, last_membership: membership };
-        SnapshotBuilder { view: view.clone(), meta, snapshot: view.store().snapshot() }
+        SnapshotBuilder { view, meta, snapshot }
     }
 
     /// Returns the snapshot for sending to a peer, without syncing the store.
@@ -138,13 +147,14 @@ impl StateLoader {
 /// the fsync of a small file.
 pub fn install(view: &View, data: Data, record_bytes_max: usize) -> io::Result<()> {
     let received = match data {
-        Data::Received(received) => *received,
+        Data::Received(received) => *received.into_inner(),
         Data::Local(snapshot) => StateLoader::copy(view, &snapshot, record_bytes_max)?,
     };
+    let switched = received.sealed.switch().map_err(io::Error::other)?;
 
-    // Switch both under the lock, so that readers never see a mismatched machine and store.
+    // Replace both under the lock, so that readers never see a mismatched machine and store.
     let mut machine = view.machine.write();
-    received.sealed.switch().map_err(io::Error::other)?;
+    switched.activate();
     let replaced = std::mem::replace(&mut *machine, received.machine);
     view.end_long_reads();
     view.publish(&machine);

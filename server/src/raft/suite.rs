@@ -1,6 +1,7 @@
 //! Runs openraft's storage test suite on our log and our state machine.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::testing::log::{StoreBuilder, Suite};
 use tenure_disk::Files;
@@ -12,6 +13,7 @@ use super::apply::{ApplyListener, SkipReason, StateMachine};
 use super::durable::DurabilityRecorder;
 use super::log::Log;
 use super::log_holds::LogHolds;
+use super::own_vote::OwnVote;
 use super::sole_voter::SoleVoter;
 use super::types::{LeaderTerm, Reply, TypeConfig};
 use super::view::View;
@@ -51,7 +53,7 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, tempfile::TempDir> for Builder 
         let listener = Arc::new(NoListener);
         let holds = LogHolds::default();
         let meters = Meters::unregistered();
-        let log = Log::new(wal, SoleVoter::new(1));
+        let log = Log::new(wal, SoleVoter::new(1), OwnVote::new(Duration::ZERO));
         let machine = StateMachine::new(log.clone(), view, listener, 1 << 20, holds, all_durable, meters)
             .expect("the state machine loads from an empty store");
 

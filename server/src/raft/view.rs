@@ -17,13 +17,15 @@ use tokio::sync::watch;
 
 use super::Unavailable;
 use super::erased::Erased;
+use super::store_reads::StoreReads;
 use crate::runtime::simulation;
 
 /// State shared by the apply task and all readers. The machine's lock is held for one bounded step
-/// at a time, never across an await.
+/// at a time, never across an await or a call that waits for the disk.
 pub struct View {
     pub(super) machine: Erased<RwLock<Machine>>,
     store: Erased<Store>,
+    store_reads: StoreReads,
     published: Published,
     /// Lock order: `pins` before `machine`.
     pins: Mutex<Pins>,
@@ -63,6 +65,7 @@ impl View {
         View {
             machine,
             store,
+            store_reads: StoreReads::default(),
             published,
             pins: Mutex::new(pins),
             write_lock: Arc::default(),
@@ -159,6 +162,10 @@ impl View {
 
     pub fn store(&self) -> &Store {
         &self.store
+    }
+
+    pub fn store_reads(&self) -> &StoreReads {
+        &self.store_reads
     }
 
     /// Keeps the values that internal keys have at `revision` from being removed until the pin is

@@ -59,6 +59,7 @@ impl ServingThread {
         let (stop, stopped) = oneshot::channel();
 
         let thread = std::thread::Builder::new().name("serving".to_owned()).spawn(move || {
+            tenure_disk::store::forbid_waiting();
             let wake_ups = Arc::new(WakeUps::default());
             CURRENT_WAKE_UPS.set(Some(wake_ups.clone()));
             runtime.spawn(poll_fn(move |context| wake_ups.poll_forward(context)));

@@ -36,7 +36,7 @@ impl Comparison {
     }
 
     /// Continues evaluating `compares`. Returns whether all of them hold, or `None` if the `effort`
-    /// budget ran out and another call is needed.
+    /// budget ran out or a record must be loaded, and another call is needed.
     pub fn step(
         &mut self,
         compares: &[Compare],
@@ -54,23 +54,24 @@ impl Comparison {
                 self.evaluate(compare, index.entry(&compare.key).into_iter(), index, records, effort)?
             } else {
                 let interval = Interval::new(&compare.key, &compare.range_end);
-                let after = self.after.take();
+                let after = self.after.clone();
                 let keys = index.candidates(&interval, after.as_ref(), self.until);
                 self.evaluate(compare, keys, index, records, effort)?
             };
-            // Stop if the compare failed, or if the budget ran out before its last key.
+            // Stop if the compare failed, or if the step ended before its last key.
             if holds != Some(true) {
                 return Ok(holds);
             }
 
             self.passed += 1;
+            self.after = None;
             self.any_key_existed = false;
         }
         Ok(Some(true))
     }
 
-    /// Returns whether `compare` holds for all `keys`. If the `effort` budget runs out, saves the
-    /// last key examined and returns `None`.
+    /// Returns whether `compare` holds for all `keys`. If the step ends earlier, saves the last key
+    /// examined and returns `None`.
     fn evaluate<'a>(
         &mut self,
         compare: &Compare,
@@ -80,9 +81,18 @@ impl Comparison {
         effort: &mut Effort,
     ) -> Result<Option<bool>, Fatal> {
         let mut keys = keys.peekable();
+        let mut examined: Option<&Key> = None;
         while let Some((key, history)) = keys.next() {
-            effort.spend(effort::VISIT);
-            if let Some(kv) = self.read(compare, history, index, records, effort)? {
+            if !self.request(compare, history, records, effort) {
+                // Request the following records too, so that they are loaded together.
+                while let Some((_, history)) = keys.next_if(|_| !effort.is_spent()) {
+                    self.request(compare, history, records, effort);
+                }
+                self.after = examined.cloned().or(self.after.take());
+                return Ok(None);
+            }
+
+            if let Some(kv) = self.read(compare, history, index, records)? {
                 self.any_key_existed = true;
                 if !holds(compare, &kv) {
                     return Ok(Some(false));
@@ -93,6 +103,7 @@ impl Comparison {
                 self.after = Some(key.clone());
                 return Ok(None);
             }
+            examined = Some(key);
         }
 
         // As in etcd, a missing key has version, revisions and lease 0, and fails every value
@@ -100,6 +111,26 @@ impl Comparison {
         let holds_if_missing =
             || compare.target() != CompareTarget::Value && holds(compare, &KeyValue::default());
         Ok(Some(self.any_key_existed || holds_if_missing()))
+    }
+
+    /// Spends the effort of examining a key, and returns whether it can be read now.
+    fn request(
+        &self,
+        compare: &Compare,
+        history: &History,
+        records: &dyn Records,
+        effort: &mut Effort,
+    ) -> bool {
+        effort.spend(effort::VISIT);
+        let Some((record_id, size)) = history.value_before(self.until) else { return true };
+        let is_newest = history.newest().record_id() == record_id;
+        if is_newest && compare.target() != CompareTarget::Value {
+            return true;
+        }
+
+        let is_cached = is_newest && history.newest().record.get().is_some();
+        effort.spend(effort::of_record(size as usize, is_cached));
+        is_cached || records.request(record_id)
     }
 
     /// Reads a key at the revision being compared, or returns `None` if it did not exist. The value
@@ -110,9 +141,8 @@ impl Comparison {
         history: &History,
         index: &Index,
         records: &dyn Records,
-        effort: &mut Effort,
     ) -> Result<Option<KeyValue>, Fatal> {
-        let Some((record_id, size)) = history.value_before(self.until) else { return Ok(None) };
+        let Some((record_id, _)) = history.value_before(self.until) else { return Ok(None) };
 
         // The index has all fields of the newest change except the value.
         let newest = history.newest();
@@ -121,8 +151,6 @@ impl Comparison {
             return Ok(Some(newest.without_value(&[])));
         }
 
-        let is_cached = is_newest && newest.record.get().is_some();
-        effort.spend(effort::of_record(size as usize, is_cached));
         let record =
             if is_newest { index.record(history, records)? } else { require_record(records, record_id)? };
         decode(record).map(Some)

@@ -6,7 +6,8 @@
 //! 4. [`Machine::commit`] makes the revision visible.
 //!
 //! No other command may be applied in between. Reads that only fill the response and are too large
-//! for a step are left to the member whose client waits for them ([`DeferredReads`]).
+//! for a step, or not in memory, are left to the member whose client waits for them
+//! ([`DeferredReads`]).
 
 mod actions;
 mod draft;
@@ -57,8 +58,8 @@ impl Execution {
         Execution { position, command, phase: Phase::Start }
     }
 
-    /// Executes the command until the `effort` budget runs out. Returns true once
-    /// [`Execution::finish`] can be called.
+    /// Executes the command until the `effort` budget runs out, or until it needs a record that must
+    /// be loaded ([`Records::request`]). Returns true once [`Execution::finish`] can be called.
     pub fn step(
         &mut self,
         machine: &mut Machine,

@@ -18,7 +18,7 @@ use tenure_proto::mvccpb::KeyValue;
 use crate::change::Key;
 use crate::effort::Effort;
 use crate::history_sizes::HistorySizes;
-use crate::internal::{Floors, is_internal};
+use crate::internal::{Floors, V2_PREFIX, is_internal};
 use crate::interval::{Interval, Span};
 use crate::key_map::KeyMap;
 use crate::key_order::Direction;
@@ -253,12 +253,17 @@ impl Index {
         let record_id = newest.record_id();
         let tombstone = record_id.tombstone;
         let internal = is_internal(key);
+        let is_reserved = internal && !key.starts_with(V2_PREFIX);
         self.count_added(&newest, internal);
 
         // A key without a history gets a new entry.
         let Some((shared, history)) = self.keys.get_mut(key) else {
             if !tombstone {
-                newest.record = self.cache.insert_unread(record);
+                newest.record = if is_reserved {
+                    self.cache.insert_reserved(record)
+                } else {
+                    self.cache.insert_unread(record)
+                };
             }
             let shared: Key = key.into();
             self.keys.insert(shared.clone(), History { older: VecDeque::new(), newest }, record_id);
@@ -267,6 +272,9 @@ impl Index {
 
         if tombstone {
             self.cache.forget(&history.newest.record);
+        } else if is_reserved {
+            self.cache.forget(&history.newest.record);
+            newest.record = self.cache.insert_reserved(record);
         } else {
             newest.record = self.cache.replace(&history.newest.record, record);
         }

@@ -1,6 +1,9 @@
 //! Keeps the newest records of keys in memory, up to a limit. A record enters the cache when it is
 //! read, and the records that replace it stay there. So the content depends on this member's readers,
 //! and is not part of the state that all members share.
+//!
+//! The records of sessions, locks, elections and instances enter it when they are written. Renewals
+//! read them, and must not wait for the disk.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,6 +17,10 @@ const RECORD_OVERHEAD: usize = 64;
 /// reads from memory at once, and a large one does not fill memory that its clients may never
 /// need. The first read of any other record costs a lookup in the store.
 const UNREAD_SHARE: usize = 64;
+
+/// Room beyond the limit that only [`RecordCache::insert_reserved`] uses, so that clients' values
+/// cannot displace those records.
+const RESERVE_BYTES: usize = 16 << 20;
 
 /// A record in the cache, or the slot where a reader will put it.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +55,13 @@ impl RecordCache {
     pub fn insert_unread(&self, record: Bytes) -> CachedRecord {
         let slot = CachedRecord::default();
         self.fill(&slot, record, self.bytes_max / UNREAD_SHARE);
+        slot
+    }
+
+    /// Caches a newly written record that a renewal may read.
+    pub fn insert_reserved(&self, record: Bytes) -> CachedRecord {
+        let slot = CachedRecord::default();
+        self.fill(&slot, record, self.bytes_max.saturating_add(RESERVE_BYTES));
         slot
     }
 
@@ -144,6 +158,16 @@ mod tests {
             cache.forget(slot);
         }
         assert_eq!(used(&cache), 0);
+    }
+
+    #[test]
+    fn reserved_records_fit_into_a_full_cache_up_to_the_reserve() {
+        let cache = RecordCache::new(COST);
+        cache.keep(&CachedRecord::default(), &RECORD);
+
+        assert!(cache.insert_reserved(RECORD).get().is_some());
+        assert!(cache.insert_reserved(vec![0; RESERVE_BYTES].into()).get().is_none());
+        assert_eq!(used(&cache), 2 * COST);
     }
 
     #[test]

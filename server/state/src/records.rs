@@ -13,6 +13,13 @@ pub trait Records {
     /// Returns the encoded `mvccpb.KeyValue` at `record_id`, or `None` if it was never written or
     /// has been compacted.
     fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal>;
+
+    /// Asks for a record, and returns whether [`Records::record`] may be called for it now. After
+    /// `false`, a step ends without reading it, so that its caller can load the record while it holds
+    /// no lock.
+    fn request(&self, _record_id: RecordId) -> bool {
+        true
+    }
 }
 
 /// Reads a record that the index refers to, which must exist.

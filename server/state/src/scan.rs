@@ -113,7 +113,7 @@ impl Scan {
     }
 
     /// Tries to select and load all records within the `effort` budget. Returns false if the budget
-    /// is too small; the scan can then be resumed in steps.
+    /// is too small or a record must be loaded first; the scan can then be resumed in steps.
     pub fn try_complete(
         &mut self,
         index: &Index,
@@ -122,6 +122,9 @@ impl Scan {
     ) -> Result<bool, Fatal> {
         let is_selected = self.select(index, effort);
         if !is_selected || self.load_cost() > effort.0 {
+            return Ok(false);
+        }
+        if !self.uncached().all(|record_id| records.request(record_id)) {
             return Ok(false);
         }
 
@@ -319,6 +322,12 @@ impl Scan {
             return usize::MAX;
         }
         self.selection.candidates.iter().map(Candidate::cost).sum()
+    }
+
+    /// Returns the selected records that [`Scan::load`] will read from the store.
+    pub fn uncached(&self) -> impl Iterator<Item = RecordId> {
+        let uncached = self.selection.candidates.iter().filter(|candidate| candidate.record.is_none());
+        uncached.map(|candidate| candidate.record_id)
     }
 
     /// Loads the selected records until the `effort` budget runs out. Records read from the store

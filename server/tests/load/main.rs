@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod blocked_store;
 mod keepalives_overload;
 mod leases;
 mod restarts;

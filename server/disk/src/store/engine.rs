@@ -10,6 +10,7 @@ use tenure_state::{Fatal, RecordId};
 use super::batch::Batch;
 use super::database::{Database, DatabaseView};
 use super::memory::{InMemory, Tables};
+use super::resident::assert_may_wait;
 
 pub(super) enum Engine {
     Database(Database),
@@ -19,6 +20,7 @@ pub(super) enum Engine {
 impl Engine {
     /// Returns the committed record with this id.
     pub fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
+        assert_may_wait();
         match self {
             Engine::Database(database) => database.record(record_id),
             Engine::Memory(memory) => memory.record(record_id),
@@ -49,6 +51,7 @@ impl Engine {
     }
 
     pub fn applied_in(&self, view: &View) -> Result<Option<Bytes>, Fatal> {
+        assert_may_wait();
         match view {
             View::Database(view) => {
                 view.applied().map_err(|error| self.fail_with_error("read the applied position", &error))
@@ -69,6 +72,7 @@ impl Engine {
     }
 
     pub fn size_on_disk(&self) -> u64 {
+        assert_may_wait();
         match self {
             Engine::Database(database) => database.size_on_disk(),
             Engine::Memory(_) => 0,
@@ -102,6 +106,7 @@ pub(super) enum View {
 impl View {
     /// Returns the records with their encoded ids.
     pub fn records(&self, from: RecordId, to: RecordId) -> Iter {
+        assert_may_wait();
         match self {
             View::Database(view) => Iter::Database(view.records(from, to)),
             View::Memory(tables) => Iter::Memory(tables.records(from, to).into_iter()),
@@ -109,6 +114,7 @@ impl View {
     }
 
     pub fn meta(&self, prefix: &[u8]) -> Iter {
+        assert_may_wait();
         match self {
             View::Database(view) => Iter::Database(view.meta(prefix)),
             View::Memory(tables) => Iter::Memory(tables.meta(prefix).into_iter()),
@@ -126,6 +132,7 @@ impl Iterator for Iter {
     type Item = fjall::Result<(Bytes, Bytes)>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        assert_may_wait();
         match self {
             Iter::Database(iter) => {
                 let pair = iter.next()?.into_inner();

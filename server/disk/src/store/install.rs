@@ -5,7 +5,7 @@
 //!  record(), meta() ──chunks──> thread `store-install` ──sorted tables──> state-0001/   (durable at the end)
 //!  seal():    everything is durable; takes as long as the disk needs
 //!  switch():  CURRENT = state-0001   (a crash before this leaves the old store, after it the new one)
-//!             handles use the new database, the backlog is dropped, the old database is deleted after its last reader
+//!  activate(): handles use the new database, the backlog is dropped, the old database is deleted after its last reader
 //! ```
 //!
 //! Filling has its own thread, because fjall writes tables while their records arrive,
@@ -56,6 +56,14 @@ pub struct Sealed {
     /// Closed before the installer deletes its files. `None` for tables in memory, which the
     /// installer still owns.
     database: Option<Arc<Engine>>,
+    installer: Installer,
+    applied: Bytes,
+}
+
+/// An installed store that the next start would find, while this process still uses the old one.
+#[must_use = "the old store stays in use until this is activated"]
+pub struct Switched {
+    engine: Arc<Engine>,
     installer: Installer,
     applied: Bytes,
 }
@@ -144,20 +152,21 @@ impl Installer {
         Ok(Sealed { database, installer: self, applied })
     }
 
-    /// Makes the new store durable and activates it: [`Installer::seal`] and [`Sealed::switch`] in
-    /// one.
+    /// Makes the new store durable and activates it: [`Installer::seal`], [`Sealed::switch`] and
+    /// [`Switched::activate`] in one.
     pub fn finish(self, applied: Bytes) -> Result<(), InstallError> {
-        self.seal(applied)?.switch()
+        self.seal(applied)?.switch()?.activate();
+        Ok(())
     }
 }
 
 impl Sealed {
-    /// Replaces the live store with the installed one. Reads in progress continue on the old store.
-    /// Blocks for the fsync of a small file.
+    /// Replaces the live store with the installed one on disk. Nothing may be written until the
+    /// result is activated. Blocks for the fsync of a small file.
     ///
     /// # Errors
     /// The disk failed, so it is unknown which store the next start will find. The store is broken.
-    pub fn switch(mut self) -> Result<(), InstallError> {
+    pub fn switch(mut self) -> Result<Switched, InstallError> {
         let shared = Arc::clone(self.installer.thread.shared());
         let old = shared.engine();
 
@@ -180,7 +189,6 @@ impl Sealed {
             }
         };
 
-        // Switch on disk first, then in memory.
         if let (Location::Directory(directory), Engine::Database(database)) = (&shared.location, &*engine) {
             directory.switch(database.directory().path()).map_err(|error| {
                 let Fatal(text) = old.fail(format!("cannot switch to the installed database: {error}"));
@@ -188,9 +196,19 @@ impl Sealed {
             })?;
         }
 
-        activate(&shared, engine, self.applied.clone());
-        retire::start(&shared, old);
-        Ok(())
+        Ok(Switched { engine, installer: self.installer, applied: self.applied })
+    }
+}
+
+impl Switched {
+    /// Makes readers and writers use the installed store. Reads in progress continue on the old one.
+    /// Does not wait for the disk.
+    pub fn activate(self) {
+        let shared = self.installer.thread.shared();
+        let old = shared.engine();
+
+        activate(shared, self.engine, self.applied);
+        retire::start(shared, old);
     }
 }
 

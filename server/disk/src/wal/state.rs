@@ -48,6 +48,8 @@ pub(super) struct State {
     tail_bytes_max: u64,
     pub map: Map,
     pub vote: Option<Vote>,
+    /// A vote that was marked as committed, and precedes the next batch.
+    unsaved_vote: Option<Vote>,
     pub committed: Option<LogId>,
     committed_unsaved: bool,
     queue: Vec<Work>,
@@ -98,6 +100,7 @@ impl State {
             tail_bytes_max,
             map,
             vote,
+            unsaved_vote: None,
             committed,
             committed_unsaved: false,
             queue: Vec::new(),
@@ -128,10 +131,10 @@ impl State {
         (self.writing || self.has_work()).then_some(self.batches)
     }
 
-    /// Returns whether there is something to write. A committed index alone is written only when
-    /// the log is being closed.
+    /// Returns whether there is something to write. A committed index or vote alone is written only
+    /// when the log is being closed.
     fn has_work(&self) -> bool {
-        !self.queue.is_empty() || (self.committed_unsaved && self.closing)
+        !self.queue.is_empty() || (self.closing && (self.committed_unsaved || self.unsaved_vote.is_some()))
     }
 
     /// Appends all entries, or none if one is too large or their indexes do not continue the log.
@@ -249,6 +252,13 @@ impl Shared {
         self.enqueue(state, Work::Vote { vote, done });
     }
 
+    /// Marks the vote as committed without waking the writer. It is saved with the next batch.
+    pub fn commit_vote(&self) {
+        let mut state = self.state.lock();
+        state.vote = state.vote.map(|vote| Vote { committed: true, ..vote });
+        state.unsaved_vote = state.vote;
+    }
+
     pub fn truncate_after(&self, index: Option<u64>) {
         let mut state = self.state.lock();
         if let Some(last) = state.extent.last_after_truncation(index) {
@@ -280,6 +290,7 @@ impl Shared {
     pub fn stop(&self, stopped: Stopped) {
         let mut state = self.state.lock();
         state.stopped = Some(stopped);
+        state.unsaved_vote = None;
         state.committed_unsaved = false;
     }
 
@@ -343,7 +354,7 @@ impl Shared {
 }
 
 /// Swaps the queue with the empty `spare`, and records whether the writer is now busy. Also takes
-/// an unsaved committed id. Returns `None` if there is no work.
+/// an unsaved vote and committed id. Returns `None` if there is no work.
 fn take(state: &mut State, spare: &mut Vec<Work>) -> Option<WriteBatch> {
     state.writing = state.has_work();
     if !state.writing {
@@ -351,7 +362,11 @@ fn take(state: &mut State, spare: &mut Vec<Work>) -> Option<WriteBatch> {
     }
 
     debug_assert!(spare.is_empty());
-    let work = std::mem::replace(&mut state.queue, std::mem::take(spare));
+    let mut work = std::mem::replace(&mut state.queue, std::mem::take(spare));
+    if let Some(vote) = state.unsaved_vote.take() {
+        work.insert(0, Work::Vote { vote, done: Box::new(drop) });
+    }
+
     let committed = state.committed_unsaved.then_some(state.committed);
     state.committed_unsaved = false;
     Some(WriteBatch { work, committed })

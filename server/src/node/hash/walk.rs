@@ -9,6 +9,7 @@ use tenure_state::{Fatal, RecordId, Revision, changed_by};
 
 use crate::node::history::step;
 use crate::raft::View;
+use crate::runtime::offload::Large;
 
 /// Maximum number of records and bytes per step.
 const RECORDS_PER_STEP: usize = 2_048;
@@ -18,7 +19,8 @@ const BYTES_PER_STEP: usize = 2 << 20;
 pub struct Walk {
     view: Arc<View>,
     selection: Selection,
-    scan: Scan,
+    /// The last scan of a replaced table deletes its file.
+    scan: Large<Scan>,
     sum: Checksum,
     records: u64,
 }
@@ -41,7 +43,7 @@ impl Walk {
         step(move || {
             let scan =
                 view.store().scanner(RecordId::first_of(from), RecordId::first_of(selection.upto.next()))?;
-            Ok(Walk { view, selection, scan, sum, records: 0 })
+            Ok(Walk { view, selection, scan: Large::new(scan), sum, records: 0 })
         })
         .await
     }
@@ -57,13 +59,12 @@ impl Walk {
             (has_more, self) = step(add_chunk).await?;
         }
 
-        crate::runtime::bulk::discard(self.scan);
         Ok((self.sum.value(), self.records))
     }
 
     /// Adds the next chunk of records to the checksum. Returns whether more records remain.
     fn add_chunk(&mut self, users: Users) -> Result<bool, Fatal> {
-        let chunk = self.scan.chunk(RECORDS_PER_STEP, BYTES_PER_STEP)?;
+        let chunk = self.scan.get_mut().chunk(RECORDS_PER_STEP, BYTES_PER_STEP)?;
         for (record_id, record) in chunk.records {
             if !self.selection.includes(&self.view.machine(), record_id, &record)? {
                 continue;

@@ -1,5 +1,5 @@
-//! Completes reads that are too large for one step: measures them in the index, reserves their
-//! memory, and loads their values on blocking threads.
+//! Completes reads that are too large for one step, or need the disk: measures them in the index,
+//! reserves their memory, and loads their values on blocking threads.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tenure_state::{Effort, Fatal, Scan};
 use crate::budget::{Budget, Refused, Reservation};
 use crate::node::error::Error;
 use crate::raft::{HistoryGuard, Unavailable, View};
-use crate::runtime::{bulk, simulation};
+use crate::runtime::bulk;
 
 /// Work for one call on a blocking thread, after which other jobs get theirs.
 const LOAD_STEP: Effort = Effort(16 * Effort::STEP.0);
@@ -67,15 +67,17 @@ impl Scans {
         }
         self.select(None).await?;
 
-        // A cheap load runs in place, which saves a thread switch.
-        if cost <= Effort::STEP.0
+        // A cheap load from the cache runs in place, which saves a thread switch.
+        let is_cheap = cost <= Effort::STEP.0;
+        if is_cheap
+            && self.scans.iter().all(|scan| scan.uncached().next().is_none())
             && let Some(ranges) = self.load()?
         {
             return Ok((ranges, reservation));
         }
 
-        // Small internal reads, such as those of renewals, bypass the queue of bulk jobs.
-        let bypasses_queue = budget.is_none() && cost <= LOAD_STEP.0;
+        // Small reads bypass the queue of bulk jobs. The server's own may be somewhat larger.
+        let bypasses_queue = is_cheap || (budget.is_none() && cost <= LOAD_STEP.0);
         let ranges = self.load_on_blocking_threads(bypasses_queue).await?;
         Ok((ranges, reservation))
     }
@@ -83,11 +85,12 @@ impl Scans {
     /// Loads the remaining records, one batch per blocking call, and returns the responses. Each
     /// batch waits in the queue of bulk jobs unless `bypasses_queue` is set.
     async fn load_on_blocking_threads(mut self, bypasses_queue: bool) -> Result<Vec<RangeResponse>, Error> {
+        let view = self.view.clone();
         loop {
             // The closure takes the scans to the other thread, and returns them for the next batch.
             let load = move || self.load().map(|ranges| (self, ranges));
             let loaded =
-                if bypasses_queue { simulation::blocking(load).await } else { bulk::run(load).await };
+                if bypasses_queue { view.store_reads().run(load).await } else { bulk::run(load).await };
             let (scans, ranges) = loaded.map_err(|_| Unavailable::Stopped)??;
             match ranges {
                 Some(ranges) => return Ok(ranges),

@@ -1,17 +1,19 @@
 //! Applies entries in turns of bounded work. Small entries share one hold of the machine's lock and
-//! one write to the store. A large one runs alone, in steps, and becomes visible at its end.
+//! one write to the store. A large one runs alone, in steps, and becomes visible at its end. So does
+//! one that needs a record from the disk, which is loaded between two steps.
 
 use std::io;
 
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder};
 use tenure_data::apply::{Assembled, Batch, Outcome};
+use tenure_disk::store::Loaded;
 use tenure_state::{Admission, Effect, Effort, Execution, Position, ProposalId};
 
 use super::{SkipReason, StateMachine, leader_term};
 use crate::planted::{self, Bug};
-use crate::raft::codec;
 use crate::raft::types::{Deferred, LogId, Reply, StoredMembership, TypeConfig};
+use crate::raft::{View, codec};
 use crate::runtime::{bulk, simulation};
 
 /// Work after which the apply task lets others run.
@@ -83,8 +85,9 @@ impl StateMachine {
         let view = self.view.clone();
         let mut applied = Vec::with_capacity(entries.len());
         let mut large = None;
+        let resident = view.store().resident(Loaded::default());
         let mut machine = view.machine.write();
-        let mut batch = Batch::new(&mut machine, view.store(), entries.len());
+        let mut batch = Batch::new(&mut machine, view.store(), entries.len()).reading(&resident);
 
         for entry in entries {
             match self.begin_entry(&mut batch, entry)? {
@@ -165,15 +168,7 @@ impl StateMachine {
         let LargeEntry { origin, mut execution } = *entry;
         let view = self.view.clone();
 
-        loop {
-            tokio::task::yield_now().await;
-            let mut effort = Effort::STEP;
-            let step = execution.step(&mut view.machine.write(), view.store(), &mut effort);
-            let is_ready = step.map_err(io::Error::other)?;
-            if is_ready {
-                break;
-            }
-        }
+        run_steps(&view, &mut execution).await?;
         let assembled = simulation::blocking(|| Assembled::new(execution)).await.map_err(io::Error::other)?;
 
         // Publish the result under one lock, so that readers see all of it or nothing.
@@ -231,6 +226,29 @@ impl StateMachine {
             && let Some(responder) = responder
         {
             responder.send(reply);
+        }
+    }
+}
+
+/// Runs the remaining steps of a command, and loads the records that a step lacks for the next one.
+async fn run_steps(view: &View, execution: &mut Execution) -> io::Result<()> {
+    let mut loaded = Loaded::default();
+    loop {
+        tokio::task::yield_now().await;
+        let missing = {
+            let resident = view.store().resident(std::mem::take(&mut loaded));
+            let mut effort = Effort::STEP;
+            let step = execution.step(&mut view.machine.write(), &resident, &mut effort);
+            if step.map_err(io::Error::other)? {
+                return Ok(());
+            }
+            resident.into_missing()
+        };
+
+        if !missing.is_empty() {
+            let store = view.store().clone();
+            let load = view.store_reads().run_at_once(move || store.load(&missing));
+            loaded = load.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
         }
     }
 }

@@ -29,6 +29,7 @@ use crate::raft::snapshot::{self, Data, Meta, ReceivedState, Snapshot, StateLoad
 use crate::raft::types::{CommittedLeaderId, LeaderTerm, TypeConfig, Vote};
 use crate::raft::{Problem, Raft, View};
 use crate::runtime::background::{Background, Priority};
+use crate::runtime::offload::Large;
 
 /// Maximum size of one leader's entries that wait for this member's disk, in bytes. Further entries
 /// wait in the connection.
@@ -221,6 +222,7 @@ impl Service {
         let begin = move || StateLoader::begin(&view, applied, record_bytes_max);
         let loader = self.run_in_background(&background, begin).await?;
         let received = self.receive_chunks(chunks, SnapshotAssembler::new(loader), &background).await?;
+        let received = Large::new(received);
 
         // Check again, because the term or the log may have changed during the transfer.
         if let Some(higher_vote) = self.check_snapshot(&vote, &meta)? {

@@ -30,6 +30,7 @@ use crate::raft::snapshot::{self, Data, StateLoader};
 use crate::raft::suite::NoListener;
 use crate::raft::types::TypeConfig;
 use crate::raft::{Consensus, Options, View};
+use crate::runtime::offload::Large;
 use crate::transport::net::Tcp;
 
 const VOTE: RaftVote = RaftVote { term: 7, node: 3, committed: true };
@@ -144,7 +145,7 @@ fn assemble_and_install(view: &View, applied: Applied, chunks: Vec<SnapshotPiece
         match assembler.add(chunk)? {
             Assembled::Incomplete(incomplete) => assembler = incomplete,
             Assembled::Complete(received) => {
-                snapshot::install(view, Data::Received(received), 1 << 20)?;
+                snapshot::install(view, Data::Received(Large::new(received)), 1 << 20)?;
                 return Ok(true);
             }
         }

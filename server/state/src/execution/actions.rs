@@ -53,7 +53,8 @@ impl Actions {
         }
     }
 
-    /// Runs actions until the `effort` budget runs out. Returns true once all actions have run.
+    /// Runs actions until the `effort` budget runs out or a record must be loaded. Returns true once
+    /// all actions have run.
     pub fn step(
         &mut self,
         machine: &mut Machine,
@@ -74,6 +75,10 @@ impl Actions {
                     let response = self.read(range.clone(), machine, records)?;
                     let header = self.draft.header();
                     self.response.push(OpResponse::ResponseRange(RangeResponse { header, ..response }));
+                }
+                Action::Put(put) if !self.draft.request_previous(put, machine, records) => {
+                    self.remaining.push_front(action);
+                    break;
                 }
                 Action::Put(put) => {
                     let response = self.draft.put(put, machine, records, effort)?;
@@ -102,8 +107,8 @@ impl Actions {
         Finished { applied, deferred, commit }
     }
 
-    /// Reads a range. If the read exceeds the remaining allowance, defers it until after the commit
-    /// and returns an empty placeholder.
+    /// Reads a range. If the read exceeds the remaining allowance or needs the disk, defers it until
+    /// after the commit and returns an empty placeholder.
     fn read(
         &mut self,
         range: RangeRequest,

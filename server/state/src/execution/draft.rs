@@ -90,6 +90,18 @@ impl Draft {
         Some(ResponseHeader { revision: self.commit.revision.unwrap_or(self.base).0, ..Default::default() })
     }
 
+    /// Returns whether the value that `put` replaces can be read now, or is not needed.
+    pub fn request_previous(&self, put: &PutRequest, machine: &Machine, records: &dyn Records) -> bool {
+        if !put.prev_kv && !put.ignore_value {
+            return true;
+        }
+
+        let live = machine.index().get(&put.key).and_then(|history| history.live());
+        live.is_none_or(|newest| {
+            newest.record.get().is_some() || self.records(records).request(newest.record_id())
+        })
+    }
+
     /// Writes a key in the new revision. The request must already have been validated.
     pub fn put(
         &mut self,
@@ -267,6 +279,10 @@ impl Records for DraftRecords<'_> {
         let sub = record_id.sub as usize;
         let chunk = self.draft.full_chunks.get(sub / CHUNK_EVENTS).unwrap_or(&self.draft.events);
         Ok(chunk.get(sub % CHUNK_EVENTS).map(|event| event.record.clone()))
+    }
+
+    fn request(&self, record_id: RecordId) -> bool {
+        record_id.revision() > self.draft.base || self.past.request(record_id)
     }
 }
 

@@ -107,7 +107,7 @@ impl Planner {
     }
 
     /// Evaluates compares and flattens the chosen branches, depth first, into a plan. Returns `None`
-    /// if the `effort` budget ran out and another call is needed.
+    /// if the step has ended earlier and another call is needed.
     ///
     /// # Errors
     /// A record cannot be read from the store. A refused transaction is not an error here.
