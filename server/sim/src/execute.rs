@@ -8,7 +8,7 @@ use tenure_proto::etcdserverpb::response_op::Response as KvResponse;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Command};
 use tenure_state::{LeaseId, Refusal, Response as StateResponse, Revision};
-use tenured::node::{Error, Written};
+use tenured::node::{Error, Read};
 use tenured::raft::Unavailable;
 
 use crate::member::MemberHandles;
@@ -85,7 +85,8 @@ async fn send_kv(handles: &MemberHandles, request: KvRequest) -> Result<(Revisio
         KvRequest::RequestTxn(txn) => Operation::Txn(txn),
     };
 
-    let Written { response, revision, .. } = handles.writer.write(command(operation)).await?;
+    let written = handles.writer.write(command(operation)).await?;
+    let Read { response, revision, .. } = handles.reader.complete(None, written).await?;
     let response = match response {
         StateResponse::DeleteRange(deletion) => KvResponse::ResponseDeleteRange(deletion).into(),
         StateResponse::Txn(txn) => KvResponse::ResponseTxn(txn).into(),

@@ -72,6 +72,11 @@ pub enum Fault {
         max_ms: u64,
         ms: u64,
     },
+    /// Makes every sync of a member's log slow, until all faults are repaired.
+    SlowSyncs {
+        member: usize,
+        sync_ms: u64,
+    },
 }
 
 impl fmt::Display for Fault {
@@ -132,6 +137,7 @@ impl Faults {
         self.active.clear();
         for member in members.iter_mut() {
             member.set_disk_latency(DISK_MS);
+            member.set_sync_time(0);
             if let Some(process) = &mut member.process {
                 process.executor.resume(now_ms);
             }
@@ -222,7 +228,7 @@ impl Faults {
     }
 
     /// Injects a fault, and schedules its repair if it needs one.
-    fn inject(&mut self, fault: &Fault, now_ms: u64, members: &mut [Member], network: &Network) {
+    pub fn inject(&mut self, fault: &Fault, now_ms: u64, members: &mut [Member], network: &Network) {
         match fault {
             Fault::Crash { member, kind, down_ms } => {
                 if members[*member].process.is_some() {
@@ -271,6 +277,7 @@ impl Faults {
                 members[*member].set_disk_latency(*max_ms);
                 self.active.push((now_ms + ms, ActiveFault::SlowDisk { member: *member }));
             }
+            Fault::SlowSyncs { member, sync_ms } => members[*member].set_sync_time(*sync_ms),
         }
     }
 

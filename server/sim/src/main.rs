@@ -29,6 +29,9 @@ struct Options {
     /// Run only the clients of keys and leases, without applications.
     #[arg(long)]
     keys_only: bool,
+    /// Leave out the faults that last while the cluster must make progress.
+    #[arg(long)]
+    brief_faults_only: bool,
     /// Start no further seed after this many minutes.
     #[arg(long)]
     minutes: Option<u64>,
@@ -96,6 +99,7 @@ fn plan(options: &Options, seed: u64) -> Plan {
         members,
         faults_ms: options.trouble * 1_000,
         has_applications: !options.keys_only,
+        has_lasting_faults: !options.brief_faults_only,
         planted: None,
         on_event,
     }

@@ -94,6 +94,7 @@ pub struct Process {
     published: Arc<Mutex<PublishedState>>,
     stop: Option<oneshot::Sender<()>>,
     disk_ms: Arc<AtomicU64>,
+    sync_ms: Arc<AtomicU64>,
 }
 
 /// State that a running member publishes to the simulation.
@@ -169,6 +170,7 @@ impl Member {
         let published = Arc::new(Mutex::new(PublishedState::default()));
         let (stop, stopped) = oneshot::channel();
         let disk_ms = Arc::new(AtomicU64::new(DISK_MS));
+        let sync_ms = Arc::new(AtomicU64::new(0));
         let unix_ms = START_UNIX_TIME.as_millis() as u64 + now_ms;
         let task = MemberTask {
             index: self.index,
@@ -182,13 +184,14 @@ impl Member {
             clock: Arc::new(LocalClock { base: executor.base, unix_ms }),
             published: published.clone(),
             disk_ms: disk_ms.clone(),
+            sync_ms: sync_ms.clone(),
         };
         executor.spawn(async move {
             let outcome = task.run(rng, stopped).await;
             task.published.lock().exit_result = Some(outcome);
         });
 
-        self.process = Some(Process { executor, published, stop: Some(stop), disk_ms });
+        self.process = Some(Process { executor, published, stop: Some(stop), disk_ms, sync_ms });
     }
 
     /// Kills the member, and discards its data and its identity.
@@ -288,6 +291,13 @@ impl Member {
     pub fn set_disk_latency(&self, max_ms: u64) {
         if let Some(process) = &self.process {
             process.disk_ms.store(max_ms, Ordering::Relaxed);
+        }
+    }
+
+    /// Makes every batch of the log take `ms` longer.
+    pub fn set_sync_time(&self, ms: u64) {
+        if let Some(process) = &self.process {
+            process.sync_ms.store(ms, Ordering::Relaxed);
         }
     }
 }

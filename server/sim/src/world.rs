@@ -3,10 +3,11 @@
 //! run can be repeated.
 //!
 //! ```text
-//!   start ─ all members serve ─ faults under load ─ repair ─ load ─ aftermath ─ quiescence ─ final checks
+//!   start ─ faults under load ─ lasting faults ─ repair ─ load ─ aftermath ─ quiescence ─ final checks
 //! ```
 
 mod aftermath;
+mod lasting;
 
 use std::fmt;
 
@@ -52,6 +53,8 @@ pub struct Plan {
     pub faults_ms: u64,
     /// Applications use locks, elections, jobs and the registry, beside the clients of keys and leases.
     pub has_applications: bool,
+    /// After the random faults, the cluster must make progress under faults that are not repaired.
+    pub has_lasting_faults: bool,
     pub planted: Option<Planted>,
     /// Receives the time and a description of each event.
     pub on_event: Option<fn(u64, &str)>,
@@ -62,8 +65,9 @@ impl Plan {
     pub fn repro_command(&self) -> String {
         let Plan { seed, members, faults_ms, .. } = self;
         let workload = if self.has_applications { "" } else { " --keys-only" };
+        let faults = if self.has_lasting_faults { "" } else { " --brief-faults-only" };
         format!(
-            "cargo sim --seeds 1 --from {seed} --members {members} --trouble {}{workload} --tell",
+            "cargo sim --seeds 1 --from {seed} --members {members} --trouble {}{workload}{faults} --tell",
             faults_ms / 1_000
         )
     }
@@ -249,6 +253,10 @@ impl World {
                 self.trace(&fault);
             }
             self.tick(Load::On)?;
+        }
+
+        if self.plan.has_lasting_faults {
+            self.check_progress_under_lasting_faults()?;
         }
 
         self.trace("all faults are repaired");

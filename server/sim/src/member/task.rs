@@ -13,6 +13,7 @@ use tenure_data::data_dir::{Identity, Origin};
 use tenure_disk::store::{Memory, Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions, Workers};
 use tenure_disk::{Disk, FakeDisk};
+use tenure_state::LessorLimits;
 use tenured::joining;
 use tenured::metrics::{Meters, Registry};
 use tenured::node::{Node, Pace, Retention, Rules, Settings};
@@ -69,6 +70,7 @@ pub struct MemberTask {
     pub clock: Arc<dyn Clock>,
     pub(super) published: Arc<Mutex<PublishedState>>,
     pub disk_ms: Arc<AtomicU64>,
+    pub sync_ms: Arc<AtomicU64>,
 }
 
 impl MemberTask {
@@ -118,7 +120,7 @@ impl MemberTask {
         let peers = Peers::new(cluster, member, self.net.clone(), self.config.election);
 
         let incarnation = self.config.is_complete.then(|| rng.next_u64());
-        tokio::spawn(drive_wal(wal.clone(), self.disk_ms.clone(), rng));
+        tokio::spawn(drive_wal(wal.clone(), self.disk_ms.clone(), self.sync_ms.clone(), rng));
         if let Some(incarnation) = incarnation {
             self.open_incarnations(&peers, &wal, &store, incarnation).await?;
         }
@@ -192,6 +194,8 @@ impl MemberTask {
             kept_entries: KEPT_ENTRIES,
             kept_bytes: KEPT_BYTES,
             pre_vote: true,
+            // Low, so that some leases of every run have checkpoints.
+            lessor: LessorLimits { ordinary_ttl_max_s: 3, ..LessorLimits::default() },
             sweep: Pace { keys_per_step: 16, step_delay: Duration::from_millis(10) },
             // Small, so that most records come from the store, as in a large cluster.
             record_bytes_max: 512,
@@ -231,14 +235,19 @@ fn handles(node: &Node) -> MemberHandles {
 }
 
 /// Stands in for the WAL's writer thread: repeatedly processes the queued writes after a random
-/// disk latency of up to `max_ms`.
-async fn drive_wal(wal: Wal, max_ms: Arc<AtomicU64>, mut rng: Rng) {
+/// disk latency of up to `max_ms`, and a further `sync_ms` if there are any.
+async fn drive_wal(wal: Wal, max_ms: Arc<AtomicU64>, sync_ms: Arc<AtomicU64>, mut rng: Rng) {
     loop {
         let latency_ms = match max_ms.load(Ordering::Relaxed) {
             HUNG => DISK_MS,
             max_ms => rng.below(max_ms + 1),
         };
         tokio::time::sleep(Duration::from_millis(latency_ms)).await;
+
+        let sync_ms = sync_ms.load(Ordering::Relaxed);
+        if sync_ms > 0 && wal.inspector().pending_write().is_some() {
+            tokio::time::sleep(Duration::from_millis(sync_ms)).await;
+        }
 
         // Loaded again, because the disk may have hung or recovered during the sleep.
         if max_ms.load(Ordering::Relaxed) != HUNG {

@@ -7,7 +7,15 @@ use tenure_sim::{Plan, Planted};
 use crate::seeds::run;
 
 fn plan(seed: u64, members: usize, faults_ms: u64) -> Plan {
-    Plan { seed, members, faults_ms, has_applications: true, planted: None, on_event: None }
+    Plan {
+        seed,
+        members,
+        faults_ms,
+        has_applications: true,
+        has_lasting_faults: false,
+        planted: None,
+        on_event: None,
+    }
 }
 
 fn assert_invariants_hold(plan: Plan) {

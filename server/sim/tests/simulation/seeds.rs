@@ -7,7 +7,15 @@ use std::time::Duration;
 use tenure_sim::{Plan, Planted, RunReport, Violation, simulate};
 
 fn plan(seed: u64, members: usize, faults_ms: u64) -> Plan {
-    Plan { seed, members, faults_ms, has_applications: false, planted: None, on_event: None }
+    Plan {
+        seed,
+        members,
+        faults_ms,
+        has_applications: false,
+        has_lasting_faults: false,
+        planted: None,
+        on_event: None,
+    }
 }
 
 /// Runs on a separate thread, because libraries keep state per thread.
@@ -37,6 +45,13 @@ fn three_members_keep_invariants_under_faults() {
 #[ignore = "takes too long for the default run"]
 fn three_members_keep_invariants_with_further_seeds() {
     assert_invariants_hold(102..=104, 3);
+}
+
+#[test]
+fn quorum_makes_progress_under_lasting_faults() {
+    let plan = Plan { has_lasting_faults: true, ..plan(2, 3, 0) };
+    let command = plan.repro_command();
+    run(plan).unwrap_or_else(|violation| panic!("{violation}\n  {command}"));
 }
 
 /// The order in which the runtime wakes waiters matters. Seed 303 would
