@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The time that counts, in seconds. It is extended if it has too few syncs.
-const WINDOW_S: u64 = 60;
+const WINDOW_S: u64 = 20;
 const WINDOW_MAX_S: u64 = 300;
 const SYNCS_MIN: u32 = 5;
 
@@ -70,14 +70,14 @@ mod tests {
     }
 
     #[test]
-    fn busy_disk_is_judged_anew_within_a_minute() {
+    fn busy_disk_is_judged_anew_within_seconds() {
         let mut recent = RecentSyncs::default();
         sync_throughout(&mut recent, 0..400, 1);
-        sync_throughout(&mut recent, 400..460, 110);
-        assert!(recent.average(460) > LIMIT);
+        sync_throughout(&mut recent, 400..408, 400);
+        assert!(recent.average(408) > LIMIT);
 
-        sync_throughout(&mut recent, 460..520, 1);
-        assert_eq!(recent.average(520), Duration::from_millis(1));
+        sync_throughout(&mut recent, 408..428, 1);
+        assert_eq!(recent.average(428), Duration::from_millis(1));
         assert_eq!(recent.0.len() as u64, WINDOW_MAX_S);
     }
 

@@ -2,7 +2,7 @@
 //! on a blocking thread ([`run`]), or on its runtime in steps of about a millisecond ([`turn`]).
 
 use std::cell::RefCell;
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -14,8 +14,8 @@ use super::simulation::{self, TaskAborted};
 const WAITING_MAX: usize = 1 << 20;
 
 /// One permit per core. More threads would finish no sooner, and would take the runtime's core.
-static CORES: LazyLock<Arc<Semaphore>> =
-    LazyLock::new(|| Arc::new(Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from))));
+static CORES: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
 
 thread_local! {
     /// The jobs that wait for a turn on this thread.
@@ -61,14 +61,6 @@ async fn grant_turns(mut waiting: mpsc::Receiver<oneshot::Sender<()>>) {
 /// Runs `work` on a blocking thread, in order of arrival and at most one per core at a time. Split
 /// long work into calls of some milliseconds, so that jobs alternate and can be cancelled.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, TaskAborted> {
-    run_within(CORES.clone(), work).await
-}
-
-/// Runs `work` on a blocking thread, in order of arrival, while it holds one of `permits`.
-pub async fn run_within<T: Send + 'static>(
-    permits: Arc<Semaphore>,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, TaskAborted> {
     if simulation::is_active() {
         return Ok(work());
     }
@@ -77,7 +69,7 @@ pub async fn run_within<T: Send + 'static>(
     // for example while a client is not reading. Dropping the set cancels the task.
     let mut task = JoinSet::new();
     task.spawn(async move {
-        let permit = permits.acquire_owned().await;
+        let permit = CORES.acquire().await;
         simulation::blocking(move || {
             let _permit = permit;
             work()

@@ -9,7 +9,7 @@ use tenure_state::{Effort, Fatal, Scan};
 use crate::budget::{Budget, Refused, Reservation};
 use crate::node::error::Error;
 use crate::raft::{HistoryGuard, Unavailable, View};
-use crate::runtime::bulk;
+use crate::runtime::{bulk, simulation};
 
 /// Work for one call on a blocking thread, after which other jobs get theirs.
 const LOAD_STEP: Effort = Effort(16 * Effort::STEP.0);
@@ -70,33 +70,45 @@ impl Scans {
         // A cheap load from the cache runs in place, which saves a thread switch.
         let is_cheap = cost <= Effort::STEP.0;
         if is_cheap
-            && self.scans.iter().all(|scan| scan.uncached().next().is_none())
+            && self.is_cached()
             && let Some(ranges) = self.load()?
         {
             return Ok((ranges, reservation));
         }
 
-        // Small reads bypass the queue of bulk jobs. The server's own may be somewhat larger.
-        let bypasses_queue = is_cheap || (budget.is_none() && cost <= LOAD_STEP.0);
-        let ranges = self.load_on_blocking_threads(bypasses_queue).await?;
+        // Small internal reads, such as those of renewals, bypass the queue of bulk jobs too.
+        let is_small = is_cheap || (budget.is_none() && cost <= LOAD_STEP.0);
+        let ranges = self.load_on_blocking_threads(is_small).await?;
         Ok((ranges, reservation))
     }
 
-    /// Loads the remaining records, one batch per blocking call, and returns the responses. Each
-    /// batch waits in the queue of bulk jobs unless `bypasses_queue` is set.
-    async fn load_on_blocking_threads(mut self, bypasses_queue: bool) -> Result<Vec<RangeResponse>, Error> {
+    /// Loads the remaining records, one batch per blocking call, and returns the responses. A small
+    /// read waits only for other small ones, and for none if it is cached.
+    async fn load_on_blocking_threads(mut self, is_small: bool) -> Result<Vec<RangeResponse>, Error> {
         let view = self.view.clone();
+        let is_urgent = is_small && self.is_cached();
+
         loop {
             // The closure takes the scans to the other thread, and returns them for the next batch.
             let load = move || self.load().map(|ranges| (self, ranges));
-            let loaded =
-                if bypasses_queue { view.store_reads().run(load).await } else { bulk::run(load).await };
+            let loaded = if is_urgent {
+                simulation::blocking(load).await
+            } else if is_small {
+                view.store_reads().run(load).await
+            } else {
+                bulk::run(load).await
+            };
+
             let (scans, ranges) = loaded.map_err(|_| Unavailable::Stopped)??;
             match ranges {
                 Some(ranges) => return Ok(ranges),
                 None => self = scans,
             }
         }
+    }
+
+    fn is_cached(&self) -> bool {
+        self.scans.iter().all(|scan| scan.uncached().next().is_none())
     }
 
     /// Loads the next batch of records from the store. Returns the responses once all are loaded.

@@ -123,7 +123,7 @@ impl Observer {
         let average_s = self.meters.disk.recent_sync().as_secs_f64();
         let recent = (
             "tenure_disk_recent_fsync_seconds",
-            "Average duration of the log's fsyncs in the last minute, in which each second counts once; 0 if there were too few.",
+            "Average duration of the log's fsyncs in the last 20 s, in which each second counts once; 0 if there were too few.",
         );
         self.registry.gauge(recent, &[]).set(average_s);
         metrics.0.insert(recent.0.to_owned(), average_s);
