@@ -7,12 +7,14 @@ mod forecast;
 mod locks;
 pub mod members;
 mod metrics;
+mod refusals;
 mod services;
 
 use std::cell::LazyCell;
 
 use bytes::Bytes;
 use prost::Message;
+use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1;
 
 use crate::census::{Census, CensusBuilder};
@@ -25,6 +27,7 @@ use elections::Elections;
 pub use forecast::Forecast;
 use locks::Locks;
 pub use metrics::Metrics;
+pub use refusals::Refusals;
 use services::Services;
 
 /// Time after which waiting for a lock, or starting, has taken too long.
@@ -215,6 +218,14 @@ impl Survey {
             }
             InternalKey::ServicePolicy(name) => with(value(), |policy| services.add_policy(name, &policy)),
             _ => {}
+        }
+    }
+
+    /// Examines a candidate that a member has listed in [`Refusals::persistent`].
+    pub fn add_refused_candidate(&mut self, candidate: RefusedCandidate) {
+        let refused = &mut self.elections.named(&candidate.election).refused;
+        if refused.as_ref().is_none_or(|other| candidate.since_unix_ms < other.since_unix_ms) {
+            *refused = Some(candidate);
         }
     }
 

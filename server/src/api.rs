@@ -179,7 +179,7 @@ fn services(
         entry!(LocksServer, locks),
         entry!(SessionsServer, sessions),
         entry!(MultiplexerServer, multiplexer),
-        entry!(ElectionsServer, elections::ElectionsService { headers: headers(), store: store() }),
+        entry!(ElectionsServer, elections::ElectionsService::new(headers(), store(), problems.clone())),
         entry!(RegistryServer, registry),
         entry!(JobsServer, jobs::JobsService::new(headers(), store())),
         entry!(LockServer, lock::LockService { headers: headers(), store: store() }),

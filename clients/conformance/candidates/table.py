@@ -113,8 +113,15 @@ async def late_permission(cell: Cell) -> None:
     await asyncio.sleep(FAULT_SECONDS)
     require(not candidate.working_term(), "wrong-result", "the candidate leads without a permission")
 
+    async for _ in attempts("never-told", "the refused candidate is no problem", interval=2):
+        if "election-vacant" in await cell.problem_codes():
+            break
+
     await cell.cluster.operate("grant", USER, "election", cell.name)
     await cell.led_by(candidate)
+    async for _ in attempts("false-alarm", "the problem outlasts the vacancy"):
+        if not await cell.problem_codes():
+            break
 
 
 async def failing_work(seconds: int, codes: set[str], cell: Cell) -> None:

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, RankReport};
 
@@ -13,10 +14,12 @@ use crate::planted::{self, Bug};
 
 /// Time without a working leader that no cause excuses. With the default TTL, it ends a minute after
 /// a leader's death.
-const LEADERLESS_MS: i64 = 45_000;
+pub(super) const LEADERLESS_MS: i64 = 45_000;
 
 const LOWER_QUORUM: &str = "start or repair the missing candidates; if they are lost for good, run \
     `tenure policy election {} --quorum N` with a lower N, which loses the commits that only they had";
+const GRANT_PERMISSION: &str =
+    "run `tenure grant USER election {}`, or stop that candidate if it has the wrong election or user";
 const REPLACE_LEADER: &str =
     "read the leader's log for the result of its health check; `tenure break {}` lets another candidate try";
 
@@ -33,6 +36,8 @@ pub(super) struct Election {
     pub policy: ElectionPolicy,
     /// The policy or a revocation delays the next term.
     pub is_pausing: bool,
+    /// The candidate that has been refused for the longest time.
+    pub refused: Option<RefusedCandidate>,
     /// The latest term, without its values and labels.
     term: Option<ElectionTerm>,
 }
@@ -62,7 +67,10 @@ impl Elections {
         self.by_name.iter().flat_map(move |(name, election)| {
             let vacant = match election.running_term() {
                 Some(term) => unready_leader(name, term, now_unix_ms),
-                None => election.vacancy(name, self.cluster_id, now_unix_ms),
+                None => {
+                    let vacancy = election.vacancy(name, self.cluster_id, now_unix_ms);
+                    election.with_refusal(name, vacancy, now_unix_ms)
+                }
             };
             vacant.into_iter().chain(election.instability(name, now_unix_ms))
         })
@@ -126,6 +134,23 @@ impl Election {
             problem("has no leader, although a candidate waits")
                 .with_remedy("see `tenure why {}` for the delay")
         })
+    }
+
+    /// Adds a refused candidate to the problem of a vacancy. If no other candidate stands, that one makes
+    /// a vacancy a problem even after an orderly end.
+    fn with_refusal(&self, name: &str, vacancy: Option<Problem>, now_unix_ms: i64) -> Option<Problem> {
+        let Some(RefusedCandidate { user, since_unix_ms, .. }) = &self.refused else { return vacancy };
+
+        let problem = vacancy.or_else(|| {
+            let ended_unix_ms = self.term.as_ref().map_or(0, |term| term.end_unix_ms);
+            let is_overdue = ended_unix_ms == 0 || is_long_ago(ended_unix_ms, now_unix_ms);
+            let problem = Problem::new(Code::ElectionVacant, name, "has no leader");
+            (is_overdue && self.candidates.is_empty())
+                .then(|| problem.since(ended_unix_ms.max(*since_unix_ms)))
+        })?;
+        let predicate =
+            format!("{}; the user {user:?} keeps trying to stand without permission", problem.predicate);
+        Some(Problem { predicate, remedy: GRANT_PERMISSION, ..problem })
     }
 
     fn instability(&self, name: &str, now_unix_ms: i64) -> Option<Problem> {

@@ -25,7 +25,7 @@ const VALIDITY_ERROR_S: f64 = 3.0 * 86_400.0;
 
 /// The start of the fact about the caller whose certificate expires first. Its user follows.
 const CALLER_EXPIRY: &str = "caller_certificate_expiry ";
-const USER_CHARS_MAX: usize = 128;
+pub(super) const USER_CHARS_MAX: usize = 128;
 
 /// The limits that flags of `tenure doctor` can change. A minimum or an age of 0 disables its rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_grpc::internal::facts_server::FactsServer;
+use tenure_proto::internal::RefusedCandidate;
 use tenure_recipes::Root;
 use tenure_recipes::census::Census;
 use tenure_recipes::problems::{Code, Kind, Problem, Severity, Survey};
@@ -94,6 +95,11 @@ impl Problems {
         }
     }
 
+    /// Records that the authenticated `user` lacks the permission to stand in `election`.
+    pub fn record_refused_candidate(&self, user: &str, election: &str) {
+        self.members.record_refusal(user, election);
+    }
+
     /// Returns the ID and the applied index of each member that responds to this one.
     pub async fn responding_members(&self) -> Vec<(u64, u64)> {
         let responses = self.members.observer.probe(Duration::MAX).await;
@@ -103,7 +109,7 @@ impl Problems {
     /// Returns the current problems, or `None` during shutdown. If other members do not respond
     /// within `patience`, their previous state is reported.
     pub async fn report(self: &Arc<Self>, patience: Duration) -> Option<Report> {
-        let Findings { problems, is_own_check_complete, lacks_facts } =
+        let Findings { problems, refused_candidates, is_own_check_complete, lacks_facts } =
             self.members.examine(patience).await?;
 
         // An owned guard, because the blocking task keeps running if the request is cancelled.
@@ -111,7 +117,7 @@ impl Problems {
         let this = self.clone();
         let refresh = move || {
             let (pace, scan) = &mut *latest;
-            pace.run(|| *scan = Arc::new(this.scan()));
+            pace.run(|| *scan = Arc::new(this.scan(refused_candidates)));
             scan.clone()
         };
         let scan = simulation::blocking(refresh).await.ok()?;
@@ -132,7 +138,7 @@ impl Problems {
         Some(Report { of_members: problems, scan, incomplete, is_own_check_complete })
     }
 
-    fn scan(&self) -> Scan {
+    fn scan(&self, refused_candidates: Vec<RefusedCandidate>) -> Scan {
         let view = &self.view;
         let unix_ms = self.clock.unix_ms();
         let (start, end) = Root::server().below(&[]);
@@ -145,6 +151,8 @@ impl Problems {
                 Some(kv?.value)
             });
         }
+
+        refused_candidates.into_iter().for_each(|candidate| survey.add_refused_candidate(candidate));
 
         let mut jobs = Jobs::default();
         let has_all_jobs = jobs::visit(view, |name, run, is_interrupted| {

@@ -1,8 +1,9 @@
 //! The problems of elections over time: each way to have no working leader, and each harmless one.
 
+use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::problems::Code::{self, ElectionUnstable, ElectionVacant};
-use tenure_recipes::problems::{Problem, Survey};
+use tenure_recipes::problems::{Problem, Refusals, Survey};
 use tenure_recipes::{Primitives, Root};
 
 use super::fixture::{Fixture, NAME, campaign};
@@ -15,10 +16,15 @@ fn election() -> Fixture {
 }
 
 fn problems(fixture: &Fixture) -> Vec<Problem> {
+    problems_with(fixture, Vec::new())
+}
+
+fn problems_with(fixture: &Fixture, refused: Vec<RefusedCandidate>) -> Vec<Problem> {
     let mut survey = Survey::new(Root::server(), fixture.store.term_unix_ms());
     for kv in fixture.store.keys(b"") {
         survey.add_key(&kv.key, || Some(kv.value));
     }
+    refused.into_iter().for_each(|candidate| survey.add_refused_candidate(candidate));
     survey.finish()
 }
 
@@ -142,4 +148,60 @@ fn failed_leader_leaves_even_if_its_successor_is_gone() {
         ..resignation(&fixture)
     });
     assert_eq!(codes_after(&fixture, 0), [ElectionVacant]);
+}
+
+#[test]
+fn refused_candidate_is_a_problem_only_in_a_lasting_vacancy() {
+    const REFUSAL: &str = r#"; the user "app" keeps trying to stand without permission"#;
+    let fixture = election();
+    let predicates_after = |seconds| {
+        fixture.advance(seconds, &[1, 2]);
+        let refused = RefusedCandidate { election: NAME.into(), user: "app".into(), since_unix_ms: 1 };
+        Vec::from_iter(problems_with(&fixture, vec![refused]).into_iter().map(|problem| problem.predicate))
+    };
+    assert_eq!(predicates_after(0), [format!("has no leader{REFUSAL}")]);
+
+    fixture.stand("a", 1);
+    assert_eq!(predicates_after(60), [""; 0]);
+
+    fixture.withdraw("a", 1);
+    assert_eq!(predicates_after(44), [""; 0]);
+    assert_eq!(predicates_after(1), [format!("has no leader{REFUSAL}")]);
+
+    fixture.stand("a", 1);
+    fixture.resign_as(ElectionResignRequest { failed: true, stand_again: false, ..resignation(&fixture) });
+    let expected = format!("has no leader and no candidates: a resigned after a failure{REFUSAL}");
+    assert_eq!(predicates_after(0), [expected]);
+}
+
+#[test]
+fn refusals_count_only_while_they_continue_for_45_seconds() {
+    let is_persistent = |times_s: &[u64], now_s: u64| {
+        let mut refusals = Refusals::default();
+        times_s.iter().for_each(|time_s| refusals.record("app", NAME, time_s * 1_000));
+        !refusals.persistent(now_s * 1_000, 0).is_empty()
+    };
+
+    assert!(is_persistent(&[0, 20, 45], 45));
+    assert!(is_persistent(&[0, 20, 45], 74));
+    assert!(!is_persistent(&[0, 20, 45], 75));
+    assert!(!is_persistent(&[0, 20, 44], 60));
+    assert!(!is_persistent(&[0, 30, 50], 50));
+}
+
+#[test]
+fn refusals_are_bounded_and_one_user_does_not_hide_the_others() {
+    let mut refusals = Refusals::default();
+    for time_ms in [0, 25_000, 50_000] {
+        refusals.record("invalid", &"x".repeat(257), time_ms);
+        for user in 0..11 {
+            let user = format!("{user} {}", "x".repeat(200));
+            (0..101).for_each(|election| refusals.record(&user, &election.to_string(), time_ms));
+        }
+    }
+
+    let kept = refusals.persistent(50_000, 0);
+    assert_eq!(kept.len(), 1_000);
+    assert_eq!(kept.iter().filter(|one| one.user.starts_with("9 ")).count(), 100);
+    assert!(kept.iter().all(|one| one.user.len() == 128));
 }

@@ -1,5 +1,6 @@
 //! The `tenure.v1.Elections` service.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, stream};
@@ -14,7 +15,7 @@ use tenure_recipes::election::{self, Campaign, Observation, TransferProgress};
 use tenure_recipes::{Cause, Error, Failure, Root};
 use tenure_state::{Revision, level};
 use tokio::sync::oneshot;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::api::claims::{self, ELECTION};
 use crate::api::header::Headers;
@@ -24,6 +25,7 @@ use crate::api::store::ClientStore;
 use crate::api::streams::{self, ResponseStream};
 use crate::node::LocalStore;
 use crate::runtime::offload::{self, Lane};
+use crate::scrape::Problems;
 
 /// Maximum time between two events of a stream, so that clients can tell a quiet stream from a dead
 /// one.
@@ -37,8 +39,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 type Elections = election::Elections<LocalStore>;
 
 pub struct ElectionsService {
-    pub headers: Headers,
-    pub store: ClientStore,
+    headers: Headers,
+    store: ClientStore,
+    problems: Arc<Problems>,
 }
 
 fn elections(store: &LocalStore) -> Elections {
@@ -46,11 +49,25 @@ fn elections(store: &LocalStore) -> Elections {
 }
 
 impl ElectionsService {
+    pub fn new(headers: Headers, store: ClientStore, problems: Arc<Problems>) -> Self {
+        Self { headers, store, problems }
+    }
+
     /// Checks that the caller may write the election `name` and use `session`. Returns a store
     /// that writes as the caller.
     async fn for_session(&self, author: &Author, name: &str, session: i64) -> Result<LocalStore, Status> {
         let claims = claims::with_session(claims::to_write(ELECTION, name), session);
         self.store.open(author, claims).await
+    }
+
+    /// Does [`Self::for_session`] for a new candidate, and records a missing permission for the list of
+    /// problems. A caller without valid credentials gets another code, and so cannot cause a problem.
+    async fn for_candidate(&self, author: &Author, request: &CampaignRequest) -> Result<LocalStore, Status> {
+        let result = self.for_session(author, &request.name, request.session_id).await;
+        if result.as_ref().is_err_and(|status| status.code() == Code::PermissionDenied) {
+            self.problems.record_refused_candidate(&author.user, &request.name);
+        }
+        result
     }
 
     /// Checks that the caller may act as the leader that holds the fencing token `token`. Returns
@@ -82,7 +99,7 @@ impl ElectionsApi for ElectionsService {
         let author = authentication::author(&request)?;
         let request = request.into_inner();
 
-        let store = self.for_session(&author, &request.name, request.session_id).await?;
+        let store = self.for_candidate(&author, &request).await?;
         store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 
         let response = elections(&store).stand(&request).await.map_err(reason::from_error)?;
@@ -222,7 +239,7 @@ impl ElectionsApi for ElectionsService {
             return Err(reason::invalid("withdraw_on_disconnect cannot be combined with acquisition_id"));
         }
 
-        let store = self.for_session(&author, &request.name, request.session_id).await?;
+        let store = self.for_candidate(&author, &request).await?;
         let observer = self.for_session(&author, &request.name, 0).await?;
         store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 

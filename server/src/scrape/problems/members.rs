@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tenure_grpc::internal::facts_client::FactsClient;
 use tenure_grpc::internal::facts_server::Facts;
 use tenure_proto::etcdserverpb::AlarmType;
-use tenure_proto::internal::{FactsRequest, MemberFacts, Observation};
+use tenure_proto::internal::{FactsRequest, MemberFacts, Observation, RefusedCandidate};
 use tenure_recipes::problems::members::{self, Member, Thresholds};
-use tenure_recipes::problems::{Code, Metrics, Problem};
+use tenure_recipes::problems::{Code, Metrics, Problem, Refusals};
 use tonic::{Request, Response, Status};
 
 use super::observer::Observer;
@@ -27,11 +28,14 @@ pub struct MemberChecks {
     peers: Peers,
     clock: Arc<dyn Clock>,
     others: Cached<MemberFacts>,
+    refusals: Mutex<Refusals>,
 }
 
 /// The problems of the members and the cluster, and what could not be checked.
 pub struct Findings {
     pub problems: Vec<Problem>,
+    /// Those of all members, for the rules of elections.
+    pub refused_candidates: Vec<RefusedCandidate>,
     pub is_own_check_complete: bool,
     /// A member responds to this one, but has not sent its facts.
     pub lacks_facts: bool,
@@ -47,7 +51,20 @@ impl MemberChecks {
             peers: peers.clone(),
             clock: node.clock.clone(),
             others: Cached::new(node.clock.clone(), move |id| Box::pin(fetch_facts(id, peers.clone()))),
+            refusals: Mutex::default(),
         }
+    }
+
+    pub fn record_refusal(&self, user: &str, election: &str) {
+        self.refusals.lock().record(user, election, self.clock.now_ms());
+    }
+
+    /// Returns the result of [`Observer::facts`] with the refused candidates.
+    async fn own_facts(&self, patience: Duration) -> Option<(MemberFacts, bool)> {
+        let (facts, is_complete) = self.observer.facts(patience).await?;
+        let now_unix_ms = self.clock.unix_ms().cast_signed();
+        let refused_candidates = self.refusals.lock().persistent(self.clock.now_ms(), now_unix_ms);
+        Some((MemberFacts { refused_candidates, ..facts }, is_complete))
     }
 
     /// Returns `None` during shutdown.
@@ -57,7 +74,7 @@ impl MemberChecks {
         others.retain(|id| *id != local_id);
 
         let (own, mut facts, applied_indexes) = tokio::join!(
-            self.observer.facts(patience),
+            self.own_facts(patience),
             self.others.get(&others, patience),
             self.observer.probe(patience)
         );
@@ -69,8 +86,11 @@ impl MemberChecks {
 
         let mut listed = Vec::new();
         let mut problems = Vec::new();
+        let mut refused_candidates = Vec::new();
         for tenure_state::Member { id, name, peer_urls, is_learner, .. } in self.members.list() {
-            let MemberFacts { metrics, observations } = facts.remove(&id).flatten().unwrap_or_default();
+            let MemberFacts { metrics, observations, refused_candidates: refused } =
+                facts.remove(&id).flatten().unwrap_or_default();
+            refused_candidates.extend(refused);
             problems.extend(observations.into_iter().filter_map(|Observation { code, name, predicate }| {
                 Some(Problem::new(Code::parse(&code)?, &name, predicate))
             }));
@@ -92,7 +112,7 @@ impl MemberChecks {
         if problems.iter().any(|problem| problem.code == Code::NoSpace) {
             problems.retain(|problem| problem.code != Code::QuotaFilling);
         }
-        Some(Findings { problems, is_own_check_complete, lacks_facts })
+        Some(Findings { problems, refused_candidates, is_own_check_complete, lacks_facts })
     }
 }
 
@@ -104,7 +124,7 @@ async fn fetch_facts(id: u64, peers: Peers) -> Option<MemberFacts> {
         // Such a member lists its own problems.
         Err(status) if status.code() == tonic::Code::Unimplemented => {
             let metrics = Metrics::parse(r#"tenure_build_info{version="0.4.0 or earlier"} 1"#).0;
-            Some(MemberFacts { metrics, observations: Vec::new() })
+            Some(MemberFacts { metrics, ..MemberFacts::default() })
         }
         Err(_) => None,
     }
@@ -114,7 +134,7 @@ async fn fetch_facts(id: u64, peers: Peers) -> Option<MemberFacts> {
 impl Facts for MemberChecks {
     async fn get(&self, request: Request<FactsRequest>) -> Result<Response<MemberFacts>, Status> {
         self.peers.caller(request.metadata())?;
-        let facts = self.observer.facts(CALL_TIMEOUT / 2).await;
+        let facts = self.own_facts(CALL_TIMEOUT / 2).await;
         facts
             .map(|(facts, _)| Response::new(facts))
             .ok_or_else(|| Status::unavailable("tenure: the member is stopping"))

@@ -111,7 +111,8 @@ impl Observer {
             let observations = problems.into_iter().map(|Problem { code, name, predicate, .. }| {
                 Observation { code: code.as_str().to_owned(), name, predicate }
             });
-            (MemberFacts { metrics: metrics.0, observations: observations.collect() }, is_complete)
+            let observations = observations.collect();
+            (MemberFacts { metrics: metrics.0, observations, ..MemberFacts::default() }, is_complete)
         };
         simulation::blocking(gather).await.ok()
     }
