@@ -37,14 +37,14 @@ use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
 use crate::attempt::Attempt;
 use crate::key::Root;
 use crate::layout::InternalKey;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, Primitives, has_space};
 use crate::refusal::Error;
 use crate::session;
 use crate::tracking::revocation;
 use keys::{KeyRole, Keys};
 use rules::Verdict;
 use state::{Candidates, SessionEnd, State};
-use transition::Transition;
+use transition::{HandoverChange, Transition};
 
 pub use campaign::Campaign;
 pub use observe::Observation;
@@ -174,6 +174,10 @@ impl<P: Primitives> Elections<P> {
             }
 
             let Some(transition) = rules::due_transition(&state) else { return Ok(state) };
+            let is_preemption = matches!(transition.handover, Some(HandoverChange::Start(_)));
+            if is_preemption && state.quorum_needs_leader() && !has_space(&self.primitives).await? {
+                return Ok(state);
+            }
 
             let result = self.try_transition(keys, &state, &transition, &attempts).await;
             attempts.record(keys, result)?;

@@ -272,6 +272,11 @@ impl State {
         Reports::new(self.policy.quorum, self.vacancy(), candidates, &self.policy.required_labels)
     }
 
+    /// Returns whether the next quorum needs the leader to stand again, which a full store refuses.
+    pub(super) fn quorum_needs_leader(&self) -> bool {
+        self.has_leader && !self.reports().is_attainable(None)
+    }
+
     /// Returns whether the settling period of the current vacancy has started. A period counts only
     /// while an eligible candidate that was present at its start is still waiting.
     pub(super) fn has_settling_started(&self) -> bool {

@@ -36,15 +36,10 @@ impl<P: Primitives> Elections<P> {
     pub async fn transfer(&self, request: &TransferRequest) -> Result<TransferProgress<P>, Error> {
         validate::transfer(request)?;
 
-        // In a full store, the leader cannot stand again, so the quorum must not depend on it.
         if let Err(full @ Failure::Exhausted(_)) = self.primitives.check_space(0).await {
             let state = self.read(&self.keys(&request.name), state::Candidates::All).await?;
             let is_other = state.last_leader().is_some_and(|leader| leader.id != request.to_candidate_id);
-            if state.has_leader
-                && is_other
-                && state.handover.is_none()
-                && !state.reports().is_attainable(None)
-            {
+            if is_other && state.handover.is_none() && state.quorum_needs_leader() {
                 return Err(full.into());
             }
         }

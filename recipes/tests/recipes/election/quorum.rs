@@ -137,6 +137,24 @@ fn named_successor_wins_only_a_tie() {
 }
 
 #[test]
+fn full_store_postpones_a_preemption_whose_quorum_needs_the_leader() {
+    for (quorum, is_postponed) in [(3, false), (4, true)] {
+        let fixture = three_replicas();
+        let preemption = Preemption::Graceful.into();
+        fixture.set_policy(ElectionPolicy { quorum: Some(quorum), preemption, ..Default::default() });
+        fixture.stand_as(CampaignRequest { priority: 1, rank: 9, live_rank: true, ..campaign("d", 4) });
+
+        fixture.store.set_full(true);
+        fixture.set_rank("d", 4, 1, 15);
+        assert_eq!(fixture.leader().handover.is_none(), is_postponed);
+
+        fixture.store.set_full(false);
+        fixture.reconcile();
+        assert_eq!(fixture.leader().handover.unwrap().to_candidate_id, "d");
+    }
+}
+
+#[test]
 fn lagging_candidate_preempts_only_once() {
     let fixture = three_replicas();
     fixture.set_policy(ElectionPolicy { preemption: Preemption::Graceful.into(), ..Default::default() });

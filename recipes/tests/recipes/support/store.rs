@@ -61,6 +61,7 @@ struct Server {
     /// `None` if terms have no times.
     unix_ms: Option<i64>,
     cluster_id: u64,
+    is_full: bool,
 }
 
 /// A watch on a server in memory. Changes are buffered until they are read.
@@ -72,6 +73,10 @@ pub struct StoreWatch {
 }
 
 impl Store {
+    pub fn set_full(&self, is_full: bool) {
+        self.server().is_full = is_full;
+    }
+
     /// Creates an empty store whose current revision is `revision`.
     pub fn at(revision: i64) -> Store {
         let mut memory = Memory::default();
@@ -254,6 +259,11 @@ impl Primitives for Store {
 
     fn cluster_id(&self) -> u64 {
         self.server().cluster_id
+    }
+
+    async fn check_space(&self, _bytes: usize) -> Result<(), Failure> {
+        let server = self.server();
+        if server.is_full { Err(server.failure(&Refusal::NoSpace)) } else { Ok(()) }
     }
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
