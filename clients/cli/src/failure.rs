@@ -100,6 +100,11 @@ impl Failure {
         self.is_temporary
     }
 
+    /// Returns whether another client has the lock, leadership or instance ID.
+    pub fn is_not_acquired(&self) -> bool {
+        matches!(self.kind, Kind::NotAcquired)
+    }
+
     /// Returns whether the failed request received no response, so that the cause is unknown.
     pub fn had_no_response(&self) -> bool {
         self.no_response

@@ -14,8 +14,9 @@ const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
 
 pub struct Patience {
-    /// `None` keeps trying for ever.
-    limit: Option<Duration>,
+    ttl: Duration,
+    /// Otherwise it keeps trying for ever.
+    is_limited: bool,
     started: Instant,
     /// A candidate also outlasts the refusals that an operator can repair.
     is_candidate: bool,
@@ -25,9 +26,9 @@ pub struct Patience {
 
 impl Patience {
     /// Tries for `ttl`, so that wrong endpoints are still reported, and without a limit once a session
-    /// has been opened.
+    /// has been opened. Only a candidate outlasts a missing permission, because the cluster reports that.
     pub fn new(ttl: Duration) -> Patience {
-        Patience { limit: Some(ttl), started: Instant::now(), is_candidate: false, reported: None }
+        Patience { ttl, is_limited: true, started: Instant::now(), is_candidate: false, reported: None }
     }
 
     pub fn of_candidate(ttl: Duration) -> Patience {
@@ -46,7 +47,7 @@ impl Patience {
             let is_admitted =
                 |code| matches!(code, tonic::Code::ResourceExhausted | tonic::Code::PermissionDenied);
             if self.is_candidate && matches!(error, Error::Refused { code, .. } if is_admitted(code)) {
-                self.limit = None;
+                self.is_limited = false;
             }
             self.pause(error.into()).await?;
         }
@@ -59,20 +60,20 @@ impl Patience {
             return Err(error);
         }
 
-        self.limit = None;
+        self.is_limited = !self.is_candidate && is_denied(&error);
         self.pause(error.clone().into()).await.map_err(|_| error)
     }
 
     /// Prints a new cause and pauses, or returns `failure` once the limit has passed.
     pub async fn pause(&mut self, failure: Failure) -> Result<(), Failure> {
-        if self.limit.is_some_and(|limit| self.started.elapsed() >= limit) {
+        if self.is_limited && self.started.elapsed() >= self.ttl {
             return Err(failure);
         }
 
         let refusal = (!failure.had_no_response()).then(|| failure.message());
         let pause = if refusal.is_some() { REFUSAL_PAUSE } else { OUTAGE_PAUSE };
         if self.reported.as_ref() != Some(&refusal) {
-            let limit = self.limit.map(|limit| format!(" for {limit:?}")).unwrap_or_default();
+            let limit = if self.is_limited { format!(" for {:?}", self.ttl) } else { String::new() };
             warn(&format!("retrying{limit}: {}", failure.message()));
             self.reported = Some(refusal);
         }
@@ -87,6 +88,10 @@ impl Patience {
             return error.is_temporary() || error.is_unauthorized();
         }
         // The limit of a lock's queue exists to turn callers away.
-        error.is_temporary() && error.reason() != "QUEUE_FULL"
+        (error.is_temporary() && error.reason() != "QUEUE_FULL") || is_denied(error)
     }
+}
+
+fn is_denied(error: &Error) -> bool {
+    matches!(error, Error::Refused { code: tonic::Code::PermissionDenied, .. })
 }

@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use tempfile::NamedTempFile;
+use tenure_harness::eventually;
 
 use crate::elections::{election, wait_for_leader};
 use crate::fixture::running::{Running, until};
@@ -32,6 +34,64 @@ fn commands_that_start_during_an_outage_run_after_it() {
 
     member.server.restart();
     assert_eq!(started.map(|(running, _)| running.wait_exit_code()), [0; 3]);
+}
+
+#[test]
+fn standby_and_instance_wait_one_ttl_for_a_permission() {
+    let member = Single::start(&["--bcrypt-cost=4"]);
+    for line in ["user add root:r --role root", "user add app:a", "auth enable"] {
+        member.ok(line);
+    }
+    let start_all = |ttl| {
+        ["lock db", "register db --port 1"]
+            .map(|line| start(&member, &format!("--user app:a {line} --ttl {ttl} -- true")))
+    };
+
+    let impatient = start_all("2s");
+    let patient = start_all("5m");
+    patient.iter().for_each(|(_, log)| wait_for_line(log, "retrying for 300s"));
+    assert_eq!(impatient.map(|(running, _)| running.wait_exit_code()), [77; 2]);
+
+    member.ok("--user root:r grant app lock db");
+    member.ok("--user root:r grant app service db");
+    assert_eq!(patient.map(|(running, _)| running.wait_exit_code()), [0; 2]);
+}
+
+#[test]
+fn instance_waits_for_the_id_of_its_predecessor() {
+    let member = Single::start(&[]);
+    let line = "register web --id a --port 1 --ttl 5m";
+    let (predecessor, log) = start(&member, line);
+    wait_for_line(&log, "registered as");
+    let (successor, log) = start(&member, &format!("{line} -- true"));
+    wait_for_line(&log, "retrying for 300s");
+
+    predecessor.signal(Signal::TERM);
+    assert_eq!(successor.wait_exit_code(), 0);
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn check_ends_a_command_that_ignores_its_owner() {
+    let member = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+    let health = home.path().join("health");
+    fs::write(&health, "").unwrap();
+
+    // The command stops working at the signal, but does not exit.
+    let check = format!("--check 'exec:test -e {} || exit 2' --every 50ms", health.display());
+    let script = format!(r#"trap "rm {}" TERM; echo works >&2; while :; do sleep 1; done"#, health.display());
+    let (leader, log) = start(&member, &format!("elect db --value here {check} -- sh -c '{script}'"));
+    wait_for_line(&log, "works");
+    until("the value is published", || member.ok("why db").contains("(here)"));
+
+    let signalled = Instant::now();
+    leader.signal(Signal::TERM);
+    eventually("the term ends", Duration::from_secs(180), || {
+        fs::read_to_string(&log).unwrap().contains("the health check keeps failing").then_some(())
+    });
+    assert!(signalled.elapsed() >= Duration::from_secs(60));
+    assert_eq!(leader.wait_exit_code(), 76);
 }
 
 #[test]

@@ -167,7 +167,7 @@ fn register_flags_set_instance_fields_and_are_validated() {
     assert!(default_host.parse::<std::net::IpAddr>().is_ok(), "{default_host}");
     assert!(registry.ok("show web").contains(",admin=[::1]:81 "));
 
-    registry.fails("register web --port 80", 75, "--takeover");
+    registry.fails("register web --port 80 --ttl 1s", 75, "--takeover");
     registry.fails("register web --host 127.0.0.1:80 --port 80", 2, "without a scheme or a port");
     registry.fails("register web --port 80 --port 81", 2, "needs a unique name");
     registry.fails("register web --port 80 --check tcp --check-header 'A: b'", 2, "only an HTTP");

@@ -127,7 +127,7 @@ fn secure_cluster_starts_with_mtls_and_authentication() {
     cluster.run_ok("app", &["put", "/app/colour", "blue"]);
     assert!(cluster.run_err("app", &["put", "other", "1"]).contains("permission denied"));
     cluster.run_ok("app", &["lock", "jobs/nightly", "--", "true"]);
-    assert!(cluster.run_err("app", &["lock", "other", "--", "true"]).contains("permission denied"));
+    assert!(cluster.run_err("app", &["lock", "other", "--try", "--", "true"]).contains("permission denied"));
     let identity: Value = serde_json::from_str(&cluster.run_ok("app", &["whoami", "-o", "json"])).unwrap();
     assert_eq!(identity["user"], "app");
 

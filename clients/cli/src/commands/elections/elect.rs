@@ -59,6 +59,9 @@ Examples:
 const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that a command has to stop after its check has failed.
 const UNHEALTHY_GRACE: Duration = Duration::from_secs(5);
+/// Further time for a command that was already asked to stop. A server fails its check during an orderly
+/// shutdown too.
+const STOPPING_PATIENCE: Duration = Duration::from_secs(60);
 const UNHEALTHY: &str = "the health check keeps failing";
 
 #[derive(Args)]
@@ -274,13 +277,14 @@ impl Elect {
         running.wait_delaying_stop(loss, stop_request, async { progress.is_stopping.set(true) }).await
     }
 
-    /// Returns when the check keeps failing, except while the owner stops the command. A handover is no
-    /// exception, because nothing else would end a command that hangs in it.
+    /// Returns when the check keeps failing, or later while the owner stops the command. A handover gets
+    /// no such delay, because its successor waits.
     async fn watch_health(&self, term: &Term, check: Option<&LocalCheck>, progress: &Progress) -> Lost {
         let Some(check) = check else { return pending().await };
         wait_for_failure(check.clone(), term, &self.value).await;
         if progress.is_stopping.get() {
-            return pending().await;
+            // `--stop-timeout` kills the command by itself.
+            tokio::time::sleep(self.stop.stop_timeout.map_or(STOPPING_PATIENCE, |_| Duration::MAX)).await;
         }
 
         progress.is_unhealthy.set(true);

@@ -39,8 +39,8 @@ command receives the signal after --shutdown-delay; a later signal kills the com
 registry is unreachable, the command keeps running and is registered again later. If another process
 takes over the ID, the command receives SIGTERM.
 
-With --no-wait, the command starts at once. The registration is retried until it succeeds, also
-while the cluster rejects it or the ID is in use.
+At the start, an outage, a missing permission or an ID in use is retried for one TTL. With --no-wait,
+the command starts at once, and the registration is retried until it succeeds.
 
 Without a command, keeps a service that already runs registered until tenure is stopped.
 

@@ -105,14 +105,19 @@ impl<'a> Keeper<'a> {
         Ok(())
     }
 
-    /// Registers the instances, and outlasts an outage of up to the first one's TTL.
+    /// Registers the instances, and outlasts an outage, a missing permission or an ID in use for the first
+    /// one's TTL. After a crash, the previous process keeps the ID for that long.
     pub async fn register_patiently(&mut self) -> Result<(), Failure> {
         let ttl_s = self.due_local.first().map(|plan| plan.registration.ttl_s).filter(|ttl_s| *ttl_s > 0);
         let mut patience =
             Patience::new(ttl_s.map_or(DEFAULT_TTL, |ttl_s| Duration::from_secs(ttl_s.unsigned_abs())));
         loop {
             match self.register().await {
-                Err(failure) if failure.is_temporary() => patience.pause(failure).await?,
+                Err(failure)
+                    if failure.is_temporary() || failure.is_denied() || failure.is_not_acquired() =>
+                {
+                    patience.pause(failure).await?;
+                }
                 result => return result,
             }
         }
