@@ -160,8 +160,11 @@ func TestRestoreReplacesATermAndItsObserverFollows(t *testing.T) {
 func TestGrantInTheBackupIsLostAndNotUsedAgain(t *testing.T) {
 	bothServers(t, func(t *testing.T, _ error, options ...tenure.Option) {
 		server := start(t)
-		db := connect(t, server.endpoint, append(options, tenure.TTL(5*time.Second))...)
-		held := acquire(t, db.Lock("job"))
+		// The first read has to outlast the server's start and its wait for one TTL.
+		db := connect(t, server.endpoint, append(options, tenure.TTL(5*time.Second), tenure.Timeout(patience))...)
+		// With a wait limit, a waiter replaces a session that a slow machine has let expire.
+		lock := db.Lock("job", tenure.Wait(patience))
+		held := acquire(t, lock)
 		server.cli("snapshot", "save", "backup")
 
 		server.restore()
@@ -172,7 +175,7 @@ func TestGrantInTheBackupIsLostAndNotUsedAgain(t *testing.T) {
 		_, err := held.KV().Put(t.Context(), "k", "stale")
 		is(t, err, tenure.ErrStale)
 		equal(t, valueOf(t, db, "k"), "")
-		equal(t, acquire(t, db.Lock("job")).Token() > held.Token(), true)
+		equal(t, acquire(t, lock).Token() > held.Token(), true)
 	})
 }
 
