@@ -37,16 +37,14 @@ func (r *Registered) check(ctx context.Context, ask func(context.Context) error,
 				return ask(bounded)
 			})
 		}
-		late := time.NewTimer(checkTimeout)
 		var err error
 		select {
 		case err = <-ended:
 			isRunning = false
-		case <-late.C:
+		case <-time.After(checkTimeout):
 			err = fmt.Errorf("no response in %v", checkTimeout)
 		case <-ctx.Done():
 		}
-		late.Stop()
 		if ctx.Err() != nil {
 			return
 		}

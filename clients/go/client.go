@@ -202,12 +202,10 @@ func (c *Client) shared(ctx context.Context) (*Session, error) {
 	request := c.opening
 	c.lock.Unlock()
 
-	select {
-	case <-request.done:
-		return request.session, request.err
-	case <-ctx.Done():
+	if !await(ctx, request.done, forever) {
 		return nil, context.Cause(ctx)
 	}
+	return request.session, request.err
 }
 
 func (c *Client) open(request *opening) {

@@ -92,14 +92,8 @@ const look = 500 * time.Millisecond
 
 // sleep waits. It returns false if the context ends before.
 func sleep(ctx context.Context, span time.Duration) bool {
-	timer := time.NewTimer(span)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
+	await(ctx, nil, span)
+	return ctx.Err() == nil
 }
 
 // sleepUntil waits for a moment. It returns false if the context ends before.

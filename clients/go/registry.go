@@ -311,15 +311,11 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 	next, least := now(), ttl/6
 	for {
 		next = next.after(time.Duration(float64(ttl/3) * (0.9 + 0.2*rand.Float64())))
-		timer := time.NewTimer(next.until())
 		select {
-		case <-timer.C:
+		case <-time.After(next.until()):
 		case <-r.changed:
-			timer.Stop()
 		case <-r.cluster.life.Done():
-			timer.Stop()
 		case <-ctx.Done():
-			timer.Stop()
 			return
 		}
 		next = now()

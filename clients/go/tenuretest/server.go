@@ -107,19 +107,15 @@ func unary[T any, M interface {
 	*T
 	proto.Message
 }](s *Server, answer func(M) (proto.Message, error)) method {
-	return func(stream grpc.ServerStream) error {
-		in := M(new(T))
-		if err := stream.RecvMsg(in); err != nil {
-			return err
-		}
+	return following(func(_ context.Context, in M, send func(proto.Message) error) error {
 		s.lock.Lock()
 		out, err := answer(in)
 		s.lock.Unlock()
 		if err != nil {
 			return err
 		}
-		return stream.SendMsg(out)
-	}
+		return send(out)
+	})
 }
 
 // following makes a method of a function that sends messages for as long as its caller listens.

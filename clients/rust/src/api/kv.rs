@@ -4,7 +4,6 @@
 
 use std::future::IntoFuture;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -17,7 +16,7 @@ use tenure_proto::etcdserverpb::{
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::Guard;
 
-use super::key::{self, end_of_prefix};
+use super::key;
 use super::txn::Txn;
 use crate::connection::client::{Client, Retry};
 use crate::connection::error::Error;
@@ -160,11 +159,7 @@ pub struct Get {
 impl Get {
     /// Selects all keys that start with the given key. An empty key selects all keys.
     pub fn prefix(mut self) -> Get {
-        self.range.range_end = end_of_prefix(&self.range.key);
-        if self.range.key.is_empty() {
-            // The protocol rejects an empty key; `\0` is the smallest valid one.
-            self.range.key = Bytes::from_static(&[0]);
-        }
+        (self.range.key, self.range.range_end) = key::range_of_prefix(self.range.key);
         self
     }
 
@@ -290,11 +285,7 @@ pub struct Delete {
 impl Delete {
     /// Selects all keys that start with the given key. An empty key selects all keys.
     pub fn prefix(mut self) -> Delete {
-        self.delete.range_end = end_of_prefix(&self.delete.key);
-        if self.delete.key.is_empty() {
-            // The protocol rejects an empty key; `\0` is the smallest valid one.
-            self.delete.key = Bytes::from_static(&[0]);
-        }
+        (self.delete.key, self.delete.range_end) = key::range_of_prefix(self.delete.key);
         self
     }
 

@@ -35,17 +35,14 @@ impl Leases {
     /// chooses the id, so that a lost response does not leave an unknown lease behind.
     pub async fn grant(&self, ttl_s: i64) -> Result<(i64, i64), Error> {
         let id = new_id();
-        match self.grant_with_retry(Retry::Idempotent, id, ttl_s).await {
-            Ok(ttl_s) => Ok((id, ttl_s)),
-            // The id is random, so the lease was created by an earlier attempt of this call.
-            Err(Error::Refused { text, .. }) if text.contains("lease already exists") => {
-                // A renewal returns the TTL that the lost response contained.
-                match self.keep_alive(id).await? {
-                    Some(ttl_s) => Ok((id, ttl_s)),
-                    None => Err(Error::Lost("the lease expired immediately after it was granted".into())),
-                }
-            }
-            Err(error) => Err(error),
+        if let Some(ttl_s) = self.grant_as(id, ttl_s).await? {
+            return Ok((id, ttl_s));
+        }
+
+        // The id is random, so an earlier attempt created the lease. A renewal returns its TTL.
+        match self.keep_alive(id).await? {
+            Some(ttl_s) => Ok((id, ttl_s)),
+            None => Err(Error::Lost("the lease expired immediately after it was granted".into())),
         }
     }
 

@@ -1,15 +1,14 @@
 //! Gives recipes access to a remote cluster. Recipes find out by themselves whether a write with a
 //! lost response was executed, so no such write is sent twice here.
 
-use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, TimeLeft};
 
+use super::kv;
 use super::lease::Leases;
 use super::watch::{Watch, WatchBuilder};
 use crate::connection::client::{Client, Retry};
 use crate::connection::error::Error;
-use crate::connection::login::Channel;
 
 /// A cluster with the operations that recipes need.
 #[derive(Clone)]
@@ -42,12 +41,12 @@ impl Primitives for Remote {
     type Changes = Watch;
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
-        let send = |channel, request| async move { kv(channel).txn(request).await };
+        let send = |channel, request| async move { kv::client(channel).txn(request).await };
         Ok(self.client.call(Retry::IfNotExecuted, txn, send).await?)
     }
 
     async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Failure> {
-        let send = |channel, request| async move { kv(channel).range(request).await };
+        let send = |channel, request| async move { kv::client(channel).range(request).await };
         let key = range.key.clone();
         let revision = range.revision;
 
@@ -94,8 +93,4 @@ fn read_failure(error: Error) -> Failure {
         Error::Unknown(text) => Failure::Unavailable(Outage::new(Cause::NoQuorum, text)),
         error => error.into(),
     }
-}
-
-fn kv(channel: Channel) -> KvClient<Channel> {
-    KvClient::new(channel).max_decoding_message_size(usize::MAX)
 }

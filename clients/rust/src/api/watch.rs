@@ -8,7 +8,6 @@ use std::future::IntoFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use tenure_grpc::etcdserverpb::watch_client::WatchClient;
@@ -20,7 +19,7 @@ use tokio::sync::Notify;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};
 
-use super::key::{self, end_of_prefix};
+use super::key;
 use crate::connection::backoff::Backoff;
 use crate::connection::client::{Client, OpenStream};
 use crate::connection::clock::Moment;
@@ -51,11 +50,7 @@ impl WatchBuilder {
 
     /// Selects all keys that start with the given key. An empty key selects all keys.
     pub fn prefix(mut self) -> WatchBuilder {
-        self.create.range_end = end_of_prefix(&self.create.key);
-        if self.create.key.is_empty() {
-            // The protocol rejects an empty key; `\0` is the smallest valid one.
-            self.create.key = Bytes::from_static(&[0]);
-        }
+        (self.create.key, self.create.range_end) = key::range_of_prefix(self.create.key);
         self
     }
 

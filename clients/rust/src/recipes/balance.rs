@@ -41,7 +41,7 @@ impl Balancer {
 }
 
 /// Returns the instance's service and id.
-fn instance_key(instance: &Instance) -> (String, String) {
+pub(super) fn instance_key(instance: &Instance) -> (String, String) {
     let registration = instance.registration.as_ref();
     registration
         .map(|registration| (registration.service.clone(), registration.id.clone()))

@@ -17,7 +17,7 @@ use tenure_proto::tenure::v1::{
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::balance::{Balancer, Picked};
+use super::balance::{Balancer, Picked, instance_key};
 use crate::api::stubs::registry;
 use crate::connection::client::Client;
 use crate::connection::clock::Moment;
@@ -217,14 +217,6 @@ impl Mirror {
             }
         }
     }
-}
-
-/// Returns the instance's service and id.
-fn instance_key(instance: &Instance) -> (String, String) {
-    let registration = instance.registration.as_ref();
-    registration
-        .map(|registration| (registration.service.clone(), registration.id.clone()))
-        .unwrap_or_default()
 }
 
 #[cfg(test)]

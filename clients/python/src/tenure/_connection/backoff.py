@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
+from collections.abc import Awaitable
+from typing import Callable, TypeVar
 
+from ..errors import Error, OutcomeUnknown, Unavailable
+
+_Result = TypeVar("_Result")
 _FIRST = 0.05
 _MOST = 1.0
 
@@ -19,3 +25,15 @@ class Backoff:
         pause = self._bound * random.random()
         self._bound = min(self._bound * 2, _MOST)
         return pause
+
+
+async def despite_outage(call: Callable[[], Awaitable[_Result]], *final: type[Error]) -> _Result:
+    """Repeat a call until a member responds, or it raises one of the `final` errors."""
+    backoff = Backoff()
+    while True:
+        try:
+            return await call()
+        except (Unavailable, OutcomeUnknown) as error:
+            if isinstance(error, final):
+                raise
+        await asyncio.sleep(backoff.pause())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 from base64 import b64decode, b64encode
@@ -11,13 +10,13 @@ from dataclasses import dataclass
 from typing import Any, Union
 
 from .._clock import Duration, whole_seconds
-from .._connection.backoff import Backoff
+from .._connection.backoff import despite_outage
 from .._connection.cluster import Cluster
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message, revision_of
 from .._connection.timeline import Timeline
 from .._holder.scope import Scopes
-from ..errors import ClusterChanged, Compacted, OutcomeUnknown, Stale, Unavailable
+from ..errors import ClusterChanged, Compacted, Stale
 from .feed import Feed, Sink
 from .guard import parse_guard
 
@@ -304,8 +303,10 @@ async def _watch_timeline(keys: Message, after: int, cluster: Cluster, sink: Sin
             if message.get("created"):
                 has_heartbeats = False
                 # The member may only be lagging, which a linearizable read rules out.
-                if revision < reached and await _current_revision(cluster, *read) < reached:
-                    raise Compacted("the cluster has lost history; read the keys again")
+                if revision < reached:
+                    current = await despite_outage(lambda: cluster.call(*read), ClusterChanged)
+                    if revision_of(current) < reached:
+                        raise Compacted("the cluster has lost history; read the keys again")
             elif message.get("events"):
                 # A message has whole revisions.
                 for change in map(_change, message["events"]):
@@ -316,18 +317,6 @@ async def _watch_timeline(keys: Message, after: int, cluster: Cluster, sink: Sin
                 create["start_revision"] = max(create["start_revision"], revision + 1)
                 has_heartbeats |= int(message.get("watch_id", 0)) == -1
             reached = max(reached, revision)
-
-
-async def _current_revision(cluster: Cluster, path: str, read: Message) -> int:
-    """Return the revision of a linearizable read, which is retried through any outage."""
-    backoff = Backoff()
-    while True:
-        try:
-            return revision_of(await cluster.call(path, read))
-        except ClusterChanged:
-            raise
-        except (Unavailable, OutcomeUnknown):
-            await asyncio.sleep(backoff.pause())
 
 
 def encode(text: object) -> str:

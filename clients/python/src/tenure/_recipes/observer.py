@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
+import functools
 from dataclasses import dataclass
 
 from .._callbacks import log
-from .._connection.backoff import Backoff
+from .._connection.backoff import despite_outage
 from .._connection.cluster import Cluster
 from .._connection.responses import Message
-from ..errors import ClusterChanged, OutcomeUnknown, Unavailable
+from ..errors import ClusterChanged
 from .feed import Sink
 
 
@@ -59,7 +59,8 @@ async def _observe_until_restore(name: str, cluster: Cluster, sink: Sink[Event])
         async for message in messages:
             if not message and latest[0]:
                 seen = term if term is not None and term.epoch == latest[0] else None
-                if not await _is_on_record(name, cluster, latest[0], seen, has_ended=latest[1] > 1):
+                check = functools.partial(_is_on_record, name, cluster, latest[0], seen, latest[1] > 1)
+                if not await despite_outage(check, ClusterChanged):
                     return
             event = _event(message)
             if event is None:
@@ -87,25 +88,18 @@ async def _is_on_record(
     name: str, cluster: Cluster, epoch: int, seen: Leader | None, has_ended: bool
 ) -> bool:
     """Return whether the election has reached `epoch`, with the leader `seen` if there is one."""
-    backoff = Backoff()
-    while True:
-        try:
-            current = await cluster.call("/v1/elections/leader", {"name": name})
-            term = leader_of(current.get("term", {}))
-            if term.epoch == epoch and has_ended and not current.get("vacant"):
-                return False
-            if term.epoch > epoch:
-                request = {"name": name, "before_epoch": epoch + 1, "limit": 1}
-                terms = (await cluster.call("/v1/elections/history", request)).get("terms")
-                if not terms:
-                    # The stream reports terms that were pruned as a gap.
-                    return True
-                term = leader_of(terms[0])
-            return term.epoch == epoch and (seen is None or (seen.token, seen.id) == (term.token, term.id))
-        except ClusterChanged:
-            raise
-        except (Unavailable, OutcomeUnknown):
-            await asyncio.sleep(backoff.pause())
+    current = await cluster.call("/v1/elections/leader", {"name": name})
+    term = leader_of(current.get("term", {}))
+    if term.epoch == epoch and has_ended and not current.get("vacant"):
+        return False
+    if term.epoch > epoch:
+        request = {"name": name, "before_epoch": epoch + 1, "limit": 1}
+        terms = (await cluster.call("/v1/elections/history", request)).get("terms")
+        if not terms:
+            # The stream reports terms that were pruned as a gap.
+            return True
+        term = leader_of(terms[0])
+    return term.epoch == epoch and (seen is None or (seen.token, seen.id) == (term.token, term.id))
 
 
 def leader_of(term: Message) -> Leader:

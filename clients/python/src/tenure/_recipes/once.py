@@ -17,7 +17,7 @@ from typing import Any, Callable, Generic, TypeVar
 
 from .. import _clock
 from .._callbacks import log
-from .._connection.backoff import Backoff
+from .._connection.backoff import Backoff, despite_outage
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message
 from .._holder.acquisition import Acquisition, with_overrun
@@ -223,7 +223,7 @@ class Job:
         return bool((await waiter.cluster.call("/v1/locks/check-token", request)).get("current"))
 
     async def _start(self, grant: Acquisition) -> bool:
-        stored = await _despite_outage(lambda: self._read(grant))
+        stored = await despite_outage(lambda: self._read(grant))
 
         # This repeats only if a client without the lock has changed the key, for example to reset the job.
         while not self._is_done(last := decode_run(stored)):
@@ -256,7 +256,7 @@ class Job:
 
     async def _check_clock(self, grant: Acquisition) -> None:
         """Refuse a slot that is far in the future, because its record would block all runs until then."""
-        lock = await _despite_outage(lambda: grant.cluster.call(*inspect_request(self._name)))
+        lock = await despite_outage(lambda: grant.cluster.call(*inspect_request(self._name)))
         holders = lock.get("holders", [])
         if [int(holder["token"]) for holder in holders] != [grant.token]:
             raise Stale(_STALE)
@@ -301,19 +301,10 @@ class Job:
         request = {"compare": [grant.grants[0]["guard"]["compare"]], "success": [{"request_txn": inner}]}
 
         with _naming("write", self._key):
-            response = await _despite_outage(lambda: grant.call("/v3/kv/txn", request))
+            response = await despite_outage(lambda: grant.call("/v3/kv/txn", request))
         if not response.get("succeeded"):
             raise Stale(_STALE)
         return _found(response["responses"][0]["response_txn"])
-
-
-async def _despite_outage(call: Callable[[], Coroutine[Any, Any, _Value]]) -> _Value:
-    """Repeat a call until a member responds."""
-    backoff = Backoff()
-    while True:
-        with contextlib.suppress(Unavailable, OutcomeUnknown):
-            return await call()
-        await asyncio.sleep(backoff.pause())
 
 
 async def last_run(scopes: Scopes, name: str) -> Run | None:
