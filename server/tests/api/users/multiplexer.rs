@@ -6,7 +6,7 @@ use prost::Message;
 use serde_json::json;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::multiplexer_client::MultiplexerClient;
-use tenure_harness::{Deadline, Server, http};
+use tenure_harness::{Deadline, Server, eventually, http};
 use tenure_proto::tenure::v1::multiplexed_request::Method;
 use tenure_proto::tenure::v1::*;
 use tokio::sync::mpsc;
@@ -196,6 +196,14 @@ async fn stream_refuses_calls_beyond_its_limit_and_ends_at_shutdown() {
     }
     let refused = calls.call::<()>(beat(CALLS_MAX + 1, session)).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
+
+    // Calls that are not waiting yet could outlast the drain on a slow machine, and get no response.
+    eventually("each call watches its queue entry", TIMEOUT, || {
+        let (_, page) = http::get(server.launch.client_port, "/metrics");
+        let watchers =
+            page.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_watcher_total "))?;
+        (watchers.parse::<u64>().unwrap() >= CALLS_MAX).then_some(())
+    });
 
     let stop = tokio::task::spawn_blocking(move || server.stop());
     for _ in 0..CALLS_MAX {
