@@ -20,8 +20,8 @@ const LOWER_QUORUM: &str = "start or repair the missing candidates; if they are 
     `tenure policy election {} --quorum N` with a lower N, which loses the commits that only they had";
 const GRANT_PERMISSION: &str =
     "run `tenure grant USER election {}`, or stop that candidate if it has the wrong election or user";
-const REPLACE_LEADER: &str =
-    "read the leader's log for the result of its health check; `tenure break {}` lets another candidate try";
+const REPLACE_LEADER: &str = "read the leader's log for the result of its health check; to let another \
+    candidate try, run `tenure break {} --token TOKEN` with the token that `tenure why {}` shows";
 
 #[derive(Default)]
 pub(super) struct Elections {

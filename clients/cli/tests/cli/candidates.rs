@@ -149,6 +149,34 @@ fn check_publishes_the_value_and_ends_the_term_of_a_hung_leader() {
 }
 
 #[test]
+fn leader_that_drains_in_a_handover_has_not_failed() {
+    let member = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+    let [health, runs, request] = ["health", "runs", "request"].map(|name| home.path().join(name));
+    [&health, &request].iter().for_each(|file| fs::write(file, "").unwrap());
+
+    // At the signal, the command fails its check and finishes a request.
+    let (health, request_name) = (health.display(), request.display());
+    let check = format!("'exec:test -e {health} || (echo >> {}; exit 2)' --every 50ms", runs.display());
+    let script = format!(
+        r#"trap "rm {health}" TERM; echo works >&2; while test -e {request_name}; do sleep 0.1; done"#
+    );
+    let (leader, log) =
+        start(&member, &format!("elect db --id a --value here --check {check} -- sh -c '{script}'"));
+    wait_for_line(&log, "works");
+    until("the value is published", || member.ok("why db").contains("(here)"));
+
+    let (_successor, _log) = start(&member, "elect db --id b -- sleep 1000");
+    until("b stands", || election(&member)["candidates"][0] == "b");
+    let (transfer, _log) = start(&member, "transfer db --to b --deadline 5m");
+    until("ten checks have failed", || fs::read(&runs).is_ok_and(|runs| runs.len() > 10));
+
+    fs::remove_file(&request).unwrap();
+    assert_eq!([leader, transfer].map(Running::wait_exit_code), [0, 0]);
+    assert!(!fs::read_to_string(&log).unwrap().contains("keeps failing"));
+}
+
+#[test]
 fn check_without_an_address_is_refused() {
     let (code, stderr) = crate::fixture::run_err(&["elect", "db", "--check", "tcp", "--", "true"]);
     assert!(code == 2 && stderr.contains("--check needs an address"), "{code}: {stderr}");

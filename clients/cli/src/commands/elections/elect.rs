@@ -277,12 +277,11 @@ impl Elect {
         running.wait_delaying_stop(loss, stop_request, async { progress.is_stopping.set(true) }).await
     }
 
-    /// Returns when the check keeps failing, or later while the owner stops the command. A handover gets
-    /// no such delay, because its successor waits.
+    /// Returns when the check keeps failing, or later if the command was already asked to stop.
     async fn watch_health(&self, term: &Term, check: Option<&LocalCheck>, progress: &Progress) -> Lost {
         let Some(check) = check else { return pending().await };
         wait_for_failure(check.clone(), term, &self.value).await;
-        if progress.is_stopping.get() {
+        if progress.is_stopping.get() || progress.is_handing_over.get() {
             // `--stop-timeout` kills the command by itself.
             tokio::time::sleep(self.stop.stop_timeout.map_or(STOPPING_PATIENCE, |_| Duration::MAX)).await;
         }
