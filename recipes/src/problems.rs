@@ -184,7 +184,7 @@ impl Survey {
         self.census.add(&key, value);
 
         let now = self.now_unix_ms;
-        let Survey { elections, locks, services, departures, .. } = self;
+        let Survey { census, elections, locks, services, departures, .. } = self;
         match &key {
             InternalKey::Election(name, ElectionKey::Candidate { .. }) => {
                 with(value(), |candidate| elections.named(name).candidates.push(candidate));
@@ -210,8 +210,8 @@ impl Survey {
                 with(value(), |record| services.add_departure(&record, now));
             }
             InternalKey::Losses(name) => with(value(), |losses| services.add_losses(name, &losses)),
-            InternalKey::Registry(RegistryKey::Instance { kind: InstanceKey::Instance, .. }) => {
-                with(value(), |record| services.add_instance(&record, now));
+            InternalKey::Registry(RegistryKey::Instance { kind: InstanceKey::Instance, id, .. }) => {
+                with(value(), |record| services.add_instance(&record, census.is_alive(id), now));
             }
             InternalKey::Registry(RegistryKey::Service { service, kind: ServiceKey::Protection }) => {
                 with(value(), |protection| services.add_protection(service, protection));

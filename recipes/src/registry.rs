@@ -10,7 +10,7 @@
 //!
 //! Every transition is one transaction that compares what was read. Windows, deadlines and the
 //! removal of lost instances are leases. Nothing here reads a clock; callers pass timestamps, which
-//! are for display, and tell replacements from survivors in `loss.rs` and `departures.rs`.
+//! are for display, and tell replacements from survivors in `departures.rs`.
 
 mod checks;
 mod control;
@@ -61,7 +61,9 @@ pub(crate) use instance::is_starting;
 pub use mirror::{Delta, InstanceChange, Mirror};
 pub use policy::Policy as EffectivePolicy;
 pub use projection::prefix as projection_prefix;
-pub use remote::{CheckedServices, interval_ms, timeout_ms, validate as validate_check};
+pub use remote::{
+    CheckedServices, interval_ms, starting_interval_ms, timeout_ms, validate as validate_check,
+};
 pub use selector::{has_tag, selects};
 pub use traffic::shares as traffic_shares;
 pub use validate::register as validate_registration;

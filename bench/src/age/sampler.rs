@@ -28,8 +28,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 /// Keys that stay by design. An election keeps its policy and terms, so that its epoch never repeats.
-const KEPT_PREFIXES: [&str; 3] =
-    [LONG_LIVED_PREFIX, "/_tenure/elections/unique-", "/_tenure/election/unique-"];
+/// The departures of instances stay for hours or days, and have a limit.
+const KEPT_PREFIXES: [&str; 4] =
+    [LONG_LIVED_PREFIX, "/_tenure/departures/", "/_tenure/elections/unique-", "/_tenure/election/unique-"];
 const HEADER: &str = "    s written dbSize      disk MiB x 3    memory MiB x 3   descriptors x 3   keys leases renewal cores  µs/op";
 
 pub(super) struct Sampler<'a> {

@@ -42,7 +42,7 @@ struct Service {
 struct FailedInstance {
     hosts: Vec<String>,
     since_unix_ms: i64,
-    /// It is lost, or has no record.
+    /// It is lost or silent, or has no record.
     is_lost: bool,
 }
 
@@ -87,7 +87,7 @@ impl Services {
     }
 
     /// Adds an instance. The drains of hosts and the departures must have been added before.
-    pub fn add_instance(&mut self, record: &InstanceRecord, now_unix_ms: i64) {
+    pub fn add_instance(&mut self, record: &InstanceRecord, is_alive: bool, now_unix_ms: i64) {
         let Some(registration) = record.registration.as_ref().filter(|_| !record.failed) else { return };
         let name = &registration.service;
         let hosts = host_names(registration);
@@ -96,8 +96,9 @@ impl Services {
         let since_unix_ms = record.health_since_unix_ms;
         let is_starting = is_starting(record);
         let is_stuck = now_unix_ms.saturating_sub(since_unix_ms) >= PATIENCE_MS;
-        let is_failing =
-            record.lost || if is_starting { is_stuck } else { record.health() == Health::Critical };
+        // A member of an earlier version revives an instance without removing the mark.
+        let is_lost = record.lost || record.silent && !is_alive;
+        let is_failing = is_lost || if is_starting { is_stuck } else { record.health() == Health::Critical };
         if !is_failing {
             self.working.insert(hosts.clone());
         }
@@ -116,7 +117,7 @@ impl Services {
         } else if record.drain.is_some() || record.maintenance || is_starting && !is_failing {
             service.withdrawn += 1;
         } else if is_failing {
-            let failed = FailedInstance { hosts, since_unix_ms, is_lost: record.lost };
+            let failed = FailedInstance { hosts, since_unix_ms, is_lost };
             service.failing.insert(registration.id.clone(), failed);
         } else {
             service.routable += 1;

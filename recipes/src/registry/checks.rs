@@ -1,5 +1,5 @@
 //! Decides which changes make it necessary to check a service. Ordinary registrations, heartbeats
-//! and deregistrations do so only during a protection, beside standby instances, or after a failure.
+//! and deregistrations do so only during a protection, beside standby instances, or after a departure.
 
 use std::collections::{BTreeMap, BTreeSet};
 

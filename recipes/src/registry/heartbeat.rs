@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use tenure_proto::tenure::v1::heartbeat_result::Outcome;
 use tenure_proto::tenure::v1::{Health, Heartbeat, HeartbeatResult, InstanceRecord};
 
-use super::instance::{StoredInstance, add_failures, admitted_health, is_routable};
+use super::instance::{StoredInstance, add_failures, admitted_health, is_routable, note_pass};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
 use super::transition::{Freshness, Read, Transition, read, read_keys};
@@ -25,7 +25,7 @@ const SLOW_PATH_CONCURRENCY: usize = 32;
 
 /// This member's knowledge of an instance that sent a heartbeat.
 enum LocalInstance {
-    /// There is a record of this incarnation.
+    /// There is a record of this incarnation. It is `lost` also while a protection keeps it.
     Known { lease: i64, health: Health, lost: bool, has_new_note: bool },
     /// There is none, or one of another incarnation. This member may be behind.
     Unknown,
@@ -81,7 +81,8 @@ impl<P: Primitives> Registry<P> {
 
         let instances = beats.iter().zip(kvs).map(|(beat, kv)| {
             let Some(stored) = kv.and_then(StoredInstance::decode) else { return LocalInstance::Unknown };
-            let InstanceRecord { lease, lost, .. } = stored.record;
+            let lease = stored.record.lease;
+            let lost = stored.record.lost || stored.record.silent;
             if stored.incarnation() == beat.incarnation {
                 let has_new_note = self.has_new_note(beat, &stored.record);
                 LocalInstance::Known { lease, lost, health: stored.record.health(), has_new_note }
@@ -183,7 +184,10 @@ impl<P: Primitives> Registry<P> {
                 add_failures(&mut record, &[self.now_unix_ms()]);
             }
             record.health = beat.health;
-            record.never_passed &= beat.health() != Health::Passing;
+            if record.never_passed && beat.health() == Health::Passing {
+                record.never_passed = false;
+                note_pass(&mut record, self.now_unix_ms());
+            }
             record.note.clone_from(&beat.note);
             record.health_since_unix_ms = self.now_unix_ms();
             self.damping().reset_note(&beat.service, &beat.id);
@@ -236,8 +240,9 @@ impl<P: Primitives> Registry<P> {
         };
         let Some(ttl_s) = renewed_ttl_s else { return Ok(Attempt::Retry) };
 
-        if record.lost {
+        if record.lost || record.silent {
             record.lost = false;
+            record.silent = false;
             record.failed = false;
             record.health_since_unix_ms = self.now_unix_ms();
         }

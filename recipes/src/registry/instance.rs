@@ -89,6 +89,20 @@ pub fn is_starting(record: &InstanceRecord) -> bool {
     record.health() == Health::Starting || record.began_starting && record.never_passed
 }
 
+/// Records the time of a passing check, unless the id has passed one before.
+pub fn note_pass(record: &mut InstanceRecord, unix_ms: i64) {
+    if record.passed_unix_ms == 0 {
+        record.passed_unix_ms = unix_ms;
+    }
+}
+
+/// Returns the time at which the id first passed a check, if it has.
+pub fn first_pass_unix_ms(record: &InstanceRecord) -> Option<i64> {
+    // Earlier versions store only the time of joining.
+    (record.passed_unix_ms > 0 || !record.never_passed)
+        .then(|| record.passed_unix_ms.max(record.joined_unix_ms))
+}
+
 /// Adds times of failures to a record, which keeps the latest.
 pub fn add_failures(record: &mut InstanceRecord, times_unix_ms: &[i64]) {
     let times = &mut record.failures_unix_ms;

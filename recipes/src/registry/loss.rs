@@ -1,25 +1,18 @@
 //! Mass-loss protection: if too many instances go silent at once, suspect the registry's view, not
 //! the instances. Pure.
 //!
-//! Each loss is remembered for one window. While recently lost and newly silent instances together
-//! stay within the policy's share, silent ones are marked as lost at once. Otherwise the protection
-//! starts: instances lost within the window are restored, and silent ones stay stale until enough
-//! instances are alive, an operator confirms the loss, or `max_protect` has passed.
+//! Each loss is remembered for one window. Silent instances are marked as lost at once, unless they
+//! and the recently lost ones exceed the policy's share, and too few others are alive. Then the
+//! protection starts: instances lost within the window are restored, and all are kept until enough
+//! are alive, an operator confirms the loss, or `max_protect` has passed.
 //!
-//! "Enough" refers to the size of the service before the loss. Replacements often register before
-//! the loss is noticed, and must not count toward that size. Only timestamps can identify them, so
-//! a wrong clock changes how many instances are enough, but never to none. Replacements that have
-//! gone silent too, as in a crash loop under new ids, do not count either.
+//! By default, one live instance is enough. A policy with a `max_loss_percent` needs the rest of
+//! that share. Only counts decide, so no clock matters.
 
-use super::instance::{self, StoredInstance};
+use tenure_proto::tenure::v1::InstanceRecord;
+
 use super::policy::Policy;
-use super::traffic;
-use crate::primitives::EXPIRY_GRACE_MS;
-
-/// Allowance for the delay with which an expiry is noticed, and for differences between clocks.
-const NOTICE_DELAY_MS: i64 = 5_000;
-/// Precision with which the lifetimes of instances are compared.
-const LIFETIME_PRECISION_MS: i64 = 1_000;
+use super::{instance, traffic};
 
 /// Counts of a service's instances.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,89 +38,36 @@ pub fn is_mass_loss(counts: &ServiceCounts, policy: &Policy) -> bool {
         && lost * 100 > total * u64::from(policy.max_loss_percent)
 }
 
-/// The instances that would receive traffic if all silent and recently lost ones were kept.
-pub struct Evidence<'a> {
-    alive: Vec<&'a StoredInstance>,
-    missing: Vec<&'a StoredInstance>,
+/// Counts of the instances that would be routable if all silent and recently lost ones were kept.
+pub struct Evidence {
+    /// One sends heartbeats, if only a spare with weight 0.
+    has_live: bool,
+    /// Those that would receive traffic.
+    receivers: usize,
+    /// The receivers that send heartbeats.
+    pub alive: u32,
 }
 
-impl<'a> Evidence<'a> {
+impl Evidence {
     /// Takes the instances that were not lost before the window, and whether each sends heartbeats.
-    pub fn new(instances: impl Iterator<Item = (&'a StoredInstance, bool)>) -> Evidence<'a> {
-        let candidates = instances.filter(|(stored, _)| instance::is_in_service(&stored.record));
-        let receivers = traffic::shares(candidates, |(stored, _)| instance::weight(&stored.record));
+    pub fn new<'a>(instances: impl Iterator<Item = (&'a InstanceRecord, bool)>) -> Evidence {
+        let candidates: Vec<_> = instances.filter(|(record, _)| instance::is_in_service(record)).collect();
+        let has_live = candidates.iter().any(|(_, is_alive)| *is_alive);
 
-        let mut evidence = Evidence { alive: Vec::new(), missing: Vec::new() };
-        for (_, (stored, is_alive)) in receivers {
-            if is_alive { evidence.alive.push(stored) } else { evidence.missing.push(stored) }
-        }
-        evidence
-    }
-
-    pub fn alive(&self) -> u32 {
-        u32::try_from(self.alive.len()).unwrap_or(u32::MAX)
+        let receivers = traffic::shares(candidates, |(record, _)| instance::weight(record));
+        let alive = receivers.iter().map(|(_, (_, is_alive))| u32::from(*is_alive)).sum();
+        Evidence { has_live, receivers: receivers.len(), alive }
     }
 
     /// Returns how many instances must be alive for a loss that is noticed now to be accepted.
-    pub fn needed(&self, policy: &Policy, now_unix_ms: i64) -> u32 {
-        let last_heard_ms = |stored: &&StoredInstance| {
-            let record = &stored.record;
-            let noticed_ms = if record.lost { record.health_since_unix_ms } else { now_unix_ms };
-            noticed_ms.saturating_sub(record.ttl_s.saturating_mul(1_000))
-        };
-        let first_silence_ms = self.missing.iter().map(last_heard_ms).min().unwrap_or(i64::MAX);
-        let loss_began_ms = first_silence_ms.saturating_sub(NOTICE_DELAY_MS);
-        let newest_missing = self.missing.iter().map(|stored| stored.kv.create_revision).max().unwrap_or(0);
-
-        let survivors = self.alive.iter().filter(|stored| {
-            stored.kv.create_revision < newest_missing || stored.record.health_since_unix_ms < loss_began_ms
-        });
-
-        // A restart does not overlap its predecessor, but instances that start together do overlap.
-        let lifetimes = self.missing.iter().map(|stored| {
-            let joined_ms = stored.record.joined_unix_ms;
-            // The lease has ended early, or the clock was set back, so the lifetime is unknown.
-            if joined_ms > last_heard_ms(stored).saturating_add(LIFETIME_PRECISION_MS) {
-                return (i64::MIN, i64::MAX);
-            }
-
-            let ended_ms = last_heard_ms(stored).saturating_sub(LIFETIME_PRECISION_MS);
-            (joined_ms, ended_ms.max(joined_ms.saturating_add(LIFETIME_PRECISION_MS)))
-        });
-        needed_of(survivors.count() + largest_overlap(lifetimes), policy)
+    pub fn needed(&self, policy: &Policy) -> u32 {
+        if policy.prefers_live { u32::from(self.receivers > 0) } else { needed_of(self.receivers, policy) }
     }
-}
 
-/// Returns the largest number of closed intervals that have a point in common.
-fn largest_overlap(intervals: impl Iterator<Item = (i64, i64)>) -> usize {
-    let (mut starts, mut ends): (Vec<_>, Vec<_>) = intervals.unzip();
-    starts.sort_unstable();
-    ends.sort_unstable();
-
-    let open_at = |(started, start)| started - ends.partition_point(|end| *end < start);
-    (1..).zip(starts).map(open_at).max().unwrap_or(0)
-}
-
-/// Estimates the last heartbeat of an instance whose loss was noticed at the given time. Returns
-/// that time if the lease was a session's, or has been revoked early.
-pub fn last_heard_unix_ms(stored: &StoredInstance, noticed_unix_ms: i64) -> i64 {
-    let record = &stored.record;
-    let ttl_ms = record.ttl_s.saturating_mul(1_000);
-
-    // An instance that a protection has restored was lost shortly before that, and rewritten since.
-    let was_restored = |lost_unix_ms: i64| {
-        let delay_ms = noticed_unix_ms.saturating_sub(lost_unix_ms);
-        record.health_since_unix_ms >= noticed_unix_ms && (0..=ttl_ms).contains(&delay_ms)
-    };
-    let (written_unix_ms, noticed_unix_ms) = match record.failures_unix_ms.last() {
-        Some(&lost_unix_ms) if was_restored(lost_unix_ms) => (record.joined_unix_ms, lost_unix_ms),
-        _ => (record.health_since_unix_ms, noticed_unix_ms),
-    };
-
-    let expired_unix_ms = noticed_unix_ms.saturating_sub_unsigned(EXPIRY_GRACE_MS);
-    let renewed_unix_ms = expired_unix_ms.saturating_sub(ttl_ms);
-    let has_expired = stored.has_own_lease() && renewed_unix_ms + NOTICE_DELAY_MS >= written_unix_ms;
-    if has_expired { renewed_unix_ms.max(written_unix_ms) } else { noticed_unix_ms }
+    /// Returns whether enough instances are alive to do without the silent ones.
+    pub fn suffices(&self, needed: u32, policy: &Policy) -> bool {
+        self.alive >= needed || policy.prefers_live && self.has_live
+    }
 }
 
 /// Returns how many of `instances` remain after the largest loss that the policy accepts.

@@ -102,10 +102,10 @@ impl Mirror {
     pub(super) fn protection_status(&self, service: &str) -> Option<Protection> {
         let protection = self.protection(service)?;
         let entries = self.services.get(service).into_iter().flat_map(BTreeMap::values);
-        let instances = entries.filter_map(|entry| Some((entry.stored.as_ref()?, entry.alive)));
+        let instances = entries.filter_map(|entry| Some((&entry.stored.as_ref()?.record, entry.alive)));
 
-        let evidence = Evidence::new(instances.filter(|(stored, _)| !stored.record.lost));
-        Some(Protection { alive: evidence.alive(), ..*protection })
+        let evidence = Evidence::new(instances.filter(|(record, _)| !record.lost));
+        Some(Protection { alive: evidence.alive, ..*protection })
     }
 
     /// Mirrors a written record, `alive` key or protection. Other keys do not affect lookups.

@@ -20,6 +20,10 @@ pub struct Policy {
     pub protect_min: u32,
     pub window_s: i64,
     pub max_protect_s: i64,
+    /// The policy sets no `max_loss_percent`, so one live instance rules out a protection.
+    pub(super) prefers_live: bool,
+    /// The policy sets no `window_s`, so an instance with a longer TTL extends it.
+    pub(super) extends_window: bool,
 }
 
 const DEFAULT_TTL_S: i64 = 15;
@@ -51,6 +55,8 @@ impl Policy {
             protect_min: u32_or(policy.protect_min, DEFAULT_PROTECT_MIN),
             window_s: i64_or(policy.window_s, ttl_s),
             max_protect_s: i64_or(policy.max_protect_s, DEFAULT_MAX_PROTECT_S),
+            prefers_live: policy.max_loss_percent == 0,
+            extends_window: policy.window_s == 0,
         }
     }
 

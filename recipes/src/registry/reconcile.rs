@@ -6,10 +6,11 @@ use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{InstanceRecord, Protection};
 
+use super::departures::last_heard_unix_ms;
 use super::instance::{StoredInstance, add_failures, is_routable};
 use super::keys::{InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
-use super::loss::{ServiceCounts, is_mass_loss, last_heard_unix_ms, needed_of};
+use super::loss::{ServiceCounts, is_mass_loss, needed_of};
 use super::policy::Policy;
 use super::projection::PROJECTIONS_MAX;
 use super::survey::Survey;
@@ -30,10 +31,10 @@ const INSTANCES_PER_LEASE: usize = 15 * INSTANCES_PER_TXN;
 enum Rewrite {
     /// Mark as lost, and remember it for a window.
     Lost,
-    /// Mark as lost at the end of the protection that began at this time.
-    LostAfterProtection(i64),
-    /// Restore: too many were lost at once.
-    Restore,
+    /// Mark as lost at the end of the protection.
+    LostAfterProtection,
+    /// Mark as kept by the protection, which also undoes a recent loss.
+    Keep,
 }
 
 /// Leases for how long lost instances stay, and count as recently lost.
@@ -135,11 +136,16 @@ impl<P: Primitives> Registry<P> {
         }
 
         // Silent instances become lost, unless they are many and too few others are alive.
-        let policy = self.read_effective_policy(service).await?;
+        let mut policy = self.read_effective_policy(service).await?;
+        // Instances that are cut off together expire as far apart as their heartbeats were.
+        if policy.extends_window {
+            policy.window_s = policy.window_s.max(survey.ttl_s_max());
+        }
+
         let counts = survey.counts();
         let evidence = survey.evidence();
-        let needed = evidence.needed(&policy, self.now_unix_ms());
-        if !survey.is_partial && is_mass_loss(&counts, &policy) && evidence.alive() < needed {
+        let needed = evidence.needed(&policy);
+        if !survey.is_partial && is_mass_loss(&counts, &policy) && !evidence.suffices(needed, &policy) {
             self.start_protection(service, &counts, needed, &policy).await?;
         } else {
             self.rewrite(service, &silent, Rewrite::Lost, &policy).await?;
@@ -161,12 +167,12 @@ impl<P: Primitives> Registry<P> {
         let stored = Protection::decode(protection.value.clone()).unwrap_or_default();
         let needed =
             if stored.needed > 0 { stored.needed } else { needed_of(stored.instances as usize, &policy) };
-        let applies = survey.protection_timer && survey.evidence().alive() < needed;
+        let applies = survey.protection_timer && !survey.evidence().suffices(needed, &policy);
 
         // While it applies, recent losses are undone and silent instances stay.
-        let recently_lost = survey.recently_lost();
-        if applies && !recently_lost.is_empty() {
-            self.rewrite(service, &recently_lost, Rewrite::Restore, &policy).await?;
+        let unkept = survey.unkept();
+        if applies && !unkept.is_empty() {
+            self.rewrite(service, &unkept, Rewrite::Keep, &policy).await?;
             return Ok(true);
         }
         if applies && !silent.is_empty() {
@@ -175,8 +181,7 @@ impl<P: Primitives> Registry<P> {
 
         // Enough instances are alive or the timer has expired, so the silent ones are lost.
         if !silent.is_empty() {
-            self.rewrite(service, &silent, Rewrite::LostAfterProtection(stored.since_unix_ms), &policy)
-                .await?;
+            self.rewrite(service, &silent, Rewrite::LostAfterProtection, &policy).await?;
             return Ok(true);
         }
 
@@ -225,7 +230,7 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
-    /// Marks the instances as lost, or restores them, in batches. A batch that conflicts with a
+    /// Marks the instances as lost or kept, in batches. A batch that conflicts with a
     /// concurrent change is left to the next reconciliation.
     async fn rewrite(
         &self,
@@ -242,12 +247,12 @@ impl<P: Primitives> Registry<P> {
                     let (window, _) = self.grant_lease(policy.window_s).await?;
                     Leases { retention, window }
                 }
-                Rewrite::LostAfterProtection(_) => {
+                Rewrite::LostAfterProtection => {
                     let (retention, _) = self.grant_lease(policy.deregister_after_s).await?;
                     Leases { retention, window: NO_LEASE }
                 }
-                // A restored record does not expire.
-                Rewrite::Restore => Leases::default(),
+                // A kept record does not expire.
+                Rewrite::Keep => Leases::default(),
             };
 
             for batch in group.chunks(INSTANCES_PER_TXN) {
@@ -257,7 +262,7 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
-    /// Marks instances as lost, or restores them, in one transaction. Saves the overrides of lost
+    /// Marks instances as lost or kept, in one transaction. Saves the overrides of lost
     /// instances, which may grant leases. A conflict is not reported.
     async fn rewrite_batch(
         &self,
@@ -274,22 +279,22 @@ impl<P: Primitives> Registry<P> {
         let protection = self.keys.service_key(ServiceKey::Protection, service);
         let mut transition = match action {
             Rewrite::Lost => Transition::default().if_absent(&protection),
-            Rewrite::LostAfterProtection(_) | Rewrite::Restore => {
-                Transition::default().if_present(&protection)
-            }
+            Rewrite::LostAfterProtection | Rewrite::Keep => Transition::default().if_present(&protection),
         };
         let instances: Vec<_> = kvs.into_iter().flatten().filter_map(StoredInstance::decode).collect();
         let mut new_leases = Vec::new();
         let mut departures = Vec::new();
         for stored in &instances {
-            let record = self.rewritten(&stored.record, action);
-            transition = self.add_rewrite(transition, stored, &record, action, leases);
+            let before = &stored.record;
+            let is_noticed = before.silent || before.lost;
+            let noticed_unix_ms = if is_noticed { before.health_since_unix_ms } else { self.now_unix_ms() };
 
-            let noticed_unix_ms = match action {
-                Rewrite::Lost => record.health_since_unix_ms,
-                Rewrite::LostAfterProtection(since_unix_ms) => since_unix_ms,
-                Rewrite::Restore => continue,
-            };
+            let record = rewritten(before, action, noticed_unix_ms);
+            transition = self.add_rewrite(transition, stored, &record, action, leases);
+            if action == Rewrite::Keep {
+                continue;
+            }
+
             let health_since_unix_ms = last_heard_unix_ms(stored, noticed_unix_ms);
             departures.push(InstanceRecord { health_since_unix_ms, ..record });
 
@@ -309,20 +314,7 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
-    /// Returns the record of an instance that is marked as lost or restored now.
-    fn rewritten(&self, before: &InstanceRecord, action: Rewrite) -> InstanceRecord {
-        let lost = action != Rewrite::Restore;
-        let failed = lost && before.drain.is_none() && !before.maintenance;
-        let now_unix_ms = self.now_unix_ms();
-
-        let mut record = InstanceRecord { lost, failed, health_since_unix_ms: now_unix_ms, ..before.clone() };
-        if is_routable(before) {
-            add_failures(&mut record, &[now_unix_ms]);
-        }
-        record
-    }
-
-    /// Adds the writes that mark one instance as lost or restore it. They require that the record
+    /// Adds the writes that mark one instance as lost or kept. They require that the record
     /// is unchanged and that the instance has no `alive` key.
     fn add_rewrite(
         &self,
@@ -346,8 +338,27 @@ impl<P: Primitives> Registry<P> {
 
         match action {
             Rewrite::Lost => transition.put_empty(&loss_key, leases.window),
-            Rewrite::LostAfterProtection(_) => transition,
-            Rewrite::Restore => transition.delete(&loss_key),
+            Rewrite::LostAfterProtection => transition,
+            Rewrite::Keep => transition.delete(&loss_key),
         }
     }
+}
+
+/// Returns the record of an instance that is marked as lost or kept. A silence counts as one failure,
+/// however often it is marked, because its time stays the same.
+fn rewritten(before: &InstanceRecord, action: Rewrite, noticed_unix_ms: i64) -> InstanceRecord {
+    let lost = action != Rewrite::Keep;
+    let failed = lost && before.drain.is_none() && !before.maintenance;
+
+    let mut record = InstanceRecord {
+        lost,
+        failed,
+        silent: !lost,
+        health_since_unix_ms: noticed_unix_ms,
+        ..before.clone()
+    };
+    if lost && is_routable(before) {
+        add_failures(&mut record, &[noticed_unix_ms]);
+    }
+    record
 }

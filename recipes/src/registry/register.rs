@@ -210,7 +210,9 @@ impl<P: Primitives> Registry<P> {
             && continued.is_none_or(|stored| stored.record.never_passed);
         let now_unix_ms = self.now_unix_ms();
         let health_since_unix_ms = match continued {
-            Some(stored) if stored.record.health() == health && !stored.record.lost => {
+            Some(stored)
+                if stored.record.health() == health && !stored.record.lost && !stored.record.silent =>
+            {
                 stored.record.health_since_unix_ms
             }
             _ => now_unix_ms,
@@ -247,7 +249,12 @@ impl<P: Primitives> Registry<P> {
             failures_unix_ms: previous.map(|previous| previous.failures_unix_ms.clone()).unwrap_or_default(),
             failed: false,
             replaces: previous.map(|previous| previous.replaces.clone()).unwrap_or_default(),
+            passed_unix_ms: previous.and_then(instance::first_pass_unix_ms).unwrap_or(0),
+            silent: false,
         };
+        if !never_passed {
+            instance::note_pass(&mut record, now_unix_ms);
+        }
 
         // A process that is taken over has not deregistered, so it has probably crashed.
         let is_takeover = continued.is_none() && !registration.remote;
@@ -365,7 +372,8 @@ impl<P: Primitives> Registry<P> {
             let record = &stored.record;
             let is_intended = instance::is_starting(record) || record.drain.is_some() || record.maintenance;
             let failed = record.health() == Health::Critical && !is_intended;
-            let departure = InstanceRecord { failed, ..record.clone() };
+            let health_since_unix_ms = if failed { record.health_since_unix_ms } else { self.now_unix_ms() };
+            let departure = InstanceRecord { failed, health_since_unix_ms, ..record.clone() };
             let transition = self.record_departures(transition, &request.service, vec![departure]).await?;
             self.save_overrides(transition, record).await?
         };

@@ -94,8 +94,10 @@ impl<P: Primitives> Registry<P> {
         let (on_host, elsewhere): (Vec<_>, Vec<_>) = instances.iter().partition(|(names, ..)| {
             names.iter().any(|name| name == host) || index.host_of(names) == Some(host)
         });
+        let present =
+            elsewhere.iter().filter(|(_, stored, is_departure)| !is_departure || stored.record.failed);
         let mut remaining: BTreeSet<_> =
-            elsewhere.iter().map(|(_, stored, _)| &stored.registration().service).collect();
+            present.map(|(_, stored, _)| &stored.registration().service).collect();
 
         let mut removals = Vec::new();
         for (_, stored, is_departure) in on_host {

@@ -47,10 +47,19 @@ impl Survey {
         silent.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Returns the instances marked as lost within the last window.
-    pub fn recently_lost(&self) -> Vec<String> {
-        let lost = self.instances.iter().filter(|(id, lost)| **lost && self.losses.contains(*id));
-        lost.map(|(id, _)| id.clone()).collect()
+    /// Returns the silent and recently lost instances that are not marked as kept. Requires a survey
+    /// that has read values.
+    pub fn unkept(&self) -> Vec<String> {
+        let unkept = self.candidates().filter(|(stored, is_alive)| !is_alive && !stored.record.silent);
+        unkept.map(|(stored, _)| stored.registration().id.clone()).collect()
+    }
+
+    /// Returns the records that were not lost before the window, and whether each is alive.
+    fn candidates(&self) -> impl Iterator<Item = (&StoredInstance, bool)> {
+        self.records.iter().filter_map(|stored| {
+            let id = &stored.registration().id;
+            (!stored.record.lost || self.losses.contains(id)).then(|| (stored, self.alive.contains(id)))
+        })
     }
 
     /// Returns the draining instances whose deadline has passed.
@@ -60,7 +69,7 @@ impl Survey {
 
     pub fn counts(&self) -> ServiceCounts {
         let lost = self.instances.values().filter(|lost| **lost).count();
-        let recently_lost = self.recently_lost().len();
+        let recently_lost = self.losses.iter().filter(|id| self.instances.get(*id) == Some(&true)).count();
         ServiceCounts {
             instances: self.instances.len(),
             lost_before: lost - recently_lost,
@@ -70,11 +79,13 @@ impl Survey {
     }
 
     /// Returns the evidence for or against a protection. Requires a survey that has read values.
-    pub fn evidence(&self) -> Evidence<'_> {
-        Evidence::new(self.records.iter().filter_map(|stored| {
-            let id = &stored.registration().id;
-            (!stored.record.lost || self.losses.contains(id)).then(|| (stored, self.alive.contains(id)))
-        }))
+    pub fn evidence(&self) -> Evidence {
+        Evidence::new(self.candidates().map(|(stored, is_alive)| (&stored.record, is_alive)))
+    }
+
+    /// Returns the longest TTL of the instances whose values were read.
+    pub fn ttl_s_max(&self) -> i64 {
+        self.records.iter().map(|stored| stored.record.ttl_s).max().unwrap_or(0)
     }
 
     pub fn is_empty(&self) -> bool {

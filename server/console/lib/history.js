@@ -25,7 +25,7 @@ const NOUNS = { LOCK: "grants", ELECTION: "terms", JOB: "runs", SERVICE: "change
  * @returns {Kind}
  */
 export function entryKind({ state: name, reason }) {
-  if (["LOST", "REVOKED", "FAILED", "INTERRUPTED", "CRITICAL"].includes(name)) return "bad";
+  if (["LOST", "SILENT", "REVOKED", "FAILED", "INTERRUPTED", "CRITICAL"].includes(name)) return "bad";
   if (["HELD", "LEADING", "RUNNING", "SUCCEEDED", "PASSING"].includes(name)) return "good";
   return name === "WARNING" || (name === "RESIGNED" && reason) ? "doubtful" : "idle";
 }

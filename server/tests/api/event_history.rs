@@ -174,6 +174,28 @@ fn removal_of_an_instance_that_has_not_recovered_from_a_failure_is_listed_once()
 }
 
 #[test]
+fn instance_that_a_protection_keeps_is_listed_as_silent() {
+    let server = Server::start();
+    let caller = Caller::anonymous(&server);
+    let session = caller.open_session();
+    for id in ["a", "b", "c"] {
+        let registration = json!({"service": "web", "id": id, "incarnation": 1, "session": session});
+        caller.call("/v1/registry/register", &json!({"registration": registration}));
+    }
+    caller.call("/v3/lease/revoke", &json!({"ID": session}));
+
+    let changes = || story(&caller, json!({"name": "web"})).split_off(3);
+    eventually("the protection", TIMEOUT, || (changes().len() == 3).then_some(()));
+    assert_eq!(changes(), ["web SILENT no heartbeat, but kept by mass-loss protection"; 3]);
+
+    // One returns, which ends the protection.
+    register(&caller, 1, "HEALTH_PASSING", "");
+    eventually("its end", TIMEOUT, || (changes().len() == 6).then_some(()));
+    let lost = "web LOST no heartbeat within the TTL";
+    assert_eq!(changes()[3..], ["web PASSING", lost, lost]);
+}
+
+#[test]
 fn history_survives_a_crash_a_compaction_and_a_stop_without_a_gap() {
     let mut server = Server::start();
     let caller = Caller::anonymous(&server);

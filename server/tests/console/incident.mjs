@@ -22,6 +22,7 @@ export async function addFleet() {
 /** Starts the mass-loss protection of `feed`: three of its four instances go silent. */
 export async function addProtectedService() {
   const session = await openSession({});
+  await call("/v1/registry/set-policy", { service: "feed", policy: { max_loss_percent: 40 } });
   await register("feed", "feed-0");
   for (const number of [1, 2, 3]) await register("feed", `feed-${number}`, { session });
   await call("/v3/lease/revoke", { ID: session });

@@ -471,6 +471,8 @@ test("a protection is shown with its instances and its end, and can be ended", a
   const { protections } = await call("/v1/registry/lookup", { services: { service: "feed" } });
   assert.equal(Date.parse(await page.locator(".banner time").last().getAttribute("datetime")), Number(protections[0].protection.until_unix_ms));
 
+  await page.getByRole("row").filter({ hasText: /feed-1.*silent.*kept by mass-loss protection/s }).waitFor();
+
   await press("End protection");
   await page.keyboard.type("feed\n");
   await appears("1 of 4 instances receive traffic.");

@@ -116,7 +116,8 @@ def failing_instances(stage: Stage, sessions: dict[str, str]) -> None:
     for name in ("d", "e"):
         stage.register("trio", name)
 
-    # A machine is terminated and replaced.
+    # A machine is terminated and replaced, too long after the scaling to pass for a restart.
+    stage.advance_to(1)
     crash("worker", "spot-0")
     stage.expect("service-degraded worker")
     stage.register("worker", "spot-9")
@@ -139,7 +140,9 @@ def services_and_elections(stage: Stage) -> None:
         stage.register(service, "dead", doomed)
     for host in ("f1", "f2", "f3"):
         stage.register("feed", host, doomed)
-    for service in ("cart", "feed", "scarce", "shaky"):
+        stage.register("halved", host, doomed)
+    stage.tenure("policy service feed --max-loss-percent 40")
+    for service in ("cart", "feed", "halved", "scarce", "shaky"):
         stage.register(service, "good")
     stage.register("shaky", "sick", health="CRITICAL")
     stage.tenure("policy service scarce --min-available 2")
@@ -158,7 +161,7 @@ def services_and_elections(stage: Stage) -> None:
         "service-protected feed",
         "service-below-minimum scarce",
         "service-degraded shaky",
-        "host-down dead",
+        *(f"host-down {host}" for host in ("dead", "f1", "f2", "f3")),
         "host-drain-incomplete good",
         "election-vacant primary",
     )

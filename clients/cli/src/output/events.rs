@@ -183,7 +183,7 @@ fn examine(name: &str) -> ListHistoryRequest {
 
 fn is_failure(entry: &HistoryEntry) -> bool {
     match entry.state() {
-        State::Lost | State::Revoked | State::Failed | State::Interrupted => true,
+        State::Lost | State::Silent | State::Revoked | State::Failed | State::Interrupted => true,
         // A check usually fails while its instance starts.
         State::Critical => !matches!(entry.previous_state(), State::Unspecified | State::Starting),
         State::Resigned => !entry.reason.is_empty(),

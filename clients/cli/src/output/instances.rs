@@ -225,7 +225,8 @@ pub fn format_protection_end(protection: &Protection) -> String {
     if until_unix_ms == 0 {
         return "for at most the policy's --max-protect".to_owned();
     }
-    format!("until {}, or until {needed} are alive (now {alive})", duration::format_utc(until_unix_ms))
+    let verb = if needed == 1 { "is" } else { "are" };
+    format!("until {}, or until {needed} {verb} alive (now {alive})", duration::format_utc(until_unix_ms))
 }
 
 pub fn protection_json(protection: &Protection) -> Value {

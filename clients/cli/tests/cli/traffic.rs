@@ -187,7 +187,7 @@ fn views_show_a_protection_until_it_is_ended() {
         });
     }
     assert!(member.run(&["why", "web"]).contains("0 of 3 instances alive"));
-    assert!(member.run(&["ls", "services"]).contains("until 2 are alive (now 0)"));
+    assert!(member.run(&["ls", "services"]).contains("until 1 is alive (now 0)"));
     assert_eq!(member.prometheus("web", "__meta_tenure_protected_until").len(), 3);
 
     assert!(member.run(&["end-protection", "web"]).contains("ended"));

@@ -8,7 +8,12 @@ use super::fixture::{Fixture, SERVICE, instance};
 use crate::support::run;
 
 fn with_instances(count: usize, min_available: u32) -> Fixture {
-    let mut fixture = Fixture::with_policy(ServicePolicy { min_available, down: 1, ..Default::default() });
+    let mut fixture = Fixture::with_policy(ServicePolicy {
+        min_available,
+        down: 1,
+        max_loss_percent: 40,
+        ..Default::default()
+    });
     fixture.populate(count);
     fixture
 }

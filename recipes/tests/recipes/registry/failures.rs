@@ -61,7 +61,7 @@ fn without_times(instance: &Instance) -> Instance {
 
 #[test]
 fn gradual_loss_of_many_instances_triggers_protection() {
-    let mut fixture = Fixture::with_reconciler();
+    let mut fixture = Fixture::with_loss_limit();
     fixture.populate(10);
     let consumer = fixture.consumer();
     fixture.advance_with_heartbeats(0..10, 30);
@@ -93,7 +93,8 @@ fn mass_loss_protection_depends_on_share_of_lost_instances() {
 
 #[test]
 fn mass_loss_protection_ends_after_maximum_duration() {
-    let mut fixture = Fixture::with_policy(ServicePolicy { max_protect_s: 60, ..Default::default() });
+    let policy = ServicePolicy { max_loss_percent: 40, max_protect_s: 60, ..Default::default() };
+    let mut fixture = Fixture::with_policy(policy);
     fixture.populate(100);
     fixture.advance_with_heartbeats(0..10, 30);
     assert_eq!((fixture.routable(), stale(&fixture)), (100, 90));
@@ -107,7 +108,7 @@ fn mass_loss_protection_ends_after_maximum_duration() {
 
 #[test]
 fn mass_loss_protection_ends_when_enough_instances_recover() {
-    let mut fixture = Fixture::with_reconciler();
+    let mut fixture = Fixture::with_loss_limit();
     fixture.populate(10);
     fixture.advance(TTL + 1);
     assert_eq!(stale(&fixture), 10);
@@ -128,7 +129,7 @@ fn mass_loss_protection_ends_when_enough_instances_recover() {
 
 #[test]
 fn operator_can_end_mass_loss_protection() {
-    let mut fixture = Fixture::with_reconciler();
+    let mut fixture = Fixture::with_loss_limit();
     fixture.populate(10);
     fixture.advance_with_heartbeats(0..3, 2 * TTL);
     assert_eq!(stale(&fixture), 7);

@@ -51,6 +51,11 @@ impl Fixture {
         fixture
     }
 
+    /// Creates a registry whose protection also keeps silent instances beside live ones.
+    pub fn with_loss_limit() -> Fixture {
+        Fixture::with_policy(ServicePolicy { max_loss_percent: 40, ..ServicePolicy::default() })
+    }
+
     pub fn set_policy(&self, policy: ServicePolicy) {
         let registry = self.registry.clone();
         let request =

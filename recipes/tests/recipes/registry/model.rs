@@ -23,7 +23,9 @@ use super::fixture::{
     reconciler,
 };
 use super::invariants;
-use super::reference::{DEREGISTER_AFTER_S, MAX_PROTECT_S, MIN_AVAILABLE, Reference, TTL_S, WINDOW_S};
+use super::reference::{
+    DEREGISTER_AFTER_S, MAX_LOSS_PERCENT, MAX_PROTECT_S, MIN_AVAILABLE, Reference, TTL_S, WINDOW_S,
+};
 use super::stepwise::{Rng, Stepwise};
 use crate::support;
 use crate::support::{Fault, TaskHandle, Tasks, run};
@@ -38,8 +40,10 @@ fn projections(variant: u64) -> Vec<Projection> {
     }
 }
 
-fn policy() -> ServicePolicy {
+/// Returns the policy, which sets a loss limit for every second seed.
+fn policy(seed: u64) -> ServicePolicy {
     ServicePolicy {
+        max_loss_percent: if seed.is_multiple_of(2) { MAX_LOSS_PERCENT as u32 } else { 0 },
         ttl_s: TTL_S as i64,
         up: 1,
         down: 1,
@@ -115,7 +119,7 @@ impl Call {
 
     /// Performs the call and returns its outcome as text. Repeats it until there is a response, as
     /// clients do.
-    async fn send<P: Primitives>(&self, registry: &Registry<P>) -> String {
+    async fn send<P: Primitives>(&self, registry: &Registry<P>, seed: u64) -> String {
         match self {
             Call::Register(request) => {
                 let reply = retry(|| registry.register(request.clone())).await;
@@ -139,7 +143,7 @@ impl Call {
                 "ended".to_owned()
             }
             Call::Project(variant) => {
-                let policy = ServicePolicy { projections: projections(*variant), ..policy() };
+                let policy = ServicePolicy { projections: projections(*variant), ..policy(seed) };
                 let request = SetServicePolicyRequest {
                     service: SERVICE.to_owned(),
                     policy: Some(policy),
@@ -221,9 +225,9 @@ struct Coverage {
 
 fn compare_with_reference(seed: u64, coverage: &mut Coverage) {
     let mut rng = Rng::new(seed);
-    let mut fixture = Fixture::with_policy(policy());
+    let mut fixture = Fixture::with_policy(policy(seed));
     let consumer = fixture.consumer();
-    let mut reference = Reference::default();
+    let mut reference = Reference::new(policy(seed).max_loss_percent > 0);
     let ids = 3 + rng.below(6);
     let mut projected = projections(0);
     let mut trace = Vec::new();
@@ -251,7 +255,7 @@ fn compare_with_reference(seed: u64, coverage: &mut Coverage) {
 
             let registry = fixture.registry.clone();
             let sent = call.clone();
-            let outcome = run(async move { sent.send(&registry).await });
+            let outcome = run(async move { sent.send(&registry, seed).await });
             fixture.store.clear_faults();
             fixture.tasks.settle();
             reconcile_all(&mut fixture);
@@ -311,7 +315,7 @@ fn run_interleaved(seed: u64) {
     let registry = Registry::new(stepwise.clone(), Root::server(), dependencies.clone());
     let direct = Registry::new(store.clone(), Root::server(), dependencies);
     let mut tasks = Tasks::default();
-    run(set_policy(direct.clone()));
+    run(set_policy(direct.clone(), seed));
 
     let consumer = Consumer::default();
     let mut background: Vec<TaskHandle<Failure>> = Vec::new();
@@ -325,7 +329,7 @@ fn run_interleaved(seed: u64) {
         while clients.len() < 3 {
             let call = Call::random(&mut rng, 4);
             let registry = registry.clone();
-            clients.push(tasks.start(async move { call.send(&registry).await }));
+            clients.push(tasks.start(async move { call.send(&registry, seed).await }));
         }
 
         for _ in 0..rng.below(60) {
@@ -371,10 +375,10 @@ fn compact(store: &support::Store) {
     }
 }
 
-async fn set_policy<P: Primitives>(registry: Registry<P>) {
+async fn set_policy<P: Primitives>(registry: Registry<P>, seed: u64) {
     let request = tenure_proto::tenure::v1::SetServicePolicyRequest {
         service: SERVICE.to_owned(),
-        policy: Some(policy()),
+        policy: Some(policy(seed)),
         if_revision: 0,
     };
     registry.set_policy(request).await.unwrap();

@@ -42,6 +42,12 @@ fn crash(fixture: &mut Fixture, service: &str) {
     fixture.advance(EXPIRY);
 }
 
+/// Registers an instance with this health, or changes its health without damping.
+fn report(fixture: &mut Fixture, id: &str, health: Health) {
+    let registration = Some(Registration { sequence: fixture.store.revision(), ..instance(id, 1) });
+    fixture.register_as(RegisterRequest { registration, health: health.into(), ..Default::default() });
+}
+
 fn lease_count(fixture: &Fixture) -> usize {
     fixture.store.with(|solo| solo.machine().leases().len())
 }
@@ -125,6 +131,7 @@ fn dead_host_outlasts_its_records_and_restarts_elsewhere_until_it_returns() {
     stop(&fixture, "1");
     assert_eq!(codes(&fixture), [Code::HostDown]);
 
+    fixture.advance_with_heartbeats(0..1, 31);
     start(&mut fixture, "4", "b");
     assert_eq!(codes(&fixture), [Code::ServiceDegraded], "one newcomer replaces one failure");
     start(&mut fixture, "5", "b");
@@ -170,6 +177,94 @@ fn instance_replaces_a_much_older_one_that_fails_soon_after_its_start() {
 }
 
 #[test]
+fn newcomer_is_dated_by_its_first_passing_check() {
+    let mut fixture = Fixture::with_reconciler();
+    start(&mut fixture, "0", "a");
+    fixture.advance_with_heartbeats(0..1, 10);
+    report(&mut fixture, "1", Health::Starting);
+    fixture.advance_with_heartbeats(0..2, 120);
+
+    fixture.heartbeat(["1".to_owned()], Health::Passing);
+    fixture.advance_with_heartbeats(0..2, 10);
+    fixture.advance_with_heartbeats(1..2, 20);
+    assert_eq!((fixture.routable(), codes(&fixture)), (1, vec![]));
+}
+
+#[test]
+fn slow_sibling_does_not_replace_an_instance_that_started_with_it() {
+    for has_passed in [false, true] {
+        let mut fixture = Fixture::with_reconciler();
+        for id in ["0", "1"] {
+            report(&mut fixture, id, Health::Starting);
+            fixture.advance(1);
+        }
+        if has_passed {
+            fixture.heartbeat(["0".to_owned()], Health::Passing);
+        }
+        report(&mut fixture, "0", Health::Critical);
+        stop(&fixture, "0");
+
+        fixture.advance_with_heartbeats(1..2, 60);
+        fixture.heartbeat(["1".to_owned()], Health::Passing);
+        assert_eq!(codes(&fixture), [Code::ServiceDegraded], "has passed: {has_passed}");
+    }
+}
+
+#[test]
+fn restart_does_not_hide_the_crash_of_a_sibling() {
+    for (id, pause_s) in [("2", 5), ("2", 600), ("new", 5)] {
+        for crashes_first in [true, false] {
+            let mut fixture = Fixture::with_reconciler();
+            fixture.populate(3);
+            fixture.advance_with_heartbeats(0..3, 60);
+            let crash = |fixture: &mut Fixture| {
+                report(fixture, "1", Health::Critical);
+                stop(fixture, "1");
+            };
+
+            stop(&fixture, "2");
+            fixture.advance_with_heartbeats(0..2, pause_s);
+            if crashes_first {
+                crash(&mut fixture);
+            }
+            fixture.advance(1);
+            fixture.register(instance(id, 2));
+            if !crashes_first {
+                crash(&mut fixture);
+            }
+
+            fixture.advance(1);
+            assert_eq!(codes(&fixture), [Code::ServiceDegraded], "{id} after {pause_s} s, {crashes_first}");
+            start(&mut fixture, "replacement", "a");
+            assert_eq!(codes(&fixture), []);
+        }
+    }
+}
+
+#[test]
+fn orderly_stop_leaves_no_key_after_two_hours() {
+    let mut fixture = Fixture::with_reconciler();
+    fixture.populate(1);
+    stop(&fixture, "0");
+    fixture.step(HOUR_MS);
+    assert_eq!((all_keys(&fixture).len(), codes(&fixture)), (1, vec![]));
+
+    fixture.step(HOUR_MS + 1_000);
+    assert_eq!((all_keys(&fixture), lease_count(&fixture)), (vec![], 0));
+}
+
+#[test]
+fn kept_instances_do_not_count_as_working_for_their_host() {
+    let mut fixture = Fixture::with_reconciler();
+    ["0", "1", "2"].into_iter().for_each(|id| start(&mut fixture, id, "a"));
+    fixture.advance(20);
+    assert_eq!((fixture.routable(), codes(&fixture)), (3, vec![Code::ServiceProtected, Code::HostDown]));
+
+    fixture.advance_with_heartbeats(0..3, 1);
+    assert_eq!(codes(&fixture), []);
+}
+
+#[test]
 fn repeated_crashes_under_new_ids_within_one_ttl_leave_no_failure() {
     let mut fixture = Fixture::with_reconciler();
     for id in ["0", "1", "2"] {
@@ -202,19 +297,19 @@ fn crash_loop_under_new_ids_leaves_only_the_last_instance() {
 #[test]
 fn replacements_before_a_protection_count_once_after_it() {
     for (replacements, expected) in [(5, vec![]), (4, vec![Code::ServiceDegraded])] {
-        let mut fixture = Fixture::with_reconciler();
+        let mut fixture = Fixture::with_loss_limit();
         fixture.populate(5);
         fixture.advance_with_heartbeats(0..5, 30);
         for first in 0..5 {
             fixture.advance_with_heartbeats(first..5, 1);
         }
 
-        // These replace the first losses, which the protection then undoes.
-        (5..7).for_each(|id| start(&mut fixture, &id.to_string(), "a"));
-        fixture.advance_with_heartbeats(5..7, 20);
-        assert_eq!(fixture.routable(), 7);
+        // This replaces the first loss, which the protection then undoes.
+        start(&mut fixture, "5", "a");
+        fixture.advance_with_heartbeats(5..6, 20);
+        assert_eq!(fixture.routable(), 6);
 
-        (7..5 + replacements).for_each(|id| start(&mut fixture, &id.to_string(), "a"));
+        (6..5 + replacements).for_each(|id| start(&mut fixture, &id.to_string(), "a"));
         assert_eq!((fixture.routable(), codes(&fixture)), (replacements, expected));
     }
 }
@@ -295,6 +390,8 @@ fn service_stays_down_when_its_only_host_is_retired() {
     let mut fixture = Fixture::with_reconciler();
     start(&mut fixture, "0", "a");
     start(&mut fixture, "1", "a");
+    start(&mut fixture, "2", "b");
+    stop(&fixture, "2");
     fixture.advance(20);
     assert_eq!(codes(&fixture), [Code::ServiceDown, Code::HostDown]);
 

@@ -16,7 +16,7 @@ pub const DEREGISTER_AFTER_S: u64 = 20;
 pub const WINDOW_S: u64 = 8;
 pub const MAX_PROTECT_S: u64 = 25;
 pub const MIN_AVAILABLE: usize = 2;
-const MAX_LOSS_PERCENT: usize = 40;
+pub const MAX_LOSS_PERCENT: usize = 40;
 const PROTECT_MIN: usize = 3;
 
 #[derive(Default)]
@@ -31,17 +31,14 @@ pub struct Reference {
     protected: Option<u64>,
     /// Number of instances that must be alive for the protection to end.
     needed: usize,
-    registrations: u64,
+    /// The policy sets `MAX_LOSS_PERCENT`, instead of leaving it to the default.
+    has_loss_limit: bool,
 }
 
 struct Entry {
     registration: Registration,
     health: Health,
-    health_since: u64,
     never_passed: bool,
-    /// Position in the order in which the ids were first registered.
-    created: u64,
-    joined: u64,
     /// Time up to which the instance counts as alive. After that it is stale or lost.
     alive_until: u64,
     /// Set while the instance is lost. It is removed at `remove_at`, and counts as a recent loss
@@ -98,10 +95,8 @@ impl Entry {
             Health::Warning if self.never_passed => Health::Starting,
             _ => reported,
         };
-        if self.lost.take().is_some() || health != self.health {
-            self.health_since = now;
-        }
 
+        self.lost = None;
         self.health = health;
         self.never_passed &= health != Health::Passing;
         self.alive_until = now + TTL_S * 1_000;
@@ -109,6 +104,10 @@ impl Entry {
 }
 
 impl Reference {
+    pub fn new(has_loss_limit: bool) -> Reference {
+        Reference { has_loss_limit, ..Reference::default() }
+    }
+
     pub fn advance(&mut self, ms: u64) {
         self.now_ms += ms;
         let now = self.now_ms;
@@ -151,11 +150,7 @@ impl Reference {
             None => self.take_saved(&registration.id),
         };
         let Overrides { drain, drain_until, maintenance, weight } = overrides.unwrap_or_default();
-        self.registrations += 1;
         let mut entry = Entry {
-            created: before.as_ref().map_or(self.registrations, |before| before.created),
-            joined: before.as_ref().map_or(now, |before| before.joined),
-            health_since: now,
             never_passed: matches!(request.health(), Health::Starting | Health::Critical),
             health: Health::Passing,
             alive_until: now + TTL_S * 1_000,
@@ -309,12 +304,10 @@ impl Reference {
         for entry in self.instances.values_mut() {
             if self.protected.is_some() && is_recently_lost(entry, now) {
                 entry.lost = None;
-                entry.health_since = now;
             } else if self.protected.is_none() && is_overdue(entry, now) {
                 let retention_ms = DEREGISTER_AFTER_S * 1_000;
                 let window_ms = WINDOW_S * 1_000;
                 entry.lost = Some(Lost { remove_at: now + retention_ms, recent_until: now + window_ms });
-                entry.health_since = now;
             }
         }
 
@@ -329,28 +322,13 @@ impl Reference {
         let mut entries: Vec<&Entry> = self.instances.values().collect();
         entries
             .retain(|entry| entry.is_in_service() && (entry.lost.is_none() || is_recently_lost(entry, now)));
-        if entries.iter().any(|entry| entry.weight() > 0) {
+        if self.has_loss_limit && entries.iter().any(|entry| entry.weight() > 0) {
             entries.retain(|entry| entry.weight() > 0);
         }
 
-        let (alive, missing): (Vec<&Entry>, Vec<&Entry>) =
-            entries.iter().partition(|entry| entry.alive_until > now);
-        let noticed = |entry: &Entry| if entry.lost.is_some() { entry.health_since } else { now };
-        let replacements = alive.iter().filter(|entry| {
-            missing.iter().all(|other| other.created < entry.created)
-                && missing.iter().any(|other| noticed(other) <= entry.health_since + (TTL_S + 5) * 1_000)
-        });
-
-        // Of the missing instances, only those count that ran at the same time, to within a second.
-        let ran_at = |entry: &Entry, time: u64| {
-            entry.joined <= time
-                && (time <= entry.joined + 1_000 || time + (TTL_S + 1) * 1_000 <= noticed(entry))
-        };
-        let beside = |entry: &&Entry| missing.iter().filter(|other| ran_at(other, entry.joined)).count();
-        let simultaneous = missing.iter().map(beside).max().unwrap_or(0);
-
-        let before_loss = alive.len() - replacements.count() + simultaneous;
-        (alive.len(), (before_loss * (100 - MAX_LOSS_PERCENT)).div_ceil(100))
+        let alive = entries.iter().filter(|entry| entry.alive_until > now).count();
+        let needed = (entries.len() * (100 - MAX_LOSS_PERCENT)).div_ceil(100);
+        (alive, if self.has_loss_limit { needed } else { needed.min(1) })
     }
 
     fn end_drains(&mut self) {

@@ -212,10 +212,6 @@ impl Reader<'_> {
             default_reason = if kv.version == 1 { "registered" } else { "registered again" };
         } else if entry.state() == previous_state {
             return None;
-        } else if previous_state == State::Lost
-            && self.get_internal(&["registry", name, "alive", id]).is_none()
-        {
-            entry.reason = "silent, but kept by mass-loss protection".to_owned();
         }
 
         if entry.reason.is_empty() {
@@ -307,6 +303,7 @@ fn instance(name: &str, id: &str, kv: &KeyValue) -> HistoryEntry {
     let record: InstanceRecord = decode(kv);
     let (state, reason) = match (&record.drain, record.health()) {
         _ if record.lost => (State::Lost, "no heartbeat within the TTL"),
+        _ if record.silent => (State::Silent, "no heartbeat, but kept by mass-loss protection"),
         _ if record.maintenance => (State::Maintenance, ""),
         (Some(drain), _) => (State::Drained, &*drain.reason),
         (None, Health::Starting) => (State::Starting, &*record.note),
@@ -319,7 +316,11 @@ fn instance(name: &str, id: &str, kv: &KeyValue) -> HistoryEntry {
     HistoryEntry {
         reason: reason.to_owned(),
         revision: kv.mod_revision,
-        start_unix_ms: record.drain.as_ref().map_or(record.health_since_unix_ms, |drain| drain.since_unix_ms),
+        start_unix_ms: record
+            .drain
+            .as_ref()
+            .filter(|_| !record.silent)
+            .map_or(record.health_since_unix_ms, |drain| drain.since_unix_ms),
         ..entry(Kind::Service, name, state, id, &record.registration.unwrap_or_default().labels)
     }
 }

@@ -145,8 +145,8 @@ pub struct Service {
     /// Minimum number of routable instances that must remain after a drain
     #[arg(long, value_name = "N")]
     min_available: Option<u32>,
-    /// Mass-loss protection: keep instances if more than this percentage expires within --window; a
-    /// value above 100 disables it
+    /// Mass-loss protection: keep instances if more than this percentage expires within --window,
+    /// even beside live ones; 0 keeps them only while none is alive, and a value above 100 never
     #[arg(long, value_name = "PERCENT")]
     max_loss_percent: Option<u32>,
     /// Minimum number of expired instances that triggers mass-loss protection
@@ -409,7 +409,14 @@ fn service_fields(policy: &ServicePolicy, format: Format) -> Vec<Field> {
     let mut effective_values = serde_json::Map::new();
     for setting in settings {
         let field = Field::new(setting.key, setting.label, setting.stored);
-        fields.push(with_default(field, setting.effective, format));
+        let field = with_default(field, setting.effective, format);
+        // Setting this default explicitly is not the same as leaving it unset.
+        let prefers_live = format == Format::Table && setting.key == "maxLossPercent" && setting.stored == 0;
+        fields.push(if prefers_live {
+            field.note("(default: only while no instance is alive)")
+        } else {
+            field
+        });
         effective_values.insert(setting.key.to_owned(), serde_json::Value::from(setting.effective));
     }
 

@@ -8,9 +8,9 @@ use crate::failure::Failure;
 use crate::output::{escape, print_line};
 
 const EXAMPLES: &str = "\
-When many instances go silent at once, mass-loss protection keeps them in rotation until enough
-instances are alive. This marks them as lost now. An instance returns with its next heartbeat.
-With authentication, it needs the role root.
+When many instances go silent at once, mass-loss protection keeps them in rotation until one is
+alive, or enough for the service's --max-loss-percent. This marks them as lost now. An instance
+returns with its next heartbeat. With authentication, it needs the role root.
 
 Examples:
   tenure why web

@@ -2631,11 +2631,12 @@ type ServicePolicy struct {
 	MinAvailable uint32 `protobuf:"varint,5,opt,name=min_available,json=minAvailable,proto3" json:"min_available,omitempty"`
 	// Mass-loss protection: if more than this percentage of the instances, and at least
 	// `protect_min`, go silent within `window_s`, none of them is marked as lost until enough
-	// instances are alive again; see Protection. 0: 40; above 100: disabled.
+	// instances are alive again; see Protection. 0: 40, but one live instance is enough. Above 100:
+	// disabled.
 	MaxLossPercent uint32 `protobuf:"varint,6,opt,name=max_loss_percent,json=maxLossPercent,proto3" json:"max_loss_percent,omitempty"`
 	// 0: 3.
 	ProtectMin uint32 `protobuf:"varint,7,opt,name=protect_min,json=protectMin,proto3" json:"protect_min,omitempty"`
-	// Seconds, 1 to 86,400; 0: `ttl_s`.
+	// Seconds, 1 to 86,400; 0: `ttl_s`, or the instance's TTL if that is longer.
 	WindowS int64 `protobuf:"varint,8,opt,name=window_s,json=windowS,proto3" json:"window_s,omitempty"`
 	// Maximum duration of the protection, 1 to 86,400 seconds; 0: 600.
 	MaxProtectS int64 `protobuf:"varint,9,opt,name=max_protect_s,json=maxProtectS,proto3" json:"max_protect_s,omitempty"`
@@ -3234,8 +3235,8 @@ type Protection struct {
 	SinceUnixMs int64 `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
 	// Latest end, likewise. 0 if unknown.
 	UntilUnixMs int64 `protobuf:"varint,4,opt,name=until_unix_ms,json=untilUnixMs,proto3" json:"until_unix_ms,omitempty"`
-	// The protection ends as soon as `alive` reaches this number: the instances that were routable
-	// before the loss, less `max_loss_percent`. 0 if unknown.
+	// The protection ends as soon as `alive` reaches this number: 1, or with a `max_loss_percent`, the
+	// instances that were routable when the loss was noticed, less that share. 0 if unknown.
 	Needed uint32 `protobuf:"varint,5,opt,name=needed,proto3" json:"needed,omitempty"`
 	// Current number of instances that send heartbeats and receive traffic, including replacements.
 	// Not stored.
@@ -3798,8 +3799,12 @@ type InstanceRecord struct {
 	FailuresUnixMs []int64 `protobuf:"varint,15,rep,packed,name=failures_unix_ms,json=failuresUnixMs,proto3" json:"failures_unix_ms,omitempty"`
 	// It left by failure. While the record of a lost instance has this, the departure stands for it.
 	Failed bool `protobuf:"varint,16,opt,name=failed,proto3" json:"failed,omitempty"`
-	// Id of the failed instance whose place it took, or its own if it has only returned.
-	Replaces      string `protobuf:"bytes,17,opt,name=replaces,proto3" json:"replaces,omitempty"`
+	// Id of the instance whose place it took, or its own if it has only returned.
+	Replaces string `protobuf:"bytes,17,opt,name=replaces,proto3" json:"replaces,omitempty"`
+	// Time at which its id first passed a check. 0 before that, and in records of earlier versions.
+	PassedUnixMs int64 `protobuf:"varint,18,opt,name=passed_unix_ms,json=passedUnixMs,proto3" json:"passed_unix_ms,omitempty"`
+	// Mass-loss protection keeps it. `health_since_unix_ms` is the time at which its silence was noticed.
+	Silent        bool `protobuf:"varint,19,opt,name=silent,proto3" json:"silent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3951,6 +3956,20 @@ func (x *InstanceRecord) GetReplaces() string {
 		return x.Replaces
 	}
 	return ""
+}
+
+func (x *InstanceRecord) GetPassedUnixMs() int64 {
+	if x != nil {
+		return x.PassedUnixMs
+	}
+	return 0
+}
+
+func (x *InstanceRecord) GetSilent() bool {
+	if x != nil {
+		return x.Silent
+	}
+	return false
 }
 
 // Stored value that keeps an operator's settings while an instance has no record.
@@ -4868,7 +4887,7 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\aservice\x18\x01 \x01(\tR\aservice\"q\n" +
 	"\x15EndProtectionResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12\x14\n" +
-	"\x05ended\x18\x02 \x01(\bR\x05ended\"\xad\x05\n" +
+	"\x05ended\x18\x02 \x01(\bR\x05ended\"\xeb\x05\n" +
 	"\x0eInstanceRecord\x12I\n" +
 	"\fregistration\x18\x01 \x01(\v2%.tenure.client.tenure.v1.RegistrationR\fregistration\x127\n" +
 	"\x06health\x18\x02 \x01(\x0e2\x1f.tenure.client.tenure.v1.HealthR\x06health\x12\x12\n" +
@@ -4887,7 +4906,9 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x0ejoined_unix_ms\x18\x0e \x01(\x03R\fjoinedUnixMs\x12(\n" +
 	"\x10failures_unix_ms\x18\x0f \x03(\x03R\x0efailuresUnixMs\x12\x16\n" +
 	"\x06failed\x18\x10 \x01(\bR\x06failed\x12\x1a\n" +
-	"\breplaces\x18\x11 \x01(\tR\breplacesB\t\n" +
+	"\breplaces\x18\x11 \x01(\tR\breplaces\x12$\n" +
+	"\x0epassed_unix_ms\x18\x12 \x01(\x03R\fpassedUnixMs\x12\x16\n" +
+	"\x06silent\x18\x13 \x01(\bR\x06silentB\t\n" +
 	"\a_weight\"\x93\x01\n" +
 	"\x11InstanceOverrides\x124\n" +
 	"\x05drain\x18\x01 \x01(\v2\x1e.tenure.client.tenure.v1.DrainR\x05drain\x12 \n" +
