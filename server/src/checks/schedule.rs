@@ -14,7 +14,7 @@ use tenure_proto::tenure::v1::heartbeat_result::Outcome;
 use tenure_proto::tenure::v1::{
     DeregisterRequest, Health, HealthCheck, Heartbeat, HeartbeatResult, Instance, LatestCheck, ServicePolicy,
 };
-use tenure_recipes::registry::interval_ms;
+use tenure_recipes::registry::{interval_ms, starting_interval_ms};
 
 /// Number of members that must confirm a failure.
 const CONFIRMATIONS: usize = 2;
@@ -56,7 +56,11 @@ struct RemoteInstance {
     /// The health of the latest heartbeat that had one.
     reported: Option<Health>,
     critical_since_ms: Option<u64>,
+    /// Set until a new instance first passes a check.
+    starting_since_ms: Option<u64>,
     check_ms: u64,
+    /// The next check precedes the regular one, because the instance is starting.
+    is_early: bool,
     heartbeat_ms: u64,
     /// First member of the latest check, and whether it reported a new failure.
     first_result: Option<(u64, bool)>,
@@ -102,6 +106,8 @@ pub struct Check {
     incarnation: i64,
     pub target: CheckTarget,
     started_ms: u64,
+    /// Only a pass counts.
+    is_early: bool,
     /// Members that were tried, including those that did not respond.
     tried: Vec<u64>,
     result_count: usize,
@@ -173,7 +179,9 @@ impl Schedule {
                 health: Health::Unspecified,
                 reported: None,
                 critical_since_ms: None,
+                starting_since_ms: is_new.then_some(now_ms),
                 check_ms: first_ms,
+                is_early: false,
                 heartbeat_ms: now_ms + FIRST_HEARTBEAT_MS,
                 first_result: None,
                 latest: None,
@@ -243,6 +251,7 @@ impl Schedule {
                 incarnation: instance.incarnation,
                 target: instance.target.clone(),
                 started_ms: now_ms,
+                is_early: instance.is_early,
                 tried: Vec::new(),
                 result_count: 0,
                 best: None,
@@ -252,7 +261,7 @@ impl Schedule {
             match check.next_member(members) {
                 Some(member) => due.push((member, check)),
                 // No member is available, so skip this interval.
-                None => self.reschedule(&check, now_ms),
+                None => self.reschedule(&check, false, now_ms),
             }
         }
         due
@@ -310,14 +319,15 @@ impl Schedule {
 
         // Any result other than a pass needs confirmation by another member.
         if !passed
+            && !check.is_early
             && check.result_count < CONFIRMATIONS
             && let Some(next_member) = check.next_member(members)
         {
             return Next::Recheck(next_member, Box::new(check));
         }
 
-        self.reschedule(&check, now_ms);
-        self.conclude(check, now_ms)
+        self.reschedule(&check, passed, now_ms);
+        if check.is_early && !passed { Next::Nothing } else { self.conclude(check, now_ms) }
     }
 
     /// Returns whether at least half of the service's healthy instances have passed a check after
@@ -343,11 +353,16 @@ impl Schedule {
 
     /// Schedules the next check of an instance. The interval counts from the start of `check`, so a
     /// slow check does not shift the schedule.
-    fn reschedule(&mut self, check: &Check, now_ms: u64) {
+    fn reschedule(&mut self, check: &Check, passed: bool, now_ms: u64) {
         let Some(instance) = self.instances.get_mut(&check.key) else { return };
         self.checks.remove(&(instance.check_ms, check.key.clone()));
         let next_ms = |policy| next_check_ms(&check.key, policy, check.started_ms).max(now_ms);
-        instance.check_ms = instance.target.check.as_ref().map_or(u64::MAX, next_ms);
+        let regular_ms = instance.target.check.as_ref().map_or(u64::MAX, next_ms);
+
+        instance.starting_since_ms.take_if(|_| passed);
+        let early_ms = |since_ms| now_ms + starting_interval_ms(now_ms - since_ms);
+        instance.check_ms = instance.starting_since_ms.map_or(u64::MAX, early_ms).min(regular_ms);
+        instance.is_early = instance.check_ms < regular_ms;
         self.checks.insert((instance.check_ms, check.key.clone()));
     }
 

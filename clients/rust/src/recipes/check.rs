@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tenure_proto::tenure::v1::Health;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tenure_recipes::registry::starting_interval_ms;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 /// Maximum length of a note about a check's result, in characters.
 const NOTE_MAX: usize = 200;
@@ -32,7 +33,8 @@ impl<E: Display> From<Result<(), E>> for CheckResult {
 /// The interval, timeout and failure threshold of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckTimes {
-    /// Time between two checks.
+    /// Time between two checks. Until the first one passes, further checks run in between, whose
+    /// failures do not count.
     pub every: Duration,
     /// Time after which a check without a result has failed.
     pub timeout: Duration,
@@ -70,9 +72,16 @@ impl Check {
         // `interval` panics if the period is zero.
         let mut ticker = interval(self.times.every.max(Duration::from_millis(1)));
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let started = Instant::now();
 
         loop {
-            ticker.tick().await;
+            let starting_for_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let early = sleep(Duration::from_millis(starting_interval_ms(starting_for_ms)));
+            let is_regular = tokio::select! {
+                biased;
+                _ = ticker.tick() => true,
+                () = early, if !tracker.has_passed => false,
+            };
 
             // A probe that panics or hangs counts as a failed check.
             let probe = AssertUnwindSafe(async { (self.probe)().await }).catch_unwind();
@@ -82,8 +91,8 @@ impl Check {
                 Err(_elapsed) => Err(format!("timed out after {:?}", self.times.timeout)).into(),
             };
 
-            let changed = tracker.record(result);
-            if let Some(changed) = changed {
+            let counts = is_regular || result.health == Health::Passing;
+            if counts && let Some(changed) = tracker.record(result) {
                 report(changed);
             }
         }
@@ -219,5 +228,26 @@ mod tests {
         assert_eq!(results.recv().await.unwrap(), passing());
         assert_eq!(calls.load(std::sync::atomic::Ordering::Relaxed), 4);
         task.abort();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn starting_instance_is_checked_sooner_until_it_passes() {
+        let started = Instant::now();
+        let calls = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let recorded = calls.clone();
+        let times = CheckTimes { every: Duration::from_secs(60), ..CheckTimes::default() };
+        let check = Check::new(times, move || {
+            let elapsed_s = started.elapsed().as_secs();
+            recorded.lock().unwrap().push(elapsed_s);
+            async move { if elapsed_s < 5 { Err("refused") } else { Ok(()) } }
+        });
+
+        let (sender, mut results) = tokio::sync::mpsc::channel(10);
+        let run = check.run(move |result| sender.try_send(result.health).unwrap());
+        timeout(Duration::from_secs(130), run).await.unwrap_err();
+
+        assert_eq!(*calls.lock().unwrap(), [0, 1, 2, 3, 4, 5, 60, 120]);
+        let reported: Vec<_> = std::iter::from_fn(|| results.try_recv().ok()).collect();
+        assert_eq!(reported, [Health::Starting, Health::Passing], "early failures do not count");
     }
 }

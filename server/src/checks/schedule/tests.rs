@@ -347,3 +347,26 @@ fn mass_failure_counts_once_replacements_pass() {
     }
     assert_eq!(failures_in_second_interval(&mut schedule, 2 * INTERVAL_MS), 100);
 }
+
+#[test]
+fn starting_instance_is_checked_sooner_until_it_passes() {
+    let mut schedule = schedule(0, 0);
+    schedule.update(&instance(0, Health::Starting), 0);
+
+    // Returns the number of checks, and of the results that are reported.
+    let mut run = |start_ms: u64, health: Health| {
+        let mut counts = (0, 0);
+        for now_ms in (start_ms..start_ms + INTERVAL_MS).step_by(100) {
+            for (_, check) in schedule.take_checks(&[1], usize::MAX, now_ms) {
+                let next = schedule.record_result(check, result(health), &[1], now_ms);
+                counts = (counts.0 + 1, counts.1 + usize::from(matches!(next, Next::Report(_))));
+            }
+        }
+        counts
+    };
+
+    let (checks, reports) = run(0, Health::Critical);
+    assert!(checks >= 10 && reports <= 2, "{checks} checks, {reports} reports");
+    assert!((1..=2).contains(&run(INTERVAL_MS, Health::Passing).1));
+    assert_eq!(run(2 * INTERVAL_MS, Health::Passing).0, 1);
+}

@@ -44,7 +44,8 @@ pub struct Checks {
     /// grpc:SERVICE or exec:SCRIPT
     #[arg(long, value_name = "CHECK", value_parser = parse_check)]
     check: Option<Check>,
-    /// Interval between health checks [default: 5s, with --remote 10s]
+    /// Interval between health checks; a starting instance is checked sooner [default: 5s, with
+    /// --remote 10s]
     #[arg(long, visible_alias = "check-every", value_name = "DURATION", value_parser = duration::parse, requires = "check")]
     every: Option<Duration>,
     /// Timeout of a health check [default: 2s]
