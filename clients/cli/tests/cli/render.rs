@@ -1,6 +1,7 @@
 //! Tests `tenure render`: what it writes, and how it catches up after failures.
 
 use std::fs::{self, File, Permissions};
+use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::process::{Command, Stdio};
 
@@ -143,6 +144,27 @@ fn failed_reload_is_retried_by_this_run_and_by_the_next() {
     setup.wait_for("tried", "\n");
     File::create(setup.path("allow")).unwrap();
     setup.wait_for("loaded", "2");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn half_written_template_is_not_rendered() {
+    let setup = Setup::start();
+    let pair = setup.template("app", "old");
+    let record = format!("cat {0} >> {0}.all", setup.path("app"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+    command.args(setup.args(&["render", &pair, "--", "sh", "-c", &record]));
+    let _renderer = Running::spawn(command.stderr(File::create(setup.path("log")).unwrap()));
+    setup.wait_for("app.all", "old");
+
+    let mut template = File::create(setup.path("app.tpl")).unwrap();
+    template.write_all(b",first").unwrap();
+    until("the change is noticed", || setup.read("log").contains("writing") || setup.read("app") != "old");
+    template.write_all(b" and second").unwrap();
+    drop(template);
+
+    until("the template is rendered", || setup.read("app.all").ends_with("second"));
+    assert_eq!(setup.read("app.all"), "old,first and second");
 }
 
 #[test]

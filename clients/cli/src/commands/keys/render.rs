@@ -7,6 +7,7 @@
 mod hooks;
 mod line_ends;
 mod raw_text;
+mod source;
 mod target;
 mod template;
 mod triggers;
@@ -23,6 +24,7 @@ use clap::Args;
 use tenure_client::Client;
 
 use self::hooks::Hooks;
+use self::source::Settling;
 use self::target::Target;
 use self::triggers::Triggers;
 use self::values::Values;
@@ -109,7 +111,14 @@ impl Render {
 
         // An earlier run may have ended between writing a file and reloading.
         let is_reload_due = files.iter().any(|(_, target)| target.has_reload_marker());
-        let mut renderer = Renderer { client, files, hooks, is_reload_due, warnings: BTreeSet::new() };
+        let mut renderer = Renderer {
+            client,
+            files,
+            hooks,
+            settling: Settling::AT_START,
+            is_reload_due,
+            warnings: BTreeSet::new(),
+        };
 
         if self.dry_run {
             renderer.print().await
@@ -126,6 +135,7 @@ struct Renderer {
     /// Each template with its output file.
     files: Vec<(PathBuf, Target)>,
     hooks: Hooks,
+    settling: Settling,
     /// A file has changed since the last successful reload.
     is_reload_due: bool,
     /// The warnings of the previous pass, which are not printed again.
@@ -138,7 +148,7 @@ impl Renderer {
     async fn print(&mut self) -> Result<(), Failure> {
         let values = Values::new(self.client.clone());
         for (template, target) in &self.files {
-            let content = template::render_file(template, &values).await?;
+            let content = template::render_file(template, self.settling, &values).await?;
             if self.files.len() > 1 {
                 print_line(&format!("==> {} <==", escape(&target.to_string())))?;
             }
@@ -183,6 +193,7 @@ impl Renderer {
             let values = Values::new(self.client.clone());
             triggers.start_pass();
             let failures = self.run_pass(&values).await;
+            self.settling = Settling::LATER;
             let failures: Vec<String> = failures.iter().map(Failure::to_string).collect();
             triggers.finish_pass(&values);
             report_changes(&reported, &failures);
@@ -210,7 +221,7 @@ impl Renderer {
         let mut failures = Vec::new();
         let mut written = Vec::new();
         for (template, target) in &mut self.files {
-            let was_written = match template::render_file(template, values).await {
+            let was_written = match template::render_file(template, self.settling, values).await {
                 Ok(content) => update(target, content, &self.hooks).await,
                 Err(failure) => Err(failure),
             };

@@ -9,6 +9,7 @@ use minijinja::{AutoEscape, Environment, Error, ErrorKind, Value};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use super::source::{self, Settling};
 use super::values::{Dependency, Values};
 use super::{line_ends, raw_text, undefined};
 use crate::failure::Failure;
@@ -18,9 +19,9 @@ type Lookup = Arc<dyn Fn(Dependency) -> Option<Value> + Send + Sync>;
 
 /// Reads and renders a template. The engine runs on a blocking thread, because its functions wait
 /// for the cluster.
-pub async fn render_file(path: &Path, values: &Arc<Values>) -> Result<Vec<u8>, Failure> {
+pub async fn render_file(path: &Path, settling: Settling, values: &Arc<Values>) -> Result<Vec<u8>, Failure> {
     let failed = |reason: String| Failure::failed(format!("{}: {reason}", path.display()));
-    let source = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
+    let source = source::read(path, settling).await.map_err(|error| failed(error.to_string()))?;
 
     let runtime = Handle::current();
     // The engine cannot carry a `Failure`, so a failed read stores it here.

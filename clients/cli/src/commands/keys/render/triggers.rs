@@ -1,9 +1,8 @@
 //! Detects when the files must be rendered again: a value, a template or an output file has
 //! changed, or SIGHUP has arrived.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::select_all;
@@ -11,6 +10,7 @@ use tenure_client::Client;
 use tenure_recipes::Root;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use super::source::{FileVersion, file_version};
 use super::values::{Dependency, Values};
 use crate::failure::Failure;
 
@@ -27,9 +27,6 @@ const WATCHES_MAX: usize = 64;
 
 /// The first key of a range, and the key after it. An empty end means that there is no end.
 type KeyRange = (Vec<u8>, Vec<u8>);
-
-/// Inode, size and modification time of a regular file.
-type FileVersion = Option<(u64, u64, SystemTime)>;
 
 pub struct Triggers {
     client: Client,
@@ -91,11 +88,6 @@ fn record_versions(files: &mut [(PathBuf, FileVersion)]) {
     for (path, version) in files {
         *version = file_version(path);
     }
-}
-
-fn file_version(path: &std::path::Path) -> FileVersion {
-    let metadata = path.metadata().ok().filter(|metadata| metadata.is_file())?;
-    Some((metadata.ino(), metadata.len(), metadata.modified().ok()?))
 }
 
 /// Returns the ranges of keys whose changes can affect a dependency.
