@@ -30,7 +30,7 @@ use context::Context;
 pub use elections::{ELECTIONS, Election, Role};
 use faults::Faults;
 pub use inspection::Inspection;
-pub use instances::{SERVICES, instance_id};
+pub use instances::{POOL, SERVICES, instance_id};
 pub use jobs::JOBS;
 pub use locks::CAPACITY;
 use process::Host;
@@ -107,6 +107,16 @@ impl Applications {
     pub fn restart_all(&mut self, now_ms: u64) -> bool {
         self.hosts.iter_mut().for_each(|host| host.start(now_ms, run_application));
         !self.hosts.iter().any(Host::is_stopping)
+    }
+
+    /// Begins the restart of one instance, which [`Applications::has_restarted_instance`] follows.
+    pub fn restart_instance(&mut self) {
+        self.operator.spawn(operator::restart_instance);
+    }
+
+    pub fn has_restarted_instance(&self) -> bool {
+        let record = self.record();
+        record.is_pool_clean && record.restarting.is_none()
     }
 
     /// Ends random applications abruptly, but not all. Returns their indexes.

@@ -10,13 +10,14 @@ use tenure_proto::tenure::v1::election_policy::Preemption;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
 use tenure_proto::tenure::v1::{
-    BreakLockRequest, DeposeRequest, Drain, ElectionPolicy, ElectionPolicyRequest, KillSessionRequest,
-    ListSessionsRequest, ServicePolicy, SetInstanceRequest, SetServicePolicyRequest, TransferRequest, drain,
+    BreakLockRequest, DeposeRequest, DeregisterRequest, Drain, ElectionPolicy, ElectionPolicyRequest,
+    KillSessionRequest, ListSessionsRequest, ServicePolicy, SetInstanceRequest, SetServicePolicyRequest,
+    TransferRequest, drain,
 };
 
 use super::context::Context;
 use super::elections::{ELECTIONS, Role};
-use super::instances::{SERVICES, instance_id};
+use super::instances::{DISTINCT, POOL, SERVICES, instance_id};
 use super::jobs::JOBS;
 use super::locks::LOCKS;
 
@@ -59,8 +60,14 @@ async fn set_policies(context: &Context) -> Result<(), Error> {
     }
 
     for service in &SERVICES {
-        let policy =
-            ServicePolicy { ttl_s: 2, deregister_after_s: 2, max_protect_s: 2, ..ServicePolicy::default() };
+        let max_loss_percent = if context.one_in(2) { 40 } else { 0 };
+        let policy = ServicePolicy {
+            max_loss_percent,
+            ttl_s: 2,
+            deregister_after_s: 2,
+            max_protect_s: 2,
+            ..ServicePolicy::default()
+        };
         let request =
             SetServicePolicyRequest { service: service.name.into(), policy: Some(policy), if_revision: 0 };
         admin.set_service_policy(request).await?;
@@ -142,7 +149,7 @@ async fn kill_session(context: &Context, skip_delay: bool) -> Result<(), Error> 
 }
 
 async fn drain_instance(context: &Context) -> Result<(), Error> {
-    let service = &SERVICES[context.below(SERVICES.len() as u64) as usize];
+    let service = &SERVICES[context.below(2) as usize];
     let host = context.below(service.hosts.end as u64) as usize;
     let ends = [drain::End::StayOut, drain::End::Return, drain::End::Deregister];
     let drain = Drain {
@@ -159,7 +166,7 @@ async fn drain_instance(context: &Context) -> Result<(), Error> {
 /// Ends all drains, and sometimes starts one that stays.
 async fn settle_drains(context: &Context) {
     let mut drained = BTreeSet::new();
-    for service in &SERVICES {
+    for service in SERVICES.iter().filter(|service| service.name != POOL) {
         for host in service.hosts.clone() {
             set_registered_instance(context, service.name, host, Change::Undrain(true)).await;
             if context.one_in(10) {
@@ -170,6 +177,26 @@ async fn settle_drains(context: &Context) {
         }
     }
     context.record().drained = Some(drained);
+}
+
+/// Removes the pool's former instances, and then asks a random instance to restart. A change of the
+/// leader dates a failure late, so a young instance may have been replaced too early to count.
+pub async fn restart_instance(context: Context) {
+    let ids = context.record().pool_ids.clone();
+    for (host, id) in ids {
+        let is_former = context.record().instance_on(POOL, host) != id;
+        let request = DeregisterRequest { service: POOL.into(), id, incarnation: 0 };
+        while is_former && context.client.admin().deregister(request.clone()).await.is_err() {
+            context.pause(200).await;
+        }
+    }
+    tokio::time::sleep(DISTINCT).await;
+
+    let service = &SERVICES[context.below(SERVICES.len() as u64) as usize];
+    let host = service.hosts.start + context.below(service.hosts.len() as u64) as usize;
+    let mut record = context.record();
+    record.is_pool_clean = true;
+    record.restarting = Some((service.name, host));
 }
 
 async fn set_registered_instance(context: &Context, service: &str, host: usize, change: Change) {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::inspection::Inspection;
+use super::instances::{POOL, instance_id};
 use super::replicas::Replicas;
 use crate::journal::Moment;
 
@@ -36,6 +37,12 @@ pub struct Record {
     pub last_runs: BTreeMap<&'static str, LastRun>,
     /// The service and host of each instance that stays drained. `None` until that is certain.
     pub drained: Option<BTreeSet<(&'static str, usize)>>,
+    /// The host and id of each instance that was started in the pool, in order.
+    pub pool_ids: Vec<(usize, String)>,
+    /// The operator has removed what the faults have left of the pool's former instances.
+    pub is_pool_clean: bool,
+    /// The service and host of the instance that is to restart, until it has.
+    pub restarting: Option<(&'static str, usize)>,
     /// The ids that each process's resolver has for the first service, by pid.
     pub resolved: BTreeMap<u32, BTreeSet<String>>,
     /// By member.
@@ -87,6 +94,12 @@ pub enum LastRun {
 impl Record {
     pub fn is_live(&self, pid: u32) -> bool {
         self.live.values().any(|live| *live == pid)
+    }
+
+    /// Returns the id of a host's latest instance of a service.
+    pub fn instance_on(&self, service: &str, host: usize) -> String {
+        let in_pool = self.pool_ids.iter().rfind(|(own, _)| service == POOL && *own == host);
+        in_pool.map_or_else(|| instance_id(host), |(_, id)| id.clone())
     }
 
     /// Returns whether the holder's successors need not wait for it.

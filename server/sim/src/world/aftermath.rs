@@ -1,7 +1,8 @@
 //! Checks the progress of applications after the faults, in three stages:
 //!
 //! 1. All applications run, and nothing is broken but what their last jobs leave behind.
-//! 2. Some of them die for good, and sometimes a member does too.
+//! 2. Right after the restart of an instance, some of them die for good, and sometimes a member
+//!    does too.
 //! 3. The others shut down in order.
 
 use super::{Load, RECOVERY_TIMEOUT_MS, Violation, World};
@@ -14,8 +15,8 @@ use crate::member::{CrashKind, Member};
 /// 3 s, a lock delay, a settling period, the protection and removal of instances, and the work of all
 /// waiters.
 const PROGRESS_TIMEOUT_MS: u64 = 15_000;
-/// A third of the longest TTL, with a margin for slow clocks.
-const HEARTBEAT_INTERVAL_MS_MAX: u64 = 1_300;
+/// An instance that is this much younger than another may replace it in advance, for as long.
+const HANDOVER_MS: u64 = 30_000;
 const CHECK_INTERVAL_MS: u64 = 100;
 const INSPECTION_INTERVAL_MS: u64 = 1_000;
 
@@ -34,10 +35,16 @@ impl World {
         let mut progress = Progress::default();
         self.settle(Stage::AllRun, &mut progress)?;
 
-        // A failure dates from the last heartbeat, and an instance that has joined since replaces it.
-        for _ in 0..HEARTBEAT_INTERVAL_MS_MAX {
-            self.tick(Load::Off)?;
+        // After long faults, the instances that have joined late must not pass for early replacements.
+        if progress.latest_join_ms + INSPECTION_INTERVAL_MS > HANDOVER_MS {
+            (0..HANDOVER_MS).try_for_each(|_| self.tick(Load::Off))?;
         }
+        self.applications().restart_instance();
+        self.run_until("restart an instance", PROGRESS_TIMEOUT_MS, Load::Off, |world| {
+            let is_done = world.applications.as_ref().is_some_and(Applications::has_restarted_instance);
+            is_done.then_some(()).ok_or_else(|| "it has not returned".to_owned())
+        })?;
+
         let victims = self.applications().kill_some();
         self.trace(&format!("applications {victims:?} die"));
         let member = self.rng.below(2 * self.members.len() as u64) as usize;

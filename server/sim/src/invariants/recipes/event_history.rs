@@ -180,6 +180,7 @@ pub fn instance_state(kv: &KeyValue) -> State {
     let record: InstanceRecord = decode(kv);
     match record.health() {
         _ if record.lost => State::Lost,
+        _ if record.silent => State::Silent,
         _ if record.drain.is_some() => State::Drained,
         Health::Passing => State::Passing,
         Health::Warning => State::Warning,

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::progress::Situation;
-use crate::applications::{APPLICATIONS, ELECTIONS, JOBS, LastRun, Role, SERVICES, instance_id};
+use crate::applications::{APPLICATIONS, ELECTIONS, JOBS, LastRun, POOL, Role, SERVICES, instance_id};
 
 /// Number of failures from which a subject may be called unstable.
 const REPEATED: usize = 3;
@@ -28,6 +28,7 @@ pub fn check(situation: &Situation<'_>, failures: &BTreeMap<String, usize>) -> R
     // These describe the past. A member sees only the outages that one of its samples meets.
     let is_history = |(code, name): &(String, String)| match code.as_str() {
         "member-unstable" => true,
+        "service-degraded" => name == POOL && !situation.record.is_pool_clean,
         "service-unstable" | "election-unstable" => {
             failures.get(name).is_some_and(|count| *count >= REPEATED)
         }

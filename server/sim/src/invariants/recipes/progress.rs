@@ -9,7 +9,7 @@ use tenure_proto::tenure::v1::{ElectionTerm, Health, InstanceRecord, Session};
 use super::event_history::instance_state;
 use super::problems;
 use super::replay::{Change, INTERNAL, Replay, below, decode, segments};
-use crate::applications::{ELECTIONS, Election, Inspection, Record, Role, SERVICES, instance_id};
+use crate::applications::{ELECTIONS, Election, Inspection, Record, Role, SERVICES};
 use crate::history::History;
 use crate::journal::Moment;
 
@@ -37,15 +37,20 @@ pub struct Progress {
     /// Number of times that an instance of each service has failed or was restarted, and of each
     /// election's failed terms.
     failures: BTreeMap<String, usize>,
+    /// Time at which an instance has last registered or passed its first check.
+    pub latest_join_ms: u64,
 }
 
 impl Progress {
     /// Checks the invariants that need no call.
     pub fn check_grants(&mut self, history: &History, situation: &Situation<'_>) -> Result<(), Unmet> {
-        let Progress { replay, owners, failures } = self;
+        let Progress { replay, owners, failures, latest_join_ms } = self;
         let followed = replay.advance(history, |change| {
             add_owners(change, owners);
             count_failures(change, failures);
+            if has_join(change) {
+                *latest_join_ms = change.ms;
+            }
             Ok(())
         });
         followed.map_err(|reason| ("replicas agree", reason))?;
@@ -67,7 +72,8 @@ impl Progress {
     /// docs/key-layout.md.
     pub fn check_remains(&self, record: &Record) -> Result<(), String> {
         let keys = &self.replay.keys;
-        let is_live_instance = |id: &str| record.live.keys().any(|host| instance_id(*host) == id);
+        let is_live_instance =
+            |service: &str, id: &str| record.live.keys().any(|host| record.instance_on(service, *host) == id);
 
         for (key, kv) in below(keys, INTERNAL) {
             let segments = segments(key);
@@ -80,10 +86,10 @@ impl Progress {
                 | ["election", _, "transfer" | "settling", ..]
                 | ["registry", _, "overrides" | "withdrawals", ..] => true,
                 ["registry", service, "draining" | "drain-timer", id] => {
-                    is_live_instance(id)
+                    is_live_instance(service, id)
                         || keys.contains_key(&format!("{INTERNAL}registry/{service}/overrides/{id}"))
                 }
-                ["registry", _, _, id] => is_live_instance(id),
+                ["registry", service, _, id] => is_live_instance(service, id),
                 ["lock", name, "state"] => below(keys, &format!("{INTERNAL}lock/{name}/")).count() > 1,
                 _ => owner.is_some_and(|pid| record.is_live(*pid)),
             };
@@ -132,6 +138,13 @@ fn add_owners(change: &Change<'_>, owners: &mut BTreeMap<String, u32>) {
             owners.extend(pid.map(|pid| (session.to_owned(), pid)));
         }
     }
+}
+
+fn has_join(change: &Change<'_>) -> bool {
+    change.puts.keys().any(|key| {
+        matches!(segments(key)[..], ["registry", _, "instance", _])
+            && change.before.get(key).is_none_or(|before| decode::<InstanceRecord>(before).never_passed)
+    })
 }
 
 fn count_failures(change: &Change<'_>, failures: &mut BTreeMap<String, usize>) {
@@ -185,7 +198,8 @@ fn check_routable(situation: &Situation<'_>) -> Result<(), String> {
     for service in &SERVICES {
         let hosts = service.hosts.clone().filter(|host| situation.is_live(*host));
         let routable = hosts.filter(|host| !situation.is_drained(service.name, *host));
-        expected.extend(routable.map(|host| (service.name.to_owned(), instance_id(host))));
+        expected
+            .extend(routable.map(|host| (service.name.to_owned(), record.instance_on(service.name, host))));
     }
     for (member, inspection) in situation.inspections()? {
         if inspection.routable != expected {
