@@ -1,9 +1,11 @@
 """Tests the documented configurations while members and instances fail. `outages` builds the network.
 
-1. The member that all clients use is cut off, the host with all instances dies, and replacements
+1. All instances are cut off from the members, and return. No client may see an error.
+2. A host with half of the instances dies. Errors must end within one TTL and the DNS cache.
+3. The member that all clients use is cut off, the host with all instances dies, and replacements
    start elsewhere. Errors must end within one TTL, the staleness limit and one check interval.
-2. The quorum is lost. All clients must keep reaching the replacements.
-3. The cluster recovers, and all instances go into maintenance. No client may reach them any more.
+4. The quorum is lost. All clients must keep reaching the replacements.
+5. The cluster recovers, and all instances go into maintenance. No client may reach them any more.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ DNS_TTL_S = 5
 MEMBERS = (1, 2, 3)
 OLD_HOST = 4
 NEW_HOST = 5
+SECOND_HOST = 6
 INSTANCE_PORTS = (9000, 9001, 9002)
 DNSMASQ_PORT = RESOLVER_PORT + 1
 
@@ -148,14 +151,16 @@ def start_clients(stack: ExitStack) -> None:
         stack.enter_context(running(*command.split()))
 
 
-def last_errors(duration_s: float) -> dict[str, float]:
-    """Use all clients for a while. Return when each last missed the new host, if it did."""
+def last_errors(duration_s: float, *hosts: int) -> dict[str, float]:
+    """Use all clients for a while. Return when each last found no host or another one, if it did."""
+    expected = set(map(address, hosts))
     start = time.monotonic()
     errors = {}
 
     def use(name: str, client: Callable[[], set[str]]) -> None:
         while (elapsed_s := time.monotonic() - start) < duration_s:
-            if client() != {address(NEW_HOST)}:
+            found = client()
+            if not found or not found <= expected:
                 errors[name] = elapsed_s
             time.sleep(0.2)
 
@@ -164,16 +169,50 @@ def last_errors(duration_s: float) -> dict[str, float]:
     return errors
 
 
-def check_dead_host_and_cut_off_member() -> None:
-    filter_packets(1, f"ip saddr {address(2)}-{address(3)} drop")
-    run(f"ip link set link{OLD_HOST} down")
-    for pid in run(f"ip netns pids host{OLD_HOST}").split():
+def kill_host(host: int) -> None:
+    run(f"ip link set link{host} down")
+    for pid in run(f"ip netns pids host{host}").split():
         with suppress(ProcessLookupError):
             os.kill(int(pid), signal.SIGKILL)
+
+
+def wait_for_live_instances(counts: str) -> None:
+    wait_for(lambda: set(re.findall(r"\d+ of \d+", run("tenure why web"))), {counts})
+
+
+def check_full_partition() -> None:
+    start_instances(SECOND_HOST)
+    wait_for_live_instances("6 of 6")
+
+    for member in MEMBERS:
+        filter_packets(member, f"ip saddr {address(OLD_HOST)}-{address(SECOND_HOST)} drop")
+    errors = last_errors(TTL_S + 3 * DNS_TTL_S, OLD_HOST, SECOND_HOST)
+    assert "6 silent but still in rotation" in run("tenure why web")
+
+    remove_filters()
+    errors |= last_errors(3 * DNS_TTL_S, OLD_HOST, SECOND_HOST)
+    wait_for_live_instances("6 of 6")
+    assert not errors, errors
+    print("no errors during and after a full partition")
+
+
+def check_loss_of_half_the_instances() -> None:
+    kill_host(SECOND_HOST)
+
+    limit_s = TTL_S + DNS_TTL_S
+    errors = last_errors(limit_s + 2 * DNS_TTL_S, OLD_HOST)
+    print("half lost, last error:", ", ".join(f"{name} after {errors.get(name, 0):.1f} s" for name in CLIENTS))
+    assert all(errors.get(name, 0) <= limit_s for name in PROXIES), f"the limit is {limit_s} s"
+    assert all(errors.get(name, 0) <= limit_s + 1 for name in RESOLVERS), "caches expire by whole seconds"
+
+
+def check_dead_host_and_cut_off_member() -> None:
+    filter_packets(1, f"ip saddr {address(2)}-{address(3)} drop")
+    kill_host(OLD_HOST)
     start_instances(NEW_HOST)
 
     limit_s = TTL_S + MAX_STALE_S + CHECK_INTERVAL_S
-    errors = last_errors(limit_s + 3 * DNS_TTL_S)
+    errors = last_errors(limit_s + 3 * DNS_TTL_S, NEW_HOST)
     errors = {name: errors.get(name, 0) for name in CLIENTS}
     print("last error:", ", ".join(f"{name} after {errors[name]:.1f} s" for name in CLIENTS))
     assert all(errors[name] <= limit_s for name in PROXIES), f"the limit is {limit_s} s"
@@ -184,10 +223,10 @@ def check_dead_host_and_cut_off_member() -> None:
 
 def check_lost_quorum() -> None:
     filter_packets(2, f"ip saddr {address(1)}-{address(3)} drop")
-    errors = last_errors(MAX_STALE_S)
+    errors = last_errors(MAX_STALE_S, NEW_HOST)
     wait_for_status("SERVFAIL")
 
-    errors |= last_errors(4 * DNS_TTL_S)
+    errors |= last_errors(4 * DNS_TTL_S, NEW_HOST)
     assert not errors, errors
     print("no errors without a quorum")
 
@@ -217,10 +256,12 @@ def main() -> None:
             wait_for(CLIENTS[name], {address(OLD_HOST)})
         remove_filters()
 
-        wait_for(lambda: set(re.findall(r"\d+ of \d+", run("tenure why web"))), {"3 of 3"})
+        wait_for_live_instances("3 of 3")
         for client in CLIENTS.values():
             wait_for(client, {address(OLD_HOST)})
 
+        check_full_partition()
+        check_loss_of_half_the_instances()
         check_dead_host_and_cut_off_member()
         check_lost_quorum()
         check_removal_of_last_instances()
