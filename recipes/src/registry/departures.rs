@@ -90,12 +90,8 @@ impl<P: Primitives> Registry<P> {
         freshness: Freshness,
     ) -> Result<Vec<StoredInstance>, Failure> {
         let reads = Reads::default().range(self.keys.departures(service), 2 * PER_SERVICE_MAX as i64);
-        Ok(reads
-            .run(&self.primitives, freshness)
-            .await?
-            .into_kvs()
-            .filter_map(StoredInstance::decode)
-            .collect())
+        let found = reads.run(&self.primitives, freshness).await?;
+        Ok(found.into_kvs().filter_map(StoredInstance::decode).collect())
     }
 
     /// Deletes a service's departures that have a successor, or that exceed its limit.
@@ -168,13 +164,8 @@ fn find_successor<'a>(
 
 /// Returns whether `newcomer` can take the place of an instance with another id.
 fn can_replace(newcomer: &InstanceRecord, departed: &InstanceRecord) -> bool {
-    if id_of(newcomer) == id_of(departed) {
-        return false;
-    }
     // An instance takes one place. It takes that again if a protection had restored its predecessor.
-    if !newcomer.replaces.is_empty() {
-        return newcomer.replaces == id_of(departed);
-    }
+    let is_free = newcomer.replaces.is_empty() || newcomer.replaces == id_of(departed);
 
     let left_unix_ms = departed.health_since_unix_ms;
     let old_unix_ms = first_pass_unix_ms(departed).unwrap_or(left_unix_ms);
@@ -187,7 +178,7 @@ fn can_replace(newcomer: &InstanceRecord, departed: &InstanceRecord) -> bool {
     // An orderly stop that no instance follows soon has made the service smaller.
     let is_late = !departed.failed && newcomer.joined_unix_ms.saturating_sub(left_unix_ms) > HANDOVER_MS;
 
-    !is_sibling && !is_early && !is_late
+    id_of(newcomer) != id_of(departed) && is_free && !is_sibling && !is_early && !is_late
 }
 
 /// Returns the time of the last heartbeat of an instance whose silence was noticed at the given time.

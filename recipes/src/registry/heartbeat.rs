@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use tenure_proto::tenure::v1::heartbeat_result::Outcome;
 use tenure_proto::tenure::v1::{Health, Heartbeat, HeartbeatResult, InstanceRecord};
 
-use super::instance::{StoredInstance, add_failures, admitted_health, is_routable, note_pass};
+use super::instance::{StoredInstance, add_failures, admitted_health, first_pass_unix_ms, is_routable};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
 use super::transition::{Freshness, Read, Transition, read, read_keys};
@@ -184,9 +184,9 @@ impl<P: Primitives> Registry<P> {
                 add_failures(&mut record, &[self.now_unix_ms()]);
             }
             record.health = beat.health;
-            if record.never_passed && beat.health() == Health::Passing {
+            if beat.health() == Health::Passing {
+                record.passed_unix_ms = first_pass_unix_ms(&record).unwrap_or(self.now_unix_ms());
                 record.never_passed = false;
-                note_pass(&mut record, self.now_unix_ms());
             }
             record.note.clone_from(&beat.note);
             record.health_since_unix_ms = self.now_unix_ms();

@@ -89,13 +89,6 @@ pub fn is_starting(record: &InstanceRecord) -> bool {
     record.health() == Health::Starting || record.began_starting && record.never_passed
 }
 
-/// Records the time of a passing check, unless the id has passed one before.
-pub fn note_pass(record: &mut InstanceRecord, unix_ms: i64) {
-    if record.passed_unix_ms == 0 {
-        record.passed_unix_ms = unix_ms;
-    }
-}
-
 /// Returns the time at which the id first passed a check, if it has.
 pub fn first_pass_unix_ms(record: &InstanceRecord) -> Option<i64> {
     // Earlier versions store only the time of joining.

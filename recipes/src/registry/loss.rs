@@ -61,19 +61,15 @@ impl Evidence {
 
     /// Returns how many instances must be alive for a loss that is noticed now to be accepted.
     pub fn needed(&self, policy: &Policy) -> u32 {
-        if policy.prefers_live { u32::from(self.receivers > 0) } else { needed_of(self.receivers, policy) }
+        let remaining_percent = u64::from(100_u32.saturating_sub(policy.max_loss_percent));
+        let remaining = (self.receivers as u64 * remaining_percent).div_ceil(100);
+        u32::try_from(if policy.prefers_live { remaining.min(1) } else { remaining }).unwrap_or(u32::MAX)
     }
 
     /// Returns whether enough instances are alive to do without the silent ones.
     pub fn suffices(&self, needed: u32, policy: &Policy) -> bool {
         self.alive >= needed || policy.prefers_live && self.has_live
     }
-}
-
-/// Returns how many of `instances` remain after the largest loss that the policy accepts.
-pub fn needed_of(instances: usize, policy: &Policy) -> u32 {
-    let remaining_percent = u64::from(100_u32.saturating_sub(policy.max_loss_percent));
-    u32::try_from((instances as u64 * remaining_percent).div_ceil(100)).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use super::departures::last_heard_unix_ms;
 use super::instance::{StoredInstance, add_failures, is_routable};
 use super::keys::{InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
-use super::loss::{ServiceCounts, is_mass_loss, needed_of};
+use super::loss::{ServiceCounts, is_mass_loss};
 use super::policy::Policy;
 use super::projection::PROJECTIONS_MAX;
 use super::survey::Survey;
@@ -165,9 +165,9 @@ impl<P: Primitives> Registry<P> {
 
         // Version 0.2.0 does not store how many instances are needed.
         let stored = Protection::decode(protection.value.clone()).unwrap_or_default();
-        let needed =
-            if stored.needed > 0 { stored.needed } else { needed_of(stored.instances as usize, &policy) };
-        let applies = survey.protection_timer && !survey.evidence().suffices(needed, &policy);
+        let evidence = survey.evidence();
+        let needed = if stored.needed > 0 { stored.needed } else { evidence.needed(&policy) };
+        let applies = survey.protection_timer && !evidence.suffices(needed, &policy);
 
         // While it applies, recent losses are undone and silent instances stay.
         let unkept = survey.unkept();
@@ -241,19 +241,14 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<(), Failure> {
         // Each group has its own leases, which bounds the number of keys that expire at once.
         for group in ids.chunks(INSTANCES_PER_LEASE) {
-            let leases = match action {
-                Rewrite::Lost => {
-                    let (retention, _) = self.grant_lease(policy.deregister_after_s).await?;
-                    let (window, _) = self.grant_lease(policy.window_s).await?;
-                    Leases { retention, window }
-                }
-                Rewrite::LostAfterProtection => {
-                    let (retention, _) = self.grant_lease(policy.deregister_after_s).await?;
-                    Leases { retention, window: NO_LEASE }
-                }
-                // A kept record does not expire.
-                Rewrite::Keep => Leases::default(),
-            };
+            // A kept record does not expire.
+            let mut leases = Leases::default();
+            if action != Rewrite::Keep {
+                (leases.retention, _) = self.grant_lease(policy.deregister_after_s).await?;
+            }
+            if action == Rewrite::Lost {
+                (leases.window, _) = self.grant_lease(policy.window_s).await?;
+            }
 
             for batch in group.chunks(INSTANCES_PER_TXN) {
                 self.rewrite_batch(service, batch, action, leases).await?;

@@ -229,6 +229,7 @@ impl<P: Primitives> Registry<P> {
         let own_drain = continued.map_or(drain, |stored| stored.record.drain.clone());
         let kept_drains = state.host_drains.iter().filter_map(|(_, kv)| kv.as_ref());
         let previous = state.stored.as_ref().map(|stored| &stored.record);
+        let passed_earlier = previous.and_then(instance::first_pass_unix_ms);
         let mut record = InstanceRecord {
             registration: Some(registration.clone()),
             health: health.into(),
@@ -249,12 +250,9 @@ impl<P: Primitives> Registry<P> {
             failures_unix_ms: previous.map(|previous| previous.failures_unix_ms.clone()).unwrap_or_default(),
             failed: false,
             replaces: previous.map(|previous| previous.replaces.clone()).unwrap_or_default(),
-            passed_unix_ms: previous.and_then(instance::first_pass_unix_ms).unwrap_or(0),
+            passed_unix_ms: passed_earlier.unwrap_or(if never_passed { 0 } else { now_unix_ms }),
             silent: false,
         };
-        if !never_passed {
-            instance::note_pass(&mut record, now_unix_ms);
-        }
 
         // A process that is taken over has not deregistered, so it has probably crashed.
         let is_takeover = continued.is_none() && !registration.remote;

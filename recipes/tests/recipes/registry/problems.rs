@@ -242,6 +242,19 @@ fn restart_does_not_hide_the_crash_of_a_sibling() {
 }
 
 #[test]
+fn instance_does_not_replace_the_same_id_twice() {
+    let mut fixture = Fixture::with_reconciler();
+    fixture.populate(1);
+    fixture.advance(20);
+    start(&mut fixture, "1", "a");
+    fixture.advance_with_heartbeats(1..2, 60);
+
+    fixture.register(instance("0", 2));
+    fixture.advance_with_heartbeats(1..2, 20);
+    assert_eq!(codes(&fixture), [Code::ServiceDegraded]);
+}
+
+#[test]
 fn orderly_stop_leaves_no_key_after_two_hours() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(1);
