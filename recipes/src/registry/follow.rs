@@ -9,9 +9,9 @@ use super::Registry;
 use super::keys::Range;
 use super::mirror::{Delta, Mirror};
 use super::selector::selects;
-use super::transition::Freshness;
 use super::validate;
 use crate::primitives::{Changes, Failure, Primitives};
+use crate::reads::Freshness;
 use crate::refusal::Error;
 
 /// Number of instances per part of a snapshot, each some hundred bytes.

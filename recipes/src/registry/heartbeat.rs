@@ -11,11 +11,12 @@ use tenure_proto::tenure::v1::{Health, Heartbeat, HeartbeatResult, InstanceRecor
 use super::instance::{StoredInstance, add_failures, admitted_health, first_pass_unix_ms, is_routable};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
-use super::transition::{Freshness, Read, Transition, read, read_keys};
+use super::transition::{Read, Transition, read, read_keys};
 use super::validate;
 use super::{Attempts, Registry};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
+use crate::reads::Freshness;
 use crate::refusal::Error;
 
 /// Number of records per read transaction.

@@ -14,10 +14,10 @@ use super::keys::Range;
 use super::mirror::Mirror;
 use super::policy;
 use super::selector::selects;
-use super::transition::Freshness;
 use super::validate;
 use super::{Attempts, Registry, response_header};
 use crate::primitives::{Failure, Primitives};
+use crate::reads::Freshness;
 use crate::refusal::Error;
 
 /// Maximum number of keys per range request.

@@ -10,8 +10,9 @@ use super::keys::{InstanceKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
 use super::policy;
 use super::projection::{self, PROJECTIONS_MAX};
-use super::transition::{Freshness, Read, Transition, read, read_keys};
+use super::transition::{Read, Transition, read, read_keys};
 use crate::primitives::{Failure, Primitives};
+use crate::reads::Freshness;
 use crate::refusal::{Error, Reason, Refusal};
 
 /// Number of instances per transaction: each is written, loses old keys and gets new ones.

@@ -14,10 +14,11 @@ use super::loss::{ServiceCounts, is_mass_loss};
 use super::policy::Policy;
 use super::projection::PROJECTIONS_MAX;
 use super::survey::Survey;
-use super::transition::{Freshness, Read, Transition, read, read_keys};
+use super::transition::{Read, Transition, read, read_keys};
 use super::{ATTEMPTS_MAX, Registry};
 use crate::planted::{self, Bug};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
+use crate::reads::Freshness;
 
 /// Number of instances per transaction: each needs two compares, four writes and one write per
 /// projection, and etcd allows 128 operations.

@@ -12,12 +12,13 @@ use tenure_proto::tenure::v1::{
 use super::instance::{self, StoredInstance};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
-use super::transition::{Freshness, Read, Transition, read};
+use super::transition::{Read, Transition, read};
 use super::validate;
 use super::{Attempts, Registry, response_header};
 use super::{host_drains, overrides, remote};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, NO_LEASE, Primitives, has_space};
+use crate::reads::Freshness;
 use crate::refusal::{Error, Reason, Refusal};
 
 /// State of one instance at one revision.

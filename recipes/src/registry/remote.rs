@@ -12,8 +12,8 @@ use super::Registry;
 use super::keys::Keys;
 use super::lookup::{LATEST, Scan};
 use super::policy;
-use super::transition::Freshness;
 use crate::primitives::{Changes, Failure, Primitives};
+use crate::reads::Freshness;
 use crate::refusal::{Reason, Refusal};
 
 const DEFAULT_INTERVAL_S: u32 = 10;

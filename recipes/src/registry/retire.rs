@@ -12,10 +12,11 @@ use super::hosts::{HostIndex, host_names, normalize_host};
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ParsedKey, Range};
 use super::lookup::{LATEST, Scan};
-use super::transition::{Freshness, Transition, read_keys};
+use super::transition::{Transition, read_keys};
 use super::{Attempts, Registry, validate};
 use crate::check;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
+use crate::reads::Freshness;
 use crate::refusal::Error;
 
 impl<P: Primitives> Registry<P> {

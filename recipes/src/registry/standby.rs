@@ -12,9 +12,10 @@ use super::instance::{StoredInstance, weight};
 use super::keys::ServiceKey;
 use super::lookup::{LATEST, Scan};
 use super::projection::{self, PROJECTIONS_MAX, projected_keys};
-use super::transition::{Freshness, Transition, read, read_keys};
+use super::transition::{Transition, read, read_keys};
 use super::{Registry, policy, traffic};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
+use crate::reads::Freshness;
 
 /// Number of instances per transaction. etcd allows 128 operations.
 const INSTANCES_PER_TXN: usize = 120 / PROJECTIONS_MAX;

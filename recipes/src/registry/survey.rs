@@ -12,9 +12,8 @@ use super::keys::{InstanceKey, ParsedKey, ServiceKey};
 use super::lookup::{LATEST, Scan};
 use super::loss::{Evidence, ServiceCounts, is_mass_loss};
 use super::policy::Policy;
-use super::transition::Freshness;
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{self, Reads};
+use crate::reads::{Freshness, Reads};
 
 /// The keys of an instance that a partial survey reads.
 const SURVEYED_KEYS: [InstanceKey; 4] =
@@ -129,7 +128,7 @@ impl<P: Primitives> Registry<P> {
         for batch in ids.chunks(INSTANCES_PER_READ) {
             let keys_of = |id| SURVEYED_KEYS.map(|kind| self.keys.instance_key(kind, service, id));
             let reads = batch.iter().map(String::as_str).flat_map(keys_of).fold(Reads::default(), Reads::key);
-            for kv in reads.run(&self.primitives, reads::Freshness::Linearizable).await?.into_kvs() {
+            for kv in reads.run(&self.primitives, Freshness::Linearizable).await?.into_kvs() {
                 if let Some(key) = self.keys.parse(&kv.key) {
                     survey.insert(key, kv);
                 }
@@ -148,7 +147,7 @@ impl<P: Primitives> Registry<P> {
             .key(self.keys.service_key(ServiceKey::Projecting, service))
             .count(self.keys.instances(service))
             .count(self.keys.alive(service));
-        let mut found = reads.run(&self.primitives, reads::Freshness::Linearizable).await?;
+        let mut found = reads.run(&self.primitives, Freshness::Linearizable).await?;
         let policy = Policy::from_stored(found.take_one().as_ref());
         let [_, 0, 0, instances, alive] = found.counts[..] else { return Ok(true) };
 

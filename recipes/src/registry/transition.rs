@@ -6,14 +6,12 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use tenure_proto::etcdserverpb::request_op::Request;
-use tenure_proto::etcdserverpb::response_op::Response;
-use tenure_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
-};
+use tenure_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use tenure_proto::mvccpb::KeyValue;
 
 use super::keys::Range;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
+use crate::reads::{Freshness, Reads};
 
 #[derive(Default)]
 pub struct Transition {
@@ -95,7 +93,7 @@ impl Transition {
         }
 
         let response = primitives.txn(self.txn).await?;
-        Ok(response.succeeded.then(|| revision(&response)))
+        Ok(response.succeeded.then(|| response.header.map_or(0, |header| header.revision)))
     }
 
     fn compare(
@@ -123,35 +121,15 @@ pub struct Read {
     pub kvs: Vec<Option<KeyValue>>,
 }
 
-/// Freshness of a read: linearizable, or from this member's current state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Freshness {
-    Linearizable,
-    Serializable,
-}
-
 /// Reads keys at one revision. The store allows at most 128 per transaction.
 pub async fn read(
     primitives: &impl Primitives,
     keys: &[Vec<u8>],
     freshness: Freshness,
 ) -> Result<Read, Failure> {
-    let ranges = keys.iter().map(|key| RequestOp {
-        request: Some(Request::RequestRange(RangeRequest {
-            key: Bytes::copy_from_slice(key),
-            serializable: freshness == Freshness::Serializable,
-            ..RangeRequest::default()
-        })),
-    });
-    let txn = TxnRequest { success: ranges.collect(), ..TxnRequest::default() };
-    let response = primitives.txn(txn).await?;
-
-    let revision = revision(&response);
-    let kvs = response.responses.into_iter().map(|op| match op.response {
-        Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
-        _ => None,
-    });
-    Ok(Read { revision, kvs: kvs.collect() })
+    let found = keys.iter().cloned().fold(Reads::default(), Reads::key).run(primitives, freshness).await?;
+    let kvs = found.ranges.into_iter().map(|kvs| kvs.into_iter().next());
+    Ok(Read { revision: found.revision, kvs: kvs.collect() })
 }
 
 /// Reads a fixed set of keys from the latest state.
@@ -167,8 +145,4 @@ pub async fn read_keys<const N: usize>(
         Failure::Invalid("the transaction returned fewer results than it had reads".to_owned())
     })?;
     Ok((revision, kvs))
-}
-
-fn revision(response: &TxnResponse) -> i64 {
-    response.header.map_or(0, |header| header.revision)
 }
