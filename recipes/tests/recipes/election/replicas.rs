@@ -5,18 +5,16 @@
 //! primary keeps offering its log to every replica that has not reported its end. The search visits
 //! all orders of whole calls within its bounds; the simulator interleaves the steps of calls.
 
-use std::collections::{BTreeSet, HashSet};
+mod graph;
+
+use std::collections::{HashSet, VecDeque};
 
 use tenure_proto::tenure::v1::election_policy::Preemption;
-use tenure_proto::tenure::v1::*;
-use tenure_recipes::Root;
-use tenure_recipes::election::{Elections, reconcile};
 use tenure_recipes::planted::{self, Bug};
 
-use super::fixture::{NAME, campaign, report, transfer};
-use crate::support::explore::{Gated, Rules, SystemState};
+use graph::{Call, Election, Graph, Succession};
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 struct Bounds {
     replicas: usize,
     terms: usize,
@@ -25,246 +23,178 @@ struct Bounds {
     preemption: Preemption,
 }
 
+impl Bounds {
+    fn majority(self) -> usize {
+        self.replicas / 2 + 1
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Report(usize),
-    /// A report for the previous vacancy arrives, with the rank of an empty log.
-    LateReport(usize),
-    Copy {
-        term: usize,
-        to: usize,
-    },
+    Copy { epoch: i64, to: usize },
     Resign,
-    /// The replica stands again in a new session. A waiting candidate's former one stays.
-    Restart(usize),
-    Transfer(usize),
-    Deadline,
+    Disturb(Call),
 }
 
-#[derive(Clone, Debug, Default)]
+/// A set of epochs, with one bit for each.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Log(u8);
+
+impl Log {
+    fn rank(self) -> i64 {
+        self.0.checked_ilog2().unwrap_or(0).into()
+    }
+
+    fn includes(self, other: Log) -> bool {
+        self.0 & other.0 == other.0
+    }
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
 struct Replica {
-    session: i64,
-    log: BTreeSet<i64>,
+    log: Log,
     /// It follows no term up to this one.
     ended_epoch: i64,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 struct Primary {
-    log: BTreeSet<i64>,
-    /// Number of replicas that have stored its entry.
-    copies: usize,
+    log: Log,
+    /// Number of further replicas that must store its entry to commit it.
+    copies_needed: usize,
 }
 
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 struct Model {
-    bounds: Bounds,
-    system: SystemState,
-    election: ElectionLeaderResponse,
+    /// The number of the election's state, or `None` once the last term has started.
+    election: Option<usize>,
     replicas: Vec<Replica>,
     /// By epoch, from 1.
     primaries: Vec<Primary>,
-    path: Vec<Step>,
 }
 
 impl Model {
-    fn new(bounds: Bounds) -> Model {
-        let mut model = Model {
-            bounds,
-            system: SystemState::new(Rules::default()),
-            election: ElectionLeaderResponse::default(),
-            replicas: vec![Replica::default(); bounds.replicas],
-            primaries: Vec::new(),
-            path: Vec::new(),
-        };
-
-        let policy = ElectionPolicy {
-            quorum: Some(model.majority() as i64),
-            preemption: bounds.preemption.into(),
-            ..Default::default()
-        };
-        let request = ElectionPolicyRequest { name: NAME.into(), set: Some(policy) };
-        model.call(async move |elections| elections.policy(&request).await.unwrap());
-        (0..bounds.replicas).for_each(|index| model.stand(index));
-        model.observe();
-        model
-    }
-
-    fn majority(&self) -> usize {
-        self.bounds.replicas / 2 + 1
-    }
-
-    fn call<T: 'static>(&mut self, call: impl AsyncFnOnce(Elections<Gated>) -> T + Clone + 'static) -> T {
-        self.system.prepare(|store| {
-            let call = call.clone();
-            async move { call(Elections::new(store, Root::server())).await }
-        })
-    }
-
-    fn stand(&mut self, index: usize) {
-        let session = self.system.expirable.len() as i64 + 1;
-        self.system.open(session);
-        self.replicas[index].session = session;
-        let request = CampaignRequest { priority: index as i32, ..campaign(&index.to_string(), session) };
-        self.call(async move |elections| elections.stand(&request).await.unwrap());
-    }
-
-    fn report(&mut self, index: usize, ended_epoch: i64, rank: i64) {
-        let request = report(&index.to_string(), self.replicas[index].session, ended_epoch, rank);
-        let request = UpdateCandidateRequest { seq: self.path.len() as i64, ..request };
-        self.call(async move |elections| elections.update_candidate(&request).await.unwrap());
-    }
-
-    fn expire(&mut self, lease: i64) {
-        self.system.store.expire(lease);
-        self.system.prepare(|store| async move { reconcile(&store, &Root::server(), NAME).await.unwrap() });
-    }
-
-    /// Reads the election, and promotes the leader of a new term.
-    fn observe(&mut self) {
-        let request = ElectionLeaderRequest { name: NAME.into(), detail: true };
-        self.election = self.call(async move |elections| elections.leader(&request).await.unwrap());
-
-        let Some(term) = self.election.term.as_ref().filter(|term| term.epoch > self.primaries.len() as i64)
-        else {
-            return;
-        };
-        let replica = &mut self.replicas[term.leader.as_ref().unwrap().id.parse::<usize>().unwrap()];
-        replica.log.insert(term.epoch);
-        self.primaries.push(Primary { log: replica.log.clone(), copies: 1 });
-    }
-
-    fn steps(&self) -> Vec<Step> {
+    fn steps(&self, bounds: Bounds, graph: &Graph) -> Vec<Step> {
         let mut steps = Vec::new();
+        // No term follows the last one, so its commit cannot be lost.
+        let last_copied = self.primaries.len().min(bounds.terms - 1) as i64;
         for (to, replica) in self.replicas.iter().enumerate() {
-            let first = replica.ended_epoch.max(replica.log.last().copied().unwrap_or(0)) as usize;
-            steps.extend(
-                (first..self.primaries.len().min(self.bounds.terms - 1)).map(|term| Step::Copy { term, to }),
-            );
-        }
-        if self.primaries.len() >= self.bounds.terms {
-            return steps;
+            let first = replica.ended_epoch.max(replica.log.rank()) + 1;
+            steps.extend((first..=last_copied).map(|epoch| Step::Copy { epoch, to }));
         }
 
-        let all = || 0..self.bounds.replicas;
-        let is_missing = |index: &usize| {
-            self.election
-                .candidates
-                .iter()
-                .any(|one| one.report_missing && one.session_id == self.replicas[*index].session)
-        };
-        steps.extend(all().filter(is_missing).map(Step::Report));
-        steps.extend((!self.election.vacant).then_some(Step::Resign));
+        let Some(election) = self.election.map(|number| &graph.states[number]) else { return steps };
+        steps.extend(
+            (0..bounds.replicas).filter(|replica| election.awaits_report(*replica)).map(Step::Report),
+        );
+        steps.extend(election.leader().map(|_| Step::Resign));
 
         // Before the first term, there is no commit to lose.
-        if self.bounds.disturbances > 0 && !self.primaries.is_empty() {
-            steps.extend(all().map(Step::Restart));
-            steps.extend(all().filter(is_missing).map(Step::LateReport));
-            steps.extend(all().filter(|_| !self.election.vacant).map(Step::Transfer));
-            steps.extend(self.election.handover.as_ref().map(|_| Step::Deadline));
+        if !self.primaries.is_empty() {
+            steps.extend(disturbances(bounds, election).into_iter().map(Step::Disturb));
         }
         steps
     }
 
-    fn take(&mut self, step: Step) {
-        self.path.push(step);
-        self.bounds.disturbances -=
-            usize::from(!matches!(step, Step::Report(_) | Step::Copy { .. } | Step::Resign));
-        let ElectionTerm { epoch, token, leader, .. } = self.election.term.clone().unwrap_or_default();
+    fn after(&self, step: Step, bounds: Bounds, graph: &mut Graph) -> Model {
+        let mut next = self.clone();
+        let call = match step {
+            Step::Copy { epoch, to } => {
+                let primary = &mut next.primaries[epoch as usize - 1];
+                primary.copies_needed = primary.copies_needed.saturating_sub(1);
+                next.replicas[to].log = primary.log;
+                return next;
+            }
+            Step::Report(replica) => {
+                let ended_epoch = self.primaries.len() as i64;
+                next.replicas[replica].ended_epoch = ended_epoch;
+                Call::Report { replica, ended_epoch, rank: self.replicas[replica].log.rank() }
+            }
+            Step::Resign => Call::Resign,
+            Step::Disturb(call) => call,
+        };
 
-        match step {
-            Step::Copy { term, to } => {
-                self.replicas[to].log.clone_from(&self.primaries[term].log);
-                self.primaries[term].copies += 1;
-                return;
-            }
-            Step::Report(index) => {
-                self.replicas[index].ended_epoch = epoch;
-                self.report(index, epoch, self.replicas[index].log.last().copied().unwrap_or(0));
-            }
-            Step::LateReport(index) => self.report(index, epoch - 1, 0),
-            Step::Resign => {
-                let request = ElectionResignRequest {
-                    name: NAME.into(),
-                    token,
-                    stand_again: true,
-                    ..Default::default()
-                };
-                self.call(async move |elections| elections.resign(&request).await.unwrap());
-            }
-            Step::Restart(index) => {
-                self.stand(index);
-                if let Some(leader) =
-                    leader.filter(|leader| !self.election.vacant && leader.id == index.to_string())
-                {
-                    self.expire(leader.session_id);
-                }
-            }
-            Step::Transfer(index) => {
-                let request = TransferRequest {
-                    force: true,
-                    ..transfer(&self.bounds.disturbances.to_string(), &index.to_string())
-                };
-                self.call(async move |elections| elections.transfer(&request).await.map(drop).unwrap());
-            }
-            Step::Deadline => {
-                let timer =
-                    self.system.store.keys().into_iter().find(|kv| kv.key.ends_with(b"/timer/deadline"));
-                self.expire(timer.expect("a switchover has a deadline").lease);
-            }
+        let number = graph.after(self.election.unwrap(), call);
+        let election = &graph.states[number];
+        if election.epoch() > self.primaries.len() as i64 {
+            let log = &mut next.replicas[election.leader().unwrap()].log;
+            log.0 |= 1 << election.epoch();
+            next.primaries.push(Primary { log: *log, copies_needed: bounds.majority() - 1 });
         }
-        self.observe();
+        next.election = (next.primaries.len() < bounds.terms).then_some(number);
+        next
     }
 
     fn loses_a_commit(&self) -> bool {
         let mut committed =
-            self.primaries.iter().enumerate().filter(|(_, primary)| primary.copies >= self.majority());
+            self.primaries.iter().enumerate().filter(|(_, primary)| primary.copies_needed == 0);
         committed.any(|(term, primary)| {
-            self.primaries[term..].iter().any(|later| !later.log.is_superset(&primary.log))
+            self.primaries[term..].iter().any(|later| !later.log.includes(primary.log))
         })
-    }
-
-    /// Describes the state without its revisions.
-    fn fingerprint(&self) -> String {
-        let ElectionLeaderResponse { term, candidates, handover, .. } = &self.election;
-        let describe =
-            |one: &Candidate| (one.session_id, one.rank, one.report.map(|report| report.ended_epoch));
-        let term = term.as_ref().map(|term| (term.end, term.leader.as_ref().map(describe)));
-        let candidates: Vec<_> = candidates.iter().map(describe).collect();
-        let handover = handover.as_ref().map(|handover| (handover.to_session_id, handover.preemption));
-        format!(
-            "{:?}",
-            (term, candidates, handover, &self.replicas, &self.primaries, self.bounds.disturbances)
-        )
     }
 }
 
+fn disturbances(bounds: Bounds, election: &Election) -> Vec<Call> {
+    let all = || 0..bounds.replicas;
+    // A report for the previous vacancy arrives, with the rank of an empty log.
+    let late_report = |replica| Call::Report { replica, ended_epoch: election.epoch() - 1, rank: 0 };
+
+    let mut calls: Vec<_> = all().map(Call::Restart).collect();
+    calls.extend(all().filter(|replica| election.awaits_report(*replica)).map(late_report));
+    calls.extend(all().filter(|_| election.leader().is_some()).map(Call::Transfer));
+    calls.extend(election.view.handover.as_ref().map(|_| Call::Deadline));
+    calls
+}
+
 /// Returns a path on which a commit is lost, if there is one.
+///
+/// Paths with fewer disturbances come first. A state is thus first visited with the most
+/// disturbances left, and needs no second visit.
 fn search(bounds: Bounds) -> Option<Vec<Step>> {
-    let mut open = vec![Model::new(bounds)];
+    let mut graph = Graph::new(bounds.replicas, bounds.majority(), bounds.preemption);
+    let initial = Model {
+        election: Some(0),
+        replicas: vec![Replica::default(); bounds.replicas],
+        primaries: Vec::new(),
+    };
+    let mut open = VecDeque::from([(initial, Vec::new(), bounds.disturbances)]);
     let mut seen = HashSet::new();
-    let mut failovers = 0;
+    let mut has_failover = false;
 
-    while let Some(model) = open.pop() {
-        if model.loses_a_commit() {
-            return Some(model.path);
+    while let Some((model, path, disturbances_left)) = open.pop_front() {
+        if !seen.insert(model.clone()) {
+            continue;
         }
-        failovers += usize::from(
-            model.primaries.len() == bounds.terms && model.primaries[0].copies >= model.majority(),
-        );
+        if model.loses_a_commit() {
+            return Some(path);
+        }
+        has_failover |= model.election.is_none() && model.primaries[0].copies_needed == 0;
 
-        for step in model.steps() {
-            let mut next = model.clone();
-            next.take(step);
-            if seen.insert(next.fingerprint()) {
-                open.push(next);
-            }
+        for step in model.steps(bounds, &graph) {
+            let is_disturbance = matches!(step, Step::Disturb(_));
+            let Some(left) = disturbances_left.checked_sub(is_disturbance.into()) else { continue };
+            let entry = (model.after(step, bounds, &mut graph), [&path[..], &[step]].concat(), left);
+            if is_disturbance { open.push_back(entry) } else { open.push_front(entry) }
         }
     }
 
-    assert!(failovers > 0, "no path has a failover after a commit");
-    eprintln!("{} replicas, {} terms: {} states", bounds.replicas, bounds.terms, seen.len());
+    assert!(has_failover, "no path has a failover after a commit");
+    assert_covers_successions(bounds, &graph);
+    eprintln!("{bounds:?}: {} states, {} of the election", seen.len(), graph.states.len());
     None
+}
+
+fn assert_covers_successions(bounds: Bounds, graph: &Graph) {
+    let mut expected =
+        vec![Succession::Resignation, Succession::Expiry, Succession::DuplicateId, Succession::Transfer];
+    if bounds.preemption == Preemption::Graceful {
+        expected.extend([Succession::Preemption, Succession::Deposition]);
+    }
+
+    for succession in expected {
+        assert!(graph.successions.contains(&succession), "no term starts with {succession:?} in {bounds:?}");
+    }
 }
 
 const SMALL: Bounds = Bounds { replicas: 3, terms: 2, disturbances: 1, preemption: Preemption::Never };
@@ -276,6 +206,13 @@ fn assert_safe(bounds: Bounds) {
     }
 }
 
+fn assert_finds_planted_bugs(bounds: Bounds) {
+    for bug in [Bug::OldReport, Bug::PriorityFirst, Bug::DoubleReport] {
+        planted::select(bug);
+        assert!(search(bounds).is_some(), "{bug:?} was not found");
+    }
+}
+
 #[test]
 fn failover_of_three_replicas_keeps_every_commit() {
     assert_safe(SMALL);
@@ -283,19 +220,29 @@ fn failover_of_three_replicas_keeps_every_commit() {
 
 #[test]
 fn planted_bugs_lose_a_commit() {
-    for bug in [Bug::OldReport, Bug::PriorityFirst, Bug::DoubleReport] {
-        planted::select(bug);
-        assert!(search(SMALL).is_some(), "{bug:?} was not found");
-    }
+    assert_finds_planted_bugs(SMALL);
 }
 
 mod exhaustive {
     use super::*;
 
+    const FIVE: Bounds = Bounds { replicas: 5, ..SMALL };
+
     #[test]
     #[ignore = "takes too long for the default run"]
-    fn more_terms_and_five_replicas_keep_every_commit() {
+    fn two_failovers_of_three_replicas_keep_every_commit() {
         assert_safe(Bounds { terms: 3, disturbances: 2, ..SMALL });
-        assert_safe(Bounds { replicas: 5, ..SMALL });
+    }
+
+    #[test]
+    #[ignore = "takes too long for the default run"]
+    fn failover_of_five_replicas_keeps_every_commit() {
+        assert_safe(FIVE);
+    }
+
+    #[test]
+    #[ignore = "takes too long for the default run"]
+    fn planted_bugs_lose_a_commit_of_five_replicas() {
+        assert_finds_planted_bugs(FIVE);
     }
 }

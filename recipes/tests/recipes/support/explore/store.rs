@@ -74,8 +74,12 @@ impl ModelStore {
     /// Returns the result of a client that runs alone on a copy of this store. Its changes are
     /// discarded.
     pub fn query<T: 'static, F: Future<Output = T> + 'static>(&self, action: impl Fn(Gated) -> F) -> T {
-        let mut copy = self.clone();
-        run_to_end(&action, |request| copy.execute(request).expect("a query must not wait"))
+        self.clone().run(action)
+    }
+
+    /// Runs a client alone to its end, and returns its result.
+    pub fn run<T: 'static, F: Future<Output = T> + 'static>(&mut self, action: impl Fn(Gated) -> F) -> T {
+        run_to_end(&action, |request| self.execute(request).expect("a lone client must not wait"))
     }
 
     /// Ends a lease and deletes its keys. Returns whether the lease existed.
