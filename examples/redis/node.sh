@@ -3,7 +3,7 @@
 # when Redis does. docs/elect-a-primary.md explains why a write that `WAIT 1` has confirmed survives.
 set -euo pipefail
 [ $# = 3 ] || { echo "usage: node.sh NAME HOST:PORT DIRECTORY" >&2; exit 2; }
-name=$1 address=$2
+name=$1 address=$2 status=0
 tenure --version > /dev/null
 PATH="$(realpath "$(dirname "$0")"):$PATH"
 export ELECTION=cache/main
@@ -46,4 +46,9 @@ END
 start redis-server ./redis.conf
 start tenure render leader.tpl=leader --debounce 10ms -- role.sh follow "$address" > /dev/null
 start role.sh campaign "$name" "$address"
-wait -n
+wait -n || status=$?
+
+# Only Redis's own log says why it has stopped, or could not start.
+echo "a process of node $name has exited with status $status; $PWD/redis.log ends with:" >&2
+tail -n 3 redis.log >&2
+((status == 0))

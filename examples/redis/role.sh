@@ -101,7 +101,7 @@ check() {
 
 # Stands for term after term. The pause lets the other nodes form a quorum without this one.
 campaign() {
-  trap 'kill $! 2> /dev/null; wait; exit' TERM
+  trap 'kill %% 2> /dev/null; wait; exit' TERM
   set +e
   while true; do
     if policy=$(tenure policy election "$ELECTION" --output json) &&

@@ -86,6 +86,7 @@ def crash_database(deployment: Deployment, writers: Writers, primary: Redis) -> 
     primary.database()[0].kill()
 
     assert primary.agent.wait(PATIENCE_SECONDS) != 0, "the node has reported a success"
+    assert "redis.log ends with" in primary.log.read_text(), "the node has not explained its exit"
     primary.start()
     return wait_for_successor(writers, primary, killed).acknowledged - killed
 
