@@ -94,7 +94,12 @@ class Node(ABC):
         return paused
 
     def destroy(self) -> None:
+        """Kill the node and delete its directory."""
+        processes = self.pause()
         self.kill()
+
+        # The directory's lock, which makes the next start wait for the port, is deleted too.
+        wait_for(f"the end of {self.name}", lambda: not any(one.is_running() for one in processes))
         shutil.rmtree(self.directory)
 
     def kill(self) -> None:
