@@ -115,6 +115,14 @@ bench-locks *flags:
             --etcd "${TENURE_PEERS:-$HOME/.cache/tenure-peers}/etcd-3.7.4/etcd" {{ flags }} || exit; \
     done
 
+# Compares leases and failovers with etcd's on slow disks; see bench/README.md.
+bench-slow-disk *flags:
+    cargo build --release --bin tenured
+    .ci/fetch/etcd-newest.sh
+    go build -C bench/go -o "$PWD/target/bench-slow-disk" ./slowdisk
+    target/bench-slow-disk {{ flags }} --servers \
+        "${CARGO_TARGET_DIR:-target}/release/tenured,${TENURE_PEERS:-$HOME/.cache/tenure-peers}/etcd-3.7.4/etcd"
+
 # Loads three members and kills their leader; bench/go/capacity/README.md describes the scenarios.
 bench-capacity scenarios="locks patroni registry" *flags:
     cargo build --release --bin tenured
