@@ -81,21 +81,14 @@ pub async fn register(context: Context, service: &'static str) {
 /// Starts an instance under a new id, and lets it pass its first check later. In some restarts, a
 /// predecessor comes first, and is terminated while this one starts.
 async fn start_in_pool(context: &Context, is_restarting: bool) -> Option<Registered> {
-    let register = async |health| {
-        let id = format!("{}-{}", instance_id(context.index), context.record().pool_ids.len());
-        context.record().pool_ids.push((context.index, id.clone()));
-        let instance = context.client.registry().instance(POOL, &id).ttl(context.ttl()).health(health);
-        Some((instance.register().await.ok()?, id))
-    };
-
     let mut predecessor = None;
     if is_restarting && context.one_in(2) {
         // Dropping the registration ends its heartbeats.
-        predecessor = register(Health::Passing).await.map(|(_, id)| id);
+        predecessor = register_new_id(context, Health::Passing).await.map(|(_, id)| id);
         sleep(DISTINCT).await;
     }
 
-    let (registered, _) = register(Health::Starting).await?;
+    let (registered, _) = register_new_id(context, Health::Starting).await?;
     if let Some(id) = predecessor {
         while is_routable(context, &id).await {
             context.pause(500).await;
@@ -108,6 +101,14 @@ async fn start_in_pool(context: &Context, is_restarting: bool) -> Option<Registe
         context.pause(200).await;
     }
     Some(registered)
+}
+
+async fn register_new_id(context: &Context, health: Health) -> Option<(Registered, String)> {
+    let id = format!("{}-{}", instance_id(context.index), context.record().pool_ids.len());
+    context.record().pool_ids.push((context.index, id.clone()));
+
+    let instance = context.client.registry().instance(POOL, &id).ttl(context.ttl()).health(health);
+    Some((instance.register().await.ok()?, id))
 }
 
 /// Returns whether an instance is routable, or the lookup has failed.

@@ -201,7 +201,9 @@ def check_loss_of_half_the_instances() -> None:
 
     limit_s = TTL_S + DNS_TTL_S
     errors = last_errors(limit_s + 2 * DNS_TTL_S, OLD_HOST)
-    print("half lost, last error:", ", ".join(f"{name} after {errors.get(name, 0):.1f} s" for name in CLIENTS))
+    print(
+        "half lost, last error:", ", ".join(f"{name} after {errors.get(name, 0):.1f} s" for name in CLIENTS)
+    )
     assert all(errors.get(name, 0) <= limit_s for name in PROXIES), f"the limit is {limit_s} s"
     assert all(errors.get(name, 0) <= limit_s + 1 for name in RESOLVERS), "caches expire by whole seconds"
 
