@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tenure_proto::tenure::v1::Health;
 use tenure_recipes::registry::starting_interval_ms;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 /// Maximum length of a note about a check's result, in characters.
 const NOTE_MAX: usize = 200;
@@ -72,16 +72,18 @@ impl Check {
         // `interval` panics if the period is zero.
         let mut ticker = interval(self.times.every.max(Duration::from_millis(1)));
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let started = Instant::now();
+        let mut waited_ms = 0;
 
         loop {
-            let starting_for_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let early = sleep(Duration::from_millis(starting_interval_ms(starting_for_ms)));
+            let pause_ms = starting_interval_ms(waited_ms);
             let is_regular = tokio::select! {
                 biased;
                 _ = ticker.tick() => true,
-                () = early, if !tracker.has_passed => false,
+                () = sleep(Duration::from_millis(pause_ms)), if !tracker.has_passed => false,
             };
+            if !is_regular {
+                waited_ms += pause_ms;
+            }
 
             // A probe that panics or hangs counts as a failed check.
             let probe = AssertUnwindSafe(async { (self.probe)().await }).catch_unwind();
@@ -232,7 +234,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn starting_instance_is_checked_sooner_until_it_passes() {
-        let started = Instant::now();
+        let started = tokio::time::Instant::now();
         let calls = Arc::new(std::sync::Mutex::new(Vec::new()));
         let recorded = calls.clone();
         let times = CheckTimes { every: Duration::from_secs(60), ..CheckTimes::default() };
