@@ -81,6 +81,11 @@ pub async fn register(context: Context, service: &'static str) {
 /// Starts an instance under a new id, and lets it pass its first check later. In some restarts, a
 /// predecessor comes first, and is terminated while this one starts.
 async fn start_in_pool(context: &Context, is_restarting: bool) -> Option<Registered> {
+    // Under the default policy, the record of a former id would outlast the run.
+    while !context.record().has_policies {
+        context.pause(200).await;
+    }
+
     let mut predecessor = None;
     if is_restarting && context.one_in(2) {
         // Dropping the registration ends its heartbeats.
