@@ -90,6 +90,8 @@ impl Progress {
                         || keys.contains_key(&format!("{INTERNAL}registry/{service}/overrides/{id}"))
                 }
                 ["registry", service, _, id] => is_live_instance(service, id),
+                // Each term starts this timer again, so it lasts while leaders keep failing.
+                ["election", _, "timer", "tenure"] => record.live.len() > 1,
                 ["lock", name, "state"] => below(keys, &format!("{INTERNAL}lock/{name}/")).count() > 1,
                 _ => owner.is_some_and(|pid| record.is_live(*pid)),
             };
