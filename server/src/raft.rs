@@ -304,6 +304,12 @@ impl Consensus {
         Ok(())
     }
 
+    /// Keeps this member from campaigning, because it is about to stop. On slow disks, its candidacy
+    /// would overtake that of its successor.
+    pub fn stop_campaigning(&self) {
+        self.contacts.lock().is_leaving = true;
+    }
+
     /// Starts a leadership transfer to voter `to`, or does nothing if this member is not the
     /// leader. Watch [`Consensus::leadership`] for the result.
     pub async fn transfer(&self, to: u64) -> Result<(), Unavailable> {

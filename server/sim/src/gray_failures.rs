@@ -3,6 +3,7 @@
 
 mod false_alarms;
 mod slow_apply;
+mod slow_syncs;
 
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};

@@ -58,9 +58,11 @@ pub async fn read_between(
     let result = if large.contains(from) {
         ReadResult::Large(from)
     } else {
+        let reads = view.store_reads();
         let view = view.clone();
         let interval = interval.clone();
-        step(move || read_small(&view, &interval, from, upto)).await?
+        let read = reads.run_in_bulk(move || read_small(&view, &interval, from, upto));
+        read.await.map_err(|aborted| Fatal(aborted.to_string()))??
     };
 
     match result {

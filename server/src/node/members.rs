@@ -168,8 +168,10 @@ impl Members {
     }
 
     /// Transfers leadership to an up-to-date voter before shutdown, so that the cluster need not
-    /// wait for an election timeout. Does nothing if this member is not the leader.
+    /// wait for an election timeout. From then on, this member does not campaign.
     pub async fn hand_over_leadership(&self) {
+        self.consensus.stop_campaigning();
+
         let transfer = async {
             let Some(to) = self.transfer_target().await else { return Ok(()) };
             self.transfer_leadership(to).await?;

@@ -34,6 +34,8 @@ pub struct ContactTable {
     pub silent_ms: u64,
     /// The last term in which this member asked another one to lead.
     pub transferred_term: u64,
+    /// This member is about to stop, and must not be elected.
+    pub is_leaving: bool,
     /// The term whose heartbeats are suspended, so that the followers can elect another leader.
     pub muted_term: Option<u64>,
     /// The error of the last snapshot that this member could not store, until it has caught up.

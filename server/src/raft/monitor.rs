@@ -168,7 +168,7 @@ impl Monitor {
 
         // A member with a stalled disk would be a poor leader, so it campaigns only as a last resort.
         let may_campaign = self.stalled.is_none() || silent_ticks >= LAST_RESORT_TICKS;
-        self.parts.raft.runtime_config().elect(may_campaign);
+        self.parts.raft.runtime_config().elect(may_campaign && !table.is_leaving);
         // Only a pre-vote shows whether the running election is still waiting for a disk.
         self.parts.raft.runtime_config().pre_vote(self.parts.pre_vote || self.parts.own_vote.is_undecided());
 

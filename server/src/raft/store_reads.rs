@@ -1,7 +1,6 @@
-//! Runs short reads of the store on blocking threads, and tells whether one of them is stuck. Long
-//! reads take their turns in `runtime/bulk.rs` instead.
+//! Runs reads of the store on blocking threads, and tells whether one of them is stuck.
 //!
-//! Waking a thread costs more than a read from the page cache. So clients' reads are queued, and a
+//! Waking a thread costs more than a read from the page cache. So small reads are queued, and a
 //! thread takes all that have arrived together.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -10,6 +9,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::runtime::bulk;
 use crate::runtime::simulation::{self, TaskAborted};
 
 /// Maximum number of queued reads. Further ones wait outside, where they can be cancelled.
@@ -40,7 +40,7 @@ impl Default for StoreReads {
 }
 
 impl StoreReads {
-    /// Runs a client's read, in order of arrival.
+    /// Runs a client's small read, in order of arrival.
     pub async fn run<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
@@ -64,6 +64,15 @@ impl StoreReads {
     ) -> Result<T, TaskAborted> {
         let state = self.state.clone();
         simulation::blocking(move || track(&state, read)).await
+    }
+
+    /// Runs one step of a long read, in turn with other bulk jobs.
+    pub async fn run_in_bulk<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, TaskAborted> {
+        let state = self.state.clone();
+        bulk::run(move || track(&state, read)).await
     }
 
     /// Returns the number of the oldest read that is running.

@@ -96,7 +96,7 @@ impl Scans {
             } else if is_small {
                 view.store_reads().run(load).await
             } else {
-                bulk::run(load).await
+                view.store_reads().run_in_bulk(load).await
             };
 
             let (scans, ranges) = loaded.map_err(|_| Unavailable::Stopped)??;

@@ -21,6 +21,7 @@ use crate::peers::Peers;
 use crate::raft::apply::StateMachine;
 use crate::raft::log::Log;
 use crate::raft::log_holds::LogHolds;
+use crate::raft::own_vote::OwnVote;
 use crate::raft::sole_voter::SoleVoter;
 use crate::raft::suite::NoListener;
 use crate::raft::{Consensus, Options};
@@ -123,7 +124,8 @@ async fn install_waits_for_the_preceding_truncation() {
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
     let snapshot = leader_snapshot(&dir.path().join("leader"));
-    let mut log = Log::new(follower_log(&disk, Workers::Manual), SoleVoter::new(MEMBER));
+    let mut log =
+        Log::new(follower_log(&disk, Workers::Manual), SoleVoter::new(MEMBER), OwnVote::new(Duration::ZERO));
 
     {
         let view = view(&state);
@@ -152,7 +154,8 @@ async fn log_conflicting_with_installed_snapshot_is_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
     let snapshot = leader_snapshot(&dir.path().join("leader"));
-    let log = Log::new(follower_log(&disk, Workers::Caller), SoleVoter::new(MEMBER));
+    let log =
+        Log::new(follower_log(&disk, Workers::Caller), SoleVoter::new(MEMBER), OwnVote::new(Duration::ZERO));
     machine(&view(&state), &log).install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
 
     drop(log);

@@ -1,0 +1,44 @@
+//! Tests elections on disks whose syncs take longer than the election timeout.
+
+use super::{put, simulate};
+use crate::cluster::Cluster;
+use crate::member::{MemberHandles, member_id};
+
+const SYNC_MS: u64 = 1_500;
+
+/// Slows all disks, and returns the current term.
+fn slow_down(cluster: &Cluster, leader: usize) -> u64 {
+    cluster.members.iter().for_each(|member| member.set_sync_time(SYNC_MS));
+    cluster.consensus(leader).vote().term
+}
+
+#[test]
+fn killed_leader_is_replaced_in_one_term_and_four_syncs() {
+    simulate(|cluster, [leader, follower, _]| {
+        let term = slow_down(cluster, leader);
+        cluster.kill(leader);
+
+        // Two votes, the leader's first entry, and the write.
+        cluster.write(follower, 4 * SYNC_MS + 300);
+        assert_eq!(cluster.consensus(follower).vote().term, term + 1);
+    });
+}
+
+#[test]
+fn stopping_leader_does_not_campaign_after_a_slow_transfer() {
+    simulate(|cluster, [leader, follower, _]| {
+        let term = slow_down(cluster, leader);
+        cluster.send(leader, put());
+        cluster.advance(100);
+
+        let hand_over = |handles: MemberHandles| async move { handles.members.hand_over_leadership().await };
+        cluster.spawn(leader, hand_over).unwrap();
+        for _ in 0..5 * SYNC_MS {
+            cluster.advance(1);
+            let vote = cluster.consensus(leader).vote();
+            assert!(vote.term == term || vote.member != member_id(leader).0, "{vote:?}");
+        }
+        assert!(!cluster.members[leader].is_leader());
+        cluster.write(follower, 2 * SYNC_MS + 300);
+    });
+}
