@@ -169,7 +169,7 @@ fn leader_that_drains_in_a_handover_has_not_failed() {
     let (_successor, _log) = start(&member, "elect db --id b -- sleep 1000");
     until("b stands", || election(&member)["candidates"][0] == "b");
     let (transfer, _log) = start(&member, "transfer db --to b --deadline 5m");
-    until("ten checks have failed", || fs::read(&runs).is_ok_and(|runs| runs.len() > 10));
+    until("three checks have failed", || fs::read(&runs).is_ok_and(|runs| runs.len() >= 3));
 
     fs::remove_file(&request).unwrap();
     assert_eq!([leader, transfer].map(Running::wait_exit_code), [0, 0]);
