@@ -293,12 +293,7 @@ impl Node {
         let listeners = Arc::new(ApplyListeners {
             recorder,
             watches: Watches::new(view.clone(), settings.recent_change_bytes_max),
-            shared_lessor: Arc::new(SharedLessor::new(
-                view.clone(),
-                settings.lessor,
-                clock.clone(),
-                settings.meters.clone(),
-            )),
+            shared_lessor: new_lessor(&settings, view.clone(), clock.clone()),
             sweeper: sweeper.clone(),
             membership: members::MembershipTracker::new(member_id, view.clone(), peers.clone()),
             pending: pending.clone(),
@@ -514,6 +509,10 @@ fn raft_options(settings: &Settings) -> raft::Options {
         record_bytes_max: settings.record_bytes_max,
         meters: settings.meters.clone(),
     }
+}
+
+fn new_lessor(settings: &Settings, view: Arc<View>, clock: Arc<dyn Clock>) -> Arc<SharedLessor> {
+    Arc::new(SharedLessor::new(view, settings.lessor, clock, settings.meters.clone()))
 }
 
 fn new_quota(settings: &Settings, compactor: &Compactor, sweeper: &Sweeper) -> Quota {
