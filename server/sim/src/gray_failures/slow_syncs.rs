@@ -18,8 +18,12 @@ fn killed_leader_is_replaced_in_one_term_and_four_syncs() {
         let term = slow_down(cluster, leader);
         cluster.kill(leader);
 
-        // Two votes, the leader's first entry, and the write.
-        cluster.write(follower, 4 * SYNC_MS + 300);
+        // The candidate saves its vote, and then the other member does.
+        cluster.advance(2 * SYNC_MS + 100);
+        assert!(cluster.leader().is_ok());
+
+        // The write follows the leader's first entry.
+        cluster.write(follower, 2 * SYNC_MS + 300);
         assert_eq!(cluster.consensus(follower).vote().term, term + 1);
     });
 }
