@@ -20,7 +20,7 @@ use crate::reads::{Freshness, Reads};
 
 /// Time for which a departure is remembered in a service with failures, in seconds.
 const RETENTION_S: i64 = 7 * 86_400;
-/// The same in other services. An id that returns later, such as a cold standby, is a newcomer.
+/// Retention in a service without failures. An ID that returns later, such as a cold standby, is new.
 const STOP_RETENTION_S: i64 = 3_600;
 /// The departures of one such period share a lease.
 const PERIOD_S: i64 = 3_600;

@@ -29,7 +29,7 @@ const PROGRESS_TIMEOUT_MS: u64 = 30_000;
 const TTL_S: i64 = 3;
 const RENEWAL_PAUSE: Duration = Duration::from_millis(2_300);
 
-/// What each member's probe still lacks. A member is absent once its probe has succeeded.
+/// The unmet condition of each member's probe. A member is removed once its probe has succeeded.
 type Lacking = Arc<Mutex<BTreeMap<usize, String>>>;
 
 impl World {
