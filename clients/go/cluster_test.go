@@ -267,8 +267,14 @@ func TestClusterWithALowerRevisionIsSkipped(t *testing.T) {
 		changes, _ := collect(db.KV().Watch(ctx, "k", 0))
 
 		own.kill()
-		_, err := db.KV().Get(ctx, "k")
-		is(t, err, outcome)
+		// A call has an unknown outcome if it is sent before the client notices the closed connection.
+		var err error
+		eventually(t, "a call fails with "+outcome.Error(), func() bool {
+			if _, err = db.KV().Get(ctx, "k"); !errors.Is(err, outcome) {
+				is(t, err, tenure.ErrUnknown)
+			}
+			return errors.Is(err, outcome)
+		})
 		for _, text := range []string{ownID, otherID, "restart the application"} {
 			mentions(t, err, text)
 		}
