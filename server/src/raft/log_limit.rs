@@ -9,6 +9,7 @@ use tenure_disk::wal::Inspector;
 
 use super::log_holds::LogHolds;
 use super::{Raft, View};
+use crate::runtime::simulation;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Size of the entries after the last snapshot at which the next one is due.
@@ -51,10 +52,20 @@ impl LogLimit {
             }
             // openraft purges no further than the snapshot.
             if let Some(upto) = excess.filter(|_| snapshot != purged_for) {
+                // Until openraft builds a snapshot, it takes the state that it replayed at the start for
+                // one. Only the log makes that state durable. A store that fails stops the member.
+                if purged_for.is_none() && self.sync_store().await.is_none() {
+                    return;
+                }
                 purged_for = snapshot;
                 let _ = self.raft.trigger().purge_log(upto).boxed().await;
             }
         }
+    }
+
+    async fn sync_store(&self) -> Option<()> {
+        let store = self.view.upgrade()?.store().clone();
+        simulation::blocking(move || store.sync()).await.ok()?.ok().map(drop)
     }
 
     fn data_bytes(&self) -> Option<u64> {

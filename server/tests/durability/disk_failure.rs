@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_data::ids::{ClusterId, MemberId};
-use tenure_disk::store::{Store, StoreOptions};
+use tenure_disk::store::{Memory, Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions};
 use tenure_disk::{FakeDisk, Loss};
 use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
@@ -57,13 +57,17 @@ fn settings() -> Settings {
 }
 
 async fn start(disk: &FakeDisk, dir: &Path) -> Node {
+    let store = Store::open(&dir.join("state"), StoreOptions::default()).unwrap();
+    start_with(settings(), disk, store).await
+}
+
+async fn start_with(settings: Settings, disk: &FakeDisk, store: Store) -> Node {
     let options =
         WalOptions { segment_bytes: 1 << 16, first_segment_bytes: 1 << 14, ..WalOptions::default() };
     let wal = Wal::open(Arc::new(disk.clone()), Path::new("/log"), options).unwrap();
-    let store = Store::open(&dir.join("state"), StoreOptions::default()).unwrap();
     let peers = Peers::new(ClusterId(1), MEMBER, Arc::new(Tcp::default()), Duration::from_secs(1));
 
-    let node = Node::start(settings(), Arc::new(SystemClock::start()), peers, wal, store).await.unwrap();
+    let node = Node::start(settings, Arc::new(SystemClock::start()), peers, wal, store).await.unwrap();
     node.ready(MEMBER).await.unwrap();
     node
 }
@@ -155,5 +159,39 @@ async fn short_writes_are_completed() {
     for number in 0..50 {
         assert!(revision_of(&node, number).await.is_some(), "key{number}");
     }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn replayed_entries_are_not_purged_before_the_store_is_synced() {
+    let disk = FakeDisk::default();
+    let memory = Memory::default();
+    let start_after_power_cut = |kept_bytes| {
+        memory.cut_power(0);
+        disk.cut_power(Loss::Everything);
+        let store = Store::in_memory(&memory, StoreOptions::default());
+        start_with(Settings { kept_bytes, ..settings() }, &disk, store)
+    };
+
+    let node = start_after_power_cut(u64::MAX).await;
+    let revision = put(&node, 0).await.unwrap();
+    for number in 1..50 {
+        put(&node, number).await.unwrap();
+    }
+    node.stop().await;
+
+    // This start replays the whole log, which exceeds its new limit.
+    let node = start_after_power_cut(1_000).await;
+    let purged = async {
+        while node.consensus.progress().purged == 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), purged).await.expect("the log is purged");
+    put(&node, 50).await.unwrap();
+    node.stop().await;
+
+    let node = start_after_power_cut(u64::MAX).await;
+    assert_eq!(revision_of(&node, 0).await, Some(revision));
     node.stop().await;
 }
