@@ -100,6 +100,8 @@ struct PeerTable {
 struct Entry {
     peer_urls: Vec<String>,
     channels: BTreeMap<Lane, Channel>,
+    /// Notified when the URLs change.
+    moved: watch::Sender<()>,
 }
 
 impl Peers {
@@ -166,8 +168,21 @@ impl Peers {
         let mut entries = self.table.entries.lock();
         let entry = entries.entry(member).or_default();
         if entry.peer_urls != peer_urls {
-            *entry = Entry { peer_urls: peer_urls.to_vec(), channels: BTreeMap::new() };
+            entry.peer_urls = peer_urls.to_vec();
+            entry.channels.clear();
+            entry.moved.send_replace(());
         }
+    }
+
+    /// Waits until a member's peer URLs change. Open streams keep their connection to the former ones.
+    pub async fn moved(&self, member: u64) {
+        let moved = self.table.entries.lock().get(&member).map(|entry| entry.moved.subscribe());
+        if let Some(mut moved) = moved
+            && moved.changed().await.is_ok()
+        {
+            return;
+        }
+        std::future::pending().await
     }
 
     /// Returns a member's peer URLs for a log message.

@@ -314,6 +314,22 @@ fn follower_reports_unreachable_leader_without_election() {
 }
 
 #[test]
+fn leader_with_a_wrong_peer_url_hands_over() {
+    simulate(|cluster, [leader, follower, other]| {
+        let lease = cluster.grant(leader);
+        let update = move |handles: MemberHandles| async move {
+            handles.members.update(member_id(leader).0, &["http://wrong:2380".to_owned()]).await.unwrap();
+        };
+        cluster.spawn(leader, update).unwrap();
+        cluster.advance(3_000);
+
+        cluster.keep_alive(follower, lease, 6);
+        cluster.write(other, 100);
+        assert_eq!(cluster.problem(leader), Some(Problem::NoLeader));
+    });
+}
+
+#[test]
 fn leader_serves_writes_if_followers_cannot_open_connections() {
     simulate(|cluster, [leader, followers @ ..]| {
         for follower in followers {

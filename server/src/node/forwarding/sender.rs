@@ -111,6 +111,8 @@ impl Sender {
         };
         tokio::select! {
             biased;
+            // New calls go to the new address, so these streams no longer show that they get through.
+            () = self.peers.moved(leader_term.member) => Err(Status::unavailable("the leader's peer URLs have changed")),
             failure = self.forward(leader_term) => failure,
             failure = idle_stream_failed => failure,
         }
