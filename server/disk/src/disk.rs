@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 #[cfg(target_os = "linux")]
-use rustix::fs::OFlags;
+use rustix::fs::{AtFlags, OFlags, StatxFlags};
 
 /// The file system operations that the log and the store need.
 pub trait Disk: Send + Sync {
@@ -222,6 +222,11 @@ impl DiskFile for File {
     }
 
     fn is_deleted(&self) -> bool {
+        // From Linux 6.13 on, a query of the file's times makes the next write update its inode.
+        #[cfg(target_os = "linux")]
+        if let Ok(status) = rustix::fs::statx(self, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
+            return status.stx_nlink == 0;
+        }
         self.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
     }
 
