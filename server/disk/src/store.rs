@@ -52,6 +52,7 @@ mod batch;
 mod database;
 mod directory;
 mod engine;
+mod fjall_error;
 mod install;
 mod journal;
 mod memory;

@@ -204,6 +204,8 @@ async fn member_exits_when_its_store_fails_without_further_writes() {
     volume.fill();
     writer.write(1).await;
     assert_eq!(server.wait_for_exit(), Some(1));
+    let log = server.log();
+    assert!(log.contains("its file system has 0 MiB free") && !log.contains("FjallError"), "{log}");
 
     volume.free();
     server.restart();

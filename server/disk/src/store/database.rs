@@ -1,5 +1,5 @@
-//! An open fjall database on disk. Only this module, `engine`, `install`, `journal`, `reclaim` and
-//! `open` depend on fjall. It knows nothing of the backlog.
+//! An open fjall database on disk. Only this module, `engine`, `fjall_error`, `install`, `journal`,
+//! `reclaim` and `open` depend on fjall. It knows nothing of the backlog.
 //!
 //! Any error of fjall is final for the database. It is recorded, reported once, and returned
 //! by all later calls.
@@ -23,7 +23,7 @@ use super::batch::{APPLIED, Batch};
 use super::directory::{DatabaseDirectory, sync_directory};
 use super::open_error::is_damage;
 use super::options::{Observer, StoreEvent, StoreOptions};
-use super::{journal, tables};
+use super::{fjall_error, journal, tables};
 use crate::{background, usage};
 
 /// Minimum journal size that fjall accepts.
@@ -78,16 +78,23 @@ impl Database {
         File::options().create(true).append(true).open(path.join("lock"))?;
         let database = Database::load(path, options)?;
 
-        let versions = [&database.records, &database.meta].map(|keyspace| keyspace.tree.current_version());
-        let copied =
-            versions.iter().flat_map(|version| version.iter_tables()).map(|table| table.global_seqno());
-        let flushed = database.meta.tree.get_highest_persisted_seqno();
-        journal.check_tables(copied.filter(|seqno| *seqno > 0).max(), flushed)?;
+        // Every batch writes to `meta`, so its tables show the last batch that needs no journal.
+        let last_flushed = database.meta.tree.get_highest_persisted_seqno();
+        journal.check_tables(database.last_copied_seqno(), last_flushed)?;
 
         if let Some(kept) = journal.cut {
             (options.observer)(StoreEvent::Repaired { file: journal.file, kept });
         }
         Ok(database)
+    }
+
+    /// Returns the highest sequence number of the tables that were written without the journal, by a
+    /// snapshot or by reclaiming. fjall gives such a table one number for all its records; the other
+    /// tables have 0 there.
+    fn last_copied_seqno(&self) -> Option<u64> {
+        let versions = [&self.records, &self.meta].map(|keyspace| keyspace.tree.current_version());
+        let tables = versions.iter().flat_map(|version| version.iter_tables());
+        tables.map(|table| table.global_seqno()).filter(|seqno| *seqno > 0).max()
     }
 
     /// Creates an empty database at `path`, in place of any remains of an earlier attempt.
@@ -365,13 +372,20 @@ impl Database {
                 "cannot {attempt}: {damage}; check the disk, then restart the server, which rebuilds the store \
                  if its log is complete; otherwise replace this member, or restore a backup"
             )),
-            _ => self.fail(format!("cannot {attempt}: {error}")),
+            _ => self.fail(format!("cannot {attempt}: {}", fjall_error::describe(error))),
         }
     }
 
     /// Marks the database as failed, for a reason other than damage.
     pub fn fail(&self, reason: String) -> Fatal {
-        self.record_failure(format!("{reason}; check the disk and its free space, then restart the server"))
+        let space = usage::available_bytes(self.directory.path())
+            .ok()
+            .filter(|bytes| *bytes != u64::MAX)
+            .map(|bytes| format!("; its file system has {} MiB free", bytes >> 20))
+            .unwrap_or_default();
+        self.record_failure(format!(
+            "{reason}{space}; check the disk and its free space, then restart the server"
+        ))
     }
 
     /// Only the first failure is stored, reported and returned.

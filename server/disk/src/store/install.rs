@@ -22,6 +22,7 @@ use tenure_state::{Fatal, RecordId};
 use super::batch::APPLIED;
 use super::database::Database;
 use super::engine::Engine;
+use super::fjall_error;
 use super::memory::Tables;
 use super::retire;
 use super::shared::{Location, Shared};
@@ -382,8 +383,9 @@ fn ingest(database: Database, messages: &Receiver<Message>) -> Result<Option<Dat
 
 fn install_error(attempt: &'static str) -> impl Fn(fjall::Error) -> InstallError {
     move |error| {
+        let cause = fjall_error::describe(&error);
         InstallError(format!(
-            "snapshot install failed: cannot {attempt}: {error}; check the disk and its free space"
+            "snapshot install failed: cannot {attempt}: {cause}; check the disk and its free space"
         ))
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::database::Database;
 use super::directory::Directory;
 use super::engine::Engine;
+use super::fjall_error;
 use super::memory::{InMemory, Memory};
 use super::open_error::{OpenError, is_damage};
 use super::options::StoreOptions;
@@ -53,7 +54,6 @@ pub(super) fn classify(path: &Path, error: fjall::Error) -> OpenError {
         fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) if !is_damage(&error) => {
             OpenError::Io { attempt: "open the store", path, error }
         }
-        fjall::Error::Io(error) => OpenError::Rebuildable { path, cause: error.to_string() },
-        error => OpenError::Rebuildable { path, cause: error.to_string() },
+        error => OpenError::Rebuildable { path, cause: fjall_error::describe(&error) },
     }
 }

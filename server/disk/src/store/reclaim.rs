@@ -29,6 +29,7 @@ use tenure_state::Fatal;
 use super::batch::Batch;
 use super::database::Database;
 use super::engine::Engine;
+use super::fjall_error;
 use super::options::{StoreEvent, StoreOptions};
 use super::reclaim_outcome::{ReclaimError, Reclaimed};
 use super::retire;
@@ -232,7 +233,7 @@ fn sync_newest_table(keyspace: &Keyspace) -> io::Result<()> {
 
 impl From<fjall::Error> for ReclaimError {
     fn from(error: fjall::Error) -> ReclaimError {
-        ReclaimError::Failed(error.to_string())
+        ReclaimError::Failed(fjall_error::describe(&error))
     }
 }
 
