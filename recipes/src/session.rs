@@ -65,6 +65,14 @@ pub async fn open<P: Primitives>(
     check::labels(&request.labels)?;
     check::optional_id("client key", &request.client_key)?;
 
+    // On a slow disk, an attempt can time out before its two writes are done. If every retry needed as
+    // many, none would succeed. The local read spares a first attempt the round trip to the leader.
+    if find_opened(primitives, root, &request.client_key, Freshness::Serializable).await?.is_some()
+        && let Some(opened) = reopen(primitives, root, &request.client_key).await?
+    {
+        return Ok(opened);
+    }
+
     let mut session = Session {
         id: unused_lease,
         ttl: request.ttl_s,
@@ -111,17 +119,28 @@ async fn reopen<P: Primitives>(
     root: &Root,
     client_key: &str,
 ) -> Result<Option<Opened>, Failure> {
+    let Some(opened) = find_opened(primitives, root, client_key, Freshness::Linearizable).await? else {
+        return Ok(None);
+    };
+    let is_renewed = primitives.keep_alive(opened.session.id).await?.is_some();
+    Ok(is_renewed.then_some(opened))
+}
+
+/// Reads the session that was opened with this client key.
+async fn find_opened<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    client_key: &str,
+    freshness: Freshness,
+) -> Result<Option<Opened>, Failure> {
     if client_key.is_empty() {
         return Ok(None);
     }
 
     let reads = Reads::default().key(opened_key(root, client_key));
-    let mut found = reads.run(primitives, Freshness::Linearizable).await?;
+    let mut found = reads.run(primitives, freshness).await?;
     let Some(kv) = found.take_one() else { return Ok(None) };
-
-    let session: Session = decode(&kv)?;
-    let is_renewed = primitives.keep_alive(session.id).await?.is_some();
-    Ok(is_renewed.then_some(Opened { session, existed: true, revision: found.revision }))
+    Ok(Some(Opened { session: decode(&kv)?, existed: true, revision: found.revision }))
 }
 
 /// Grants a lease and returns the granted TTL. Retries once if the response is lost. The id must be

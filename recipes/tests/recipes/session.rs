@@ -47,8 +47,15 @@ fn open_with_same_client_key_returns_same_session() {
     let first = open(&store, 11, "key").unwrap();
     assert_eq!((first.session.id, first.existed), (11, false));
 
+    let txns = store.calls().txns;
     let second = open(&store, 12, "key").unwrap();
-    assert_eq!((second.session, second.existed), (first.session, true));
+    assert_eq!((&second.session, second.existed), (&first.session, true));
+    assert_eq!(store.calls().txns, txns, "a retry does not wait for the disks again");
+
+    // A member that is behind finds the session with its write.
+    store.fall_behind(first.revision - 1);
+    let third = open(&store, 12, "key").unwrap();
+    assert_eq!((third.session, third.existed), (first.session, true));
     assert_eq!(lease_count(&store), 1, "the retry leaked a lease");
 
     // An open without a client key, or with another one, creates a new session.
@@ -73,8 +80,9 @@ fn lost_response_opens_no_second_session() {
 #[test]
 fn client_key_of_expired_session_opens_new_session() {
     let store = Store::default();
-    open(&store, 11, "key").unwrap();
+    let first = open(&store, 11, "key").unwrap();
 
+    store.fall_behind(first.revision - 1);
     store.on_txn(0, Fault::ExpiresAfter(11));
     let second = open(&store, 12, "key").unwrap();
     assert_eq!((second.session.id, second.existed), (12, false));
