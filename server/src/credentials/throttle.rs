@@ -22,12 +22,14 @@ const ENTRIES_MAX: u64 = 10_000;
 /// Idle time after which counts start anew, and after which everything else is forgotten.
 const COUNT_IDLE: Duration = Duration::from_secs(60);
 const ENTRY_IDLE: Duration = Duration::from_secs(7 * 86_400);
-/// Number of guesses or failures that cause no delay. The delay doubles with each further one.
+/// Number of guesses that cause no delay. The delay doubles with each further one.
 const FREE_ATTEMPTS: u32 = 5;
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
-/// Longest pause of a queue, and longest delay of a refusal. A client that gives up first, as etcdctl
-/// does after 2 s, would report an outage instead of the wrong password.
+/// Longest pause of a queue. A client that gives up first, as etcdctl does after 2 s, would report an
+/// outage instead of the wrong password.
 const DELAY_MAX: Duration = Duration::from_secs(1);
+/// etcdctl tries every endpoint in turn within those 2 s. The members' pauses overlap, but these add up.
+const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 pub type Digest = [u8; 32];
@@ -60,7 +62,6 @@ pub struct Throttle {
     queues: Cache<(Digest, Standing), Arc<Mutex<u32>>>,
     /// One comparison per address at a time, so that trying many users cannot occupy the threads.
     comparing: Cache<Option<IpAddr>, Arc<Mutex<()>>>,
-    failures: Cache<Digest, u32>,
 }
 
 impl Default for Throttle {
@@ -71,7 +72,6 @@ impl Default for Throttle {
             standings: table(ENTRY_IDLE),
             queues: table(COUNT_IDLE),
             comparing: table(COUNT_IDLE),
-            failures: table(COUNT_IDLE),
         }
     }
 }
@@ -100,14 +100,11 @@ impl Throttle {
                 .map_err(|_| PasswordError::Busy)??
         {
             self.accepted.insert(attempt, ());
-            self.failures.invalidate(&attempt.user);
             return Ok(true);
         }
 
-        // A late refusal slows a client that retries in a loop, and leaves the queue to others.
-        let failures = self.failures.get(&attempt.user).unwrap_or(0);
-        self.failures.insert(attempt.user, failures.saturating_add(1));
-        sleep(delay(failures)).await;
+        // This only slows a client that retries in a loop. The queues limit the guesses.
+        sleep(REFUSAL_DELAY).await;
         Ok(false)
     }
 

@@ -64,7 +64,7 @@ async fn outdated_password_delays_only_its_own_refusals() {
 
     let started = Instant::now();
     assert_eq!(member.clone().login(1, USER, 1).await, Ok(false));
-    assert!(started.elapsed() >= Duration::from_secs(1));
+    assert!(started.elapsed() >= Duration::from_millis(100));
     for host in 1..40 {
         assert!(member.admits(host, USER, AT_ONCE).await, "{host}");
     }
@@ -74,12 +74,27 @@ async fn outdated_password_delays_only_its_own_refusals() {
 async fn refusals_arrive_before_a_client_gives_up() {
     // The default of etcdctl, which is shorter than an attempt of Tenure's clients.
     let login_timeout = Duration::from_secs(2);
-    let member = Member::new();
 
-    for password in [1; 20].into_iter().chain(2..20) {
-        let refusal = timeout(login_timeout, member.clone().login(1, USER, password)).await;
-        assert_eq!(refusal, Ok(Ok(false)), "{password}");
+    for size in [1, 3, 5, 7] {
+        let members: Vec<_> = (0..size).map(|_| Member::new()).collect();
+        for password in [1; 20].into_iter().chain(2..20) {
+            let started = Instant::now();
+            for member in &members {
+                assert_eq!(member.clone().login(1, USER, password).await, Ok(false));
+            }
+            assert!(started.elapsed() < login_timeout, "{size} endpoints, password {password}");
+        }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn consecutive_guesses_take_a_second_each() {
+    let member = Member::new();
+    let started = Instant::now();
+    for password in 1..=100 {
+        assert_eq!(member.clone().login(1, USER, password).await, Ok(false));
+    }
+    assert!(started.elapsed() >= Duration::from_secs(85), "{:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
