@@ -45,7 +45,7 @@ export function problemRow(context, problem) {
   return h(
     "li",
     { key: `${code} ${message}`, title: code },
-    severity === "error" ? state("bad", "Critical") : state("doubtful", "Warning"),
+    severity === "error" ? state("bad", "Error") : state("doubtful", "Warning"),
     " ",
     h("div", {}, text, ". ", since && ["Since ", time(since), ". "], h("small", { class: "quiet" }, advice, "."), context.actions.form(`${code} ${name}`)),
     RETIRABLE.has(code) && context.actions.button(`${code} ${name}`, retiring(context, problem)),
