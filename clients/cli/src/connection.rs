@@ -37,7 +37,7 @@ static TARGET: OnceLock<(String, Option<TlsFiles>)> = OnceLock::new();
 
 const UNREACHABLE: &str = "no member is reachable";
 pub const NO_LEADER_FOR_LOGIN: &str =
-    "no leader, which a login needs: make sure that a majority of the members runs";
+    "no leader, which a login needs: make sure that most members run and reach each other";
 
 /// Connection flags.
 #[derive(Args)]
@@ -142,6 +142,15 @@ impl Endpoints {
     /// Connects to the member with this address.
     pub async fn connect_to(&self, address: &str) -> Result<MemberChannel, Failure> {
         self.authenticate(self.open_channel(address).await?).await
+    }
+
+    /// Connects for a call without a time limit, which a paused member would never end.
+    pub async fn connect_if_responding(&self, address: &str) -> Result<MemberChannel, Failure> {
+        let channel = self.open_channel(address).await?;
+        if probe::probe(channel.clone(), 2 * self.timeout_options().connect_timeout).await == Probe::Silent {
+            return Err(Failure::unreachable(format!("{address} accepts connections but does not respond")));
+        }
+        self.authenticate(channel).await
     }
 
     /// Connects to the member with this address, without logging in.
@@ -340,7 +349,7 @@ async fn explain_outage(failure: &Failure) -> Option<String> {
     let hint = if reachable < quorum {
         format!("a quorum needs {quorum}: start the other members")
     } else {
-        "an election is in progress: retry".into()
+        "so they are in an election or cannot reach each other: retry, then run `tenure doctor`".into()
     };
     Some(format!("no leader: {reachable} of {voters} voters reachable, {hint} ({failure})"))
 }

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 
 use tenure_data::backup;
 
+use crate::connection::waiting_reason;
+
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
@@ -117,6 +119,16 @@ impl Failure {
         self.no_response
             || matches!(self.kind, Kind::Unreachable)
             || SYMPTOMS.iter().any(|symptom| self.text.contains(symptom))
+    }
+
+    /// Returns whether a member that serves clients has responded with an error.
+    pub fn is_refusal(&self) -> bool {
+        !self.may_be_caused_by_tls() && waiting_reason(&self.text).is_none()
+    }
+
+    /// Returns the first refusal among the failures of several endpoints, or else the first failure.
+    pub fn most_telling(failures: impl IntoIterator<Item = Failure>) -> Option<Failure> {
+        failures.into_iter().min_by_key(|failure| !failure.is_refusal())
     }
 
     /// Replaces the text and keeps the exit code.

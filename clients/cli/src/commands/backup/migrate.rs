@@ -490,9 +490,14 @@ async fn check_reachable(client: &Client, side: &str) -> Result<(), Failure> {
     for member in client.status().await {
         match member.status {
             Ok(_) => return Ok(()),
-            Err(error) => errors.push(error.to_string()),
+            Err(error) => errors.push(error),
         }
     }
+
+    if let Some(refusal) = errors.iter().find(|error| matches!(error, tenure_client::Error::Refused { .. })) {
+        return Err(Failure::failed(format!("the {side} refuses the request: {refusal}")));
+    }
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
     Err(Failure::unreachable(format!("no member of the {side} is reachable: {}", errors.join(", "))))
 }
 

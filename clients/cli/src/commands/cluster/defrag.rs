@@ -30,15 +30,15 @@ pub struct Defrag {
 }
 
 impl Defrag {
-    /// Defragments the members one at a time. Continues after a failure, and returns the last
-    /// error.
+    /// Defragments the members one at a time. Continues after a failure, and returns the most
+    /// telling one.
     pub async fn run(self) -> Result<(), Failure> {
         let mut client = self.endpoints.client()?;
         if self.cluster {
             client = cluster_client(&client, &self.endpoints).await?;
         }
 
-        let mut last_failure = None;
+        let mut failures = Vec::new();
         for address in client.endpoints() {
             let started = Instant::now();
             match defragment(&self.endpoints, address).await {
@@ -48,16 +48,16 @@ impl Defrag {
                 ))?,
                 Err(failure) => {
                     print_line(&output::escape(&format!("{address} was not defragmented: {failure}")))?;
-                    last_failure = Some(failure);
+                    failures.push(failure);
                 }
             }
         }
-        last_failure.map_or(Ok(()), Err)
+        Failure::most_telling(failures).map_or(Ok(()), Err)
     }
 }
 
 async fn defragment(endpoints: &Endpoints, address: &str) -> Result<(), Failure> {
-    let channel = endpoints.connect_to(address).await?;
+    let channel = endpoints.connect_if_responding(address).await?;
     let result = MaintenanceClient::new(channel).defragment(DefragmentRequest {}).await;
     result.map(|_| ()).map_err(|status| status_failure(&status))
 }

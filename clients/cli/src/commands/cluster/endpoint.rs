@@ -170,6 +170,7 @@ impl EndpointArgs {
 /// Returns an error if any member did not return its status. A waiting member refuses the login.
 fn require_statuses(statuses: &[MemberStatus]) -> Result<(), Failure> {
     let mut unreachable: Vec<&str> = Vec::new();
+    let mut refusals = Vec::new();
     let mut problems = Vec::new();
     for member in statuses {
         let Err(error) = &member.status else { continue };
@@ -179,15 +180,16 @@ fn require_statuses(statuses: &[MemberStatus]) -> Result<(), Failure> {
                 problems.push(format!("{} has {NO_LEADER_FOR_LOGIN}", member.address));
             }
             None if matches!(error, Error::Refused { .. }) => {
-                problems.push(format!("{}: {error}", member.address))
+                refusals.push(format!("{}: {error}", member.address))
             }
             None => unreachable.push(&member.address),
         }
     }
 
     if !unreachable.is_empty() {
-        problems.insert(0, format!("no response from {}", unreachable.join(", ")));
+        problems.push(format!("no response from {}", unreachable.join(", ")));
     }
+    let problems = [refusals, problems].concat();
     if problems.is_empty() { Ok(()) } else { Err(Failure::unreachable(problems.join("; "))) }
 }
 

@@ -67,6 +67,10 @@ pub async fn open(endpoints: &Endpoints) -> Result<Download, Failure> {
         }
     }
 
+    // A slow member would refuse the same password.
+    if failures.iter().any(|failure| failure.to_string().contains("authentication failed")) {
+        slow.clear();
+    }
     for (address, channel) in slow {
         let contacted = Member::contact(endpoints, address, channel, IDLE_TIMEOUT).await;
         let download = async { contacted.ok_or_else(|| no_response(address))??.download().await };
@@ -76,6 +80,7 @@ pub async fn open(endpoints: &Endpoints) -> Result<Download, Failure> {
         }
     }
 
+    failures.sort_by_key(|failure| !failure.is_refusal());
     let mut messages: Vec<String> = failures.iter().map(Failure::message).collect();
     messages.dedup();
     match failures.into_iter().next() {
