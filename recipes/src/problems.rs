@@ -1,8 +1,10 @@
 //! Decides what needs an operator's attention. The API, the metrics, the command line and the console
 //! only show these problems. What was stopped on purpose is not one.
 
+pub mod clocks;
 mod codes;
 mod elections;
+mod facts;
 mod forecast;
 mod locks;
 pub mod members;
@@ -24,6 +26,7 @@ use crate::layout::{ElectionKey, InstanceKey, InternalKey, LockKey, RegistryKey,
 use crate::registry::{DEPARTURES_MAX, FAILURES_KEPT};
 pub use codes::{Code, Kind, Severity};
 use elections::Elections;
+pub use facts::Facts;
 pub use forecast::Forecast;
 use locks::Locks;
 pub use metrics::Metrics;
@@ -47,6 +50,8 @@ pub struct Problem {
     pub since_unix_ms: i64,
     /// The problem of a host replaces this one for readers who may see hosts.
     pub is_explained: bool,
+    /// The dead hosts that have caused it, as a clause for the same readers.
+    pub cause: Option<String>,
     /// The caller whose certificate this is about.
     pub user: Option<String>,
     /// With `{}` for the subject's name.
@@ -64,6 +69,7 @@ impl Problem {
             predicate: predicate.into(),
             since_unix_ms: 0,
             is_explained: false,
+            cause: None,
             user: None,
             remedy: code.remedy(),
         }
@@ -101,15 +107,16 @@ impl Problem {
 
     pub fn to_message(&self) -> v1::Problem {
         let Problem { code, name, predicate, .. } = self;
-        let kind = code.kind().as_str();
+        // A problem of members that is due to none in particular is that of the cluster.
+        let kind = if name.is_empty() && code.kind() == Kind::Member { Kind::Cluster } else { code.kind() };
         v1::Problem {
             code: code.as_str().to_owned(),
             severity: self.severity.as_str().to_owned(),
-            kind: kind.to_owned(),
+            kind: kind.as_str().to_owned(),
             name: name.clone(),
-            message: match code.kind() {
+            message: match kind {
                 Kind::Cluster => format!("the cluster {predicate}"),
-                _ => format!("{kind} {name} {predicate}"),
+                _ => format!("{} {name} {predicate}", kind.as_str()),
             },
             remedy: self.remedy.replace("{}", &shell_word(name)),
             since_unix_ms: self.since_unix_ms,
@@ -121,7 +128,7 @@ impl Problem {
 
 /// Returns a name as an argument of a command that an operator may paste, or a placeholder if the
 /// name could be taken for an option or end its quotes.
-fn shell_word(name: &str) -> String {
+pub fn shell_word(name: &str) -> String {
     if name.starts_with('-') || name.contains(|c: char| c.is_control() || "'`\\".contains(c)) {
         return "NAME".to_owned();
     }

@@ -26,7 +26,6 @@
 //! | `members`, removal check | | timer | notice of this member's removal | one call per member | |
 //! | `members/incarnations` | | new incarnations | calls to all members | one call per member | retries |
 //! | `members/priority` | voters' progress | leadership, timer | leadership transfers | one at a time | waits longer |
-//! | `members/clocks` | | timer, members' clocks | a warning per skewed clock | one call per member | |
 //! | `publish` in this file | | leadership | this member's name and URLs | once | retries |
 
 mod authorizer;
@@ -75,7 +74,7 @@ pub use compactor::Retention;
 pub use error::Error;
 pub use leases::{Leases, Renewed, TimeToLive};
 pub use level::Levels;
-pub use members::{Members, Refused, Rules};
+pub use members::{Members, Probed, Refused, Rules};
 use primitives::Handles;
 pub use primitives::{LocalStore, LocalWatch as Watched};
 pub use quota::{DatabaseSize, Quota};
@@ -383,7 +382,6 @@ impl Node {
         tasks.spawn(members.clone().promote_pending_voters());
         tasks.spawn(members.clone().follow_priorities());
         tasks.spawn(members.clone().watch_for_removal());
-        tasks.spawn(members.clone().compare_clocks());
         tasks.spawn(members.clone().spread_incarnations());
 
         tasks.spawn(compactor.clone().limit_internal_history());

@@ -99,7 +99,7 @@ impl Scrape {
             member: MemberMetrics::new(node, cluster, member, &registry),
             identity: IdentityMetrics::new(node, config, &registry),
             store: StoreMetrics::new(node, &registry),
-            disks: DiskMetrics::new(config, registry.clone()),
+            disks: DiskMetrics::new(config, registry.clone(), node.meters.clone()),
             certificates,
         };
         let problems = Arc::new(Problems::new(node, config, registry.clone(), facts));

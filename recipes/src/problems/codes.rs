@@ -92,7 +92,8 @@ codes! {
     MemberUnhealthy "member-unhealthy" Error Member
         "check its log, its disk and its links to the other members";
     MemberUnreachable "member-unreachable" Error Member
-        "start it, or check its peer URL in `tenure member ls`";
+        "start it if it has stopped; otherwise check its peer URL in `tenure member ls`, and the firewalls \
+         for that port";
     ServiceProtected "service-protected" Error Service
         "check the network of its instances; if they are dead, run `tenure end-protection {}`";
     ServiceBelowMinimum "service-below-minimum" Error Service
@@ -107,6 +108,8 @@ codes! {
         "look in its log for the cause of restarts, and check its links to the other members";
     MemberLagging "member-lagging" Warning Member
         "wait if it has just started; otherwise check its disk, its CPU and its link to the leader";
+    ClockSkew "clock-skew" Warning Member
+        "check the time synchronisation (NTP); scheduled jobs, certificates and recoveries depend on it";
     SlowDisk "slow-disk" Warning Member
         "move other workloads off that disk, or put --wal-dir on a faster disk";
     HostDown "host-down" Warning Host

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tenure_proto::etcdserverpb::{AlarmMember, AlarmType};
 
-use super::{Code, Metrics, Problem, REPEAT_WINDOW_MS, within};
+use super::facts::{Certificate, Disk, Owner};
+use super::{Code, Facts, Problem, REPEAT_WINDOW_MS, within};
 
 const QUOTA_WARNING_PERCENT: f64 = 80.0;
 const QUOTA_ERROR_PERCENT: f64 = 95.0;
@@ -16,16 +17,13 @@ const DISK_FREE_SHARE: f64 = 0.2;
 /// Even while space is reclaimed, a store stays below this multiple of its data, plus the constant.
 const FILES_FACTOR: f64 = 3.0;
 const FILES_BYTES: f64 = (1 << 30) as f64;
-/// Minimum number of fsyncs for a meaningful average.
-const FSYNCS_MIN: f64 = 10.0;
 /// Time for which a pending write must have waited to count as stalled, in seconds.
-const STALL_S: f64 = 2.0;
+pub const STALL_S: f64 = 2.0;
 /// Remaining validity below which a certificate is an error, in seconds.
 const VALIDITY_ERROR_S: f64 = 3.0 * 86_400.0;
 
-/// The start of the fact about the caller whose certificate expires first. Its user follows.
-const CALLER_EXPIRY: &str = "caller_certificate_expiry ";
-pub(super) const USER_CHARS_MAX: usize = 128;
+const ROTATE_CA: &str = "replace the CA, in a bundle with `tenure secure --rotate-ca trust`, then `issue` and \
+    `retire`; see \"Rotate the CA\" in docs/production.md";
 
 /// The limits that flags of `tenure doctor` can change. A minimum or an age of 0 disables its rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +45,7 @@ impl Thresholds {
     };
 }
 
-/// The facts about one member.
+/// A listed member, and what is known about it.
 #[derive(Default)]
 pub struct Member {
     pub id: u64,
@@ -55,10 +53,9 @@ pub struct Member {
     pub name: String,
     pub peer_urls: Vec<String>,
     pub is_learner: bool,
-    /// Number of committed log entries that it has not applied.
-    pub lag: u64,
-    /// Empty if they could not be read.
-    pub metrics: Metrics,
+    /// Its applied index, which must be read at about the same time as those of the others.
+    pub applied: Option<u64>,
+    pub facts: Facts,
 }
 
 /// The codes that [`examine`] decides.
@@ -90,8 +87,11 @@ pub fn examine(members: &[Member], alarms: &[AlarmMember], limits: &Thresholds, 
     problems.extend(old_backup(members, limits.backup_age_max, now_s));
     problems.extend(stale_initial_cluster(members));
 
+    let applied_max = members.iter().filter_map(|member| member.applied).max().unwrap_or(0);
     for member in members {
-        problems.extend(member.membership(limits.lag_max));
+        problems.extend(member.progress(applied_max, limits.lag_max));
+        problems.extend(member.stale_peer_urls());
+        problems.extend(member.foreign_cluster());
         problems.extend(member.slow_disk(limits.fsync_max));
         problems.extend(member.full_disks(limits.disk_bytes_min));
         problems.extend(member.unreclaimed_space());
@@ -108,31 +108,13 @@ pub fn label(id: u64, name: &str) -> String {
     if name.is_empty() { format!("{id:x}") } else { name.to_owned() }
 }
 
-/// Returns the bytes that count against a member's quota for good, and the quota.
-pub fn quota_use(metrics: &Metrics) -> Option<(f64, f64)> {
-    // History that the member compacts when it is full cannot exhaust the quota.
-    let live =
-        metrics.value("tenure_store_live_bytes").filter(|_| metrics.is_set("tenure_compact_when_full"));
-    let used = live.or(metrics.value("etcd_mvcc_db_total_size_in_bytes"))?;
-    Some((used, metrics.value("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0)?))
-}
-
-/// Returns the average duration of a member's fsyncs since its start, or 0 if they are too few.
-fn average_fsync_s(metrics: &Metrics) -> f64 {
-    let [count, total_s] = ["count", "sum"]
-        .map(|part| metrics.value(&format!("etcd_disk_wal_fsync_duration_seconds_{part}")).unwrap_or(0.0));
-    if count < FSYNCS_MIN { 0.0 } else { total_s / count }
-}
-
-/// Adds the caller whose certificate expires first to a member's facts.
-pub fn add_caller(metrics: &mut Metrics, user: &str, expiry_s: i64) {
-    let user: String = user.chars().take(USER_CHARS_MAX).collect();
-    metrics.0.insert(format!("{CALLER_EXPIRY}{user}"), expiry_s as f64);
-}
-
-/// Returns the usual name of the directory with this value of the label `disk`.
-pub fn directory(disk: &str) -> &'static str {
-    if disk == "wal" { "log" } else { "data" }
+/// Describes the facts that members have left out, for which [`examine`] has skipped rules.
+pub fn describe_missing(members: &[Member]) -> Option<String> {
+    let lacking = members.iter().filter(|member| !member.facts.missing.is_empty());
+    let gaps: Vec<String> = lacking
+        .map(|member| format!("{} does not report {}", member.label(), member.facts.missing.join(", ")))
+        .collect();
+    (!gaps.is_empty()).then(|| gaps.join("; "))
 }
 
 fn of_alarm(alarm: &AlarmMember, members: &[Member]) -> Option<Problem> {
@@ -150,11 +132,11 @@ fn of_alarm(alarm: &AlarmMember, members: &[Member]) -> Option<Problem> {
 
 fn low_space(members: &[Member]) -> Option<Problem> {
     // The size is the same on all members, but their quotas can differ.
-    let uses = members.iter().filter_map(|member| Some((member, quota_use(&member.metrics)?)));
+    let uses = members.iter().filter_map(|member| Some((member, member.facts.quota_use()?)));
     let (member, (used, quota)) = uses.min_by_key(|(_, (_, quota))| *quota as u64)?;
     let percent = (100.0 * used / quota).floor();
 
-    let live = member.metrics.value("tenure_store_live_bytes");
+    let live = member.facts.live_bytes;
     let live = live.map(|bytes| format!("; current values use {}", size(bytes))).unwrap_or_default();
     let predicate =
         format!("uses {percent} % of the quota of member {} ({}){live}", member.label(), size(quota));
@@ -175,10 +157,10 @@ fn mixed_versions(members: &[Member]) -> Option<Problem> {
     // Builds with the same version number can still support different feature levels.
     let mut names_by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for member in members {
-        let Some((version, _)) = member.metrics.by_label("tenure_build_info", "version").next() else {
+        let Some(version) = &member.facts.version else {
             continue;
         };
-        let level = member.metrics.value("tenure_feature_level_supported");
+        let level = member.facts.level_supported;
         let level = level.map(|level| format!(" (feature level {level})")).unwrap_or_default();
         names_by_version.entry(format!("{version}{level}")).or_default().push(member.label());
     }
@@ -193,10 +175,7 @@ fn mixed_versions(members: &[Member]) -> Option<Problem> {
 
 /// A member knows only the backups since its start, and one without metrics may have sent any.
 fn old_backup(members: &[Member], age_max: Duration, now_s: f64) -> Option<Problem> {
-    let possible_s = |Member { metrics, .. }: &Member| {
-        let start_s = metrics.value("process_start_time_seconds")?;
-        Some(metrics.value("tenure_last_backup_timestamp_seconds")?.max(start_s))
-    };
+    let possible_s = |Member { facts, .. }: &Member| Some(facts.last_backup_s?.max(facts.started_s?));
     let all_s: Vec<f64> = members.iter().map(possible_s).collect::<Option<_>>()?;
     let age_s = now_s - all_s.into_iter().reduce(f64::max)?;
 
@@ -207,9 +186,9 @@ fn old_backup(members: &[Member], age_max: Duration, now_s: f64) -> Option<Probl
 
 /// Beside stale peer URLs, the cluster's own list may be the wrong one.
 fn stale_initial_cluster(members: &[Member]) -> Option<Problem> {
-    let stale = members.iter().filter(|member| member.metrics.is_set("tenure_initial_cluster_stale"));
+    let stale = members.iter().filter(|member| member.facts.has_stale_initial_cluster == Some(true));
     let names: Vec<String> = stale.map(Member::label).collect();
-    if names.is_empty() || members.iter().any(|member| member.metrics.is_set("tenure_peer_urls_stale")) {
+    if names.is_empty() || members.iter().any(|member| member.facts.has_stale_peer_urls == Some(true)) {
         return None;
     }
 
@@ -233,63 +212,57 @@ impl Member {
         Problem::new(code, &self.label(), predicate)
     }
 
-    fn membership(&self, lag_max: u64) -> Vec<Problem> {
-        let mut problems = Vec::new();
+    fn progress(&self, applied_max: u64, lag_max: u64) -> Option<Problem> {
         if self.name.is_empty() {
-            problems.push(self.problem(Code::MemberUnstarted, "was added but has never started"));
-        } else if self.lag > lag_max {
-            problems.push(self.problem(Code::MemberLagging, format!("is {} log entries behind", self.lag)));
+            return Some(self.problem(Code::MemberUnstarted, "was added but has never started"));
         }
 
-        if self.metrics.is_set("tenure_peer_urls_stale") {
-            let urls = self.peer_urls.join(",");
-            let predicate = format!("is called at {urls}, which is not its --initial-advertise-peer-urls");
-            problems.push(self.problem(Code::StalePeerUrls, predicate));
-        }
+        // A member that is cut off does not know how much has been committed.
+        let lag = self.applied.map(|applied| applied_max - applied).max(self.facts.unapplied)?;
+        (lag > lag_max).then(|| self.problem(Code::MemberLagging, format!("is {lag} log entries behind")))
+    }
 
-        let mut callers = self.metrics.by_label("tenure_foreign_cluster_calling", "caller");
-        if let Some((caller, _)) = callers.find(|(_, is_calling)| *is_calling > 0.0) {
-            let caller = match caller {
-                "predecessor" => "the cluster from which this one was recovered",
-                _ => "another cluster",
-            };
-            let predicate = format!("has just been called by {caller}, so both may grant the same locks");
-            problems.push(self.problem(Code::ForeignCluster, predicate));
-        }
-        problems
+    fn stale_peer_urls(&self) -> Option<Problem> {
+        let urls = self.peer_urls.join(",");
+        let predicate = format!("is called at {urls}, which is not its --initial-advertise-peer-urls");
+        self.facts.has_stale_peer_urls?.then(|| self.problem(Code::StalePeerUrls, predicate))
+    }
+
+    fn foreign_cluster(&self) -> Option<Problem> {
+        let caller = match (self.facts.is_called_by_predecessor?, self.facts.is_called_by_other_cluster?) {
+            (true, _) => "the cluster from which this one was recovered",
+            (false, true) => "another cluster",
+            (false, false) => return None,
+        };
+        let predicate = format!("has just been called by {caller}, so both may grant the same locks");
+        Some(self.problem(Code::ForeignCluster, predicate))
     }
 
     fn slow_disk(&self, fsync_max: Duration) -> Option<Problem> {
-        let waited_s = self.metrics.value("tenure_disk_write_wait_seconds").unwrap_or(0.0);
-        if waited_s >= STALL_S {
+        if let Some(waited_s) = self.facts.disk_wait_s.filter(|waited_s| *waited_s >= STALL_S) {
             let predicate = format!("has been waiting for its disk for {waited_s:.0} s");
             return Some(self.problem(Code::SlowDisk, predicate).error_if(true));
         }
 
-        // Versions up to 0.4.0 only have the average since their start.
-        let recent_s = self.metrics.value("tenure_disk_recent_fsync_seconds");
-        let average_s = recent_s.unwrap_or_else(|| average_fsync_s(&self.metrics));
+        let average_s = self.facts.fsync_s?;
         let predicate = format!("has a slow disk: an fsync takes {:.1} ms on average", average_s * 1e3);
         (average_s > fsync_max.as_secs_f64()).then(|| self.problem(Code::SlowDisk, predicate))
     }
 
     /// A disk is low below both `bytes_min` and its share, and in error below a quarter of that.
     fn full_disks(&self, bytes_min: u64) -> impl Iterator<Item = Problem> {
-        let capacities = self.metrics.by_label("tenure_disk_capacity_bytes", "disk");
-        let disks = self.metrics.by_label("tenure_disk_available_bytes", "disk").zip(capacities);
-
-        disks.filter_map(move |((disk, free), (_, capacity))| {
+        self.facts.disks.iter().flatten().filter_map(move |disk| {
+            let Disk { directory, free_bytes: free, capacity_bytes: capacity } = *disk;
             let limit = (capacity * DISK_FREE_SHARE).min(bytes_min as f64);
-            let predicate =
-                format!("has {} of {} left on its {} disk", size(free), size(capacity), directory(disk));
+            let predicate = format!("has {} of {} left on its {directory} disk", size(free), size(capacity));
             (free < limit).then(|| self.problem(Code::LowDiskSpace, predicate).error_if(free < limit / 4.0))
         })
     }
 
     fn unreclaimed_space(&self) -> Option<Problem> {
-        let files = self.metrics.value("tenure_store_disk_bytes")?;
-        let data = self.metrics.value("etcd_mvcc_db_total_size_in_bytes")?;
-        let is_failing = self.metrics.is_set("tenure_store_reclaim_failing");
+        let files = self.facts.store_file_bytes?;
+        let data = self.facts.data_bytes?;
+        let is_failing = self.facts.is_reclaim_failing == Some(true);
 
         let cause = if is_failing { ", and needs room for a copy to reclaim the rest" } else { "" };
         let predicate = format!("uses {} of disk for {} of data{cause}", size(files), size(data));
@@ -298,7 +271,7 @@ impl Member {
     }
 
     fn legacy_login(&self, now_s: f64) -> Option<Problem> {
-        let refusal_s = self.metrics.value("tenure_legacy_login_refused_timestamp_seconds")?;
+        let refusal_s = self.facts.last_legacy_refusal_s?;
         let predicate = "has refused a Patroni before 4.1.1, which lists members and renews its lease without \
                          a valid login, so that it cannot start or loses its primary";
         let is_recent = refusal_s > 0.0 && (now_s - refusal_s) * 1e3 < REPEAT_WINDOW_MS as f64;
@@ -306,24 +279,26 @@ impl Member {
     }
 
     fn expiring_certificates(&self, validity_min: Duration, now_s: f64) -> impl Iterator<Item = Problem> {
-        let expiries = self.metrics.by_label("tenure_certificate_expiry_timestamp_seconds", "usage");
-        let own = expiries.map(|(usage, expiry_s)| {
-            (format!("has a {} certificate that", usage.replace("_ca", " CA")), None, expiry_s)
-        });
-        let callers = self.metrics.0.iter().filter_map(|(fact, expiry_s)| {
-            let user = fact.strip_prefix(CALLER_EXPIRY)?;
-            Some((format!("is called by the user {user:?} with a certificate that"), Some(user), *expiry_s))
-        });
-
-        own.chain(callers).filter_map(move |(subject, user, expiry_s)| {
+        self.facts.certificates.iter().filter_map(move |Certificate { owner, expiry_s }| {
             let remaining_s = expiry_s - now_s;
             let state = match remaining_s {
                 ..0.0 => "has expired".to_owned(),
                 _ => format!("expires {}", within(remaining_s as u64 / 3_600)),
             };
-            let problem = self.problem(Code::CertificateExpiry, format!("{subject} {state}"));
-            let problem =
-                Problem { user: user.map(str::to_owned), ..problem.error_if(remaining_s < VALIDITY_ERROR_S) };
+
+            let about = |subject: String| {
+                let problem =
+                    self.problem(Code::CertificateExpiry, format!("{subject} certificate that {state}"));
+                problem.error_if(remaining_s < VALIDITY_ERROR_S)
+            };
+            let problem = match owner {
+                Owner::Member { port } => about(format!("has a {port}")),
+                Owner::Ca { port } => about(format!("has a {port} CA")).with_remedy(ROTATE_CA),
+                Owner::Caller { user } => Problem {
+                    user: Some(user.clone()),
+                    ..about(format!("is called by the user {user:?} with a"))
+                },
+            };
             (remaining_s < validity_min.as_secs_f64()).then_some(problem)
         })
     }
@@ -336,12 +311,19 @@ fn size(bytes: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Severity;
+    use super::super::{Metrics, Severity};
     use super::*;
 
+    fn member(page: &str) -> Member {
+        Member {
+            name: "m1".to_owned(),
+            facts: Facts::from_metrics(&Metrics::parse(page)),
+            ..Member::default()
+        }
+    }
+
     fn severities(page: &str) -> Vec<Severity> {
-        let member = Member { name: "m1".to_owned(), metrics: Metrics::parse(page), ..Member::default() };
-        let problems = examine(&[member], &[], &Thresholds::DEFAULT, 0.0);
+        let problems = examine(&[member(page)], &[], &Thresholds::DEFAULT, 0.0);
         assert!(problems.iter().all(|problem| CODES.contains(&problem.code)));
         problems.iter().map(|problem| problem.severity).collect()
     }
@@ -403,8 +385,7 @@ mod tests {
 
     #[test]
     fn refusal_of_an_older_patroni_is_reported_for_15_minutes() {
-        let metrics = Metrics::parse("tenure_legacy_login_refused_timestamp_seconds 1000");
-        let member = Member { metrics, ..Member::default() };
+        let member = member("tenure_legacy_login_refused_timestamp_seconds 1000");
         assert_eq!([1_899.0, 1_900.0].map(|now_s| member.legacy_login(now_s).is_some()), [true, false]);
     }
 
@@ -418,5 +399,28 @@ mod tests {
         };
         assert_eq!(codes(["a", "b", "c", ""]), [Code::MemberUnstarted]);
         assert_eq!(codes(["a", "b", "c", "d"]), [Code::EvenVoters]);
+    }
+
+    #[test]
+    fn lag_counts_what_others_have_applied_and_what_the_member_knows() {
+        let count = |applied: Option<u64>, unapplied: u64| {
+            let members = [
+                Member { applied: Some(6_000), is_learner: true, ..member("") },
+                Member { applied, ..member(&format!("tenure_apply_behind_entries {unapplied}")) },
+            ];
+            examine(&members, &[], &Thresholds::DEFAULT, 0.0).len()
+        };
+        assert_eq!([count(Some(1_000), 5_000), count(None, 0)], [0, 0]);
+        assert_eq!([count(Some(999), 0), count(Some(6_000), 5_001)], [1, 1]);
+    }
+
+    #[test]
+    fn only_an_expiring_ca_is_to_be_rotated() {
+        let advises_rotation = |usage: &str| {
+            let member =
+                member(&format!("tenure_certificate_expiry_timestamp_seconds{{usage=\"{usage}\"}} 9"));
+            examine(&[member], &[], &Thresholds::DEFAULT, 0.0)[0].remedy.contains("--rotate-ca")
+        };
+        assert_eq!(["peer", "peer_ca", "client_ca"].map(advises_rotation), [false, true, true]);
     }
 }

@@ -1,4 +1,4 @@
-//! A member's metrics, which are the facts that the members' rules examine.
+//! A member's metrics, which carry its [`Facts`](super::Facts) to other members and to clients.
 
 use std::collections::BTreeMap;
 
@@ -30,11 +30,6 @@ impl Metrics {
     /// Returns the greatest value of a metric.
     pub fn value(&self, name: &str) -> Option<f64> {
         self.series(name).map(|(_, value)| value).reduce(f64::max)
-    }
-
-    /// Returns whether a gauge that is either 0 or 1 has the value 1.
-    pub fn is_set(&self, name: &str) -> bool {
-        self.value(name) == Some(1.0)
     }
 
     /// Returns the value of `label` and the sample for each series of a metric.

@@ -131,17 +131,23 @@ impl Services {
 
     pub fn problems(&self) -> Vec<Problem> {
         let down = self.hosts_down();
-        let is_explained = |failed: &FailedInstance| {
-            self.index.host_of(&failed.hosts).is_some_and(|host| down.contains_key(host))
+        let dead_host = |failed: &FailedInstance| {
+            self.index.host_of(&failed.hosts).filter(|host| down.contains_key(host)).map(str::to_owned)
         };
 
         let mut problems = Vec::new();
         for (name, service) in &self.services {
             problems.extend(service.repeated_failures.clone());
             let Some(mut problem) = service.problem(name) else { continue };
-            problem.is_explained = problem.code == Code::ServiceDegraded
-                && service.warnings == 0
-                && service.failing.values().all(is_explained);
+
+            let hosts: Option<BTreeSet<String>> = service.failing.values().map(dead_host).collect();
+            problem.cause = hosts.and_then(|hosts| match hosts.len() {
+                0 => None,
+                1 => Some(format!("host {} is down", list(&hosts))),
+                _ => Some(format!("the hosts {} are down", list(&hosts))),
+            });
+            problem.is_explained =
+                problem.code == Code::ServiceDegraded && service.warnings == 0 && problem.cause.is_some();
             problems.push(problem);
         }
         for (name, host) in &down {

@@ -105,13 +105,8 @@ impl Registry {
     /// Renders all metrics in the Prometheus text format, sorted by name. This takes milliseconds,
     /// so call it on a blocking thread.
     pub fn render(&self) -> String {
-        self.render_selected(|_| true)
-    }
-
-    /// Renders the metrics whose names are selected.
-    pub fn render_selected(&self, is_selected: impl Fn(&str) -> bool) -> String {
         let mut page = String::new();
-        for (name, family) in self.families.lock().iter().filter(|(name, _)| is_selected(name)) {
+        for (name, family) in self.families.lock().iter() {
             write_help_line(&mut page, name, None, None, family.help);
             let kind = family.series.values().next().map_or("untyped", |series| series.value.kind());
             write_type_line(&mut page, name, None, None, kind);
@@ -120,6 +115,25 @@ impl Registry {
             }
         }
         page
+    }
+
+    /// Returns the value of each gauge by its name with labels, whose values are not escaped.
+    pub fn gauges(&self) -> BTreeMap<String, f64> {
+        let mut gauges = BTreeMap::new();
+        for (name, family) in self.families.lock().iter() {
+            for (labels, series) in &family.series {
+                let Value::Gauge(bits) = &series.value else { continue };
+                let pairs: Vec<_> =
+                    labels.iter().map(|(label, value)| format!("{label}=\"{value}\"")).collect();
+                let key = if pairs.is_empty() {
+                    (*name).to_owned()
+                } else {
+                    format!("{name}{{{}}}", pairs.join(","))
+                };
+                gauges.insert(key, f64::from_bits(bits.load(Ordering::Relaxed)));
+            }
+        }
+        gauges
     }
 }
 
@@ -182,5 +196,15 @@ mod tests {
             tenure_test_total{to=\"a \\\"quoted\\\"\"} 1\n\
             tenure_test_total{to=\"b\"} 5\n";
         assert!(page.ends_with(end), "{page}");
+    }
+
+    #[test]
+    fn gauges_have_the_names_of_the_page() {
+        let registry = Registry::default();
+        registry.gauge(("tenure_test_bytes", "How much."), &[]).set(1.5);
+        registry.gauge(("tenure_test_info", "What."), &[("to", "b"), ("from", "a")]).set(1.0);
+
+        let lines = registry.gauges().into_iter().map(|(series, value)| format!("\n{series} {value}\n"));
+        assert_eq!(lines.filter(|line| registry.render().contains(line)).count(), 2);
     }
 }

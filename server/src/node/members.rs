@@ -2,7 +2,6 @@
 //! changes, one at a time. Other members forward them to the leader, and respond once they have
 //! applied the result. Also transfers leadership.
 
-mod clocks;
 mod incarnations;
 mod priority;
 mod probe;
@@ -27,6 +26,7 @@ use super::level;
 use crate::peers::{Lane, Peers};
 use crate::raft::{ChangeError, Consensus, Follower, Leadership, Unavailable, View};
 use crate::runtime::clock::Clock;
+pub use probe::Probed;
 use rules::{ClusterStatus, MemberStatus, Step};
 pub use rules::{Refused, Rules};
 pub use service::{joining, reconfiguration};

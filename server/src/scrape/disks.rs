@@ -1,4 +1,4 @@
-//! The space on the file systems that hold this member's data.
+//! The space and the speed of the file systems that hold this member's data.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -8,10 +8,11 @@ use tenure_data::data_dir::LOG_DIR;
 use tenure_disk::usage;
 
 use crate::config::Config;
-use crate::metrics::Registry;
+use crate::metrics::{Meters, Registry};
 
 pub struct DiskMetrics {
     registry: Arc<Registry>,
+    meters: Arc<Meters>,
     /// One directory on each file system, with the value of its `disk` label.
     directories: Vec<(&'static str, PathBuf)>,
     log_dir: PathBuf,
@@ -34,15 +35,22 @@ fn space(directory: &Path) -> Option<(u64, u64)> {
 }
 
 impl DiskMetrics {
-    pub fn new(config: &Config, registry: Arc<Registry>) -> DiskMetrics {
+    pub fn new(config: &Config, registry: Arc<Registry>, meters: Arc<Meters>) -> DiskMetrics {
         let log_dir = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join(LOG_DIR));
-        DiskMetrics { registry, directories: directories(config), log_dir }
+        DiskMetrics { registry, meters, directories: directories(config), log_dir }
     }
 
-    /// Sets the size of the log, and the series of each file system that reports its size.
+    /// Sets the size and speed of the log, and the series of each file system that reports its size.
     pub fn update(&self) {
         let log = ("tenure_log_disk_bytes", "Disk space of the Raft log's files, as `du` reports it.");
         self.registry.gauge(log, &[]).set(usage::used_bytes(&self.log_dir) as f64);
+
+        let recent = (
+            "tenure_disk_recent_fsync_seconds",
+            "Average duration of the log's fsyncs in the last 20 s, in which each second counts once; 0 if \
+             there were too few.",
+        );
+        self.registry.gauge(recent, &[]).set(self.meters.disk.recent_sync().as_secs_f64());
 
         let available = (
             "tenure_disk_available_bytes",

@@ -51,7 +51,7 @@ pub(super) struct Scan {
     pub census: Census,
     pub jobs: Jobs,
     problems: Vec<Problem>,
-    incomplete: Vec<&'static str>,
+    incomplete: Vec<String>,
     unix_ms: u64,
 }
 
@@ -60,7 +60,7 @@ pub struct Report {
     of_members: Vec<Problem>,
     pub(super) scan: Arc<Scan>,
     /// Reasons why problems may be missing.
-    pub incomplete: Vec<&'static str>,
+    pub incomplete: Vec<String>,
     pub is_own_check_complete: bool,
 }
 
@@ -103,21 +103,26 @@ impl Problems {
     /// Returns the ID and the applied index of each member that responds to this one.
     pub async fn responding_members(&self) -> Vec<(u64, u64)> {
         let responses = self.members.observer.probe(Duration::MAX).await;
-        responses.into_iter().filter_map(|(id, applied)| Some((id, applied?))).collect()
+        responses.into_iter().filter_map(|(id, probed)| Some((id, probed?.applied))).collect()
     }
 
     /// Returns the current problems, or `None` during shutdown. If other members do not respond
     /// within `patience`, their previous state is reported.
     pub async fn report(self: &Arc<Self>, patience: Duration) -> Option<Report> {
-        let Findings { problems, refused_candidates, is_own_check_complete, lacks_facts } =
-            self.members.examine(patience).await?;
+        let Findings {
+            problems,
+            refused_candidates,
+            is_own_check_complete,
+            incomplete: gaps,
+            clock_correction_ms,
+        } = self.members.examine(patience).await?;
 
         // An owned guard, because the blocking task keeps running if the request is cancelled.
         let mut latest = self.latest.clone().lock_owned().await;
         let this = self.clone();
         let refresh = move || {
             let (pace, scan) = &mut *latest;
-            pace.run(|| *scan = Arc::new(this.scan(refused_candidates)));
+            pace.run(|| *scan = Arc::new(this.scan(refused_candidates, clock_correction_ms)));
             scan.clone()
         };
         let scan = simulation::blocking(refresh).await.ok()?;
@@ -125,24 +130,25 @@ impl Problems {
         let health = *self.consensus.health().borrow();
         let is_current =
             health.problem.is_none() && !health.is_lagging && !self.consensus.leadership().borrow().lost;
-        let mut incomplete = unmet([
+        let mut incomplete = unmet(&[
             (is_current, "this member is cut off or behind, so its data may be outdated"),
-            (is_own_check_complete, "this member has not checked its disk or its links yet"),
-            (!lacks_facts, "another member has not sent its state"),
             (
                 self.clock.unix_ms().saturating_sub(scan.unix_ms) <= OUTDATED_MS,
                 "the keys were last examined over two minutes ago",
             ),
         ]);
-        incomplete.extend(&scan.incomplete);
+        incomplete.extend(gaps);
+        incomplete.extend_from_slice(&scan.incomplete);
         Some(Report { of_members: problems, scan, incomplete, is_own_check_complete })
     }
 
-    fn scan(&self, refused_candidates: Vec<RefusedCandidate>) -> Scan {
+    fn scan(&self, refused_candidates: Vec<RefusedCandidate>, clock_correction_ms: i64) -> Scan {
         let view = &self.view;
         let unix_ms = self.clock.unix_ms();
+        let corrected_unix_ms = unix_ms.cast_signed().saturating_add(clock_correction_ms);
+
         let (start, end) = Root::server().below(&[]);
-        let mut survey = Survey::new(Root::server(), unix_ms.cast_signed()).in_cluster(self.cluster_id);
+        let mut survey = Survey::new(Root::server(), corrected_unix_ms).in_cluster(self.cluster_id);
         let mut has_all_values = true;
         for entry in scan::keys(view, Interval::new(&start, &end)) {
             survey.add_key(&entry.key, || {
@@ -157,13 +163,13 @@ impl Problems {
         let mut jobs = Jobs::default();
         let has_all_jobs = jobs::visit(view, |name, run, is_interrupted| {
             survey.add_job(name, run, is_interrupted);
-            jobs.add(name, run, is_interrupted, unix_ms.cast_signed(), self.job_names_max);
+            jobs.add(name, run, is_interrupted, corrected_unix_ms, self.job_names_max);
         });
 
         let census = survey.census();
         let has_room = survey.has_room_for_failures();
         let mut problems = survey.finish();
-        let incomplete = unmet([
+        let incomplete = unmet(&[
             (has_all_values, "some keys could not be read"),
             (has_all_jobs, "there is too much data below once/ to examine all jobs"),
             (has_room, "too many instances have failed to remember further ones"),
@@ -175,8 +181,8 @@ impl Problems {
 }
 
 /// Returns the reasons beside the conditions that are false.
-fn unmet(conditions: [(bool, &'static str); 4]) -> Vec<&'static str> {
-    conditions.into_iter().filter(|(is_met, _)| !is_met).map(|(_, reason)| reason).collect()
+fn unmet(conditions: &[(bool, &str)]) -> Vec<String> {
+    conditions.iter().filter(|(is_met, _)| !is_met).map(|(_, reason)| (*reason).to_owned()).collect()
 }
 
 impl Report {

@@ -36,6 +36,7 @@ fn limited_user_sees_its_service_instead_of_the_host_and_metrics_name_nothing() 
     enable_authentication(&caller, &[("app", &[("/_tenure/registry/mine/", "/_tenure/registry/mine0")])]);
     let app = caller.login("app");
     assert_eq!(names(&app), ["mine"]);
+    assert!(!app.call(LIST, &json!({})).to_string().contains("secret-"));
     assert_eq!(app.call(LIST, &json!({}))["restricted"], true);
     assert_eq!(names(&caller.login("root")), ["secret-host", "secret-job"]);
     assert!(metrics().contains(r#"tenure_problems{code="host-down",severity="warning"} 1"#));
@@ -52,4 +53,12 @@ fn job_is_retired_only_while_its_lock_is_free() {
         assert_eq!(caller.call(RETIRE, &json!({"job": name}))["outcome"], outcome);
     }
     assert_eq!(caller.count("once/"), 1);
+}
+
+#[test]
+fn member_reports_every_fact_that_the_rules_need() {
+    let server = Server::start();
+    let response = Caller::anonymous(&server).call(LIST, &json!({}));
+    assert!(response["checked_unix_ms"].is_string(), "{response}");
+    assert!(!response["incomplete"].to_string().contains("does not report"), "{response}");
 }

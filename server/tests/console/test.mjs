@@ -366,7 +366,7 @@ test("a dead host is one issue, after the service that it took down", async () =
   const kill = await addFleet();
   await kill();
   await open("");
-  await appears("thumbnails has no instance that can receive traffic.");
+  await appears("thumbnails has no instance that can receive traffic, because host");
   await appears("Host node-3 has no working instance left of cart, catalog, gateway, ledger, profile and 2 more.");
   for (const more of await page.getByRole("button", { name: /more problems/u }).all()) await more.click();
   assert.match(await issues(/thumbnails|indexer|orders/u).first().innerText(), /thumbnails has no instance/u);

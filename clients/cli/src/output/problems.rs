@@ -31,7 +31,7 @@ pub async fn of_name(client: &Client, name: &str) -> Result<Vec<Problem>, Error>
     Ok(problems)
 }
 
-pub fn with_age(problem: &Problem) -> String {
+fn with_age(problem: &Problem) -> String {
     match problem.since_unix_ms {
         0 => problem.message.clone(),
         since_unix_ms => format!("{} ({} ago)", problem.message, format_age(since_unix_ms)),

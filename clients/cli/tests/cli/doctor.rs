@@ -35,7 +35,7 @@ fn doctor_follows_a_cluster_from_healthy_to_no_quorum() {
     expect_findings(&endpoint, &[], &[]);
     let healthy = run_ok(&["doctor", "--max-fsync", "1m", "--min-disk-space=0", "--endpoints", &endpoint]);
     let expected = "no problems found (members: 3, failures tolerated: 1)\ndisk use per member: up to ";
-    assert!(healthy.starts_with(expected), "{healthy}");
+    assert!(healthy.starts_with("the cluster serves: ") && healthy.contains(expected), "{healthy}");
 
     // A paused member accepts connections but never responds.
     cluster.members[2].freeze();
@@ -192,6 +192,8 @@ async fn doctor_finds_low_space_and_alarms() {
     let (_, stderr) = run_err(&["put", "b", &"x".repeat(85_000), "--endpoints", &endpoint]);
     assert!(stderr.contains("database space exceeded; delete keys"), "{stderr}");
     expect_findings(&endpoint, &[], &["no-space", "low-space"]);
+    let report = || String::from_utf8(tenure(&["doctor", "--endpoints", &endpoint]).stdout).unwrap();
+    assert!(report().starts_with("the cluster serves, but refuses writes that add data"));
 
     let member_id = cluster.status(0).await.unwrap().leader;
     let alarm =
@@ -199,6 +201,7 @@ async fn doctor_finds_low_space_and_alarms() {
     Client::connect(endpoint.trim_start_matches("http://")).maintenance.alarm(alarm).await.unwrap();
     let findings = expect_findings(&endpoint, &[], &["corrupt", "no-space", "low-space"]);
     assert!(findings.contains("tenure member replace m0"), "{findings}");
+    assert!(report().starts_with("the cluster does not serve: the alarm CORRUPT"));
 
     // Tables name the member in hexadecimal, like `member ls`. JSON keeps etcd's text.
     for subcommand in ["status", "health"] {

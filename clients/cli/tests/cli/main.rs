@@ -16,6 +16,7 @@ mod exit_codes;
 mod fixture;
 mod history;
 mod holding;
+mod incidents;
 mod instances;
 mod limited_user;
 mod log_dump;

@@ -31,11 +31,35 @@ fn add_learner(cluster: &mut Cluster) -> String {
 }
 
 #[test]
-fn wrong_password_does_not_look_like_an_outage() {
+fn wrong_password_outranks_a_stopped_member() {
+    expect_wrong_password_beside(&format!("127.0.0.1:{}", free_port()));
+}
+
+#[test]
+#[ignore = "takes too long for the default run"]
+fn wrong_password_outranks_a_paused_member() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    expect_wrong_password_beside(&silent.local_addr().unwrap().to_string());
+}
+
+fn expect_wrong_password_beside(other: &str) {
     let cluster = start(1);
-    let (_, stderr) =
-        run_err(&["endpoint", "status", "--user=root:wrong", "--endpoints", &cluster.members[0].endpoint()]);
-    assert!(stderr.contains("invalid user ID or password"), "{stderr}");
+    let endpoints = format!("{other},{},127.0.0.1:{}", cluster.members[0].endpoint(), free_port());
+    let dir = tempfile::tempdir().unwrap();
+    let save = format!("snapshot save {}/backup", dir.path().display());
+
+    for line in
+        ["doctor", "endpoint status", "endpoint health", "defrag", "get k", "member ls", "alarm list", &save]
+    {
+        let args: Vec<_> = line.split(' ').chain(["--user=root:wrong", "--endpoints", &endpoints]).collect();
+        let output = tenure(&args);
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        let first_cause = stderr.split("; ").next().unwrap();
+        assert!(
+            !output.status.success() && first_cause.contains("invalid user ID or password"),
+            "{line}: {stderr}"
+        );
+    }
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl problems_server::Problems for ProblemsService {
             && !matches!(tokio::time::timeout(PATIENCE, self.store.catch_up()).await, Ok(Ok(())));
         let mut report = self.problems.report(PATIENCE).await.ok_or_else(status::stopped)?;
         if is_unconfirmed {
-            report.incomplete.push("no quorum has confirmed that this member's data is current");
+            report.incomplete.push("no quorum has confirmed that this member's data is current".to_owned());
         }
 
         let view = self.view.clone();
@@ -102,18 +102,23 @@ fn select(report: &Report, view: &View, author: &Author, has_explained: bool) ->
         Kind::Job => has(claims::to_read_job(name)),
     };
 
+    let to_message = |problem: &Problem| {
+        let mut listed =
+            v1::Problem { explained: sees_hosts && problem.is_explained, ..problem.to_message() };
+        if let Some(cause) = problem.cause.as_ref().filter(|_| sees_hosts) {
+            listed.message = format!("{}, because {cause}", listed.message);
+        }
+        listed
+    };
+
     let mut shown = report.problems().into_iter().filter(is_shown);
-    let problems = shown
-        .by_ref()
-        .take(LISTED_MAX)
-        .map(|problem| v1::Problem { explained: sees_hosts && problem.is_explained, ..problem.to_message() })
-        .collect();
+    let problems = shown.by_ref().take(LISTED_MAX).map(to_message).collect();
     let cut = shown.next().map(|_| format!("only the {LISTED_MAX} most urgent problems are listed"));
     ListProblemsResponse {
         includes_failures: true,
         header: None,
         problems,
-        incomplete: report.incomplete.iter().map(|gap| (*gap).to_owned()).chain(cut).collect(),
+        incomplete: report.incomplete.iter().cloned().chain(cut).collect(),
         checked_unix_ms: report.checked_unix_ms().cast_signed(),
         member_unchecked: !report.is_own_check_complete,
         restricted: !(sees_hosts && has(claims::to_list(ELECTION, "")) && has(claims::to_list_jobs())),

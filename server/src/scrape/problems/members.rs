@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tenure_grpc::internal::facts_client::FactsClient;
-use tenure_grpc::internal::facts_server::Facts;
+use tenure_grpc::internal::facts_server;
 use tenure_proto::etcdserverpb::AlarmType;
 use tenure_proto::internal::{FactsRequest, MemberFacts, Observation, RefusedCandidate};
+use tenure_recipes::problems::clocks::{self, Reading};
 use tenure_recipes::problems::members::{self, Member, Thresholds};
-use tenure_recipes::problems::{Code, Metrics, Problem, Refusals};
+use tenure_recipes::problems::{Code, Facts, Metrics, Problem, Refusals};
 use tonic::{Request, Response, Status};
 
 use super::observer::Observer;
+use super::unmet;
 use crate::node::{Members, Node, View};
 use crate::peers::{Lane, Peers};
 use crate::runtime::clock::Clock;
@@ -27,8 +29,29 @@ pub struct MemberChecks {
     members: Members,
     peers: Peers,
     clock: Arc<dyn Clock>,
-    others: Cached<MemberFacts>,
+    others: Cached<Received>,
     refusals: Mutex<Refusals>,
+}
+
+/// The message of one member, with its metrics converted.
+#[derive(Clone, Default)]
+struct Received {
+    facts: Facts,
+    problems: Vec<Problem>,
+    refused_candidates: Vec<RefusedCandidate>,
+}
+
+impl From<MemberFacts> for Received {
+    fn from(MemberFacts { metrics, observations, refused_candidates }: MemberFacts) -> Received {
+        let problems = observations.into_iter().filter_map(|Observation { code, name, predicate }| {
+            Some(Problem::new(Code::parse(&code)?, &name, predicate))
+        });
+        Received {
+            facts: Facts::from_metrics(&Metrics(metrics)),
+            problems: problems.collect(),
+            refused_candidates,
+        }
+    }
 }
 
 /// The problems of the members and the cluster, and what could not be checked.
@@ -37,8 +60,10 @@ pub struct Findings {
     /// Those of all members, for the rules of elections.
     pub refused_candidates: Vec<RefusedCandidate>,
     pub is_own_check_complete: bool,
-    /// A member responds to this one, but has not sent its facts.
-    pub lacks_facts: bool,
+    /// Reasons why problems may be missing.
+    pub incomplete: Vec<String>,
+    /// Time by which this member's wall clock is known to be behind.
+    pub clock_correction_ms: i64,
 }
 
 impl MemberChecks {
@@ -61,10 +86,10 @@ impl MemberChecks {
 
     /// Returns the result of [`Observer::facts`] with the refused candidates.
     async fn own_facts(&self, patience: Duration) -> Option<(MemberFacts, bool)> {
-        let (facts, is_complete) = self.observer.facts(patience).await?;
+        let (facts, has_probed_all) = self.observer.facts(patience).await?;
         let now_unix_ms = self.clock.unix_ms().cast_signed();
         let refused_candidates = self.refusals.lock().persistent(self.clock.now_ms(), now_unix_ms);
-        Some((MemberFacts { refused_candidates, ..facts }, is_complete))
+        Some((MemberFacts { refused_candidates, ..facts }, has_probed_all))
     }
 
     /// Returns `None` during shutdown.
@@ -73,31 +98,29 @@ impl MemberChecks {
         let mut others = self.members.ids();
         others.retain(|id| *id != local_id);
 
-        let (own, mut facts, applied_indexes) = tokio::join!(
+        let (own, mut received, probes) = tokio::join!(
             self.own_facts(patience),
             self.others.get(&others, patience),
             self.observer.probe(patience)
         );
-        let (own, is_own_check_complete) = own?;
-        facts.insert(local_id, Some(own));
-        let lacks_facts = applied_indexes
+        let (own, has_probed_all) = own?;
+        let own = Received::from(own);
+        let is_own_check_complete = has_probed_all && own.facts.missing.is_empty();
+        received.insert(local_id, Some(own));
+        let has_all_facts = probes
             .iter()
-            .any(|(id, applied)| applied.is_some() && facts.get(id).is_none_or(Option::is_none));
+            .all(|(id, probed)| probed.is_none() || received.get(id).is_some_and(Option::is_some));
 
         let mut listed = Vec::new();
         let mut problems = Vec::new();
         let mut refused_candidates = Vec::new();
         for tenure_state::Member { id, name, peer_urls, is_learner, .. } in self.members.list() {
-            let MemberFacts { metrics, observations, refused_candidates: refused } =
-                facts.remove(&id).flatten().unwrap_or_default();
-            refused_candidates.extend(refused);
-            problems.extend(observations.into_iter().filter_map(|Observation { code, name, predicate }| {
-                Some(Problem::new(Code::parse(&code)?, &name, predicate))
-            }));
+            let message = received.remove(&id).flatten().unwrap_or_default();
+            refused_candidates.extend(message.refused_candidates);
+            problems.extend(message.problems);
 
-            let metrics = Metrics(metrics);
-            let lag = metrics.value("tenure_apply_behind_entries").unwrap_or(0.0) as u64;
-            listed.push(Member { id, name, peer_urls, is_learner, lag, metrics });
+            let applied = probes.get(&id).copied().flatten().map(|probed| probed.applied);
+            listed.push(Member { id, name, peer_urls, is_learner, applied, facts: message.facts });
         }
         listed.sort_by(|one, other| one.name.cmp(&other.name));
 
@@ -105,33 +128,53 @@ impl MemberChecks {
         problems.sort();
         problems.dedup_by(|one, other| (one.code, &one.name) == (other.code, &other.name));
 
+        // A member that reads too few clocks cannot name the wrong one, but another may.
+        if problems.iter().any(|problem| problem.code == Code::ClockSkew && !problem.name.is_empty()) {
+            problems.retain(|problem| problem.code != Code::ClockSkew || !problem.name.is_empty());
+        }
+        let right_clock = clocks::majority(&self.observer.clocks(&probes));
+        let clock_correction_ms =
+            right_clock.and_then(|right| right.skew_ms(Reading::default())).unwrap_or(0);
+
         // Member 0 and type `None` are wildcards.
         let alarms = self.view.machine().alarms().list(0, AlarmType::None);
-        let now_s = self.clock.unix_ms() as f64 / 1e3;
+        let now_s = self.clock.unix_ms().saturating_add_signed(clock_correction_ms) as f64 / 1e3;
         problems.extend(members::examine(&listed, &alarms, &Thresholds::DEFAULT, now_s));
         if problems.iter().any(|problem| problem.code == Code::NoSpace) {
             problems.retain(|problem| problem.code != Code::QuotaFilling);
         }
-        Some(Findings { problems, refused_candidates, is_own_check_complete, lacks_facts })
+
+        let mut incomplete = unmet(&[
+            (has_probed_all, "this member has not checked its links yet"),
+            (has_all_facts, "another member has not sent its state"),
+        ]);
+        incomplete.extend(members::describe_missing(&listed));
+        Some(Findings {
+            problems,
+            refused_candidates,
+            is_own_check_complete,
+            incomplete,
+            clock_correction_ms,
+        })
     }
 }
 
-async fn fetch_facts(id: u64, peers: Peers) -> Option<MemberFacts> {
+async fn fetch_facts(id: u64, peers: Peers) -> Option<Received> {
     let mut client = FactsClient::new(peers.channel(id, Lane::Forwarding)?);
     let call = client.get(peers.request_to(id, FactsRequest {}));
     match tokio::time::timeout(CALL_TIMEOUT, call).await.ok()? {
-        Ok(response) => Some(response.into_inner()),
+        Ok(response) => Some(response.into_inner().into()),
         // Such a member lists its own problems.
         Err(status) if status.code() == tonic::Code::Unimplemented => {
-            let metrics = Metrics::parse(r#"tenure_build_info{version="0.4.0 or earlier"} 1"#).0;
-            Some(MemberFacts { metrics, ..MemberFacts::default() })
+            let facts = Facts { version: Some("0.4.0 or earlier".to_owned()), ..Facts::default() };
+            Some(Received { facts, ..Received::default() })
         }
         Err(_) => None,
     }
 }
 
 #[tonic::async_trait]
-impl Facts for MemberChecks {
+impl facts_server::Facts for MemberChecks {
     async fn get(&self, request: Request<FactsRequest>) -> Result<Response<MemberFacts>, Status> {
         self.peers.caller(request.metadata())?;
         let facts = self.own_facts(CALL_TIMEOUT / 2).await;

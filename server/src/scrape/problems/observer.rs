@@ -1,16 +1,17 @@
 //! Gathers this member's facts: its metrics, and the problems that only it can see. Those are its
-//! own faults, its links to the others, and the trends of its space. Needs no quorum.
+//! own faults, its links to the others, their clocks, and the trends of its space. Needs no quorum.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_proto::internal::{MemberFacts, Observation};
-use tenure_recipes::problems::{Code, Forecast, Metrics, Problem, members, within};
+use tenure_recipes::problems::clocks::{self, Reading};
+use tenure_recipes::problems::{Code, Facts, Forecast, Metrics, Problem, members, within};
 use tokio::sync::Mutex;
 
-use crate::metrics::{Meters, Registry};
-use crate::node::{Members, Node};
+use crate::metrics::Registry;
+use crate::node::{Members, Node, Probed};
 use crate::raft::Consensus;
 use crate::runtime::clock::Clock;
 use crate::runtime::simulation;
@@ -27,16 +28,17 @@ pub struct Observer {
     members: Members,
     clock: Arc<dyn Clock>,
     registry: Arc<Registry>,
-    meters: Arc<Meters>,
-    applied_indexes: Cached<u64>,
+    probes: Cached<Probed>,
     state: Arc<Mutex<State>>,
 }
 
 struct State {
     metrics: FactMetrics,
     quota_forecast: Forecast,
-    disk_forecasts: BTreeMap<String, Forecast>,
+    disk_forecasts: BTreeMap<&'static str, Forecast>,
     links: BTreeMap<u64, Link>,
+    /// The subjects whose clocks have been logged since all clocks last agreed.
+    skewed: BTreeSet<String>,
     /// Some file systems report no used blocks at all.
     has_seen_log: bool,
 }
@@ -55,7 +57,7 @@ impl Observer {
         metrics: FactMetrics,
     ) -> Observer {
         let members = node.members.clone();
-        let applied_indexes = Cached::new(node.clock.clone(), move |id| {
+        let probes = Cached::new(node.clock.clone(), move |id| {
             let members = members.clone();
             Box::pin(async move { members.probe(id).await })
         });
@@ -64,6 +66,7 @@ impl Observer {
             quota_forecast: Forecast::default(),
             disk_forecasts: BTreeMap::new(),
             links: BTreeMap::new(),
+            skewed: BTreeSet::new(),
             has_seen_log: false,
         };
 
@@ -73,8 +76,7 @@ impl Observer {
             members: node.members.clone(),
             clock: node.clock.clone(),
             registry,
-            meters: node.meters.clone(),
-            applied_indexes,
+            probes,
             state: Arc::new(Mutex::new(state)),
         }
     }
@@ -87,12 +89,12 @@ impl Observer {
         }
     }
 
-    /// Returns the applied index of each member that responds.
-    pub async fn probe(&self, patience: Duration) -> Responses<u64> {
-        self.applied_indexes.get(&self.members.ids(), patience).await
+    /// Returns the state of each member that responds.
+    pub async fn probe(&self, patience: Duration) -> Responses<Probed> {
+        self.probes.get(&self.members.ids(), patience).await
     }
 
-    /// Returns the facts, and whether they are complete, or `None` during shutdown. If other members
+    /// Returns the facts, and whether all members were probed, or `None` during shutdown. If others
     /// do not respond within `patience`, their previous state counts.
     pub async fn facts(self: &Arc<Self>, patience: Duration) -> Option<(MemberFacts, bool)> {
         let responses = self.probe(patience).await;
@@ -101,46 +103,39 @@ impl Observer {
         let mut state = self.state.clone().lock_owned().await;
         let this = self.clone();
         let gather = move || {
-            let metrics = this.read_metrics(&mut state);
-            let mut problems = this.forecast(&mut state, &metrics);
-            problems.extend(this.fault(&mut state, &metrics));
+            let metrics = this.read_metrics(&state.metrics);
+            let facts = Facts::from_metrics(&metrics);
+            let mut problems = this.forecast(&mut state, &facts);
+            problems.extend(this.fault(&mut state, &facts));
             problems.extend(this.examine_links(&mut state, &responses));
+            problems.extend(this.examine_clocks(&mut state, &responses));
 
             let has_asked_all = this.members.ids().iter().all(|id| responses.contains_key(id));
-            let is_complete = has_asked_all && metrics.value("tenure_disk_available_bytes").is_some();
             let observations = problems.into_iter().map(|Problem { code, name, predicate, .. }| {
                 Observation { code: code.as_str().to_owned(), name, predicate }
             });
             let observations = observations.collect();
-            (MemberFacts { metrics: metrics.0, observations, ..MemberFacts::default() }, is_complete)
+            (MemberFacts { metrics: metrics.0, observations, ..MemberFacts::default() }, has_asked_all)
         };
         simulation::blocking(gather).await.ok()
     }
 
-    fn read_metrics(&self, state: &mut State) -> Metrics {
-        state.metrics.update();
-        let mut metrics = Metrics::parse(&self.registry.render_selected(|name| !name.starts_with("grpc_")));
-
-        let average_s = self.meters.disk.recent_sync().as_secs_f64();
-        let recent = (
-            "tenure_disk_recent_fsync_seconds",
-            "Average duration of the log's fsyncs in the last 20 s, in which each second counts once; 0 if there were too few.",
-        );
-        self.registry.gauge(recent, &[]).set(average_s);
-        metrics.0.insert(recent.0.to_owned(), average_s);
+    fn read_metrics(&self, sources: &FactMetrics) -> Metrics {
+        sources.update();
+        let mut metrics = Metrics(self.registry.gauges());
 
         // This stays out of the registry, because its page needs no login.
-        if let Some((expiry_s, user)) = state.metrics.certificates.earliest_caller(self.clock.now_ms()) {
-            members::add_caller(&mut metrics, &user, expiry_s);
+        if let Some((expiry_s, user)) = sources.certificates.earliest_caller(self.clock.now_ms()) {
+            metrics.add_caller(&user, expiry_s);
         }
         metrics
     }
 
-    fn forecast(&self, state: &mut State, metrics: &Metrics) -> Vec<Problem> {
+    fn forecast(&self, state: &mut State, facts: &Facts) -> Vec<Problem> {
         let now_unix_ms = self.clock.unix_ms();
         let mut problems = Vec::new();
 
-        if let Some((used, quota)) = members::quota_use(metrics)
+        if let Some((used, quota)) = facts.quota_use()
             && let Some(hours) = state.quota_forecast.update(now_unix_ms, (quota - used) as u64)
         {
             problems.push(Problem::new(
@@ -149,18 +144,18 @@ impl Observer {
                 format!("will fill its quota {}", within(hours)),
             ));
         }
-        for (disk, free) in metrics.by_label("tenure_disk_available_bytes", "disk") {
-            let forecast = state.disk_forecasts.entry(disk.to_owned()).or_default();
-            if let Some(hours) = forecast.update(now_unix_ms, free as u64) {
-                let predicate = format!("will fill its {} disk {}", members::directory(disk), within(hours));
+        for disk in facts.disks.iter().flatten() {
+            let forecast = state.disk_forecasts.entry(disk.directory).or_default();
+            if let Some(hours) = forecast.update(now_unix_ms, disk.free_bytes as u64) {
+                let predicate = format!("will fill its {} disk {}", disk.directory, within(hours));
                 problems.push(Problem::new(Code::DiskFilling, &self.name, predicate));
             }
         }
         problems
     }
 
-    fn fault(&self, state: &mut State, metrics: &Metrics) -> Option<Problem> {
-        let has_log = metrics.value("tenure_log_disk_bytes").is_some_and(|bytes| bytes > 0.0);
+    fn fault(&self, state: &mut State, facts: &Facts) -> Option<Problem> {
+        let has_log = facts.log_file_bytes.is_some_and(|bytes| bytes > 0.0);
         state.has_seen_log |= has_log;
         if state.has_seen_log && !has_log {
             let predicate = "has lost its log files, and stops at the next write: save a backup now";
@@ -175,7 +170,7 @@ impl Observer {
         Some(Problem::new(Code::MemberUnhealthy, &self.name, format!("reports: {fault}{error}")))
     }
 
-    fn examine_links(&self, state: &mut State, responses: &Responses<u64>) -> Vec<Problem> {
+    fn examine_links(&self, state: &mut State, responses: &Responses<Probed>) -> Vec<Problem> {
         let now_unix_ms = self.clock.unix_ms().cast_signed();
         let has_leader = !self.consensus.leadership().borrow().lost;
         let mut started = self.members.list();
@@ -205,6 +200,33 @@ impl Observer {
                 times,
                 now_unix_ms,
             ));
+        }
+        problems
+    }
+
+    /// Returns the clock of each member that has responded, with its name.
+    pub fn clocks(&self, responses: &Responses<Probed>) -> Vec<(String, Reading)> {
+        let clocks = self.members.list().into_iter().filter_map(|member| {
+            Some((members::label(member.id, &member.name), responses.get(&member.id)?.as_ref()?.clock?))
+        });
+        clocks.collect()
+    }
+
+    /// Returns the problems of clocks, and logs when one begins or ends.
+    fn examine_clocks(&self, state: &mut State, responses: &Responses<Probed>) -> Vec<Problem> {
+        let problems = clocks::examine(&self.clocks(responses));
+        for problem in problems.iter().filter(|problem| state.skewed.insert(problem.name.clone())) {
+            tracing::warn!(
+                problem = problem.to_message().message,
+                "the clock of a member differs from those of the other members by more than a second; check \
+                 its time synchronisation (NTP)"
+            );
+        }
+
+        if problems.is_empty() && responses.values().all(Option::is_some) {
+            for name in std::mem::take(&mut state.skewed) {
+                tracing::info!(name, "the clock of a member is in sync again");
+            }
         }
         problems
     }

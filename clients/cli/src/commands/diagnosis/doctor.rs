@@ -7,13 +7,14 @@ mod report;
 mod splits;
 mod summary;
 mod survey;
+mod text;
+mod verdict;
 
 use std::time::Duration;
 
 use clap::Args;
 use futures::future::join_all;
 use serde_json::{Value, json};
-use tenure_proto::tenure::v1::Problem;
 use tenure_recipes::problems::{Code, members};
 
 use self::checks::{Finding, Thresholds};
@@ -23,12 +24,12 @@ use self::summary::Summary;
 use self::survey::{Member, Overview};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::problems::with_age;
 use crate::output::{self, Format, Output, escape};
 
 const HELP: &str = "\
-Reads the status and the metrics of every member, also without a quorum, and changes nothing. The
-JSON output includes the members' figures but no keys or values, so it can go into a bug report.
+Says whether the cluster serves, and then lists the problems, causes before their effects. Reads the
+status and the metrics of every member, also without a quorum, and changes nothing. The JSON output
+has every problem and the members' figures, but no keys or values, so it can go into a bug report.
 Overdue and failed jobs are findings too, with their names if the user may read all jobs.
 Shows the origin and the number of keys of each cluster that it finds, and judges each by itself.
 
@@ -74,7 +75,7 @@ pub struct Doctor {
 impl Doctor {
     /// Examines the cluster and prints the findings. Fails if there is any, even a warning.
     pub async fn run(self) -> Result<(), Failure> {
-        let overview = Overview::collect(&self.endpoints).await?;
+        let overview = Overview::collect_confirmed(&self.endpoints).await?;
         let mut listed = Listed::collect(&self.endpoints, &overview).await;
         listed.problems.retain(|problem| !(self.ignore_jobs && problem.kind == "job"));
         let (findings, others) = self.examine(&overview, &listed);
@@ -95,6 +96,7 @@ impl Doctor {
                     survey.members.iter().map(|member| member_json(member, survey.cluster_id))
                 });
                 output::print_json(&json!({
+                    "serves": verdict::serves(&overview),
                     "clusters": clusters.map(|survey| Summary::new(survey).to_json()).collect::<Value>(),
                     "members": members.collect::<Value>(),
                     "findings": findings.iter().map(finding_json).collect::<Value>(),
@@ -118,7 +120,7 @@ impl Doctor {
 
     /// Returns all findings, errors first, and the other problems. Among several clusters, each
     /// finding names its own.
-    fn examine<'a>(&self, overview: &Overview, listed: &'a Listed) -> (Vec<Finding>, Vec<&'a Problem>) {
+    fn examine(&self, overview: &Overview, listed: &Listed) -> (Vec<Finding>, Vec<Finding>) {
         let is_one_cluster = overview.clusters.len() == 1;
         let mut all = endpoints::examine(overview);
         let mut others = Vec::new();
@@ -173,35 +175,28 @@ pub async fn find_splits(endpoints: &Endpoints, addresses: &[String]) -> Vec<Str
 fn format_report(
     overview: &Overview,
     findings: &[Finding],
-    others: &[&Problem],
+    others: &[Finding],
     incomplete: &[String],
 ) -> String {
-    let describe = |severity: &str, code: &str, problem: &str, remedy: &str| {
-        format!("{}\n  remedy: {}", escape(&format!("{severity} [{code}]: {problem}")), escape(remedy))
-    };
-    let describe_other = |one: &&Problem| describe(&one.severity, &one.code, &with_age(one), &one.remedy);
-    let (of_cluster, of_applications): (Vec<_>, Vec<_>) =
-        others.iter().partition(|one| problems::is_of_cluster(one));
-
-    let own =
-        findings.iter().map(|one| describe(one.severity.as_str(), &one.code, &one.problem, &one.remedy));
-    let mut paragraphs: Vec<String> = own.chain(of_cluster.iter().map(describe_other)).collect();
-    paragraphs.extend(incomplete.iter().map(|reason| format!("incomplete: {}", escape(reason))));
-    if !of_applications.is_empty() {
-        paragraphs.push("Problems of applications (these fail only with --strict):".to_owned());
-        paragraphs.extend(of_applications.iter().map(describe_other));
+    let verdict = verdict::describe(overview).iter().map(|line| escape(line)).collect::<Vec<_>>().join("\n");
+    let mut paragraphs = text::paragraphs(findings.iter().chain(others));
+    if !incomplete.is_empty() {
+        paragraphs.push(text::gaps(incomplete));
+    }
+    if findings.is_empty() && !others.is_empty() {
+        paragraphs.push("these problems change the exit code only with --strict".to_owned());
     }
 
     if let ([survey], []) = (&overview.clusters[..], &paragraphs[..]) {
         let tolerated = survey.tolerated_failures();
         let disk_use = summary::describe_disk_use(survey).map(|line| format!("\n{line}")).unwrap_or_default();
         return format!(
-            "no problems found (members: {}, failures tolerated: {tolerated}){disk_use}",
+            "{verdict}\nno problems found (members: {}, failures tolerated: {tolerated}){disk_use}",
             survey.members.len()
         );
     }
 
-    paragraphs.join("\n\n") + "\n"
+    format!("{verdict}\n\n{}\n", paragraphs.join("\n\n"))
 }
 
 fn finding_json(finding: &Finding) -> Value {

@@ -28,6 +28,8 @@ pub fn check(situation: &Situation<'_>, failures: &BTreeMap<String, usize>) -> R
     // These describe the past. A member sees only the outages that one of its samples meets.
     let is_history = |(code, name): &(String, String)| match code.as_str() {
         "member-unstable" => true,
+        // The clocks drift apart by up to 1 % of the time that has passed.
+        "clock-skew" => true,
         "service-degraded" => name == POOL && !situation.record.is_pool_clean,
         "service-unstable" | "election-unstable" => {
             failures.get(name).is_some_and(|count| *count >= REPEATED)

@@ -4,19 +4,22 @@
 use std::time::Duration;
 
 use clap::Args;
-use tenure_proto::etcdserverpb::{AlarmMember, AlarmType};
 use tenure_proto::tenure::v1::Problem;
-use tenure_recipes::problems::{Metrics, Severity, members};
+use tenure_recipes::problems::{Facts, Kind, Severity, members};
 use tenure_state::Revision;
 use tenure_state::raise::{self, Skip};
 
-use super::report::Report;
-use super::survey::Survey;
+use super::survey::{Member, Survey};
+use super::verdict;
 use crate::connection::NO_LEADER_FOR_LOGIN;
 use crate::duration::{self, now_unix_ms};
 
 /// Time by which this host's clock may be behind the one that raised the revision.
 const CLOCK_SKEW_MS: u64 = 60_000;
+
+/// The remedy for members that run, but do not reach each other.
+pub const CHECK_LINKS: &str = "check that no firewall blocks the peer ports, that the peer URLs are right, and \
+    that the members accept each other's certificates; their logs name the cause";
 
 #[derive(Args)]
 pub struct Thresholds {
@@ -56,19 +59,46 @@ pub struct Finding {
     pub code: String,
     pub problem: String,
     pub remedy: String,
+    /// The kind and the name of the subject, as in a [`Problem`]. The cluster's name is empty.
+    pub kind: String,
+    pub name: String,
+    /// 0 if unknown.
+    pub since_unix_ms: i64,
 }
 
 pub fn error(code: &str, problem: String, remedy: impl Into<String>) -> Finding {
-    Finding { severity: Severity::Error, code: code.to_owned(), problem, remedy: remedy.into() }
+    Finding {
+        severity: Severity::Error,
+        code: code.to_owned(),
+        problem,
+        remedy: remedy.into(),
+        kind: Kind::Cluster.as_str().to_owned(),
+        name: String::new(),
+        since_unix_ms: 0,
+    }
 }
 
 pub fn warning(code: &str, problem: String, remedy: impl Into<String>) -> Finding {
-    Finding { severity: Severity::Warning, code: code.to_owned(), problem, remedy: remedy.into() }
+    Finding { severity: Severity::Warning, ..error(code, problem, remedy) }
+}
+
+fn member_error(code: &str, member: &Member, predicate: &str, remedy: impl Into<String>) -> Finding {
+    let name = member.label();
+    let finding = error(code, format!("member {name} {predicate}"), remedy);
+    Finding { kind: Kind::Member.as_str().to_owned(), name, ..finding }
 }
 
 impl From<Problem> for Finding {
-    fn from(Problem { code, severity, message, remedy, .. }: Problem) -> Finding {
-        (if severity == Severity::Error.as_str() { error } else { warning })(&code, message, remedy)
+    fn from(Problem { code, severity, message, remedy, kind, name, since_unix_ms, .. }: Problem) -> Finding {
+        let severity = if severity == Severity::Error.as_str() { Severity::Error } else { Severity::Warning };
+        Finding { severity, code, problem: message, remedy, kind, name, since_unix_ms }
+    }
+}
+
+impl Finding {
+    /// Returns the rest of the problem, if that starts with a named subject.
+    pub fn predicate(&self) -> Option<&str> {
+        self.problem.strip_prefix(&format!("{} {} ", self.kind, self.name))
     }
 }
 
@@ -85,7 +115,6 @@ pub fn run(survey: &Survey, limits: &members::Thresholds) -> Vec<Finding> {
 }
 
 pub fn apply_member_rules(survey: &Survey, limits: &members::Thresholds) -> Vec<Finding> {
-    let committed = survey.reports().map(|(_, report)| report.status.raft_index).max().unwrap_or(0);
     let facts = survey.members.iter().map(|member| {
         let report = member.report.as_ref().ok();
         members::Member {
@@ -93,102 +122,88 @@ pub fn apply_member_rules(survey: &Survey, limits: &members::Thresholds) -> Vec<
             name: member.name.clone(),
             peer_urls: member.peer_urls.clone(),
             is_learner: member.is_learner,
-            lag: report.map_or(0, |report| committed.saturating_sub(report.status.raft_applied_index)),
-            metrics: report.map(metrics_of).unwrap_or_default(),
+            applied: report.map(|report| report.status.raft_applied_index),
+            facts: report.map(|report| report.facts.clone()).unwrap_or_default(),
         }
     });
 
-    let errors = survey.reports().flat_map(|(_, report)| &report.status.errors);
-    let alarms: Vec<_> = errors.filter_map(|error| parse_alarm(error)).collect();
+    let alarms = survey.alarms();
     let problems = members::examine(&facts.collect::<Vec<_>>(), &alarms, limits, now_unix_ms() as f64 / 1e3);
     problems.iter().map(|problem| problem.to_message().into()).collect()
 }
 
-/// Returns a member's metrics, or else those that its status has too.
-fn metrics_of(Report { metrics, status, .. }: &Report) -> Metrics {
-    let sizes = [
-        ("etcd_mvcc_db_total_size_in_bytes", status.db_size),
-        ("etcd_server_quota_backend_bytes", status.db_size_quota),
-    ];
-    metrics
-        .clone()
-        .unwrap_or_else(|_| Metrics(sizes.map(|(name, bytes)| (name.to_owned(), bytes as f64)).into()))
-}
-
-/// Parses an alarm in etcd's form, `memberID:7 alarm:NOSPACE`.
-fn parse_alarm(error: &str) -> Option<AlarmMember> {
-    let field = |name| error.split_whitespace().find_map(|field| field.strip_prefix(name));
-    let member_id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
-    Some(AlarmMember { member_id, alarm: AlarmType::from_str_name(field("alarm:")?)?.into() })
-}
-
 /// Reports the loss of the quorum, or else each running member that cannot reach a leader.
 fn missing_leader(survey: &Survey) -> Vec<Finding> {
-    let responding = survey.responding_voters();
-    if !survey.has_leader && !survey.is_replaced && responding < survey.quorum() {
-        let cause = match survey.voters() {
-            0 if survey.is_starting => "no member serves clients yet".to_owned(),
-            0 => "the members cannot be listed, because a login needs a leader or only learners respond"
-                .to_owned(),
-            voters => {
-                format!("{responding} of {voters} voters respond, but a quorum needs {}", survey.quorum())
-            }
-        };
-        // Members without a cluster are being founded or recovered, and must not be forced.
-        let remedy = if survey.is_starting {
-            "see what the members wait for, in the findings `member-waiting`"
-        } else {
-            "start the other members, unless a recovery has replaced this cluster; if their data is permanently \
-             lost, follow docs/recovery.md"
-        };
-        return vec![error("no-quorum", format!("the cluster has no leader: {cause}"), remedy)];
+    if !survey.has_leader && !survey.is_replaced && survey.responding_voters() < survey.quorum() {
+        return vec![missing_quorum(survey)];
     }
 
     let cut_off = survey.members.iter().filter(|member| match &member.report {
-        Ok(report) => !member.is_waiting && is_cut_off(report),
+        Ok(report) => !member.is_waiting && report.is_cut_off(),
         Err(reason) => reason == NO_LEADER_FOR_LOGIN,
     });
-    let findings = cut_off.map(|member| {
-        error(
-            "no-leader",
-            format!("member {} is running but has no connection to a leader", member.label()),
-            "check that the members reach each other at the peer URLs in `tenure member ls` and accept \
-             each other's certificates; the member's log names the cause",
-        )
-    });
-    findings.collect()
+    let predicate = "is running but has no connection to a leader";
+    let mut findings: Vec<_> =
+        cut_off.map(|member| member_error("no-leader", member, predicate, CHECK_LINKS)).collect();
+
+    if !survey.is_confirmed && survey.working_voters().next().is_some() {
+        findings.push(error(
+            "no-quorum",
+            "the cluster has a leader, but no quorum has confirmed a read".to_owned(),
+            "run `tenure doctor` again, because the leader may just have failed; if this lasts, check the \
+             members' disks and links",
+        ));
+    }
+    findings
 }
 
-/// Returns whether a member knows no leader, or cannot reach the one that it knows.
-pub fn is_cut_off(report: &Report) -> bool {
-    report.status.leader == 0
-        || report.metrics.as_ref().is_ok_and(|metrics| metrics.is_set("tenure_leader_unreachable"))
+fn missing_quorum(survey: &Survey) -> Finding {
+    const START: &str = "start the other members, unless a recovery has replaced this cluster; if their data \
+        is permanently lost, follow docs/recovery.md";
+    let remedy = match survey.headcount {
+        // Members without a cluster are being founded or recovered, and must not be forced.
+        _ if survey.is_starting => {
+            "see what the members wait for, in the findings `member-waiting`".to_owned()
+        }
+        Some(count) if count.responding == count.known => CHECK_LINKS.to_owned(),
+        Some(_) => format!("if most voters run, {CHECK_LINKS}; otherwise {START}"),
+        None => START.to_owned(),
+    };
+
+    let cause = if survey.headcount.is_some() && !survey.is_starting {
+        "the members cannot be listed, because a login needs a leader or only learners respond".to_owned()
+    } else {
+        verdict::outage(survey).unwrap_or_default()
+    };
+    error("no-quorum", format!("the cluster has no leader: {cause}"), remedy)
 }
 
 /// Reports each member that has started once, but gives no status.
 fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
-    survey.members.iter().filter(|member| !member.is_waiting && !member.name.is_empty()).filter_map(
-        |member| {
-            let reason = member.report.as_ref().err().filter(|reason| *reason != NO_LEADER_FOR_LOGIN)?;
-            let label = member.label();
-            let tolerated = survey.tolerated_failures();
+    let started = survey.members.iter().filter(|member| !member.is_waiting && !member.name.is_empty());
+    started.filter_map(|member| {
+        let reason = member.report.as_ref().err().filter(|reason| *reason != NO_LEADER_FOR_LOGIN)?;
+        if member.refuses {
+            let predicate = format!("is running, but cannot be queried: {reason}");
+            let remedy = "check the credentials and the certificates of both sides, and read its log";
+            return Some(member_error("member-unreachable", member, &predicate, remedy));
+        }
 
-            // A replacement needs a quorum, and emptying a directory without one can destroy the last copy.
-            let if_lost = if survey.responding_voters() >= survey.quorum() {
-                format!("run `tenure member replace {label}` first")
-            } else {
-                "see docs/recovery.md".to_owned()
-            };
-            Some(error(
-                "member-unreachable",
-                format!("member {label} is unreachable: {reason}; further failures tolerated: {tolerated}"),
-                format!(
-                    "start it; if it has lost its data, {if_lost}; if it is running, check its \
-                 --advertise-client-urls or add its address to --endpoints"
-                ),
-            ))
-        },
-    )
+        // A replacement needs a quorum, and emptying a directory without one can destroy the last copy.
+        let if_lost = if survey.is_confirmed && survey.responding_voters() >= survey.quorum() {
+            format!("run `tenure member replace {}` first", member.label())
+        } else {
+            "see docs/recovery.md".to_owned()
+        };
+        let remedy = format!(
+            "start it; if it has lost its data, {if_lost}; if it is running, check its \
+             --advertise-client-urls or add its address to --endpoints"
+        );
+
+        let tolerated = survey.tolerated_failures();
+        let predicate = format!("is unreachable: {reason}; further failures tolerated: {tolerated}");
+        Some(member_error("member-unreachable", member, &predicate, remedy))
+    })
 }
 
 /// Reports a revision that the next recovery could not exceed with the help of the clock.
@@ -213,11 +228,9 @@ fn revision_ahead(survey: &Survey, now_ms: u64) -> Option<Finding> {
 /// Reports the members whose `--max-feature-level` keeps the cluster below the level they support.
 /// That is intended, so it is only a reminder for the end of an upgrade, and not a problem.
 fn held_level(survey: &Survey) -> Option<Finding> {
-    let limited = survey.metrics().filter(|(_, metrics)| {
-        let supported = metrics.value("tenure_feature_level_supported");
-        let active = metrics.value("tenure_feature_level");
-        let limit = metrics.value("tenure_feature_level_limit");
-        active < supported && limit < supported
+    let limited = survey.reports().filter(|(_, report)| {
+        let Facts { level, level_limit, level_supported, .. } = report.facts;
+        level.zip(level_limit).is_some_and(|(level, limit)| Some(level.max(limit)) < level_supported)
     });
     let names: Vec<String> = limited.map(|(member, _)| member.label()).collect();
 
@@ -252,7 +265,7 @@ mod tests {
     use clap::FromArgMatches;
 
     use super::*;
-    use crate::commands::diagnosis::doctor::survey::Member;
+    use crate::commands::diagnosis::doctor::report::Report;
 
     fn survey_of(report: Report) -> Survey {
         let member = Member {
@@ -261,6 +274,7 @@ mod tests {
             peer_urls: Vec::new(),
             is_learner: false,
             is_waiting: false,
+            refuses: false,
             report: Ok(report),
         };
         Survey { members: vec![member], ..Survey::default() }

@@ -5,13 +5,11 @@ use tenure_grpc::tenure_v1::problems_client::ProblemsClient;
 use tenure_proto::tenure::v1::{ListProblemsRequest, ListProblemsResponse, Problem};
 use tenure_recipes::problems::{Code, members};
 
-use super::checks::{Finding, is_cut_off, warning};
-use super::report::CALL_TIMEOUT;
+use super::checks::{CHECK_LINKS, Finding, warning};
+use super::report::{CALL_TIMEOUT, Report};
 use super::survey::{Overview, Survey};
+use super::text;
 use crate::connection::Endpoints;
-
-/// Maximum number of jobs that a finding names.
-const NAMES_MAX: usize = 10;
 
 #[derive(Default)]
 pub struct Listed {
@@ -73,14 +71,20 @@ impl Listed {
                 self.unchecked.push(unchecked(format!("member {label}: {}", list.incomplete.join("; "))));
             }
 
+            // To a member that is cut off, all others look unreachable.
+            if survey.is_confirmed && member.report.as_ref().is_ok_and(Report::is_cut_off) {
+                list.problems.retain(|problem| problem.code != Code::MemberUnreachable.as_str());
+            }
+
             let is_new = |new: &Problem| {
                 !self
                     .problems
                     .iter()
                     .any(|old| old.code == new.code && old.name == new.name && old.user == new.user)
             };
-            list.problems.retain(|new| is_first || is_of_cluster(new) && is_new(new));
-            self.problems.extend(list.problems);
+            list.problems.retain(|new| is_first || is_of_cluster(&new.kind) && is_new(new));
+            self.problems
+                .extend(list.problems.into_iter().map(|problem| refine_broken_link(problem, survey)));
             self.incomplete.extend(list.incomplete.iter().map(|reason| format!("member {label}: {reason}")));
             self.is_restricted |= list.restricted;
             is_first = false;
@@ -94,7 +98,7 @@ impl Listed {
         survey: &Survey,
         found: &[Finding],
         ignores_jobs: bool,
-    ) -> (Vec<Finding>, Vec<&Problem>) {
+    ) -> (Vec<Finding>, Vec<Finding>) {
         let mut findings = self.unchecked.clone();
         // Without a leader no job can run, and other findings say why.
         if survey.has_leader && !ignores_jobs {
@@ -112,7 +116,7 @@ impl Listed {
             Some(code @ (Code::MemberUnreachable | Code::MemberUnhealthy)) => {
                 let member = survey.reports().find(|(member, _)| member.label() == problem.name);
                 member.is_none_or(|(member, report)| {
-                    member.is_waiting || code == Code::MemberUnhealthy && is_cut_off(report)
+                    member.is_waiting || code == Code::MemberUnhealthy && report.is_cut_off()
                 })
             }
             // The metrics do not name callers.
@@ -123,36 +127,44 @@ impl Listed {
         };
         let uncovered = self.problems.iter().filter(|problem| !is_covered(problem));
         let (errors, others): (Vec<_>, _) = uncovered.partition(|problem| {
-            is_of_cluster(problem) && (problem.severity == "error" || problem.user.is_some())
+            is_of_cluster(&problem.kind) && (problem.severity == "error" || problem.user.is_some())
         });
         findings.extend(errors.into_iter().cloned().map(Finding::from));
-        (findings, others)
+        (findings, others.into_iter().cloned().map(Finding::from).collect())
     }
 
     /// Names the jobs with a problem. If the user may read none of them, the metrics give their number.
     fn job_finding(&self, survey: &Survey, code: Code, metric: &str, title: &str) -> Option<Finding> {
-        let mut names = self.problems.iter().filter(|one| one.code == code.as_str()).map(|one| &*one.name);
-        let listed = names.by_ref().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
-        let jobs = match names.count() {
-            _ if listed.is_empty() => {
-                let (_, leader) =
-                    survey.reports().find(|(member, report)| report.status.leader == member.id)?;
-                format!(
-                    "{} in all",
-                    leader.metrics.as_ref().ok()?.value(metric).filter(|count| *count > 0.0)?
-                )
-            }
-            0 => listed,
-            more => format!("{listed} and {more} more"),
-        };
+        let names = self.problems.iter().filter(|one| one.code == code.as_str()).map(|one| &*one.name);
+        let mut jobs = text::list(&names.collect::<Vec<_>>());
+        if jobs.is_empty() {
+            let (_, leader) = survey.reports().find(|(member, report)| report.status.leader == member.id)?;
+            let count = leader.metrics.as_ref().ok()?.value(metric).filter(|count| *count > 0.0)?;
+            jobs = format!("{count} in all");
+        }
 
         let remedy = "see `tenure ls jobs`; `tenure why NAME` has the remedy for each job";
         Some(warning(code.as_str(), format!("{title}: {jobs}"), remedy))
     }
 }
 
-pub fn is_of_cluster(problem: &Problem) -> bool {
-    matches!(&*problem.kind, "cluster" | "member")
+/// Rewrites the problem of a member that responds to this command, but not to another member. That
+/// one cannot know that it runs.
+fn refine_broken_link(problem: Problem, survey: &Survey) -> Problem {
+    let subject = format!("member {} ", problem.name);
+    if problem.code == Code::MemberUnreachable.as_str()
+        && let Some((member, _)) = survey.reports().find(|(member, _)| member.label() == problem.name)
+        && let Some(predicate) = problem.message.strip_prefix(&subject)
+    {
+        let urls = member.peer_urls.join(",");
+        let message = format!("{subject}is running, but {predicate} at its peer URL {urls}");
+        return Problem { message, remedy: CHECK_LINKS.to_owned(), ..problem };
+    }
+    problem
+}
+
+pub fn is_of_cluster(kind: &str) -> bool {
+    matches!(kind, "cluster" | "member")
 }
 
 fn unchecked(problem: String) -> Finding {

@@ -7,7 +7,7 @@ use http_body_util::{BodyExt, Limited};
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::{self, MemberListRequest, StatusRequest, StatusResponse};
-use tenure_recipes::problems::Metrics;
+use tenure_recipes::problems::{Facts, Metrics};
 use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -28,6 +28,8 @@ pub struct Report {
     pub address: String,
     pub status: StatusResponse,
     pub metrics: Result<Metrics, String>,
+    /// Without metrics, only those that the status has too.
+    pub facts: Facts,
     /// The members that this one knows. A learner lists none.
     pub members: Vec<etcdserverpb::Member>,
 }
@@ -74,12 +76,36 @@ impl Report {
         })?;
         let member_list = members.ok().and_then(Result::ok);
 
+        let status = status.into_inner();
+        let metrics = metrics.unwrap_or_else(|_| Err("the request timed out".to_owned()));
+        let facts = match &metrics {
+            Ok(metrics) => Facts::from_metrics(metrics),
+            Err(_) => Facts {
+                data_bytes: Some(status.db_size as f64),
+                quota_bytes: Some(status.db_size_quota as f64),
+                unapplied: Some(status.raft_index.saturating_sub(status.raft_applied_index)),
+                ..Facts::default()
+            },
+        };
+
         Ok(Report {
             address: address.to_owned(),
-            status: status.into_inner(),
-            metrics: metrics.unwrap_or_else(|_| Err("the request timed out".to_owned())),
+            status,
+            metrics,
+            facts,
             members: member_list.map(|list| list.into_inner().members).unwrap_or_default(),
         })
+    }
+
+    /// Makes a linearizable read that any user may make, which succeeds only if a quorum responds.
+    pub async fn confirm(&self, endpoints: &Endpoints) -> Option<()> {
+        let mut cluster = ClusterClient::new(endpoints.connect_to(&self.address).await.ok()?);
+        cluster.member_list(MemberListRequest { linearizable: true }).await.ok().map(drop)
+    }
+
+    /// Returns whether the member knows no leader, or cannot reach the one that it knows.
+    pub fn is_cut_off(&self) -> bool {
+        self.status.leader == 0 || self.facts.is_leader_unreachable == Some(true)
     }
 
     pub fn cluster_id(&self) -> u64 {
@@ -115,6 +141,7 @@ impl Report {
                 ..Default::default()
             },
             metrics: Err("not read".to_owned()),
+            facts: Facts::default(),
             members: listed.iter().map(|&id| etcdserverpb::Member { id, ..Default::default() }).collect(),
         }
     }

@@ -78,15 +78,14 @@ impl fmt::Display for Summary<'_> {
         if let Some((keys, revision)) = self.keys.zip(self.revision) {
             write!(f, "; keys: {keys}, revision: {revision}")?;
         }
-        write!(f, "; {} of {} voters respond", self.survey.responding_voters(), self.survey.voters())
+        Ok(())
     }
 }
 
 /// Describes the disk use of the member whose files are largest.
 pub fn describe_disk_use(survey: &Survey) -> Option<String> {
-    let sizes = survey.metrics().filter_map(|(_, metrics)| {
-        let files = metrics.value("tenure_store_disk_bytes")? + metrics.value("tenure_log_disk_bytes")?;
-        Some((files as u64, metrics.value("etcd_mvcc_db_total_size_in_bytes")? as u64))
+    let sizes = survey.reports().map(|(_, report)| &report.facts).filter_map(|facts| {
+        Some(((facts.store_file_bytes? + facts.log_file_bytes?) as u64, facts.data_bytes? as u64))
     });
     let (files, data) = sizes.max()?;
     Some(format!("disk use per member: up to {} for {} of data", format_bytes(files), format_bytes(data)))

@@ -1,9 +1,11 @@
-//! Collects the state of all members. Only the login needs a quorum, and each call has a time limit.
+//! Collects the state of all members. This needs a quorum only to log in. Each call has a time limit.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 
 use futures::future::join_all;
-use tenure_proto::etcdserverpb;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tenure_proto::etcdserverpb::{self, AlarmMember, AlarmType};
 use tenure_recipes::problems::{Metrics, members};
 
 use super::report::{CALL_TIMEOUT, Report, fetch_metrics};
@@ -35,11 +37,22 @@ pub struct Survey {
     pub members: Vec<Member>,
     /// The newest member list.
     pub listed: Vec<etcdserverpb::Member>,
+    /// Present if no members are listed.
+    pub headcount: Option<Headcount>,
     pub has_leader: bool,
+    /// True if [`Overview::collect_confirmed`] has made a linearizable read.
+    pub is_confirmed: bool,
     /// True if no members are listed, and some wait for their cluster.
     pub is_starting: bool,
     /// True if it has no leader, and a cluster with a leader has taken over one of its addresses.
     pub is_replaced: bool,
+}
+
+/// Numbers of members, including learners, from the metrics. Those need no login.
+#[derive(Clone, Copy)]
+pub struct Headcount {
+    pub responding: usize,
+    pub known: usize,
 }
 
 pub struct Member {
@@ -50,6 +63,8 @@ pub struct Member {
     pub is_learner: bool,
     /// True if the member does not serve clients yet. It may then have no report.
     pub is_waiting: bool,
+    /// True if it has no report, because it refuses the queries or the TLS handshake fails.
+    pub refuses: bool,
     /// The member's state, or the reason why it could not be read.
     pub report: Result<Report, String>,
 }
@@ -63,15 +78,31 @@ struct Response {
 }
 
 impl Overview {
+    /// Collects the overview, and tries a linearizable read in each cluster that has a leader.
+    pub async fn collect_confirmed(endpoints: &Endpoints) -> Result<Overview, Failure> {
+        let mut overview = Overview::collect(endpoints).await?;
+        for survey in &mut overview.clusters {
+            survey.is_confirmed = survey.confirm(endpoints).await;
+        }
+        Ok(overview)
+    }
+
     /// Queries the configured addresses, then the advertised addresses of the remaining members.
     /// Fails if no endpoint returns the member list, unless members wait or lack a leader.
     pub async fn collect(endpoints: &Endpoints) -> Result<Overview, Failure> {
         let mut responses = Response::fetch_all(endpoints, endpoints.addresses()).await;
-        let mut clusters = Vec::new();
 
         // A member's address can lead to a further cluster.
+        let mut clusters = Vec::new();
         while let Some(newest) = next_cluster(&responses, &clusters).cloned() {
             clusters.push(Survey::collect(endpoints, newest, &mut responses).await);
+        }
+
+        // Without any report of a leader, a refusal could hide a cluster that serves.
+        if !clusters.iter().any(|survey| survey.has_leader)
+            && let Some(refusal) = find_refusal(endpoints, &responses).await
+        {
+            return Err(refusal);
         }
         if clusters.is_empty() {
             return Overview::without_member_list(endpoints, responses).await;
@@ -95,7 +126,7 @@ impl Overview {
             let name = member.map(|member| member.name.as_str()).filter(|name| !name.is_empty());
             match (response.waiting(name), &response.result) {
                 (Some(waiting), _) => overview.waiting.push(waiting),
-                (None, Err(failure)) if member.is_none() && !failure.may_be_caused_by_tls() => {
+                (None, Err(failure)) if member.is_none() && failure.is_refusal() => {
                     overview.refusals.push((response.address.clone(), failure.to_string()));
                 }
                 (None, Err(_)) if member.is_none() => overview.unreachable.push(response.address.clone()),
@@ -106,25 +137,30 @@ impl Overview {
     }
 
     /// Returns a survey without members if an endpoint waits, or if the endpoints have no leader.
-    /// Otherwise fails, with the first failure if there is one.
+    /// Otherwise fails, with the most telling failure if there is one.
     async fn without_member_list(
         endpoints: &Endpoints,
         responses: Vec<Response>,
     ) -> Result<Overview, Failure> {
         // A login needs a quorum, but the metrics do not.
-        let leaders = join_all(endpoints.addresses().map(|address| has_leader(endpoints, address))).await;
+        let pages = join_all(endpoints.addresses().map(|address| read_metrics(endpoints, address))).await;
+        let pages: Vec<Metrics> = pages.into_iter().flatten().collect();
+        let leaders: Vec<Option<bool>> = pages.iter().map(has_leader).collect();
         let has_leader = leaders.contains(&Some(true));
         let waiting: Vec<(String, String)> =
             responses.iter().filter_map(|response| response.waiting(None)).collect();
 
         if !waiting.is_empty() || (!has_leader && leaders.contains(&Some(false))) {
             let splits = confirm_splits(endpoints, &responses).await;
-            let survey = Survey { has_leader, is_starting: !waiting.is_empty(), ..Survey::default() };
+            let headcount = Some(Headcount::of(&pages));
+            let survey =
+                Survey { headcount, has_leader, is_starting: !waiting.is_empty(), ..Survey::default() };
             return Ok(Overview { clusters: vec![survey], splits, waiting, ..Overview::default() });
         }
 
         let no_list = || Failure::failed("no endpoint returned the member list; pass a voter in --endpoints");
-        Err(responses.into_iter().find_map(|response| response.result.err()).unwrap_or_else(no_list))
+        let failures = responses.into_iter().filter_map(|response| response.result.err());
+        Err(Failure::most_telling(failures).unwrap_or_else(no_list))
     }
 }
 
@@ -159,6 +195,13 @@ impl Survey {
         Survey { cluster_id, members, listed, has_leader, ..Survey::default() }
     }
 
+    /// Returns whether any voter completes a linearizable read in time.
+    async fn confirm(&self, endpoints: &Endpoints) -> bool {
+        let reads: FuturesUnordered<_> =
+            self.working_voters().map(|report| report.confirm(endpoints)).collect();
+        tokio::time::timeout(CALL_TIMEOUT, reads.any(|read| ready(read.is_some()))).await == Ok(true)
+    }
+
     /// Returns the members that responded, each with its report.
     pub fn reports(&self) -> impl Iterator<Item = (&Member, &Report)> {
         self.members.iter().filter_map(|member| Some((member, member.report.as_ref().ok()?)))
@@ -177,13 +220,24 @@ impl Survey {
         self.reports().filter(|(member, _)| member.is_voter()).count()
     }
 
+    /// Returns the reports of the voters that serve clients and have a leader.
+    pub fn working_voters(&self) -> impl Iterator<Item = &Report> {
+        let serving = self.reports().filter(|(member, _)| member.is_voter() && !member.is_waiting);
+        serving.map(|(_, report)| report).filter(|report| !report.is_cut_off())
+    }
+
+    pub fn alarms(&self) -> Vec<AlarmMember> {
+        let errors = self.reports().flat_map(|(_, report)| &report.status.errors);
+        errors.filter_map(|error| parse_alarm(error)).collect()
+    }
+
     pub fn quorum(&self) -> usize {
         self.voters() / 2 + 1
     }
 
-    /// Returns how many of the responding voters can fail without the loss of the quorum.
+    /// Returns how many of the working voters can fail without the loss of the quorum.
     pub fn tolerated_failures(&self) -> usize {
-        self.responding_voters().saturating_sub(self.quorum())
+        self.working_voters().count().saturating_sub(self.quorum())
     }
 }
 
@@ -191,11 +245,47 @@ async fn confirm_splits(endpoints: &Endpoints, responses: &[Response]) -> Vec<Sp
     splits::confirm(endpoints, responses.iter().filter_map(Response::report).cloned().collect()).await
 }
 
-/// Returns whether the member at `address` has a leader, or `None` if its metrics cannot be read.
-async fn has_leader(endpoints: &Endpoints, address: &str) -> Option<bool> {
+/// Parses an alarm in etcd's form, `memberID:7 alarm:NOSPACE`.
+fn parse_alarm(error: &str) -> Option<AlarmMember> {
+    let field = |name| error.split_whitespace().find_map(|field| field.strip_prefix(name));
+    let member_id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
+    Some(AlarmMember { member_id, alarm: AlarmType::from_str_name(field("alarm:")?)?.into() })
+}
+
+/// Returns the first refusal by a member that has a leader.
+async fn find_refusal(endpoints: &Endpoints, responses: &[Response]) -> Option<Failure> {
+    for response in responses {
+        if let Err(failure) = &response.result
+            && failure.is_refusal()
+            && read_metrics(endpoints, &response.address).await.as_ref().and_then(has_leader) == Some(true)
+        {
+            return Some(Failure::failed(failure));
+        }
+    }
+    None
+}
+
+/// Reads the metrics without a login.
+async fn read_metrics(endpoints: &Endpoints, address: &str) -> Option<Metrics> {
     let channel = endpoints.open_channel(address).await.ok()?;
-    let metrics = tokio::time::timeout(CALL_TIMEOUT, fetch_metrics(channel)).await.ok()?.ok()?;
+    tokio::time::timeout(CALL_TIMEOUT, fetch_metrics(channel)).await.ok()?.ok()
+}
+
+fn has_leader(metrics: &Metrics) -> Option<bool> {
     Some(metrics.value("etcd_server_has_leader")? > 0.0)
+}
+
+impl Headcount {
+    fn of(pages: &[Metrics]) -> Headcount {
+        let ids = |name, label| -> BTreeSet<&str> {
+            let series = pages.iter().flat_map(|metrics| metrics.by_label(name, label));
+            series.filter(|(_, value)| *value > 0.0).map(|(id, _)| id).collect()
+        };
+
+        let responding = ids("etcd_server_id", "server_id");
+        let peers = ids("etcd_network_known_peers", "Remote");
+        Headcount { responding: responding.len(), known: responding.union(&peers).count() }
+    }
 }
 
 impl Response {
@@ -256,17 +346,20 @@ impl Member {
         let response = own.or_else(advertised);
         let reason = response.and_then(Response::waiting_reason);
 
+        let mut refuses = false;
         let report = match (response.map(|response| (&response.address, &response.result)), &reason) {
             (None, _) => Err("it advertises no client URL".to_owned()),
             (Some((_, Ok(report))), _) if own.is_some() => Ok(report.clone()),
             (Some(_), Some(reason)) => Err(reason.clone()),
             (Some((url, Ok(_))), None) => Err(format!("another member responds at its advertised URL {url}")),
             (Some((url, Err(failure))), None) => {
-                Err(endpoints.tls_problem(url).await.unwrap_or_else(|| failure.to_string()))
+                let tls_problem = endpoints.tls_problem(url).await;
+                refuses = tls_problem.is_some() || failure.is_refusal();
+                Err(tls_problem.unwrap_or_else(|| failure.to_string()))
             }
         };
         let etcdserverpb::Member { id, name, peer_urls, is_learner, .. } = listed.clone();
-        Member { id, name, peer_urls, is_learner, is_waiting: reason.is_some(), report }
+        Member { id, name, peer_urls, is_learner, is_waiting: reason.is_some(), refuses, report }
     }
 
     /// An added member votes only once it has started and caught up.

@@ -1,0 +1,78 @@
+//! Decides whether a cluster serves its clients, which is the first line of the report.
+
+use tenure_proto::etcdserverpb::AlarmType;
+use tenure_recipes::problems::members::STALL_S;
+
+use super::survey::{Overview, Survey};
+
+/// Returns whether the cluster serves, or `None` if the endpoints lead to more than one.
+pub fn serves(overview: &Overview) -> Option<bool> {
+    overview.splits.is_empty().then(|| overview.clusters.iter().all(|survey| outage(survey).is_none()))
+}
+
+/// Returns a line for each cluster.
+pub fn describe(overview: &Overview) -> Vec<String> {
+    const SPLIT: &str = "the members do not form one cluster, so clients can hold the same lock twice";
+    match &overview.clusters[..] {
+        [survey] if overview.splits.is_empty() => vec![format!("the cluster {}", state(survey))],
+        [_] => vec![SPLIT.to_owned()],
+        surveys => {
+            let each =
+                surveys.iter().map(|survey| format!("cluster {:x} {}", survey.cluster_id, state(survey)));
+            std::iter::once(SPLIT.to_owned()).chain(each).collect()
+        }
+    }
+}
+
+fn state(survey: &Survey) -> String {
+    if let Some(reason) = outage(survey) {
+        return format!("does not serve: {reason}");
+    }
+
+    let stalled = survey.working_voters().filter(|report| report.facts.disk_wait_s >= Some(STALL_S)).count();
+    let working = survey.working_voters().count() - stalled;
+    let limit = if has_alarm(survey, AlarmType::Nospace) {
+        ", but refuses writes that add data"
+    } else if stalled > 0 && working < survey.quorum() {
+        ", but writes wait for stalled disks"
+    } else {
+        ""
+    };
+
+    let leader = survey.reports().find(|(member, report)| report.status.leader == member.id);
+    let leader = leader.map(|(member, _)| format!("{} leads, ", member.label())).unwrap_or_default();
+    let tolerated = working.saturating_sub(survey.quorum());
+    format!(
+        "serves{limit}: {leader}{working} of {} voters work; failures tolerated: {tolerated}",
+        survey.voters()
+    )
+}
+
+/// Returns the reason why a cluster does not serve.
+pub fn outage(survey: &Survey) -> Option<String> {
+    if survey.is_confirmed {
+        return has_alarm(survey, AlarmType::Corrupt).then(|| "the alarm CORRUPT is active".to_owned());
+    }
+
+    let responding = survey.responding_voters();
+    let voters = survey.voters();
+    Some(match survey.headcount {
+        _ if survey.is_replaced => "a recovery has replaced it".to_owned(),
+        _ if survey.has_leader => "it has a leader, but no member has confirmed a read".to_owned(),
+        _ if survey.is_starting => "no member serves clients yet".to_owned(),
+        Some(count) => {
+            format!(
+                "{} of {} members respond at the endpoints, but have no leader",
+                count.responding, count.known
+            )
+        }
+        None if responding >= survey.quorum() => {
+            format!("{responding} of {voters} voters run, but have no leader")
+        }
+        None => format!("{responding} of {voters} voters respond, but a quorum needs {}", survey.quorum()),
+    })
+}
+
+fn has_alarm(survey: &Survey, kind: AlarmType) -> bool {
+    survey.alarms().iter().any(|alarm| alarm.alarm() == kind)
+}
