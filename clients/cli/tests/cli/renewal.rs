@@ -1,11 +1,13 @@
-//! Tests a bundle's later years: renewing its certificates, and rotating its CA.
+//! Tests a bundle's later years: editing its settings, renewing its certificates, and rotating its CA.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use tempfile::TempDir;
 use tenure_harness::{eventually, free_ports};
+use time::{Duration, OffsetDateTime};
 
 use crate::fixture::single::printed;
 use crate::fixture::{TIMEOUT, tenure};
@@ -19,7 +21,15 @@ struct Bundle {
 
 impl Bundle {
     fn new(flags: &str) -> Bundle {
+        Bundle::prepared(flags, |_| {})
+    }
+
+    /// Calls `prepare` before the first run, when the bundle's directory is empty.
+    fn prepared(flags: &str, prepare: impl FnOnce(&Bundle)) -> Bundle {
         let bundle = Bundle { home: tempfile::tempdir().unwrap(), port: free_ports(&[0, 1, 2]) };
+        fs::create_dir(bundle.path("bundle")).unwrap();
+        prepare(&bundle);
+
         let hosts = format!("--hosts m=127.0.0.1:{}", bundle.port);
         bundle.secure_ok(&format!("--bundle {hosts} --installed-in . --data-dir data {flags}"));
         bundle
@@ -31,6 +41,28 @@ impl Bundle {
 
     fn read(&self, name: &str) -> String {
         fs::read_to_string(self.path("bundle").join(name)).unwrap()
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.path("bundle").join(name), text).unwrap();
+    }
+
+    fn replace(&self, name: &str, from: &str, to: &str) {
+        assert!(self.read(name).contains(from), "{name} lacks {from}");
+        self.write(name, &self.read(name).replace(from, to));
+    }
+
+    /// Writes a CA that expires in this many hours.
+    fn write_ca(&self, key: &KeyPair, hours: i64) {
+        let mut parameters = CertificateParams::default();
+        parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        parameters.not_after = OffsetDateTime::from(std::time::SystemTime::now()) + Duration::hours(hours);
+        self.write("ca.crt", &parameters.self_signed(key).unwrap().pem());
+        self.write("ca.key", &key.serialize_pem());
+    }
+
+    fn add_host(&self) -> String {
+        self.secure_ok(&format!("--hosts m=127.0.0.1:{},n=n.test", self.port))
     }
 
     fn secure(&self, flags: &str) -> Output {
@@ -155,6 +187,91 @@ fn rotation_never_cuts_a_member_off_and_retires_the_old_root() {
     bundle.install();
     bundle.wait_until_admitted("old", false);
     bundle.wait_until_admitted("bundle", true);
+}
+
+#[test]
+fn expired_ca_is_replaced_in_one_update_of_a_running_member() {
+    let key = KeyPair::generate().unwrap();
+    let bundle = Bundle::prepared("--users app", |bundle| bundle.write_ca(&key, 48));
+    let _member = bundle.start();
+    bundle.write_ca(&key, -1);
+    bundle.write("m/ca.crt", &bundle.read("ca.crt"));
+    bundle.install();
+    bundle.wait_until_admitted("bundle", false);
+
+    for flags in ["", "--rotate-ca issue", "--rotate-ca retire"] {
+        let output = bundle.secure(flags);
+        assert!(!output.status.success() && printed(&output).contains("--rotate-ca trust"), "{output:?}");
+    }
+    let text = bundle.secure_ok("--rotate-ca trust");
+    assert!(text.contains("every client that acts as app") && text.contains("--rotate-ca retire"), "{text}");
+    bundle.install();
+    bundle.wait_until_admitted("bundle", true);
+
+    assert!(!bundle.secure_ok("--rotate-ca issue").contains("renewed"));
+    bundle.secure_ok("--rotate-ca retire");
+    assert_eq!(bundle.read("m/ca.crt").matches("BEGIN").count(), 1);
+}
+
+#[test]
+fn lifetime_that_the_old_ca_cut_short_is_not_inherited() {
+    let bundle = Bundle::prepared("", |bundle| bundle.write_ca(&KeyPair::generate().unwrap(), 48));
+    bundle.secure_ok("--rotate-ca trust");
+    assert!(bundle.secure_ok("--rotate-ca issue").contains("renewed"));
+    assert!(!bundle.secure_ok("--days 365").contains("renewed"), "none is near its end");
+}
+
+#[test]
+fn edited_settings_last_and_reach_new_hosts() {
+    // Version 0.5.0 left this file beside the hosts' directories.
+    let bundle = Bundle::prepared("--backup-to old:bucket", |bundle| bundle.write("rclone.conf", "[old]\n"));
+    bundle.replace("m/backup.env", "old:bucket", "'new:a b'");
+    bundle.replace("m/backup.env", "./rclone.conf", "/etc/rclone.conf");
+    bundle.replace("m/rclone.conf", "old", "new");
+    bundle.replace("prometheus.yml", "15s", "20s");
+    bundle.write("admin.env", &(bundle.read("admin.env") + "export EDITOR=vi\n"));
+
+    let read_all =
+        || ["m/backup.env", "m/rclone.conf", "prometheus.yml", "admin.env"].map(|name| bundle.read(name));
+    let edited = read_all();
+    let text = bundle.secure_ok("");
+    assert!(
+        text.contains("No host's directory has changed") && text.contains("rclone.conf is ignored"),
+        "{text}"
+    );
+    assert_eq!(read_all(), edited);
+
+    bundle.add_host();
+    assert_eq!(bundle.read("n/backup.env"), bundle.read("m/backup.env"));
+    assert_eq!(bundle.read("n/rclone.conf"), "[new]\n");
+    let last = format!(":{}\"", bundle.port + 2);
+    assert_eq!(bundle.read("prometheus.yml"), edited[2].replace(&last, &format!("{last}, \"n.test:2381\"")));
+
+    // A recovery may replace all hosts.
+    for host in ["bundle/m", "bundle/n"] {
+        fs::remove_dir_all(bundle.path(host)).unwrap();
+    }
+    assert!(bundle.secure_ok("--hosts o=o.test").contains("as at the last run"));
+    assert!(bundle.read("o/backup.env").contains("BACKUP_TO=\"new:a b\"\n"));
+    assert_eq!(bundle.read("o/rclone.conf"), "[new]\n");
+    assert!(bundle.read("prometheus.yml").contains("[\"o.test:2381\"]"));
+}
+
+#[test]
+fn setting_is_never_replaced_or_left_outdated_silently() {
+    let bundle = Bundle::new("--backup-to old:bucket");
+    bundle.write("m/backup.env", &(bundle.read("m/backup.env") + "BACKUP_TO=/mnt\nTENURE_ENDPOINTS=other\n"));
+    let text =
+        bundle.secure_ok(&format!("--bundle --hosts m=127.0.0.1:{} --backup-to new:bucket", bundle.port));
+    assert!(text.contains("replaces BACKUP_TO") && text.contains("TENURE_ENDPOINTS in"), "{text}");
+    assert!(!bundle.read("m/backup.env").contains("/mnt"));
+
+    bundle.replace("prometheus.yml", "targets: [\"127", "targets:\n          [\"127");
+    let edited = bundle.read("prometheus.yml");
+    for text in [bundle.add_host(), bundle.secure_ok("")] {
+        assert!(text.contains("prometheus.yml were edited") && text.contains("n.test:2381"), "{text}");
+    }
+    assert_eq!(bundle.read("prometheus.yml"), edited);
 }
 
 #[test]

@@ -2,21 +2,27 @@
 //! cluster that uses mTLS and authentication from its first start.
 //!
 //! ```text
-//! bundle   adds backups, monitoring and an install script
-//! ca       loads or generates the CA, and signs
-//! data_dir chooses the data directory for new configuration files
-//! earlier  recalls the options of a bundle from its files
-//! renewal  issues existing certificates again
-//! rotation replaces the CA of a bundle
-//! verify   checks a certificate as a TLS handshake would
-//! files    reads existing files, and writes the new ones once all checks have passed
+//! backups    keeps the settings of a bundle's backups
+//! bundle     adds backups, monitoring and an install script
+//! ca         loads or generates the CA, and signs
+//! data_dir   chooses the data directory for new configuration files
+//! earlier    recalls the options of a bundle from its files
+//! lines      replaces single settings in a file
+//! prometheus keeps the targets of a bundle's Prometheus current
+//! renewal    issues existing certificates again
+//! rotation   replaces the CA of a bundle
+//! verify     checks a certificate as a TLS handshake would
+//! files      reads existing files, and writes the new ones once all checks have passed
 //! ```
 
+mod backups;
 mod bundle;
 mod ca;
 mod data_dir;
 mod earlier;
 mod files;
+mod lines;
+mod prometheus;
 mod renewal;
 mod rotation;
 mod verify;
@@ -149,9 +155,9 @@ impl Secure {
         self.check_arguments(if bundle.is_some() { 2 } else { 1 })?;
         let mut pending = PendingFiles::default();
 
-        let step = self.bundle.rotate_ca;
-        let ca_files = self.prepare_ca(&mut pending)?;
+        let (ca_files, step) = self.prepare_ca(&mut pending)?;
         let ca = Ca::parse(&self.out, &ca_files)?;
+        ca.check_expiry(&self.out)?;
         let renewed = renewal::renew(&self.out, &ca, self.days, step == Some(Step::Issue), &mut pending)?;
         let data_dir = data_dir::choose(&self.out, self.data_dir.as_deref(), &mut pending)?;
 
@@ -184,7 +190,7 @@ impl Secure {
             }
         }
 
-        if let Some(step) = step {
+        if let Some(step) = self.bundle.rotate_ca {
             step.check_members(&self.out, &self.hosts, &pending).await?;
         }
         let changed: Vec<&Host> =
@@ -211,17 +217,20 @@ impl Secure {
         print_line(&format!("\n{}", step.advice(&self.out, &users.join(", "))))
     }
 
-    /// Returns the CA's files, after generating them or taking a step of their rotation.
-    fn prepare_ca(&self, pending: &mut PendingFiles) -> Result<KeyFiles, Failure> {
+    /// Returns the CA's files, after generating them or taking a step of their rotation, and the step
+    /// that was reached.
+    fn prepare_ca(&self, pending: &mut PendingFiles) -> Result<(KeyFiles, Option<Step>), Failure> {
         let stem = self.out.join("ca");
         let advice = "add the missing file, or remove the existing one to generate a new CA";
         match (KeyFiles::read(&stem, advice)?, self.bundle.rotate_ca) {
-            (Some(existing), Some(step)) => step.apply(&self.out, existing, pending),
-            (Some(existing), None) => Ok(existing),
+            (Some(existing), Some(step)) => {
+                step.apply(&self.out, existing, pending).map(|(files, step)| (files, Some(step)))
+            }
+            (Some(existing), None) => Ok((existing, None)),
             (None, _) => {
                 let generated = Ca::generate()?;
                 pending.add_key_files(&stem, &generated);
-                Ok(generated)
+                Ok((generated, None))
             }
         }
     }

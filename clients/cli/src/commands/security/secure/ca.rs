@@ -17,7 +17,7 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::x509::X509Version;
 
 use super::files::{self, KeyFiles};
-use super::verify;
+use super::{bundle, verify};
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -69,8 +69,8 @@ impl Ca {
     }
 
     /// Parses the contents of `ca.crt` and `ca.key` in `directory`, and checks that they can issue
-    /// certificates now. Prints a warning if `ca.crt` lacks the root CA or trusts more of the chain
-    /// than the signing CA.
+    /// certificates, apart from their expiry. Prints a warning if `ca.crt` lacks the root CA or trusts
+    /// more of the chain than the signing CA.
     pub fn parse(directory: &Path, contents: &KeyFiles) -> Result<Ca, Failure> {
         let invalid = |name: &str, problem: String| {
             Failure::failed(format!("invalid CA file {}: {problem}", directory.join(name).display()))
@@ -110,6 +110,28 @@ impl Ca {
         let subject = signing.subject().as_raw().to_vec();
         let chain = chain_positions.iter().map(|position| trusted[*position].clone()).collect();
         Ok(Ca { trusted: trusted.clone(), chain, not_after, intermediates, subject, key_id, key })
+    }
+
+    pub fn has_expired(&self) -> bool {
+        now() > self.not_after
+    }
+
+    /// Fails with the remedy if this CA, which is that of `directory`, has expired.
+    pub fn check_expiry(&self, directory: &Path) -> Result<(), Failure> {
+        if !self.has_expired() {
+            return Ok(());
+        }
+
+        let remedy = if bundle::is_bundle(directory) {
+            "replace it with `tenure secure --rotate-ca trust`"
+        } else {
+            "generate a new one and all certificates in another --out"
+        };
+        Err(Failure::failed(format!(
+            "invalid CA file {}: it expired on {}; renew the CA, or {remedy}",
+            directory.join("ca.crt").display(),
+            self.not_after.date()
+        )))
     }
 
     /// Generates a key and its certificate, which lasts `days` or until the CA expires. The
@@ -210,9 +232,6 @@ fn check_issuer(certificate: &X509Certificate<'_>) -> Result<(), String> {
     }
 
     let validity = certificate.validity();
-    if now() > validity.not_after.to_datetime() {
-        return Err(format!("expired on {}; renew the CA", validity.not_after));
-    }
     if now() < validity.not_before.to_datetime() {
         return Err(format!("is not valid before {}; check the clock", validity.not_before));
     }

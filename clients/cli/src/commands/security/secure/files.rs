@@ -107,11 +107,31 @@ impl PendingFiles {
         self.removed.extend([with_suffix(stem, "key"), with_suffix(stem, "crt")]);
     }
 
+    /// Removes a file if it exists.
+    pub fn remove(&mut self, path: PathBuf) {
+        self.removed.extend(path.exists().then_some(path));
+    }
+
+    /// Like [`PendingFiles::add`], but keeps the mode of an existing file, and follows a symbolic link.
+    pub fn edit(&mut self, path: PathBuf, text: &str) -> Result<(), Failure> {
+        match read(&path)? {
+            None => self.add(path, text),
+            Some(former) if former == text => {}
+            Some(_) => {
+                let target = fs::canonicalize(path).map_err(Failure::failed)?;
+                let mode = fs::metadata(&target).map_err(Failure::failed)?.permissions().mode();
+                self.written.push((target, text.to_owned(), mode & 0o777));
+            }
+        }
+        Ok(())
+    }
+
     pub fn add(&mut self, path: PathBuf, text: &str) {
         self.written.push((path, text.to_owned(), 0o644));
     }
 
     pub fn add_secret(&mut self, path: PathBuf, text: &str) {
+        self.written.retain(|(written, ..)| *written != path);
         self.written.push((path, text.to_owned(), 0o600));
     }
 

@@ -12,7 +12,7 @@ use x509_parser::extensions::GeneralName;
 use super::ca::{self, Ca};
 use super::files::{self, KeyFiles, PendingFiles};
 use super::verify::{self, Subject};
-use super::{certificate_parameters, earlier};
+use super::{DAYS_DEFAULT, certificate_parameters, earlier};
 use crate::failure::Failure;
 
 /// A certificate is near its end when members report it, or in the last tenth of its lifetime.
@@ -82,6 +82,9 @@ pub fn renew(
     is_new_ca: bool,
     pending: &mut PendingFiles,
 ) -> Result<Vec<Renewed>, Failure> {
+    let trusted = ca.trusted.iter().filter_map(|certificate| verify::parse(certificate).ok());
+    let ca_ends: Vec<_> = trusted.map(|certificate| certificate.validity().not_after.to_datetime()).collect();
+
     let mut renewed = Vec::new();
     for (stem, user) in stems(out) {
         // Files that this command has not issued are left alone.
@@ -89,15 +92,22 @@ pub fn renew(
         let Some(Issued { subject, days: former_days, not_after }) = Issued::parse(&existing) else {
             continue;
         };
-        let last_valid = ca::now().min(not_after).unix_timestamp().unsigned_abs();
-        let last_valid = UnixTime::since_unix_epoch(std::time::Duration::from_secs(last_valid));
-        let is_from = |anchors| verify::check_at(&existing, &subject, anchors, last_valid).is_ok();
+        // It was last valid now, at its own end, or at that of its CA.
+        let is_from = |anchors| {
+            ca_ends.iter().any(|ca_end| {
+                let last_valid = ca::now().min(not_after).min(*ca_end).unix_timestamp().unsigned_abs();
+                let last_valid = UnixTime::since_unix_epoch(std::time::Duration::from_secs(last_valid));
+                verify::check_at(&existing, &subject, anchors, last_valid).is_ok()
+            })
+        };
         if !is_from(&ca.trusted) || user.as_ref().is_some_and(|user| *user != subject.common_name) {
             continue;
         }
 
         let needs_new_ca = is_new_ca && !is_from(&ca.chain);
-        let days = days.unwrap_or(former_days);
+        // The end of the old CA may have cut the lifetime to a few days.
+        let was_cut = needs_new_ca && ca_ends.contains(&not_after);
+        let days = days.unwrap_or(if was_cut { DAYS_DEFAULT.max(former_days) } else { former_days });
         let issued = Issued { subject, days: former_days, not_after };
         if needs_new_ca || issued.is_due(ca, days) {
             let new = ca.issue(certificate_parameters(&issued.subject, &[])?, days)?;

@@ -1,5 +1,6 @@
 //! Replaces the CA of a bundle in three steps. Everyone must trust the new CA before anyone presents
 //! a certificate from it, and must have stopped presenting the old ones before that CA is retired.
+//! An expired CA has no connections to preserve, so the first step then includes the second.
 
 use std::path::Path;
 
@@ -27,17 +28,25 @@ pub enum Step {
 }
 
 impl Step {
-    /// Returns `ca.crt` and `ca.key` after this step, and adds them to `pending`. Repeating a step
-    /// changes nothing.
+    /// Returns `ca.crt` and `ca.key` after this step, and the step that the rotation has then reached.
+    /// Adds the files to `pending`. Repeating a step changes nothing.
     pub fn apply(
         self,
         out: &Path,
         current: KeyFiles,
         pending: &mut PendingFiles,
-    ) -> Result<KeyFiles, Failure> {
+    ) -> Result<(KeyFiles, Step), Failure> {
         let next_stem = out.join(NEXT_CA);
-        let next = KeyFiles::read(&next_stem, "add the missing file, or remove the other one")?;
+        let next =
+            KeyFiles::read_pending(&next_stem, "add the missing file, or remove the other one", pending)?;
         let ca = Ca::parse(out, &current)?;
+        if let Some(next) = &next
+            && Ca::parse(out, next)?.has_expired()
+        {
+            let stem = next_stem.display();
+            return Err(Failure::failed(format!("{stem}.crt has expired; remove it and {stem}.key")));
+        }
+
         let has_other_ca = ca.trusted.len() > ca.chain.len();
         let is_trusted = |next: &KeyFiles| {
             let certificates = files::parse_certificates(&next.certificate);
@@ -48,10 +57,9 @@ impl Step {
 
         let changed = match (self, next) {
             (Step::Trust, Some(next)) if is_trusted(&next) => current,
-            (Step::Trust, None) if has_other_ca => return must_follow("retire"),
+            (Step::Trust, None) if has_other_ca && !ca.has_expired() => return must_follow("retire"),
             (Step::Trust, next) => {
                 let next = next.map_or_else(Ca::generate, Ok)?;
-                Ca::parse(out, &next)?;
                 pending.add_key_files(&next_stem, &next);
                 let certificate = format!("{}\n{}", current.certificate.trim_end(), next.certificate);
                 KeyFiles { certificate, key: current.key }
@@ -69,7 +77,15 @@ impl Step {
             }
         };
         pending.add_key_files(&out.join("ca"), &changed);
-        Ok(changed)
+
+        if self == Step::Trust && ca.has_expired() {
+            warn(&format!(
+                "the CA has expired, so this step includes `issue`; clients also need the new {}",
+                out.join("ca.crt").display()
+            ));
+            return Step::Issue.apply(out, changed, pending);
+        }
+        Ok((changed, self))
     }
 
     /// Fails if a member has not installed the previous step, so that this one would cut it off. The
