@@ -171,20 +171,6 @@ tests:
         exp_samples:
           - {labels: '{alertname="TenureClusterVanished", job="tenure"}', value: 1}
 
-  # The only cluster vanishes for more than a day.
-  - interval: 1m
-    input_series:
-      - {series: 'up{job="tenure", instance="a"}', values: '1x4 stale'}
-    promql_expr_test:
-      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
-        eval_time: 20m
-        exp_samples:
-          - {labels: '{alertname="TenureClusterVanished", job="tenure"}', value: 1}
-      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
-        eval_time: 25h
-        exp_samples:
-          - {labels: '{alertname="TenureClusterVanished"}', value: 1}
-
   # History outweighs the data on `new` and on `old`, which runs version 0.2.0.
   - interval: 1m
     input_series:
@@ -240,3 +226,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="TenureExcessiveDatabaseGrowth", instance="a"}', value: 1}
           - {labels: '{alertname="TenureHistoryOutweighsData", instance="a"}', value: 1}
+
+  # The quorum is lost for ten minutes. Both alerts start together, and failed requests add none.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="tenure", instance="a"}', values: '1x20'}
+      - {series: 'up{job="tenure", instance="b"}', values: '1 0x9 1x9'}
+      - {series: 'etcd_server_has_leader{job="tenure", instance="a"}', values: '1 0x9 1x9'}
+      - {series: 'grpc_server_handled_total{job="tenure", instance="a", grpc_code="Unavailable"}', values: '0+600x11 6600x8'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 2m
+        exp_samples: &outage
+          - {labels: '{alertname="TenureInsufficientMembers"}', value: 1}
+          - {labels: '{alertname="TenureNoLeader"}', value: 1}
+      - expr: 'count by (alertname) (last_over_time(ALERTS{alertstate="firing", severity="critical"}[1h]))'
+        eval_time: 20m
+        exp_samples: *outage

@@ -1,8 +1,7 @@
 """Asks a real Prometheus what every panel and every alert of grafana/ asks, while a cluster of three members works; then watches it find
 registered instances by http_sd, and keep them when the cluster can say nothing of them.
 
-    prometheus.py BIN          fails if any expression gives no data within a bound, or an instance is not found
-    prometheus.py BIN plots    works for two minutes, then draws each dashboard into grafana/plots/
+    prometheus.py BIN    fails if any expression gives no data within a bound, or an instance is not found
 
 An alert compares with a bound and gives nothing while all is well, so its comparisons are asked with `bool`: that gives 0 or 1 for
 each series that is compared, and nothing if there is nothing to compare.
@@ -30,7 +29,6 @@ GRAFANA = ROOT / "grafana"
 DASHBOARDS = ["cluster", "recipes", "registry"]
 # For data to be there, seconds: elections, leases that run out, and windows that fill.
 BOUND = 100
-LONG = 2 * 60
 INTERVAL = "2s"
 # The job whose targets the registry gives, and the service; and a job that leaves out instances that drain.
 SCRAPED = "scraped"
@@ -106,13 +104,12 @@ def start_cluster(processes, binaries):
     return members.ports, metrics
 
 
-def start_load(processes, binaries, client, long):
+def start_load(processes, binaries, client):
     """Something of every kind: each dashboard's panels are to show something."""
     endpoints = ",".join(f"127.0.0.1:{port}" for port in client)
-    span = "300s" if long else "120s"
 
     def bench(name, what, *flags):
-        always = ("--endpoints", endpoints, "--duration", span, "--warmup", "0s", "--quiet")
+        always = ("--endpoints", endpoints, "--duration", "120s", "--warmup", "0s", "--quiet")
         processes.again_and_again(name, binaries / "tenure-bench", what, *always, *flags)
 
     bench("put", "put", "--clients", 8, "--rate", 150)
@@ -184,7 +181,8 @@ def filled(expression):
 
 
 def compared(expression):
-    """An alert's comparisons with `bool`, outside of label matchers."""
+    """An alert's comparisons with `bool`, outside of label matchers. Exceptions must have data too, and there is no past."""
+    expression = re.sub(r" offset \w+", "", expression).replace(" unless ", " and ")
     parts = re.split(r"(\{[^}]*\})", expression)
     return "".join(
         part if part.startswith("{") else re.sub(r"(==|!=|>=|<=|>|<)", r"\1 bool", part) for part in parts
@@ -301,63 +299,16 @@ def check_discovery(processes, binaries, client, metrics, port):
     print("http_sd: two instances found and scraped, one drained, one gone; kept when nobody knew them, and without a quorum")
 
 
-def draw(port):
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-    from PIL import Image
-
-    (GRAFANA / "plots").mkdir(exist_ok=True)
-    end = time.time()
-    begin = end - LONG + 10
-    for name in DASHBOARDS:
-        shown = list(panels(name))
-        rows = math.ceil(len(shown) / 3)
-        figure, axes = pyplot.subplots(rows, 3, figsize=(18, 3.1 * rows), squeeze=False)
-        for axis, panel in zip(axes.flat, shown):
-            for target in panel["targets"]:
-                answer = get(
-                    port, "/api/v1/query_range", query=filled(target["expr"]), start=begin, end=end, step=2
-                )
-                for series in answer["data"]["result"]:
-                    labels = series["metric"]
-                    label = re.sub(r"\{\{(\w+)\}\}", lambda found: labels.get(found[1], ""), target["legendFormat"])
-                    points = [((at - begin) / 60, float(value)) for at, value in series["values"]]
-                    axis.plot(*zip(*points), label=label, linewidth=0.9)
-            axis.set_title(f"{panel['title']} [{panel['fieldConfig']['defaults']['unit']}]", fontsize=9)
-            axis.tick_params(labelsize=7)
-            axis.set_ylim(bottom=0)
-            axis.grid(alpha=0.3)
-            if 0 < len(axis.get_lines()) <= 9:
-                axis.legend(fontsize=6, loc="upper left")
-        for axis in list(axes.flat)[len(shown) :]:
-            axis.remove()
-        heading = f"Tenure {name} dashboard: three members on one machine under mixed load, time in minutes"
-        # The heading takes half an inch, whatever the number of rows.
-        margin = 0.5 / figure.get_figheight()
-        figure.suptitle(heading, fontsize=11, y=1 - margin / 3)
-        figure.tight_layout(rect=(0, 0, 1, 1 - margin))
-        plot = GRAFANA / "plots" / f"{name}.png"
-        figure.savefig(plot, dpi=65)
-        # A few colours are enough, and a quarter of the bytes.
-        Image.open(plot).convert("RGB").quantize(32).save(plot, optimize=True)
-
-
 def main():
-    binaries, long = pathlib.Path(sys.argv[1]).resolve(), "plots" in sys.argv[2:]
+    binaries = pathlib.Path(sys.argv[1]).resolve()
     with tempfile.TemporaryDirectory() as home:
         processes = Processes(pathlib.Path(home))
         try:
             client, metrics = start_cluster(processes, binaries)
             run_job(binaries, client)
             port = start_prometheus(processes, client, metrics)
-            start_load(processes, binaries, client, long)
-            began = time.monotonic()
+            start_load(processes, binaries, client)
             check(port)
-            if long:
-                time.sleep(max(0, LONG - (time.monotonic() - began)))
-                draw(port)
             # Last, for it stops members.
             check_discovery(processes, binaries, client, metrics, port)
         finally:

@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # The dashboards and the rules in grafana/ against a real Prometheus: promtool reads the configuration and the rules; then a cluster of three
 # members works under load of every kind, Prometheus scrapes it, and every expression of every panel and alert must give data; and it
-# finds registered instances by http_sd. About two minutes at the most. `.ci/steps/prometheus.sh plots` takes four, draws grafana/plots/ from
-# what Prometheus has then, and needs PyPI.
+# finds registered instances by http_sd. About two minutes at the most. With --all, the alerts get bursts of more lengths.
 #
 # TENURE_BIN: where tenured, tenure and tenure-bench are, if not in target/debug.
 set -euo pipefail
@@ -12,7 +11,10 @@ source grafana/setup
 
 promtool check config grafana/prometheus.yml
 promtool check rules --lint-fatal grafana/rules.yml
-promtool test rules grafana/rules_test.yml
+promtool test rules grafana/rules_test.yml grafana/rules_days_test.yml
+python3 server/tests/problems/bursts.py grafana/rules.yml "$@"
+amtool check-config grafana/alertmanager.yml
+python3 server/tests/problems/inhibitions.py
 
 bin="${TENURE_BIN:-${CARGO_TARGET_DIR:-target}/debug}"
 for program in tenured tenure tenure-bench; do
@@ -21,10 +23,4 @@ for program in tenured tenure tenure-bench; do
     exit 1
   fi
 done
-python=python3
-if [ "${1:-}" = plots ]; then
-  python3 -m venv "$cache/plots"
-  python="$cache/plots/bin/python"
-  "$python" -m pip install --quiet matplotlib
-fi
-"$python" .ci/steps/prometheus.py "$bin" "$@"
+python3 .ci/steps/prometheus.py "$bin"

@@ -96,7 +96,7 @@ stop
 inside sh -c 'test -f /usr/share/man/man1/tenure-lock.1.gz && test -f /usr/share/man/man8/tenured.8.gz && test -f /usr/lib/systemd/system/tenured.service'
 inside grep -q '^ExecStart=/usr/bin/tenure ' /usr/lib/systemd/system/tenure-backup.service
 inside test -f /usr/lib/systemd/system/tenure-backup.timer
-cmp grafana/rules.yml "$root/usr/share/tenure/rules.yml"
+for file in rules.yml alertmanager.yml; do cmp "grafana/$file" "$root/usr/share/tenure/$file"; done
 for dashboard in grafana/*.json; do cmp "$dashboard" "$root/usr/share/tenure/dashboards/${dashboard##*/}"; done
 inside bash -c 'source /usr/share/bash-completion/completions/tenure && complete -p tenure' > /dev/null
 

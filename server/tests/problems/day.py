@@ -16,8 +16,9 @@ from pathlib import Path
 
 from stage import MIB, ROOT, Stage, fetch, post, wait_for
 
-#: The codes that the tests of `tenure doctor` and of the rules stage instead.
+#: The codes that incidents.py and the tests of `tenure doctor` and of the rules stage instead.
 STAGED_ELSEWHERE = {
+    "clock-skew",
     "even-voters",
     "foreign-cluster",
     "legacy-login",
@@ -165,7 +166,7 @@ def services_and_elections(stage: Stage) -> None:
         "host-drain-incomplete good",
         "election-vacant primary",
     )
-    assert "`tenure retire service billing`" in stage.tenure("doctor")
+    assert "`tenure retire service NAME`" in stage.tenure("doctor")
     stage.tenure("doctor --strict", 1)
     stage.tenure("retire service cart", 1)
     stage.tenure("retire host good", 1)

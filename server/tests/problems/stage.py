@@ -1,7 +1,7 @@
 """A cluster on which problems are staged, and the four views that must agree on them.
 
 Needs a mount namespace of its own, for a small disk. The members' wall clock is moved by libfaketime,
-and the alerts fire without their usual delay.
+and the rules run faster. Without an Alertmanager, the alerts fire without any delay.
 """
 
 import base64
@@ -15,7 +15,7 @@ import time
 import urllib.parse
 import urllib.request
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -23,9 +23,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "clients/conformanc
 from launcher import Members, free_ports, post, url
 from relay import Relay
 
+#: Passed on, because only this module puts the launcher on the path.
+__all__ = ["free_ports", "post", "url"]
+
 ROOT = Path(__file__).resolve().parents[3]
 MIB = 1 << 20
 TIMEOUT_S = 60
+#: The real duration of a minute of the rules, in which Prometheus scrapes four times as usual.
+MINUTE_S = 4
 #: The alerts that have no label `code`.
 OWN_ALERTS = {
     "TenureMembersDown": "member-unreachable",
@@ -38,6 +43,14 @@ OWN_ALERTS = {
 def fetch(port: int, path: str) -> str:
     with urllib.request.urlopen(url(port) + path, timeout=10) as response:
         return str(response.read().decode())
+
+
+def accelerate(config: str) -> str:
+    """Shorten the durations in a file of Prometheus or Alertmanager."""
+    minutes = {"s": 1 / 60, "m": 1, "h": 60, "d": 1_440}
+    return re.sub(
+        r"\b(\d+)([smhd])\b", lambda found: f"{round(int(found[1]) * minutes[found[2]] * MINUTE_S)}s", config
+    )
 
 
 def encode(text: str) -> str:
@@ -67,7 +80,14 @@ class RelayedMembers(Members):
 class Stage:
     """Three members on a small disk, and a Prometheus that watches them."""
 
-    def __init__(self, binaries: Path, home: Path, cleanup: contextlib.ExitStack, **flags: object) -> None:
+    def __init__(
+        self,
+        binaries: Path,
+        home: Path,
+        cleanup: contextlib.ExitStack,
+        alertmanager: int | None = None,
+        **flags: object,
+    ) -> None:
         self.flags = flags
         self.binaries = binaries
         self.home = home
@@ -82,11 +102,10 @@ class Stage:
         self.issue_certificate(days=365)
         self.environment = os.environ | {
             "LD_PRELOAD": str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))),
-            "FAKETIME_TIMESTAMP_FILE": str(home / "clock"),
             "FAKETIME_CACHE_DURATION": "1",
             "DONT_FAKE_MONOTONIC": "1",
         }
-        self.members = RelayedMembers(binaries / "tenured", self.disk, env=self.environment)
+        self.members = RelayedMembers(binaries / "tenured", self.disk)
         self.members.relay = Relay(free_ports(1)[0], self.members.peer_ports[-1])
         cleanup.callback(self.members.close)
         for number in range(3):
@@ -94,9 +113,10 @@ class Stage:
         self.members.wait()
 
         [self.prometheus] = free_ports(1)
-        cleanup.callback(cleanup.enter_context(self.start_prometheus()).kill)
+        cleanup.callback(cleanup.enter_context(self.start_prometheus(alertmanager)).kill)
 
     def start_member(self, number: int) -> None:
+        self.members.env = self.environment | {"FAKETIME_TIMESTAMP_FILE": str(self.home / f"clock{number}")}
         self.members.start(
             number,
             listen_client_urls=f"{url(self.members.ports[number])},https://127.0.0.1:{free_ports(1)[0]}",
@@ -113,13 +133,18 @@ class Stage:
         self.start_member(number)
         self.members.wait()
 
-    def start_prometheus(self) -> "subprocess.Popen[bytes]":
-        rules = (ROOT / "grafana/rules.yml").read_text()
-        (self.home / "rules.yml").write_text(re.sub(r"for: \d+[mh]", "for: 0m", rules))
+    def start_prometheus(self, alertmanager: int | None) -> "subprocess.Popen[bytes]":
+        rules = accelerate((ROOT / "grafana/rules.yml").read_text())
+        if alertmanager is None:
+            rules = re.sub(r"for: \d+s", "for: 0s", rules)
+        (self.home / "rules.yml").write_text(rules)
+
+        receivers = [{"targets": [f"127.0.0.1:{alertmanager}"]}] if alertmanager else []
         targets = [{"targets": self.members.endpoints.split(",")}]
         config = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": ["rules.yml"],
+            "alerting": {"alertmanagers": [{"static_configs": receivers}]},
             "scrape_configs": [{"job_name": "tenure", "static_configs": targets}],
         }
         (self.home / "prometheus.yml").write_text(json.dumps(config))
@@ -138,9 +163,10 @@ class Stage:
         command = f"openssl req -x509 {key} -subj /CN=member -days {days} -out member.crt"
         subprocess.run(command.split(), cwd=self.home, check=True, capture_output=True)
 
-    def set_clock(self, minutes: int) -> None:
-        (self.home / "clock.new").write_text(f"+{minutes}m\n")
-        (self.home / "clock.new").replace(self.home / "clock")
+    def set_clock(self, minutes: int, members: Iterable[int] = range(3)) -> None:
+        for number in members:
+            (self.home / "clock.new").write_text(f"+{minutes}m\n")
+            (self.home / "clock.new").replace(self.home / f"clock{number}")
 
     def advance_to(self, minutes: int) -> None:
         """Move the clock ahead, and wait until the first member has looked for problems at that time."""
@@ -187,17 +213,17 @@ class Stage:
         firing = [alert["labels"] for alert in alerts if alert["state"] == "firing"]
         return {labels.get("code", OWN_ALERTS.get(labels["alertname"], "")) for labels in firing} - {""}
 
+    def query(self, expression: str) -> list[dict[str, str]]:
+        """Return the labels of each series in the result."""
+        path = "/api/v1/query?" + urllib.parse.urlencode({"query": expression})
+        return [series["metric"] for series in json.loads(fetch(self.prometheus, path))["data"]["result"]]
+
     def alerts_so_far(self) -> set[str]:
         """Return the alerts that have ever fired for a problem, once the present has been scraped."""
-
-        def query(expression: str) -> list[dict[str, Any]]:
-            path = "/api/v1/query?" + urllib.parse.urlencode({"query": expression})
-            return list(json.loads(fetch(self.prometheus, path))["data"]["result"])
-
         now_s = time.time()
-        wait_for(True, lambda: bool(query(f"min(timestamp(up)) > {now_s + 2}")))
-        fired = query('count_over_time(ALERTS{alertstate="firing", code!=""}[1h])')
-        return {str(series["metric"]) for series in fired}
+        wait_for(True, lambda: bool(self.query(f"min(timestamp(up)) > {now_s + 2}")))
+        fired = self.query('count_over_time(ALERTS{alertstate="firing", code!=""}[1h])')
+        return {str(labels) for labels in fired}
 
     def console(self) -> dict[str, Any]:
         command = [
