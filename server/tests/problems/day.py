@@ -16,9 +16,8 @@ from pathlib import Path
 
 from stage import MIB, ROOT, Stage, fetch, post, wait_for
 
-#: The codes that incidents.py and the tests of `tenure doctor` and of the rules stage instead.
+#: The codes that the tests of `tenure doctor` and of the rules stage instead.
 STAGED_ELSEWHERE = {
-    "clock-skew",
     "even-voters",
     "foreign-cluster",
     "legacy-login",
@@ -195,6 +194,13 @@ def failing_leaders(stage: Stage) -> None:
     stage.expect()
 
 
+def wrong_clock(stage: Stage) -> None:
+    stage.set_clock(5, members=[1])
+    stage.expect("clock-skew")
+    stage.advance_to(5)
+    stage.expect()
+
+
 def passing_time(stage: Stage) -> None:
     sessions = [stage.open_session(), stage.open_session()]
     for session in sessions:
@@ -323,6 +329,7 @@ def main() -> None:
         failing_instances(stage, sessions)
         services_and_elections(stage)
         failing_leaders(stage)
+        wrong_clock(stage)
         passing_time(stage)
         broken_link(stage)
         stage.advance_to(145)

@@ -1,7 +1,7 @@
 """Stages the incidents of the day, each on a cluster with its own Prometheus and Alertmanager. Each must
 page once and name its cause, and no alert may start after the repair.
 
-    incidents.py BIN          three incidents, each until its page and a minute after its repair
+    incidents.py BIN          blocked peer ports, until their page and a minute after the repair
     incidents.py BIN --all    all incidents, for longer than the delays and windows of the rules
 
 Minutes are those of the accelerated rules. Needs a network namespace of its own, for the firewall.
@@ -73,9 +73,16 @@ def wrong_clock(stage: Stage) -> Iterator[list[str]]:
 
 
 def crashing_leaders(stage: Stage) -> Iterator[list[str]]:
-    with repeating(lambda: stage.tenure("elect primary -- false", 1)):
+    sessions: list[str] = []
+
+    def replace_leader() -> None:
+        sessions.append(session := stage.open_session())
+        stage.call("/v1/elections/stand", name="primary", candidate_id=session, session_id=session)
+        if len(sessions) > 1:
+            stage.call("/v3/lease/revoke", ID=sessions.pop(0))
+
+    with repeating(replace_leader):
         yield ["primary has the problem election-unstable"]
-    stage.call("/v1/elections/stand", name="primary", candidate_id="a", session_id=stage.open_session())
 
 
 def dead_host(stage: Stage) -> Iterator[list[str]]:
@@ -145,11 +152,18 @@ def run(incident: Incident, binaries: Path, is_long: bool) -> None:
 def main() -> None:
     binaries = Path(sys.argv[1]).resolve()
     is_long = sys.argv[2:] == ["--all"]
-    incidents = [blocked_peer_ports, wrong_clock, crashing_leaders]
+    incidents = [blocked_peer_ports]
     if is_long:
-        incidents += [one_blocked_peer_port, dead_host, dead_member, lost_quorum]
+        incidents += [
+            wrong_clock,
+            crashing_leaders,
+            one_blocked_peer_port,
+            dead_host,
+            dead_member,
+            lost_quorum,
+        ]
 
-    with ThreadPoolExecutor(max_workers=3) as pool:
+    with ThreadPoolExecutor(max_workers=2) as pool:
         for result in [pool.submit(run, incident, binaries, is_long) for incident in incidents]:
             result.result()
 

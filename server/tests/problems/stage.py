@@ -22,6 +22,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "clients/conformance"))
 from launcher import Members, free_ports, post, url
 from relay import Relay
+from scrapes import start_proxy
 
 #: Passed on, because only this module puts the launcher on the path.
 __all__ = ["free_ports", "post", "url"]
@@ -112,7 +113,8 @@ class Stage:
             self.start_member(number)
         self.members.wait()
 
-        [self.prometheus] = free_ports(1)
+        self.prometheus, self.proxy = free_ports(2)
+        start_proxy(self.proxy, [url(port) + "/metrics" for port in self.members.ports], cleanup)
         cleanup.callback(cleanup.enter_context(self.start_prometheus(alertmanager)).kill)
 
     def start_member(self, number: int) -> None:
@@ -141,11 +143,19 @@ class Stage:
 
         receivers = [{"targets": [f"127.0.0.1:{alertmanager}"]}] if alertmanager else []
         targets = [{"targets": self.members.endpoints.split(",")}]
+        # The thousands of series of the other methods would take a third of a core at this pace.
+        kept = [{"source_labels": ["grpc_method"], "regex": "|Put|Range|Stand|Register", "action": "keep"}]
+        job = {
+            "job_name": "tenure",
+            "static_configs": targets,
+            "metric_relabel_configs": kept,
+            "proxy_url": url(self.proxy),
+        }
         config = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": ["rules.yml"],
             "alerting": {"alertmanagers": [{"static_configs": receivers}]},
-            "scrape_configs": [{"job_name": "tenure", "static_configs": targets}],
+            "scrape_configs": [job],
         }
         (self.home / "prometheus.yml").write_text(json.dumps(config))
         command = [
