@@ -7,7 +7,7 @@ use super::documents::table;
 use super::grammar::{imported_modules, lines_with_word};
 use super::workspace::{Violations, manifests, read, sources};
 
-const PAGE: &str = "server/ARCHITECTURE.md";
+const PAGE: &str = "ARCHITECTURE.md";
 
 /// Libraries that a crate may use only if the table of crates says so.
 const LAYERED_LIBRARIES: &[&str] = &["openraft", "tonic", "axum", "tokio", "tracing"];
