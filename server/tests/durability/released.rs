@@ -46,6 +46,11 @@ fn member_loads_all_data_written_in_format_5() {
     check_format("format-5");
 }
 
+#[test]
+fn member_loads_all_data_written_in_format_6() {
+    check_format("format-6");
+}
+
 fn check_format(name: &str) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/durability/released").join(name);
     let expected = fs::read_to_string(folder.join("expected.txt")).unwrap();
