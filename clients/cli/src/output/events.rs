@@ -82,17 +82,25 @@ fn format_start(entry: &HistoryEntry) -> String {
     format!("{bound}{}", format_utc(entry.start_unix_ms))
 }
 
+/// Formats how long an entry lasted: `4m12s` if it has ended, `4m12s+` if it continues, and `?` if its
+/// start is unknown. `<` marks an upper bound. A change of an instance without a duration gets `-`.
 fn format_length(entry: &HistoryEntry) -> String {
+    // The API has 0 for a time that is absent.
+    let start = (entry.start_unix_ms != 0).then_some(entry.start_unix_ms);
+    let end = (entry.end_unix_ms != 0).then_some(entry.end_unix_ms);
+
     let is_instance = entry.kind() == Kind::Service;
-    let bound = if entry.approximate && !is_instance { "<" } else { "" };
-    match (entry.start_unix_ms, entry.end_unix_ms) {
-        (start, end) if is_instance && (end == 0 || end == start) => "-".to_owned(),
-        (0, _) => format!("{bound}?"),
-        (start, 0) => format!("{bound}{}+", duration::format_age(start)),
-        (start, end) => {
-            format!("{bound}{}", duration::format_seconds(end.saturating_sub(start).max(0) / 1_000))
-        }
+    if is_instance && (end.is_none() || end == start) {
+        return "-".to_owned();
     }
+
+    let length = match (start, end) {
+        (Some(start), Some(end)) => duration::format_seconds(end.saturating_sub(start).max(0) / 1_000),
+        (Some(start), None) => format!("{}+", duration::format_age(start)),
+        (None, _) => "?".to_owned(),
+    };
+    // For an instance, it is the start that is approximate.
+    if entry.approximate && !is_instance { format!("<{length}") } else { length }
 }
 
 /// Describes the gaps. For a name that has entries, omits those of its other kinds.
