@@ -1,5 +1,7 @@
 //! Tips for likely mistakes in the arguments, mainly by users of other tools.
 
+use std::net::IpAddr;
+
 use clap::Error;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -54,6 +56,15 @@ pub fn with_tip(mut error: Error) -> Error {
         ErrorKind::UnknownArgument if argument == "--endpoints" && usage.contains("snapshot restore") => {
             Some("a restore writes a new data directory and contacts no member; omit --endpoints".into())
         }
+        ErrorKind::UnknownArgument if argument == "--ttl" && usage.contains("tenure put ") => Some(
+            "a key expires with its lease: tenure put KEY VALUE --lease $(tenure lease grant 10s)".into(),
+        ),
+        ErrorKind::UnknownArgument if usage.contains("tenure register ") && is_address(&argument) => {
+            Some("give the address in flags: tenure register SERVICE --host HOST --port PORT".into())
+        }
+        ErrorKind::InvalidValue if is_unknown_kind_of_ls(&error) => {
+            Some("to list keys, use `tenure get PREFIX --prefix`".into())
+        }
         ErrorKind::UnknownArgument if !argument.starts_with('-') => {
             let runner = RUNNERS.iter().find(|subcommand| usage.contains(&format!("tenure {subcommand} ")));
             runner.map(|subcommand| {
@@ -68,4 +79,20 @@ pub fn with_tip(mut error: Error) -> Error {
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
     }
     error
+}
+
+/// Returns whether an argument is an IP address, a port, or ends with `:PORT`.
+fn is_address(argument: &str) -> bool {
+    let port = argument.rsplit_once(':').map_or(argument, |(_, port)| port);
+    let is_quoted_command = argument.contains(' ');
+    !is_quoted_command && (port.parse::<u16>().is_ok() || argument.parse::<IpAddr>().is_ok())
+}
+
+/// Returns whether `ls` got a value that is more likely a key than a misspelt kind. The error does
+/// not name its subcommand, so the valid values identify it.
+fn is_unknown_kind_of_ls(error: &Error) -> bool {
+    let Some(ContextValue::Strings(valid)) = error.get(ContextKind::ValidValue) else { return false };
+    let is_path = error.get(ContextKind::InvalidValue).is_some_and(|value| value.to_string().contains('/'));
+    let is_misspelt = !is_path && error.get(ContextKind::SuggestedValue).is_some();
+    !is_misspelt && valid.iter().any(|kind| kind == "sessions")
 }

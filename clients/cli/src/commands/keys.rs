@@ -42,6 +42,12 @@ pub fn key_bytes(argument: &OsStr, hex: bool) -> Result<Vec<u8>, Failure> {
     })
 }
 
+/// Says that a key was not found, and points to `--prefix` if it looks like a directory.
+fn describe_missing(key: &[u8]) -> String {
+    let tip = if key.ends_with(b"/") { "; for the keys below it, add --prefix" } else { "" };
+    format!("key {} not found{tip}", output::escape_bytes(key))
+}
+
 /// Returns a key and its value as JSON.
 pub fn pair_json(pair: &KeyValue) -> Value {
     json!({

@@ -14,6 +14,7 @@ mod elections;
 mod etcd_client;
 mod exit_codes;
 mod fixture;
+mod hints;
 mod history;
 mod holding;
 mod incidents;

@@ -2,7 +2,7 @@
 //! election, or why instances of a service receive no traffic.
 
 use clap::Args;
-use tenure_client::Client;
+use tenure_client::Found;
 use tenure_client::proto::tenure::v1::election_leader_response::Pause;
 use tenure_client::proto::tenure::v1::{
     ElectionLeaderResponse, InspectLockResponse, LockHolder, LockMode, LockSummary, LockWaiter,
@@ -17,7 +17,7 @@ use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::elections::{leader_id, leader_value};
 use crate::output::jobs::LastRun;
-use crate::output::{escape, events, instances, print_line, problems};
+use crate::output::{escape, events, instances, print_line, problems, warn};
 use crate::{duration, labels, moment};
 
 /// Number of candidates for which the text says why they cannot be elected. `show` lists all.
@@ -84,7 +84,11 @@ impl Why {
         if let Some(lock) = lock.filter(|lock| !is_other || is_in_use(lock)) {
             paragraphs.push(explain_lock(&self.name, &lock));
         }
-        if is_free && let Some(until) = blocked_until(&client, &self.name).await {
+
+        // The user may be allowed to read only the lock, so errors are ignored.
+        let found = if is_free { client.kv().get(&self.name).await.ok() } else { None };
+        let key = found.as_ref().and_then(Found::first);
+        if let Some(until) = key.and_then(|key| blocked_until(&key.value)) {
             let name = &self.name;
             paragraphs.push(format!(
                 "If this is a ShedLock task, the key {name} keeps it blocked until {until}. That is its \
@@ -95,18 +99,21 @@ impl Why {
         paragraphs.extend(job.as_ref().map(LastRun::explain));
         paragraphs.extend(problems.iter().map(problems::describe));
         paragraphs.extend(events::explain_past(&client, &self.name).await?);
+
         if is_unused && paragraphs.len() == 1 {
+            if key.is_some() {
+                let name = escape(&self.name);
+                warn(&format!("only a key named {name} was found; `tenure get {name}` prints its value"));
+            }
             paragraphs.push(UNKNOWN_NAME.to_owned());
         }
         print_paragraphs(&paragraphs)
     }
 }
 
-/// Returns the future time in the key `name`, as the ShedLock provider stores it beside its lock.
-/// The user may be allowed to read only the lock, so errors are ignored.
-async fn blocked_until(client: &Client, name: &str) -> Option<String> {
-    let found = client.kv().get(name).await.ok()?;
-    let until = OffsetDateTime::parse(str::from_utf8(&found.first()?.value).ok()?, &Rfc3339).ok()?;
+/// Returns the future time in a key's value, as the ShedLock provider stores it beside its lock.
+fn blocked_until(value: &[u8]) -> Option<String> {
+    let until = OffsetDateTime::parse(str::from_utf8(value).ok()?, &Rfc3339).ok()?;
     let unix_ms = until.unix_timestamp() * 1_000;
     (unix_ms > duration::now_unix_ms()).then(|| duration::format_utc(unix_ms))
 }

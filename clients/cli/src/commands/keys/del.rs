@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Args;
 
-use super::{GuardArgs, key_bytes};
+use super::{GuardArgs, describe_missing, key_bytes};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{print_line, warn};
@@ -36,7 +36,7 @@ pub struct Del {
 impl Del {
     pub async fn run(self) -> Result<(), Failure> {
         let key = key_bytes(&self.key, self.hex)?;
-        let delete = self.guarded.kv(&self.endpoints.client()?)?.delete(key);
+        let delete = self.guarded.kv(&self.endpoints.client()?)?.delete(&key);
         let delete = if self.prefix { delete.prefix() } else { delete };
         let (count, revision) = delete.with_revision().await?;
 
@@ -44,6 +44,8 @@ impl Del {
         print_line(&format!("{count} removed"))?;
         if count > 0 {
             warn(&format!("deleted at revision {revision}; to revert, run `tenure undo {revision}`"));
+        } else if !self.prefix && key.ends_with(b"/") {
+            warn(&describe_missing(&key));
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use tenure_client::proto::mvccpb::KeyValue;
 use tenure_client::{Client, Error, Found, end_of_prefix};
 use tonic::Code;
 
-use super::{key_bytes, pair_json};
+use super::{describe_missing, key_bytes, pair_json};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Columns, print_line};
@@ -136,7 +136,7 @@ impl Get {
             response => response?,
         };
         let Some(pair) = response.first() else {
-            return Err(Failure::failed(format!("key {} not found", output::escape_bytes(key))));
+            return Err(Failure::failed(describe_missing(key)));
         };
 
         match self.output {
