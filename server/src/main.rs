@@ -74,8 +74,8 @@ fn run(config: Config, warnings: &[String]) -> ExitCode {
         }
         Err(
             error @ (serve::Error::Removed(_)
+            | serve::Error::ForcedOut { .. }
             | serve::Error::Replaced { .. }
-            | serve::Error::Superseded { .. }
             | serve::Error::Copied { .. }),
         ) if supervisor.is_present() => {
             fatal_logger.log(&error.to_string());

@@ -104,7 +104,7 @@ pub enum Error {
          member add) and start it with an empty --data-dir and --initial-cluster-state=existing. If it was a \
          mistake, stop member {successor}, start the others again, and replace it (tenure member replace)"
     )]
-    Replaced { member: MemberId, successor: MemberId },
+    ForcedOut { member: MemberId, successor: MemberId },
     #[error(
         "member {member} belongs to a cluster that a recovery has replaced; its data is unchanged. To use this host \
          again, move the data directory aside, add the member unless the recovered cluster lists it (tenure member \
@@ -112,7 +112,7 @@ pub enum Error {
          was a mistake, stop the recovered cluster and delete {}",
         marker.display()
     )]
-    Superseded { member: MemberId, marker: PathBuf },
+    Replaced { member: MemberId, marker: PathBuf },
     #[error(
         "this data directory is a copy of that of member {member}, which was found running elsewhere; a new member \
          needs an empty --data-dir. If the original is lost, replace it (tenure member replace), or save and \

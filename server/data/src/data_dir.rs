@@ -178,8 +178,8 @@ pub enum Error {
     #[error("{} has format {found}, but this version supports format {FORMAT}; start the version that wrote it", path.display())]
     Format { path: PathBuf, found: String },
     #[error(
-        "the file {} is damaged or missing; restore it, or remove the member and add it again with an empty \
-         --data-dir; if it is the only one, restore a backup",
+        "the file {} is damaged or missing; restore it, or replace the member (tenure member replace) and \
+         start it with an empty --data-dir; if it is the only one, restore a backup",
         .0.display()
     )]
     Damaged(PathBuf),

@@ -78,8 +78,8 @@ pub fn check_consistency(wal: &Wal, store: &Store) -> Result<(), Fatal> {
     if applied < last_purged {
         return Err(Fatal(format!(
             "the state was applied up to index {applied}, but the Raft log begins after {last_purged}: state files are missing. \
-             Remove this member from the cluster and add it again with an empty data directory; if it is the only one, restore a \
-             backup"
+             Replace this member (tenure member replace), and start it with an empty data directory; if it is the \
+             only one, restore a backup"
         )));
     }
     Ok(())

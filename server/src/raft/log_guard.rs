@@ -11,8 +11,8 @@ use tenure_disk::wal::Inspector;
 use super::codec;
 use super::types::{LogId, TypeConfig, Vote};
 
-const REPLACE_ADVICE: &str = "remove this member (tenure member remove), add it again (tenure member add), and \
-                       start it with an empty --data-dir";
+const REPLACE_ADVICE: &str =
+    "replace this member (tenure member replace), and start it with an empty --data-dir";
 
 /// Checks a leader's requests against this member's log. Clones share the first failure.
 #[derive(Clone)]

@@ -30,7 +30,7 @@ impl Startup<'_> {
             return Err(Error::Copied { member, marker: self.data_dir.marker_path(Marker::Copied) });
         }
         if self.data_dir.has_marker(Marker::Replaced) {
-            return Err(Error::Superseded { member, marker: self.data_dir.marker_path(Marker::Replaced) });
+            return Err(Error::Replaced { member, marker: self.data_dir.marker_path(Marker::Replaced) });
         }
         if self.data_dir.has_marker(Marker::Outdated) {
             return Err(Error::Outdated { member, marker: self.data_dir.marker_path(Marker::Outdated) });
@@ -115,11 +115,11 @@ impl Startup<'_> {
         mut peers: impl Iterator<Item = u64>,
     ) -> Error {
         if peers.any(|peer| peer == successor.0) {
-            return Error::Replaced { member, successor };
+            return Error::ForcedOut { member, successor };
         }
 
         match self.data_dir.create_marker(&Files, Marker::Replaced) {
-            Ok(()) => Error::Superseded { member, marker: self.data_dir.marker_path(Marker::Replaced) },
+            Ok(()) => Error::Replaced { member, marker: self.data_dir.marker_path(Marker::Replaced) },
             Err(error) => error.into(),
         }
     }
