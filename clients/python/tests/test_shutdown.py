@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import re
 import threading
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -285,47 +284,98 @@ def test_a_signal_handler_returns_although_it_blocks_the_log(endpoints: str, nam
     run_program(source, name)
 
 
-@only_real
-@pytest.mark.parametrize("cause", ["cancel", "shutdown", "close", "break", "leave"])
-def test_a_thread_keeps_its_grant(endpoints: str, other: Client, name: str, cause: str) -> None:
-    started = threading.Event()
-    may_end = threading.Event()
+class ThreadUnderLock:
+    """Work that blocks a thread under a lock of asyncio, until the test lets it end."""
 
-    def work(*, expected: aio.Locked) -> None:
+    def __init__(self, endpoints: str, other: Client, name: str) -> None:
+        self.db = aio.Client(endpoints, ttl=300, timeout=3)
+        self.name = name
+        self.other = other
+        self.started = threading.Event()
+        self.may_end = threading.Event()
+
+    def work(self, *, expected: aio.Locked) -> None:
         assert aio.current() is expected
-        started.set()
-        assert may_end.wait(PATIENCE)
+        self.started.set()
+        assert self.may_end.wait(PATIENCE)
 
-    async def hold(db: aio.Client) -> None:
-        async with db.lock(name) as held:
-            calling = held.to_thread(work, expected=held)
-            if cause == "leave":
-                calling = asyncio.create_task(calling)
-                await asyncio.to_thread(started.wait, PATIENCE)
-            else:
-                await calling
+    async def hold(self) -> None:
+        async with self.db.lock(self.name) as held:
+            await held.to_thread(self.work, expected=held)
+
+    async def wait_for_start(self) -> None:
+        assert await asyncio.to_thread(self.started.wait, PATIENCE)
+
+    async def break_lock(self) -> None:
+        post("/v1/locks/break", name=self.name, token=self.other.lock(self.name).inspect().holders[0].token)
+
+    async def assert_kept_until_it_ends(self, holding: asyncio.Task[None]) -> None:
+        successor = background(self.other.lock(self.name).acquire)
+        await asyncio.wait([holding], timeout=1)
+        is_kept = not holding.done() and not successor.done()
+
+        self.may_end.set()
+        assert is_kept
+        await asyncio.to_thread(successor.result, PATIENCE)
+
+
+@only_real
+@pytest.mark.parametrize(
+    "stop",
+    [lambda thread: thread.db.shutdown(0), lambda thread: thread.db.close(), ThreadUnderLock.break_lock],
+    ids=["shutdown", "close", "break"],
+)
+def test_a_thread_keeps_its_grant_when_asked_to_stop(
+    endpoints: str, other: Client, name: str, stop: Callable[[ThreadUnderLock], Awaitable[None]]
+) -> None:
+    async def main() -> None:
+        thread = ThreadUnderLock(endpoints, other, name)
+        async with thread.db:
+            holding = asyncio.create_task(thread.hold())
+            await thread.wait_for_start()
+            await stop(thread)
+
+            await thread.assert_kept_until_it_ends(holding)
+            with pytest.raises(Lost):
+                await holding
+
+    asyncio.run(main())
+
+
+@only_real
+def test_a_thread_keeps_its_grant_when_its_task_is_cancelled(
+    endpoints: str, other: Client, name: str
+) -> None:
+    async def main() -> None:
+        thread = ThreadUnderLock(endpoints, other, name)
+        async with thread.db:
+            holding = asyncio.create_task(thread.hold())
+            await thread.wait_for_start()
+            holding.cancel()
+
+            await thread.assert_kept_until_it_ends(holding)
+            with pytest.raises(asyncio.CancelledError):
+                await holding
+
+    asyncio.run(main())
+
+
+@only_real
+def test_a_thread_keeps_its_grant_when_its_block_is_left(endpoints: str, other: Client, name: str) -> None:
+    async def leave_early(thread: ThreadUnderLock) -> None:
+        async with thread.db.lock(name) as held:
+            calling = asyncio.create_task(held.to_thread(thread.work, expected=held))
+            await thread.wait_for_start()
+            assert not calling.done()
 
     async def main() -> None:
-        async with aio.Client(endpoints, ttl=300, timeout=3) as db:
-            holding = asyncio.create_task(hold(db))
-            assert await asyncio.to_thread(started.wait, PATIENCE)
-            if cause == "cancel":
-                holding.cancel()
-            elif cause == "break":
-                post("/v1/locks/break", name=name, token=other.lock(name).inspect().holders[0].token)
-            elif cause != "leave":
-                await (db.shutdown(0) if cause == "shutdown" else db.close())
+        thread = ThreadUnderLock(endpoints, other, name)
+        async with thread.db:
+            holding = asyncio.create_task(leave_early(thread))
+            await thread.wait_for_start()
 
-            successor = background(other.lock(name).acquire)
-            await asyncio.wait([holding], timeout=1)
-            is_kept = not holding.done() and not successor.done()
-            may_end.set()
-            assert is_kept
-
-            error = {"cancel": asyncio.CancelledError, "leave": None}.get(cause, Lost)
-            with pytest.raises(error) if error else contextlib.nullcontext():
-                await holding
-            await asyncio.to_thread(successor.result, PATIENCE)
+            await thread.assert_kept_until_it_ends(holding)
+            await holding
 
     asyncio.run(main())
 

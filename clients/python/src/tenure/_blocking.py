@@ -20,6 +20,7 @@ from ._callbacks import threaded
 from ._clock import Duration, to_seconds
 from ._holder import scope as _scope
 from ._holder.scope import best_effort
+from ._latch import running_loop
 from ._loop import call, run
 from ._recipes.check import Check
 from ._recipes.lock import Names
@@ -103,16 +104,20 @@ class Client:
         if not _can_wait():
             return scopes.close_soon()
 
-        callers: set[object] = {threading.current_thread()}
-        if blocked_loop := asyncio._get_running_loop():
-            callers |= asyncio.all_tasks(blocked_loop)
+        seconds = to_seconds(grace)
+        callers = _blocked_callers()
+        has_own_work = any(grant.acquirer in callers for grant in scopes.shutdown.work())
 
-        # Waiting would use up the grace period of the caller's own work.
-        has_work = any(grant.acquirer in callers for grant in scopes.shutdown.work())
-        must_return = _threads.is_in_hub() or (has_work and 0 < to_seconds(grace) < math.inf)
+        if _threads.is_in_hub():
+            # A signal handler under gevent cannot wait.
+            limit = 0.0
+        elif has_own_work and 0 < seconds < math.inf:
+            # Waiting would use up the grace period of the caller's own work.
+            limit = 0.0
+        else:
+            # A signal may have interrupted code that holds a mutex which the loop needs, such as a log's.
+            limit = seconds + scopes.options.timeout
 
-        # A signal may have interrupted code that holds a mutex which the loop needs, such as a log's.
-        limit = 0 if must_return else to_seconds(grace) + scopes.options.timeout
         with contextlib.suppress(TimeoutError):
             run(scopes.shut_down(grace, callers), timeout=limit)
 
@@ -222,6 +227,14 @@ class Client:
     def resolve(self, service: str) -> Resolver:
         """Find the instances of a service, and keep them up to date."""
         return Resolver(run(self._client.resolve(service)))
+
+
+def _blocked_callers() -> set[object]:
+    """Return what cannot continue during a blocking call: this thread, and the tasks of its event loop."""
+    callers: set[object] = {threading.current_thread()}
+    if loop := running_loop():
+        callers |= asyncio.all_tasks(loop)
+    return callers
 
 
 def _can_wait() -> bool:

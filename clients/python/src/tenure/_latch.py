@@ -77,8 +77,16 @@ def schedule(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) ->
         loop.call_soon_threadsafe(function)
 
 
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that runs in this thread, if any."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 def _wake(future: asyncio.Future[None], _reason: str = "") -> None:
-    if asyncio._get_running_loop() is not future.get_loop():
+    if running_loop() is not future.get_loop():
         schedule(future.get_loop(), lambda: _wake(future))
     elif not future.done():
         future.set_result(None)

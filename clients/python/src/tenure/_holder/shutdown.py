@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from .. import _clock
@@ -62,7 +62,10 @@ class Shutdown:
         return self.begun
 
     async def complete(self, scope: Scope, callers: Container[object]) -> None:
-        """Take the remaining steps on the loop of `scope`, and wait for all work but that of `callers`."""
+        """Run the grace period, wait for the work, and close `scope` if none is left.
+
+        Must run on the loop of `scope`. The work of `callers` is not awaited, because this call blocks it.
+        """
         for grant in self.work():
             if not grant.gets_grace:
                 grant.ask_to_stop()
@@ -71,17 +74,18 @@ class Shutdown:
             self.end_grace()
         else:
             # The grace period outlasts this call, and ends at the latest with the event loop.
-            waiting = scope.cluster.spawn(self._wait_for_work((), 0, self.grace_over))
+            waiting = scope.cluster.spawn(self._wait_for_work(until=[self.grace_over]))
             waiting.add_done_callback(lambda _: self.end_grace())
 
-        await self._wait_for_work(callers, close_grace(scope.cluster.options.timeout))
+        await self._wait_for_work(ignored=callers, overrun=close_grace(scope.cluster.options.timeout))
         if not self.work():
             self.end_grace()
             await scope.close()
 
     async def wait_for_threads(self, threads: Container[object]) -> None:
         """Wait until these threads have no work, or the grace period ends."""
-        await self._wait_for_work({one.acquirer for one in self.work() if one.acquirer not in threads}, 0)
+        others = {one.acquirer for one in self.work() if one.acquirer not in threads}
+        await self._wait_for_work(ignored=others)
 
     def end_grace(self) -> None:
         """Ask all work to stop, and start closing. Safe to call from any thread."""
@@ -93,17 +97,22 @@ class Shutdown:
         for scope in list(self._scopes.values()):
             scope.close_soon()
 
-    async def _wait_for_work(self, ignored: Container[object], overrun: float, *stops: Latch) -> None:
-        """Wait until only the `ignored` threads and tasks work, or `overrun` seconds after `stop_at`."""
+    async def _wait_for_work(
+        self, *, ignored: Container[object] = (), overrun: float = 0, until: Sequence[Latch] = ()
+    ) -> None:
+        """Wait until only the `ignored` threads and tasks have work.
+
+        Give up `overrun` seconds after `stop_at`, or when a latch in `until` is set.
+        """
         lost_at = math.inf
         while work := [grant for grant in self.work() if grant.acquirer not in ignored]:
             # Lost grants get no grace.
             if all(grant.may_have_successor for grant in work):
                 lost_at = min(lost_at, _clock.now())
             left = min(self.stop_at, lost_at) + overrun - _clock.now()
-            if left <= 0 or any(stop.reason for stop in stops):
+            if left <= 0 or any(latch.reason for latch in until):
                 return
-            await wait_any(work[0].stopped, *stops, timeout=min(left, _clock.TICK))
+            await wait_any(work[0].stopped, *until, timeout=min(left, _clock.TICK))
 
     def _acquisitions(self) -> list[Acquisition]:
         scopes = [scope for scope in list(self._scopes.values()) if scope.process == os.getpid()]

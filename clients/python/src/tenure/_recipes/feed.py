@@ -11,7 +11,7 @@ from typing import Any, Callable, Generic, TypeVar
 
 from .._connection.cluster import Cluster
 from .._holder.scope import Scopes, starting
-from .._latch import Latch, schedule
+from .._latch import Latch, running_loop, schedule
 from ..errors import Closed, Error
 
 _Item = TypeVar("_Item")
@@ -60,7 +60,7 @@ class Feed(AsyncGenerator[_Item, None]):
         self._sink: Sink[_Item] | None = None
         self._cancel: Callable[[], object] = lambda: None
         self._is_closed = False
-        if asyncio._get_running_loop() is not None:
+        if running_loop() is not None:
             self._start()
 
     def _start(self) -> Sink[_Item]:

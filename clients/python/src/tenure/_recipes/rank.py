@@ -142,7 +142,7 @@ class LiveRank:
             # The next slow reading asks again.
             return
 
-        # A vacancy may begin during a reading, so two must fit.
+        # If the leader fails during a reading, that one and the next must end within the period.
         needed = math.ceil(2 * took)
         policy = response.get("policy", {})
         settle = 0 if int(policy.get("quorum", 0)) else int(policy.get("settle_s", 0))

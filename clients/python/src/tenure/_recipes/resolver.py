@@ -14,7 +14,7 @@ from .._connection.cluster import Cluster
 from .._connection.options import ATTEMPT_TIMEOUT
 from .._connection.responses import Message
 from .._holder.scope import Scopes
-from .._latch import Latch, wait_any
+from .._latch import Latch, running_loop, wait_any
 from ..errors import Closed, Error, Unavailable
 from .feed import cancel_when_dropped
 
@@ -104,7 +104,7 @@ class Resolver:
 
     def _instances(self) -> dict[str, Instance]:
         # Continues in a later `asyncio.run`.
-        if self._scope.cluster.loop.is_closed() and not self._has_ended and asyncio._get_running_loop():
+        if self._scope.cluster.loop.is_closed() and not self._has_ended and running_loop():
             self._start()
         return self._view.instances
 
