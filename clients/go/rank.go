@@ -165,8 +165,9 @@ func (r *liveRank) awaitedEpoch(ctx context.Context) (epoch int64, isAwaited boo
 	return out.GetTerm().GetEpoch(), err == nil && out.GetAwaitsReports()
 }
 
-// warnIfTooSlow warns once if a reading that took this long could miss the settling period. A vacancy
-// may begin during a reading, so two must fit. With a quorum, no outdated rank decides.
+// warnIfTooSlow warns once if a reading that took this long could miss the settling period.
+// If the leader fails during a reading, that one and the next must end within the period.
+// With a quorum, no outdated rank decides.
 func (r *liveRank) warnIfTooSlow(ctx context.Context, took time.Duration) {
 	client, name := r.election.client, r.election.name
 	in, out := &wire.ElectionLeaderRequest{Name: name, Detail: true}, &wire.ElectionLeaderResponse{}

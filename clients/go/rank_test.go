@@ -286,9 +286,24 @@ func TestCandidateCanBeEncodedAsJSON(t *testing.T) {
 	must(t, err)
 }
 
+// expectAdviceForTwoReadings checks that a warning advises twice the time that it reports, rounded up.
+func expectAdviceForTwoReadings(t *testing.T, warning string) {
+	t.Helper()
+	var took, advised float64
+	_, rest, _ := strings.Cut(warning, " took ")
+	format := "%fs, so an outdated rank may decide; run `tenure policy election " + t.Name() + " --settle %fs`"
+	_, err := fmt.Sscanf(rest, format, &took, &advised)
+	must(t, err)
+
+	// The reported time is rounded to a tenth of a second.
+	if advised < 2*took-0.1 || advised > 2*took+1.1 {
+		t.Fatalf("the advice does not fit the time: %s", warning)
+	}
+}
+
 func TestRankFunctionTooSlowForTheSettlingPeriodWarnsOnce(t *testing.T) {
 	var settle atomic.Int64
-	settle.Store(2)
+	settle.Store(3600)
 	r := standBehindLeader(t, cluster(t), intercept("/Leader", func(call exchange) error {
 		err := call.pass()
 		if call.in.(*wire.ElectionLeaderRequest).GetDetail() {
@@ -300,7 +315,7 @@ func TestRankFunctionTooSlowForTheSettlingPeriodWarnsOnce(t *testing.T) {
 	countWarnings := func() int {
 		for len(r.log) > 0 {
 			if line := <-r.log; strings.Contains(line, "an outdated rank may decide") {
-				equal(t, strings.Contains(line, "`tenure policy election "+t.Name()+" --settle 2s`"), true)
+				expectAdviceForTwoReadings(t, line)
 				warnings++
 			}
 		}
@@ -308,7 +323,8 @@ func TestRankFunctionTooSlowForTheSettlingPeriodWarnsOnce(t *testing.T) {
 	}
 
 	r.set(func(context.Context) (int64, error) {
-		time.Sleep(700 * time.Millisecond)
+		// Two readings exceed one second, however much longer the sleep takes.
+		time.Sleep(550 * time.Millisecond)
 		return 100, nil
 	})
 	r.awaitReadings(t, 2)

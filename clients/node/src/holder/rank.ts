@@ -139,7 +139,7 @@ export class LiveRank {
     // With a quorum, no outdated rank decides.
     if (Number(response?.policy?.quorum ?? 0) > 0) return;
 
-    // A vacancy may begin during a reading, so two must fit.
+    // If the leader fails during a reading, that one and the next must end within the period.
     const neededS = Math.ceil((2 * tookMs) / 1000);
     const settleS = Number(response?.policy?.settle_s ?? 0);
     if (settleS === 0 || settleS >= neededS || this.#wasTooSlow) return;

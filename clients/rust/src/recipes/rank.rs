@@ -177,8 +177,8 @@ impl LiveRank {
         }
     }
 
-    /// Warns once if a reading that `took` this long could miss the settling period. A vacancy may
-    /// begin during a reading, so two must fit.
+    /// Warns once if a reading that `took` this long could miss the settling period.
+    /// If the leader fails during a reading, that one and the next must end within the period.
     async fn warn_if_too_slow(self: Arc<Self>, client: Client, name: String, took: Duration) {
         let request = ElectionLeaderRequest { name: name.clone(), detail: true };
         let Ok(response) = client.admin().election(request).await else { return };

@@ -142,7 +142,7 @@ final class LiveRank {
       Json response = session.cluster.send(call, life.atMost(session.cluster.timeout));
       long settle = response.object("policy").number("settle_s");
 
-      // A vacancy may begin during a reading, so two must fit.
+      // If the leader fails during a reading, that one and the next must end within the period.
       long needed = (long) Math.ceil(2 * took);
       boolean hasQuorum = response.object("policy").number("quorum") > 0;
       if (!hasQuorum && 0 < settle && settle < needed && !function.wasTooSlow.getAndSet(true)) {

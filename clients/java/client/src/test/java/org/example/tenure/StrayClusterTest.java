@@ -53,9 +53,8 @@ final class StrayClusterTest extends ClientTestBase {
   void unrelatedClusterIsNeverFollowed() {
     meetStrayCluster();
     own.close();
-    // The rejection must be reported even if other failures follow it.
-    int callsBefore = stray.calls.get();
-    stray.beforeReply = () -> Limit.after(stray.calls.get() > callsBefore + 3 ? 10 : 0).sleep();
+    // The call ends with a timeout, which must not hide the rejections before it.
+    hangAfterReplies(stray, 3);
 
     var error = assertThrows(TenureException.class, () -> client.kv().get(name));
     assertTrue(error.getMessage().contains("cluster b"), error.getMessage());
@@ -71,6 +70,17 @@ final class StrayClusterTest extends ClientTestBase {
     own.close();
     client.kv().get(name);
     assertEquals(11, client.cluster.timeline().id);
+  }
+
+  /** Lets a member reply to so many further calls, and then outlast the client's timeout. */
+  private static void hangAfterReplies(FakeMember member, int replies) {
+    int lastPromptCall = member.calls.get() + replies;
+    member.beforeReply =
+        () -> {
+          if (member.calls.get() > lastPromptCall) {
+            Limit.after(10).sleep();
+          }
+        };
   }
 
   /** Makes a call that fails once at the client's own member, and so reaches the other. */
