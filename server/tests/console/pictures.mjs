@@ -1,6 +1,6 @@
 /**
  * Fills a cluster with a small production system in trouble, and takes a picture of every page in light, dark and phone
- * size. `CONSOLE_PICTURES=FOLDER .ci/steps/console.sh` runs it; docs/console has some of the pictures.
+ * size. `CONSOLE_PICTURES=FOLDER .ci/steps/console.sh` runs it; server/packages/pictures puts some into the manual.
  */
 
 import { setTimeout as sleep } from "node:timers/promises";
@@ -25,6 +25,7 @@ const PAGES = {
   election: "elections/db%2Fmain",
   locks: "locks",
   lock: "locks/jobs%2Fnightly",
+  jobs: "jobs",
   sessions: "sessions",
   keys: "keys/config%2Fcheckout%2F",
   key: "keys/config%2Fcheckout%2Flimits",
@@ -33,8 +34,8 @@ const PAGES = {
   search: "search/check",
 };
 const VARIANTS = {
-  "": { viewport: { width: 1360, height: 900 } },
-  "-dark": { viewport: { width: 1360, height: 900 }, colorScheme: "dark" },
+  "": { viewport: { width: 1440, height: 980 } },
+  "-dark": { viewport: { width: 1440, height: 980 }, colorScheme: "dark" },
   "-phone": { viewport: { width: 390, height: 1200 } },
 };
 
