@@ -171,7 +171,7 @@ pub enum OpenError {
     Io { attempt: &'static str, path: PathBuf, source: io::Error },
     #[error(
         "the log file {} is damaged at byte {offset}: {reason}; acknowledged writes may be lost, so this member does \
-         not start: remove it from the cluster and add it again with an empty data directory, or restore a backup",
+         not start: replace it (tenure member replace), or restore a backup",
         file.display()
     )]
     Damaged { file: PathBuf, offset: u64, reason: String },

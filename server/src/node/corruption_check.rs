@@ -195,7 +195,7 @@ impl CorruptionCheck {
             tracing::error!(
                 member = %MemberId(member), after = window.after.0, upto = window.upto.0, sums = summaries.join(", "),
                 "history differs between members ({basis}): raising the CORRUPT alarm; take a backup from a healthy member, \
-                 remove the corrupt member and add it again, then run etcdctl alarm disarm"
+                 replace the corrupt member (tenure member replace), then run etcdctl alarm disarm"
             );
             self.activate_alarm(member).await;
         }

@@ -12,8 +12,8 @@ pub enum OpenError {
     /// purged from the log, the caller can use [`super::Store::set_aside`], open a new store, and
     /// apply the log again.
     #[error(
-        "cannot open the store {}: {cause}; synced data is damaged, so check the disk. Then remove this member from the cluster \
-         and add it again with an empty data directory; if it is the only one, restore a backup",
+        "cannot open the store {}: {cause}; synced data is damaged, so check the disk. Then replace this member \
+         (tenure member replace); if it is the only one, restore a backup",
         path.display()
     )]
     Rebuildable { path: PathBuf, cause: String },

@@ -286,7 +286,7 @@ fn damage_in_acknowledged_batches_is_rejected() {
         garbage.overwrite(path, sector * 512, &[0xA7; 511]);
         let error = reopen(&garbage).err().unwrap().to_string();
         assert!(error.contains(&format!("damaged at byte {}", sector * 512)), "{error}");
-        assert!(error.contains("remove it from the cluster"), "{error}");
+        assert!(error.contains("tenure member replace"), "{error}");
 
         let zeros = disk.fork();
         zeros.overwrite(path, sector * 512, &[0; 512]);

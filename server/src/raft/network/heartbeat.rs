@@ -83,7 +83,7 @@ impl Connection {
             self.silence.loss_logged = true;
             tracing::error!(
                 member = %MemberId(self.target), address = self.peers.urls(self.target), index,
-                "a member has lost log entries that it had acknowledged; remove it, and add it again with an empty data directory"
+                "a member has lost log entries that it had acknowledged; replace it (tenure member replace)"
             );
         }
         self.unreachable("the member has lost acknowledged entries")
