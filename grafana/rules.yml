@@ -33,8 +33,9 @@ groups:
       - record: job:up:beyond_quorum
         expr: 'sum by (job) (up{job=~".*(tenure|etcd).*"}) - ((job:etcd_network_known_peers:members > count by (job) (up{job=~".*(tenure|etcd).*"}) unless on (job) etcd_server_has_leader == 1 or count by (job) (up{job=~".*(tenure|etcd).*"})) + 1) / 2'
       # Starts together with TenureNoLeader if a member confirms the outage, and otherwise after three minutes.
+      # A leader proves a quorum: the targets that are down may be learners, or only hidden from Prometheus.
       - alert: TenureInsufficientMembers
-        expr: 'sum by (job) (up{job=~".*(tenure|etcd).*"}) and job:up:beyond_quorum < 0 and on (job) (etcd_server_has_leader == 0 or max_over_time(job:up:beyond_quorum[2m]) < 0)'
+        expr: 'sum by (job) (up{job=~".*(tenure|etcd).*"}) and job:up:beyond_quorum < 0 and on (job) (etcd_server_has_leader == 0 or max_over_time(job:up:beyond_quorum[2m]) < 0) unless on (job) (etcd_server_has_leader == 1 and on (job, instance) up == 1)'
         for: 1m
         labels:
           severity: critical

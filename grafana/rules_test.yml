@@ -105,6 +105,20 @@ tests:
           - {labels: '{alertname="TenureMembersDown", job="tenure"}', value: 1}
           - {labels: '{alertname="TenureInsufficientMembers", job="tenure"}', value: 1}
 
+  # A voter and the learner `d` are down, which leaves a quorum.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="tenure", instance="a"}', values: '1x10'}
+      - {series: 'up{job="tenure", instance="b"}', values: '1x10'}
+      - {series: 'up{job="tenure", instance="c"}', values: '0x10'}
+      - {series: 'up{job="tenure", instance="d"}', values: '0x10'}
+      - {series: 'etcd_server_has_leader{job="tenure", instance="a"}', values: '1x10'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="TenureMembersDown", job="tenure"}', value: 1}
+
   # `c` is removed, which `b` has not applied yet.
   - interval: 1m
     input_series:
