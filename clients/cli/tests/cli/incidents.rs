@@ -9,9 +9,12 @@ use crate::fixture::{TIMEOUT, run_ok, tenure};
 
 /// Runs `tenure doctor` until its report has `parts` in this order, the first at its start.
 fn expect_report(cluster: &Cluster, flags: &[&str], parts: &[&str]) -> String {
-    let endpoints = cluster.endpoints().join(",");
+    expect_report_at(&cluster.endpoints().join(","), flags, parts)
+}
+
+fn expect_report_at(endpoints: &str, flags: &[&str], parts: &[&str]) -> String {
     let args =
-        [&["doctor", "--max-fsync=1m", "--min-disk-space=0", "--endpoints", &endpoints], flags].concat();
+        [&["doctor", "--max-fsync=1m", "--min-disk-space=0", "--endpoints", endpoints], flags].concat();
 
     eventually(&format!("the report has {parts:?}"), TIMEOUT, || {
         let report = String::from_utf8(tenure(&args).stdout).unwrap();
@@ -103,6 +106,25 @@ fn blocked_peer_ports_are_named_although_no_login_is_possible() {
     let parts = ["the cluster does not serve: 3 of 3 members respond", "firewall"];
     let report = expect_report(&cluster, &["--user=root:secret"], &parts);
     assert!(!report.contains("start "), "{report}");
+
+    // One member without a leader may only be cut off from the others.
+    let parts = ["the cluster may be down: 1 of 3 members respond", "pass all members"];
+    expect_report_at(&endpoint, &["--user=root:secret"], &parts);
+}
+
+#[test]
+fn members_behind_a_proxy_are_not_taken_for_stopped() {
+    let mut cluster = Cluster::prepared(3, &[]);
+    for member in &mut cluster.members {
+        member.launch.extra_flags.push(format!("--advertise-client-urls=http://127.0.0.1:{}", free_port()));
+    }
+    cluster.start_all();
+
+    let parts = ["the cluster serves: ", "only 1 of 3 voters respond", "it may be running"];
+    let report = expect_report_at(&cluster.members[0].endpoint(), &[], &parts);
+    for claim in ["start it", "failures tolerated", "does not serve"] {
+        assert!(!report.contains(claim), "{report}");
+    }
 }
 
 #[test]

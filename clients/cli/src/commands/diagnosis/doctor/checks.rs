@@ -175,7 +175,8 @@ fn missing_quorum(survey: &Survey) -> Finding {
     } else {
         verdict::outage(survey).unwrap_or_default()
     };
-    error("no-quorum", format!("the cluster has no leader: {cause}"), remedy)
+    let scope = if survey.is_inconclusive() { " at these endpoints" } else { "" };
+    error("no-quorum", format!("the cluster has no leader{scope}: {cause}"), remedy)
 }
 
 /// Reports each member that has started once, but gives no status.
@@ -187,6 +188,12 @@ fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
             let predicate = format!("is running, but cannot be queried: {reason}");
             let remedy = "check the credentials and the certificates of both sides, and read its log";
             return Some(member_error("member-unreachable", member, &predicate, remedy));
+        }
+
+        if survey.has_hidden_voters() {
+            let remedy = "it may be running, since the cluster has a quorum; run this command where its client \
+                URL is reachable, or check its --advertise-client-urls, or add its address to --endpoints";
+            return Some(member_error("member-unreachable", member, &format!("is unreachable: {reason}"), remedy));
         }
 
         // A replacement needs a quorum, and emptying a directory without one can destroy the last copy.

@@ -41,8 +41,10 @@ impl Listed {
             std::cmp::Reverse(status.map(|status| (status.leader == member.id, status.raft_applied_index)))
         });
         let calls = members.iter().map(async |member| {
-            let report =
-                member.report.as_ref().ok().filter(|_| !member.is_waiting).ok_or("it does not serve")?;
+            if member.is_waiting {
+                return Err("it does not serve".to_owned());
+            }
+            let report = member.report.as_ref().map_err(|_| "it cannot be queried")?;
             let call = tokio::time::timeout(CALL_TIMEOUT, fetch(endpoints, &report.address));
             call.await.map_err(|_| "the request timed out")?
         });

@@ -50,6 +50,11 @@ impl Report {
             tokio::time::timeout(CALL_TIMEOUT, lacks_leader(channel.clone())),
         );
         let authenticated = match login {
+            Ok(Err(failure)) if failure.may_be_caused_by_tls() => {
+                return Err(Failure::failed(format!(
+                    "{address} closed the connection ({failure}); if it is a proxy, pass the members in --endpoints"
+                )));
+            }
             Ok(result) => result?,
             Err(_) if lacks_leader == Ok(true) => return Err(Failure::unreachable(NO_LEADER_FOR_LOGIN)),
             Err(_) => return Err(no_response()),

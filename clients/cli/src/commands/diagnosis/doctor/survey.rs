@@ -53,6 +53,8 @@ pub struct Survey {
 pub struct Headcount {
     pub responding: usize,
     pub known: usize,
+    /// The members that no endpoint leads to could form a quorum.
+    pub omits_majority: bool,
 }
 
 pub struct Member {
@@ -152,7 +154,7 @@ impl Overview {
 
         if !waiting.is_empty() || (!has_leader && leaders.contains(&Some(false))) {
             let splits = confirm_splits(endpoints, &responses).await;
-            let headcount = Some(Headcount::of(&pages));
+            let headcount = Some(Headcount::of(&pages, responses.len()));
             let survey =
                 Survey { headcount, has_leader, is_starting: !waiting.is_empty(), ..Survey::default() };
             return Ok(Overview { clusters: vec![survey], splits, waiting, ..Overview::default() });
@@ -226,6 +228,16 @@ impl Survey {
         serving.map(|(_, report)| report).filter(|report| !report.is_cut_off())
     }
 
+    /// Returns whether the confirmed read proves that voters work which this command cannot query.
+    pub fn has_hidden_voters(&self) -> bool {
+        self.is_confirmed && self.working_voters().count() < self.quorum()
+    }
+
+    /// Returns whether the endpoints lack a leader, but are too few to show that the cluster does.
+    pub fn is_inconclusive(&self) -> bool {
+        !self.is_starting && self.headcount.is_some_and(|count| count.omits_majority)
+    }
+
     pub fn alarms(&self) -> Vec<AlarmMember> {
         let errors = self.reports().flat_map(|(_, report)| &report.status.errors);
         errors.filter_map(|error| parse_alarm(error)).collect()
@@ -276,7 +288,7 @@ fn has_leader(metrics: &Metrics) -> Option<bool> {
 }
 
 impl Headcount {
-    fn of(pages: &[Metrics]) -> Headcount {
+    fn of(pages: &[Metrics], endpoints: usize) -> Headcount {
         let ids = |name, label| -> BTreeSet<&str> {
             let series = pages.iter().flat_map(|metrics| metrics.by_label(name, label));
             series.filter(|(_, value)| *value > 0.0).map(|(id, _)| id).collect()
@@ -284,7 +296,8 @@ impl Headcount {
 
         let responding = ids("etcd_server_id", "server_id");
         let peers = ids("etcd_network_known_peers", "Remote");
-        Headcount { responding: responding.len(), known: responding.union(&peers).count() }
+        let known = responding.union(&peers).count();
+        Headcount { responding: responding.len(), known, omits_majority: 2 * endpoints < known }
     }
 }
 

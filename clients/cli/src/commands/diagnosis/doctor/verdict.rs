@@ -5,9 +5,11 @@ use tenure_recipes::problems::members::STALL_S;
 
 use super::survey::{Overview, Survey};
 
-/// Returns whether the cluster serves, or `None` if the endpoints lead to more than one.
+/// Returns whether the cluster serves, or `None` if the endpoints lead to more than one, or to too
+/// few of its members.
 pub fn serves(overview: &Overview) -> Option<bool> {
-    overview.splits.is_empty().then(|| overview.clusters.iter().all(|survey| outage(survey).is_none()))
+    let is_known = overview.splits.is_empty() && !overview.clusters.iter().any(Survey::is_inconclusive);
+    is_known.then(|| overview.clusters.iter().all(|survey| outage(survey).is_none()))
 }
 
 /// Returns a line for each cluster.
@@ -26,6 +28,9 @@ pub fn describe(overview: &Overview) -> Vec<String> {
 
 fn state(survey: &Survey) -> String {
     if let Some(reason) = outage(survey) {
+        if survey.is_inconclusive() {
+            return format!("may be down: {reason}; pass all members in --endpoints");
+        }
         return format!("does not serve: {reason}");
     }
 
@@ -33,7 +38,7 @@ fn state(survey: &Survey) -> String {
     let working = survey.working_voters().count() - stalled;
     let limit = if has_alarm(survey, AlarmType::Nospace) {
         ", but refuses writes that add data"
-    } else if stalled > 0 && working < survey.quorum() {
+    } else if stalled > 0 && working < survey.quorum() && !survey.has_hidden_voters() {
         ", but writes wait for stalled disks"
     } else {
         ""
@@ -41,6 +46,14 @@ fn state(survey: &Survey) -> String {
 
     let leader = survey.reports().find(|(member, report)| report.status.leader == member.id);
     let leader = leader.map(|(member, _)| format!("{} leads, ", member.label())).unwrap_or_default();
+    if survey.has_hidden_voters() {
+        let responding = survey.responding_voters();
+        return format!(
+            "serves{limit}: {leader}only {responding} of {} voters respond to this command",
+            survey.voters()
+        );
+    }
+
     let tolerated = working.saturating_sub(survey.quorum());
     format!(
         "serves{limit}: {leader}{working} of {} voters work; failures tolerated: {tolerated}",
