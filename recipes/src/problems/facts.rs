@@ -1,4 +1,4 @@
-//! What a member reports about itself. It travels as [`Metrics`], and only this file knows their names.
+//! The facts that a member reports. They travel as [`Metrics`], and only this file knows their names.
 
 use super::Metrics;
 
