@@ -27,6 +27,8 @@ use crate::runtime::simulation;
 const READ_BYTES_MAX: u64 = 2 << 20;
 /// Maximum number of entries that are read at once for apply.
 const APPLY_ENTRIES_MAX: u64 = 4_096;
+/// Size up to which commands may wait for apply in memory, instead of being read a second time.
+const SMALL_COMMAND_BYTES: usize = 4 << 10;
 
 #[derive(Clone)]
 pub struct Log {
@@ -121,11 +123,23 @@ impl Log {
     }
 }
 
-fn without_command(mut entry: Entry) -> Entry {
-    if let EntryPayload::Normal(command) = &mut entry.payload {
-        *command = Proposal(Bytes::new());
+/// Empties the commands of a batch, unless all are small. A small command beside a large one could
+/// keep their common buffer alive.
+fn without_large_commands(mut entries: Vec<Entry>) -> Vec<Entry> {
+    let is_large = |entry: &Entry| match &entry.payload {
+        EntryPayload::Normal(Proposal(command)) => command.len() > SMALL_COMMAND_BYTES,
+        _ => false,
+    };
+    if !entries.iter().any(is_large) {
+        return entries;
     }
-    entry
+
+    for entry in &mut entries {
+        if let EntryPayload::Normal(command) = &mut entry.payload {
+            *command = Proposal(Bytes::new());
+        }
+    }
+    entries
 }
 
 /// Converts any range of log indexes to a half-open one.
@@ -151,7 +165,7 @@ impl RaftLogReader<TypeConfig> for Log {
         self.read(to_index_range(&range), u64::MAX).await
     }
 
-    /// Streams the entries to apply, with empty commands: see [`Log::load_commands`].
+    /// Streams the entries to apply, without large commands: see [`Log::load_commands`].
     async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,
@@ -174,7 +188,7 @@ impl RaftLogReader<TypeConfig> for Log {
             let Some(last) = entries.last() else { return Ok(None) };
             debug_assert!((next..batch_end).contains(&last.log_id.index));
             let resume_at = last.log_id.index + 1;
-            Ok(Some((stream::iter(entries.into_iter().map(without_command).map(Ok)), resume_at)))
+            Ok(Some((stream::iter(without_large_commands(entries).into_iter().map(Ok)), resume_at)))
         });
         batches.try_flatten()
     }
@@ -312,7 +326,16 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn entries_wait_for_apply_without_their_commands() {
+    async fn small_entries_wait_for_apply_with_their_commands() {
+        let mut log = log(256);
+        let stored = log.try_get_log_entries(1..7).await.unwrap();
+
+        let streamed: Vec<_> = log.entries_stream(1..7).await.try_collect().await.unwrap();
+        assert_eq!(streamed, stored);
+    }
+
+    #[tokio::test]
+    async fn large_entries_wait_for_apply_without_their_commands() {
         let mut log = log(900 << 10);
         assert!(!log.wal.locate(1..2, READ_BYTES_MAX).is_in_memory());
         let stored = log.try_get_log_entries(1..7).await.unwrap();

@@ -13,10 +13,10 @@ use bytes::Bytes;
 /// Memory per record besides its bytes: allocation and reference count.
 const RECORD_OVERHEAD: usize = 64;
 
-/// Unread records may fill only the limit divided by this number. A small store can then serve all
-/// reads from memory at once, and a large one does not fill memory that its clients may never
-/// need. The first read of any other record costs a lookup in the store.
-const UNREAD_SHARE: usize = 64;
+/// Unread records may fill only the limit divided by this number. A store of ordinary size can then
+/// serve all reads from memory, and a large one keeps room for the records that its clients need. The
+/// first read of any other record takes another thread, and may wait for a slow disk.
+const UNREAD_SHARE: usize = 4;
 
 /// Room beyond the limit that only [`RecordCache::insert_reserved`] uses, so that clients' values
 /// cannot displace those records.
