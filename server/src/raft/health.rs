@@ -18,8 +18,8 @@ pub struct Health {
     pub(super) silent: bool,
     /// The cluster continues without this member, although its leader is not silent.
     pub(super) left_behind: bool,
-    /// The latest leader, while the log is stalled. openraft reports a leader only after it has
-    /// saved its vote.
+    /// The latest leader, while the log is stalled or lacks its vote. openraft reports a leader only
+    /// after it has saved that.
     pub(super) unsaved_leader: Option<LeaderTerm>,
 }
 

@@ -149,7 +149,7 @@ fn copy_addresses(metrics: &RaftServerMetrics<TypeConfig>, peers: &Peers) {
 
 /// Returns the latest known term and its leader, if there is one.
 ///
-/// While the log is stalled, openraft cannot save its vote and so reports no new leader.
+/// openraft reports no new leader until it has saved its vote, which takes long on a slow disk.
 /// `unsaved_leader` then takes precedence, unless it is older than the saved vote.
 fn latest_term_and_leader(
     metrics: &RaftServerMetrics<TypeConfig>,

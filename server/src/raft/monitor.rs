@@ -212,6 +212,12 @@ impl Monitor {
         let silent = table.silent_ms / self.tick_ms >= SILENT_TICKS;
         let leader_problem = silent.then_some(Problem::NoLeader);
 
+        // On a slow disk, the vote waits for several writes, none of which need be stalled.
+        let is_leader_saved = self.vote.is_some_and(|vote| {
+            let voted = LeaderTerm { term: vote.leader_id.term, member: vote.leader_id.node_id };
+            voted > table.leader || (voted == table.leader && vote.committed)
+        });
+
         let hung_disk = Disk::hung(&table.disks, self.election_ms);
         let is_leader_unreachable = cluster_problem == Some(Problem::LeaderUnreachable);
         Health {
@@ -220,7 +226,7 @@ impl Monitor {
             is_lagging: self.awaited.1 >= LAG_MS,
             silent,
             left_behind: is_leader_unreachable || (hung_disk.is_some() && is_behind),
-            unsaved_leader: is_log_stalled.then_some(table.leader),
+            unsaved_leader: (is_log_stalled || !is_leader_saved).then_some(table.leader),
         }
     }
 
