@@ -106,7 +106,12 @@ impl Api {
             metrics: parts.metrics.clone(),
             audit: parts.audit.clone(),
             authenticator: Authenticator::new(node, parts.credentials.clone(), config.auth.is_legacy),
-            preconditions: Preconditions { headers, view: node.view.clone(), peers: node.peers.clone() },
+            preconditions: Preconditions {
+                headers,
+                view: node.view.clone(),
+                peers: node.peers.clone(),
+                health: node.consensus.health(),
+            },
             limits: MessageLimits::new(limits.request_bytes_max, limits.txn_ops_max, parts.budget.clone()),
         });
 

@@ -57,6 +57,13 @@ fn hung_disk_is_reported_until_it_recovers() {
     eventually("the log names the cause", TIMEOUT, || member.log().contains(cause).then_some(()));
     await_page(&cluster.members[1], "/health", "true");
 
+    let put = || post(member.launch.client_port, "/v3/kv/put", r#"{"key":"Yg=="}"#);
+    eventually("a write is refused, so that its client can try another member", TIMEOUT, || {
+        let (head, body) = put();
+        (head.contains("tenure-executed: no") && body.contains("no leader")).then_some(())
+    });
+
     volume.thaw();
     await_page(member, "/readyz?verbose", "readyz check passed");
+    assert!(put().1.contains("revision"));
 }

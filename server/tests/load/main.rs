@@ -6,6 +6,7 @@ mod blocked_store;
 mod keepalives_overload;
 mod leases;
 mod restarts;
+mod slow_sessions;
 mod slow_watcher;
 
 use tokio::sync::RwLock;

@@ -1,20 +1,23 @@
 //! Rejects calls that this member must not serve: a call for another cluster, any call on a learner,
-//! a call that requires a leader while there is none, and a call with an invalid API version.
+//! a call that requires a leader while there is none, a write while the disk hangs, and a call with
+//! an invalid API version.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
 use tenure_proto::etcdserverpb::RangeRequest;
+use tokio::sync::watch;
 use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::api::header::Headers;
 use crate::api::{patroni, reason};
-use crate::methods::{Method, ServedBy};
+use crate::methods::{Audit, Method, Request, ServedBy};
 use crate::node::View;
 use crate::peers::Peers;
+use crate::raft::Health;
 use crate::retry::ErrorKind;
 
 // Static, because parsing a name costs more than looking it up.
@@ -26,12 +29,25 @@ pub struct Preconditions {
     pub headers: Headers,
     pub view: Arc<View>,
     pub peers: Peers,
+    pub health: watch::Receiver<Health>,
 }
 
 impl Preconditions {
     pub fn check(&self, method: &Method, metadata: &HeaderMap, message: &Bytes) -> Result<(), Status> {
         self.check_cluster(metadata)?;
-        check_member(method, metadata, message, &self.headers)
+        check_member(method, metadata, message, &self.headers)?;
+        self.check_disk(method)
+    }
+
+    /// Rejects a write while a hung disk keeps this member from following the leader. It would time out
+    /// with an unknown outcome, which no client may retry elsewhere. Renewals and releases pass.
+    fn check_disk(&self, method: &Method) -> Result<(), Status> {
+        let is_write =
+            matches!(method.audit, Audit::Write | Audit::Acquisition) && method.request != Request::Renewal;
+        if is_write && self.health.borrow().hung_disk.is_some() && self.headers.leadership().lost {
+            return Err(no_leader());
+        }
+        Ok(())
     }
 
     /// Rejects a call that names another cluster. The ID 0 means that the client knows none yet.
@@ -114,7 +130,7 @@ mod tests {
 
     /// Returns the methods that a member without a leader serves, except those of gRPC itself.
     fn served_methods(is_learner: bool, metadata: &HeaderMap, serializable: bool) -> String {
-        let (_, leadership) = tokio::sync::watch::channel(Leadership { lost: true, ..Leadership::default() });
+        let (_, leadership) = watch::channel(Leadership { lost: true, ..Leadership::default() });
         let headers = Headers::new(1, 1, leadership, Arc::new(is_learner.into()));
         let message = RangeRequest { serializable, ..RangeRequest::default() }.encode_to_vec().into();
 

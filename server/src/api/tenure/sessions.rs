@@ -12,9 +12,9 @@ use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::acquisitions::{self, Reports};
 use tenure_recipes::tracking::revocation;
-use tenure_recipes::{Error, Failure, Root, check, election, session};
+use tenure_recipes::{Changes, Error, Failure, Primitives, Root, check, election, session};
 use tenure_state::{Access, LeaseId, Machine, Revision};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::claims;
@@ -24,6 +24,7 @@ use crate::api::store::ClientStore;
 use crate::api::streams::{self, ResponseStream};
 use crate::api::{reason, status};
 use crate::node::{LocalStore, Renewed};
+use crate::runtime::offload::{self, Lane};
 
 /// Maximum number of sessions in one `BeatRequest`.
 const BEATS_MAX: usize = 10_000;
@@ -35,6 +36,11 @@ const DEFAULT_PAGE_SIZE: i64 = 100;
 const CONCURRENT_REPORTS_MAX: usize = 256;
 /// Maximum time between two messages of a `Follow` stream.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Time after which a call to open a session watches for an earlier attempt. Quick ones save the cost.
+const SLOW_OPEN: Duration = Duration::from_millis(250);
+
+/// Permits for [`run_to_completion`], whose work outlives its request's share of the budget.
+static UNCANCELLABLE: Semaphore = Semaphore::const_new(16_384);
 
 #[derive(Clone)]
 pub struct SessionService {
@@ -55,8 +61,7 @@ impl Sessions for SessionService {
         let OpenSessionRequest { ttl, labels, client_key } = request.into_inner();
         let operation =
             session::OpenRequest { ttl_s: ttl, labels, client_key, unix_ms: self.store.unix_ms() };
-        let opened = session::open(&store, &Root::server(), store.next_lease_id(), &operation).await;
-        let session::Opened { session, existed, revision } = opened.map_err(reason::from_error)?;
+        let session::Opened { session, existed, revision } = open(&store, &operation).await?;
 
         let header = Some(self.headers.at(Revision(revision)));
         let tracks_acquisitions = store.tracks_acquisitions();
@@ -150,17 +155,7 @@ impl Sessions for SessionService {
         self.store.catch_up().await?;
         let store = self.open_to_acknowledge(&author, id).await?.as_system().caught_up();
 
-        // Resign and acknowledge revocations first, so that successors need not wait.
-        resign(&store, id).await.map_err(reason::from_error)?;
-        let unix_ms = self.store.unix_ms();
-        acquisitions::acknowledge_all(&store, &Root::server(), id, unix_ms)
-            .await
-            .map_err(reason::from_error)?;
-
-        // The record of the session's end outlives the session, so it needs another lease.
-        let end_record_lease = store.next_lease_id();
-        let closed = session::close(&store, &Root::server(), end_record_lease, id, unix_ms).await;
-        let closed = closed.map_err(reason::from_error)?;
+        let closed = run_to_completion(close(store, id)).await?;
         Ok(Response::new(CloseSessionResponse { header: self.header(), closed }))
     }
 
@@ -205,14 +200,12 @@ impl Sessions for SessionService {
         let end_record =
             Ended { session, reason, by, skip_delay, unix_ms: self.store.unix_ms(), ..Ended::default() };
 
-        // Spawn a task, so that cancelling the call cannot leave the session half killed.
         let owned = store.clone();
-        let task = tokio::spawn(async move {
+        let kill = async move {
             let end_record_lease = owned.next_lease_id();
             acquisitions::kill(&owned, &Root::server(), end_record_lease, &end_record).await
-        });
-        let outcome = task.await.map_err(|_| reason::stopping())?;
-        let killed = outcome.map_err(reason::from_error)?;
+        };
+        let killed = run_to_completion(kill).await?;
 
         // Report how long the session's revoked grants may still block their successors.
         let max_wait_s = revocation::session_wait_s(&store, &Root::server(), session).await;
@@ -325,6 +318,72 @@ impl SessionService {
         let late = renew_delayed(store.clone(), header, delayed, requested_reporting(request));
         Ok((response, Some(Box::pin(late))))
     }
+}
+
+/// Runs a sequence of writes to its end, even if the call is cancelled. Otherwise a session could
+/// stay half ended. And on a slow disk, each attempt of a client would time out between two writes,
+/// and the next would start over.
+async fn run_to_completion<T: Send + 'static>(
+    writes: impl Future<Output = Result<T, Error>> + Send + 'static,
+) -> Result<T, Status> {
+    let permit = UNCANCELLABLE.acquire().await;
+    let task = tokio::spawn(offload::run(Lane::Bulk, async move {
+        let _permit = permit;
+        writes.await
+    }));
+
+    task.await.map_err(|_| reason::stopping())?.map_err(reason::from_error)
+}
+
+/// Opens a session. A retry responds as soon as an earlier attempt has finished, because its client
+/// may not have the time for the retry's own writes.
+async fn open(store: &LocalStore, request: &session::OpenRequest) -> Result<session::Opened, Status> {
+    let attempt = |lease| {
+        let (store, request) = (store.clone(), request.clone());
+        run_to_completion(async move { session::open(&store, &Root::server(), lease, &request).await })
+    };
+
+    let lease = store.next_lease_id();
+    let other = opened_by_other(store, &request.client_key, lease, store.revision());
+    tokio::select! {
+        biased;
+        opened = attempt(lease) => opened,
+        // This attempt finds the session, and writes nothing.
+        Ok(true) = other, if !request.client_key.is_empty() => attempt(store.next_lease_id()).await,
+    }
+}
+
+/// Waits until a session takes `client_key` after the revision `since`. Returns whether it has another
+/// id than `lease`.
+async fn opened_by_other(
+    store: &LocalStore,
+    client_key: &str,
+    lease: i64,
+    since: Revision,
+) -> Result<bool, Failure> {
+    tokio::time::sleep(SLOW_OPEN).await;
+
+    let key = Root::server().key(&["opened", client_key]);
+    let mut changes = store.watch(key, Vec::new(), since.0 + 1).await?;
+    loop {
+        // A deletion has no lease.
+        let mut records = changes.next().await?.events.into_iter().filter_map(|event| event.kv);
+        if let Some(record) = records.find(|record| record.lease != 0) {
+            return Ok(record.lease != lease);
+        }
+    }
+}
+
+/// Closes a session, and returns whether it existed.
+async fn close(store: LocalStore, id: i64) -> Result<bool, Error> {
+    // Resign and acknowledge revocations first, so that successors need not wait.
+    resign(&store, id).await?;
+    let unix_ms = store.unix_ms();
+    acquisitions::acknowledge_all(&store, &Root::server(), id, unix_ms).await?;
+
+    // The record of the session's end outlives the session, so it needs another lease.
+    let end_record_lease = store.next_lease_id();
+    session::close(&store, &Root::server(), end_record_lease, id, unix_ms).await
 }
 
 /// Withdraws a session's candidates from all elections. Called before the lease is revoked, so
