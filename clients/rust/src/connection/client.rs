@@ -496,14 +496,14 @@ impl Client {
         let deadline = self.deadline.map_or(deadline, |limit| limit.min(deadline));
         let mut failures = Failures::new(self.deadline.is_some());
         let mut previous = None;
+        let mut attempt_timeout = self.options().attempt_timeout;
         let client = if retry == Retry::Stateless { self.clone() } else { self.within(self.generation()) };
 
         loop {
-            let remaining = deadline.since(Moment::now());
+            let sent = Moment::now();
+            let remaining = deadline.since(sent);
             let timeout = match retry {
-                Retry::Stateless | Retry::Idempotent => {
-                    remaining.min(max_wait + self.options().attempt_timeout)
-                }
+                Retry::Stateless | Retry::Idempotent => remaining.min(max_wait + attempt_timeout),
                 // An earlier timeout would gain nothing, as the call could not be sent again.
                 Retry::IfNotExecuted => remaining,
             };
@@ -527,6 +527,11 @@ impl Client {
                 }
                 Err(fault) => fault,
             };
+
+            // The call may be slow rather than the member, such as a write to slow disks.
+            if Moment::now() >= sent.after(timeout) {
+                attempt_timeout = self.options().attempt_timeout.saturating_mul(2);
+            }
 
             client.check_cluster()?;
             let delay = failures.record(self.pool(), route, &fault)?;
@@ -559,4 +564,23 @@ async fn send_status(
     request: Request<StatusRequest>,
 ) -> Result<Response<StatusResponse>, Status> {
     MaintenanceClient::new(channel).status(request).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn call_that_outlasts_one_attempt_gets_more_time() {
+        let member = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let attempt_timeout = Duration::from_millis(200);
+        let options = Options { attempt_timeout, ..Options::default() };
+        let client = Client::with_options(&member.local_addr().unwrap().to_string(), options).unwrap();
+
+        let slow_write = |_, _| async {
+            tokio::time::sleep(attempt_timeout.mul_f64(1.5)).await;
+            Ok(Response::new("written"))
+        };
+        assert_eq!(client.call(Retry::Idempotent, (), slow_write).await.unwrap(), "written");
+    }
 }

@@ -15,7 +15,7 @@ pub struct Options {
     /// Maximum time for a call while no member has ever accepted a connection from this client.
     pub first_contact_timeout: Duration,
     /// Maximum time for one attempt of a call that may be repeated. After that the next member is
-    /// asked.
+    /// asked, and later attempts get twice this time.
     pub attempt_timeout: Duration,
     pub connect_timeout: Duration,
     /// Time without traffic after which a connection is checked with a ping. Together with
