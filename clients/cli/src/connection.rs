@@ -19,8 +19,8 @@ use tonic::{Code, Status};
 use self::certificates::Certificates;
 use self::login::{Login, Token};
 use self::probe::Probe;
-pub use self::probe::{lacks_leader, waiting_reason};
-use crate::failure::Failure;
+pub use self::probe::lacks_leader;
+use crate::failure::{Failure, waiting_reason};
 use crate::output::warn;
 
 /// Time limit for finding a first member that accepts a connection.

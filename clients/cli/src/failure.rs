@@ -5,7 +5,8 @@ use std::process::ExitCode;
 
 use tenure_data::backup;
 
-use crate::connection::waiting_reason;
+/// The text that precedes a waiting member's reason, in its status and in its refusals.
+const NOT_SERVING: &str = "this member is not serving clients yet: ";
 
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -229,4 +230,10 @@ impl Failure {
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.kind as u8)
     }
+}
+
+/// Returns the reason from a waiting member's refusal, or from the error in its status. Unlike the
+/// `ErrorInfo` of a refusal, the text is also part of the errors that wrap it.
+pub fn waiting_reason(error: &str) -> Option<&str> {
+    error.split_once(NOT_SERVING).map(|(_, reason)| reason)
 }

@@ -16,8 +16,8 @@ use tonic::Request;
 use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
-/// The text that precedes a waiting member's reason, in its status and in its refusals.
-const NOT_SERVING: &str = "this member is not serving clients yet: ";
+use crate::failure::waiting_reason;
+
 const LEARNER_REFUSAL: &str = "etcdserver: rpc not supported for learner";
 
 /// The reaction of a member that has accepted a connection, from the best to the worst.
@@ -99,12 +99,6 @@ async fn refusal(channel: Channel) -> Option<String> {
     let mut request = Request::new(ProbeRequest {});
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
     MembersClient::new(channel).probe(request).await.err().map(|status| status.message().to_owned())
-}
-
-/// Returns the reason from a waiting member's refusal, or from the error in its status. Unlike the
-/// `ErrorInfo` of a refusal, the text is also part of the errors that wrap it.
-pub fn waiting_reason(error: &str) -> Option<&str> {
-    error.split_once(NOT_SERVING).map(|(_, reason)| reason)
 }
 
 /// Returns the message of the innermost error, because tonic's outer errors omit the cause.

@@ -305,7 +305,7 @@ fn interrupted(signal: Signal, name: &str) -> Failure {
 pub async fn close_session(session: &ReplaceableSession) {
     let session = session.current();
     if session.state() != State::Lost(Loss::NotRenewed) {
-        release_or_warn(session.close(), "the session will expire after its TTL").await;
+        finish_or_warn("closing the session", session.close(), "it ends after its TTL at the latest").await;
     }
 }
 
@@ -314,13 +314,21 @@ pub async fn release_or_warn(
     release: impl Future<Output = Result<(), tenure_client::Error>>,
     consequence: &str,
 ) {
-    match signals::unless_signalled(release).await {
+    finish_or_warn("release", release, consequence).await;
+}
+
+async fn finish_or_warn(
+    action: &str,
+    call: impl Future<Output = Result<(), tenure_client::Error>>,
+    consequence: &str,
+) {
+    match signals::unless_signalled(call).await {
         Ok(Ok(Ok(()))) => {}
-        Ok(Ok(Err(error))) => warn(&format!("release failed: {error}; {consequence}")),
+        Ok(Ok(Err(error))) => warn(&format!("{action} failed: {error}; {consequence}")),
         Ok(Err(signal)) => {
-            warn(&format!("release interrupted by {}; {consequence}", signals::name(signal)));
+            warn(&format!("{action} interrupted by {}; {consequence}", signals::name(signal)));
         }
-        // The signal handlers could not be installed, so no release was attempted.
+        // The signal handlers could not be installed, so the call was not made.
         Err(failure) => warn(&format!("{consequence}: {failure}")),
     }
 }

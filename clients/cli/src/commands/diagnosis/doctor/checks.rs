@@ -203,7 +203,7 @@ fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
             "see docs/recovery.md".to_owned()
         };
         let remedy = format!(
-            "start it; if it has lost its data, {if_lost}; if it is running, check its \
+            "start it, or resume it; if it has lost its data, {if_lost}; if it is running, check its \
              --advertise-client-urls or add its address to --endpoints"
         );
 

@@ -14,8 +14,8 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 use tonic::transport::Channel;
 
-use crate::connection::{Endpoints, NO_LEADER_FOR_LOGIN, lacks_leader, waiting_reason};
-use crate::failure::Failure;
+use crate::connection::{Endpoints, NO_LEADER_FOR_LOGIN, lacks_leader};
+use crate::failure::{Failure, waiting_reason};
 
 /// Time limit for each call to a member.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);

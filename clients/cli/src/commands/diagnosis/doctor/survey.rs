@@ -10,8 +10,8 @@ use tenure_recipes::problems::{Metrics, members};
 
 use super::report::{CALL_TIMEOUT, Report, fetch_metrics};
 use super::splits::{self, Split};
-use crate::connection::{Endpoints, waiting_reason};
-use crate::failure::Failure;
+use crate::connection::Endpoints;
+use crate::failure::{Failure, waiting_reason};
 
 /// Everything that the endpoints lead to.
 #[derive(Default)]
