@@ -96,6 +96,10 @@ impl Applications {
         self.faults.tick(now_ms, &mut self.hosts)
     }
 
+    pub fn is_replacing_member(&self) -> bool {
+        self.replacement.as_ref().is_some_and(Replacement::is_running)
+    }
+
     /// Resumes all applications. From now on they request no further lock, the instances stay healthy,
     /// and the operator disturbs nothing.
     pub fn calm_down(&mut self, now_ms: u64) {

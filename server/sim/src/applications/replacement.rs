@@ -46,6 +46,10 @@ impl Replacement {
         (members >= 3 && rng.below(2) == 0).then_some(Replacement { member, stage })
     }
 
+    pub fn is_running(&self) -> bool {
+        matches!(self.stage, Stage::Removing { .. } | Stage::Adding { .. })
+    }
+
     /// Takes the next step if it is due, and returns its description.
     pub fn step(
         &mut self,

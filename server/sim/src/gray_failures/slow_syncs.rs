@@ -46,3 +46,21 @@ fn stopping_leader_does_not_campaign_after_a_slow_transfer() {
         cluster.write(follower, 2 * SYNC_MS + 300);
     });
 }
+
+#[test]
+fn slow_member_renews_at_a_new_leader_before_it_has_saved_its_vote() {
+    simulate(|cluster, [leader, successor, slow]| {
+        let lease = cluster.grant(leader);
+        cluster.advance(100);
+        // Too short to count as a stall.
+        cluster.members[slow].set_sync_time(900);
+
+        let transfer = move |handles: MemberHandles| async move {
+            handles.members.transfer_leadership(member_id(successor).0).await.unwrap();
+        };
+        cluster.spawn(leader, transfer).unwrap();
+        cluster.advance(300);
+        assert!(cluster.members[successor].is_leader());
+        cluster.keep_alive(slow, lease, 3);
+    });
+}

@@ -11,6 +11,7 @@ use tenure_harness::history::{Outcome, Request, Response};
 use tokio::time::{sleep, timeout};
 
 use super::{Load, RECOVERY_TIMEOUT_MS, Violation, World};
+use crate::applications::Applications;
 use crate::execute;
 use crate::faults::Fault;
 use crate::member::{CrashKind, ELECTION, HUNG, Member, MemberHandles};
@@ -28,6 +29,9 @@ const PROGRESS_TIMEOUT_MS: u64 = 30_000;
 /// The longest TTL without checkpoints in the simulator, and a renewal far beyond its first third.
 const TTL_S: i64 = 3;
 const RENEWAL_PAUSE: Duration = Duration::from_millis(2_300);
+/// A follower's batch of renewals takes one round trip to the leader, and up to two for the leader's
+/// running round and its own. A renewal may first wait for the previous batch.
+const RENEWAL_ROUND_TRIPS: u64 = 6;
 
 /// The unmet condition of each member's probe. A member is removed once its probe has succeeded.
 type Lacking = Arc<Mutex<BTreeMap<usize, String>>>;
@@ -36,11 +40,11 @@ impl World {
     /// Replaces the random faults by lasting ones, and waits until the quorum has shown its progress.
     pub(super) fn check_progress_under_lasting_faults(&mut self) -> Result<(), Violation> {
         self.faults.repair_all(self.now_ms, &mut self.members, &self.network);
-        self.run_until("recover", RECOVERY_TIMEOUT_MS, Load::On, World::check_members_serve)?;
+        self.run_until("recover", RECOVERY_TIMEOUT_MS, Load::On, World::check_members_vote)?;
 
         // The minority dies at a random moment of the slow writes.
         let (minority, quorum) = self.choose_minority();
-        let sync_ms = self.slow_down(&quorum);
+        let (sync_ms, round_trip_ms) = self.slow_down(&quorum);
         for _ in 0..self.rng.below(2 * SYNC_MS_MAX) {
             self.tick(Load::On)?;
         }
@@ -49,11 +53,12 @@ impl World {
             self.inject_lasting(&fault);
         }
 
+        let renewal_limit = (ELECTION / 2).max(Duration::from_millis(RENEWAL_ROUND_TRIPS * round_trip_ms));
         let lacking = Lacking::default();
         for member in quorum.iter().map(|index| &self.members[*index]) {
             let handles = member.handles().expect("every member serves");
             lacking.lock().insert(member.index, "no response".to_owned());
-            member.spawn(probe(handles, member.index, lacking.clone()));
+            member.spawn(probe(handles, member.index, renewal_limit, lacking.clone()));
         }
 
         let since_ms = self.now_ms;
@@ -69,6 +74,23 @@ impl World {
         })
     }
 
+    /// Checks that all members serve, and know each other as voters. A replaced member serves before
+    /// its promotion, and until then the others tolerate fewer failures.
+    fn check_members_vote(&self) -> Result<(), String> {
+        self.check_members_serve()?;
+        if self.applications.as_ref().is_some_and(Applications::is_replacing_member) {
+            return Err("a member is being replaced".to_owned());
+        }
+
+        for member in &self.members {
+            let voters = member.handles().map_or(0, |handles| handles.consensus.roster().voters().count());
+            if voters < self.members.len() {
+                return Err(format!("member {} knows only {voters} voters", member.index + 1));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the largest minority, which usually includes the leader, and the other members.
     fn choose_minority(&mut self) -> (Vec<usize>, Vec<usize>) {
         let count = self.members.len();
@@ -80,8 +102,9 @@ impl World {
         (minority, quorum)
     }
 
-    /// Slows most disks and some links of `quorum`. Returns an upper bound on its syncs.
-    fn slow_down(&mut self, quorum: &[usize]) -> u64 {
+    /// Slows most disks and some links of `quorum`. Returns upper bounds on its syncs and its round trips.
+    fn slow_down(&mut self, quorum: &[usize]) -> (u64, u64) {
+        let mut longest_delay_ms = 0;
         let slowest_ms = 1 + self.rng.below(SYNC_MS_MAX);
         for member in quorum.iter().copied() {
             let sync_ms = match self.rng.below(4) {
@@ -94,11 +117,12 @@ impl World {
             let to = quorum[self.rng.below(quorum.len() as u64) as usize];
             let max_ms = 1 + self.rng.below(DELAY_MS_MAX);
             if to != member {
+                longest_delay_ms = longest_delay_ms.max(max_ms);
                 let delay_ms = (max_ms / 2, max_ms);
                 self.inject_lasting(&Fault::Delay { from: member, to, delay_ms, ms: FOREVER_MS });
             }
         }
-        slowest_ms
+        (slowest_ms, 2 * longest_delay_ms)
     }
 
     fn random_death(&mut self, member: usize) -> Fault {
@@ -131,8 +155,8 @@ impl World {
 }
 
 /// Repeats rounds on one member until one succeeds, and keeps the last failure in `lacking`.
-async fn probe(handles: MemberHandles, member: usize, lacking: Lacking) {
-    while let Err(reason) = hold_lease(&handles).await {
+async fn probe(handles: MemberHandles, member: usize, renewal_limit: Duration, lacking: Lacking) {
+    while let Err(reason) = hold_lease(&handles, renewal_limit).await {
         lacking.lock().insert(member, reason);
         sleep(ELECTION).await;
     }
@@ -140,7 +164,7 @@ async fn probe(handles: MemberHandles, member: usize, lacking: Lacking) {
 }
 
 /// Gets a lease, and renews it at once and then late. The late renewal must not wait for a disk.
-async fn hold_lease(handles: &MemberHandles) -> Result<(), String> {
+async fn hold_lease(handles: &MemberHandles, renewal_limit: Duration) -> Result<(), String> {
     let lease = match execute::run(handles, Request::Grant { lease: 0, ttl_s: TTL_S }).await {
         Outcome::Done(_, Response::Granted { lease, .. }) => lease,
         other => {
@@ -157,5 +181,5 @@ async fn hold_lease(handles: &MemberHandles) -> Result<(), String> {
 
     renew().await?;
     sleep(RENEWAL_PAUSE).await;
-    timeout(ELECTION / 2, renew()).await.map_err(|_| "a late renewal was slow".to_owned())?
+    timeout(renewal_limit, renew()).await.map_err(|_| "a late renewal was slow".to_owned())?
 }

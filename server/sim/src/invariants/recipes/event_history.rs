@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::ended::How;
 use tenure_proto::tenure::v1::history_entry::{Kind, State};
-use tenure_proto::tenure::v1::{Ended, Health, HistoryGap, InstanceRecord, ListHistoryResponse};
+use tenure_proto::tenure::v1::{
+    ElectionTerm, Ended, Health, HistoryGap, InstanceRecord, ListHistoryResponse,
+};
 use tenure_recipes::job::RunState;
 
 use super::replay::{Change, INTERNAL, Replay, below, decode, held_name, segments};
@@ -76,13 +78,21 @@ impl Outcomes {
         }
 
         // A lost term is recorded when its election notices the loss.
-        for (key, _) in change.created() {
+        for (key, term) in change.created() {
             let ["election", name, "term", "past", _] = segments(key)[..] else { continue };
             let is_term = |(kind, other, token, _): &Subject| {
                 (*kind, &**other) == (Kind::Election, name) && *token < change.revision
             };
             if let Some((_, latest)) = self.0.iter_mut().rfind(|(subject, _)| is_term(subject)) {
                 latest.ms = change.ms;
+
+                // The session may have expired while its owner's request to close it was being written.
+                let leader = decode::<ElectionTerm>(term).leader.unwrap_or_default();
+                if recorded_end(change, leader.session_id) == Some(How::Closed)
+                    && latest.states == [State::Lost]
+                {
+                    latest.states.push(State::Resigned);
+                }
             }
         }
     }
@@ -160,7 +170,7 @@ impl Outcomes {
 /// Returns the states that describe how a revision has ended a grant.
 fn ending(change: &Change<'_>, kind: Kind, holder: &KeyValue) -> &'static [State] {
     let session = format!("{:016x}", holder.lease);
-    let how = change.before.get(&format!("{INTERNAL}ended/{session}")).map(|kv| decode::<Ended>(kv).how());
+    let how = recorded_end(change, holder.lease);
     let has_expired = how.is_none() && change.deleted.contains_key(&format!("{INTERNAL}session/{session}"));
     let is_revoked = below(&change.puts, &format!("{INTERNAL}revoked/{session}/")).next().is_some();
 
@@ -174,6 +184,11 @@ fn ending(change: &Change<'_>, kind: Kind, holder: &KeyValue) -> &'static [State
         _ if is_revoked => &[State::Revoked],
         _ => &[State::Resigned, State::Transferred],
     }
+}
+
+/// Returns how a session was asked to end before this revision.
+fn recorded_end(change: &Change<'_>, session: i64) -> Option<How> {
+    change.before.get(&format!("{INTERNAL}ended/{session:016x}")).map(|kv| decode::<Ended>(kv).how())
 }
 
 pub fn instance_state(kv: &KeyValue) -> State {
