@@ -17,7 +17,7 @@ import (
 
 const (
 	// The keys are more than any cache holds before they were read.
-	keys        = 8000
+	keys        = 40_000
 	keyBytes    = 1000
 	keysPerTxn  = 100
 	writeBytes  = 40_000
@@ -123,20 +123,28 @@ func (h *holding) renew(ctx context.Context, m *member, lease *clientv3.LeaseGra
 			h.lost.Add(1)
 		}
 
-		h.mutex.Lock()
-		if err != nil || renewed.RaftTerm == term {
-			h.longestRenewal = max(h.longestRenewal, time.Since(began))
-		}
+		before := term
 		if err == nil {
 			term = renewed.RaftTerm
-			h.elections = max(h.elections, term-lease.RaftTerm)
 		}
-		h.mutex.Unlock()
+		h.record(time.Since(began), before-lease.RaftTerm, term-lease.RaftTerm)
 
 		if err != nil {
 			return
 		}
 		confirmed = sent
+	}
+}
+
+// record takes a renewal's duration, and the numbers of elections that its holder had seen before and
+// after it. A response has the term in which its request arrived, so other holders may know better.
+func (h *holding) record(took time.Duration, before, after uint64) {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+
+	h.elections = max(h.elections, after)
+	if before == h.elections {
+		h.longestRenewal = max(h.longestRenewal, took)
 	}
 }
 
