@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -28,6 +29,7 @@ backend json
 backend grpc
 {grpc}
 """
+LAST_MEMBER_TIMED_OUT = re.compile(r"is DOWN, reason: Layer\d timeout.* 0 active and")
 
 
 def start(home: Path, port: int, members: list[int], certificates: Path | None) -> subprocess.Popen[bytes]:
@@ -50,3 +52,9 @@ def start(home: Path, port: int, members: list[int], certificates: Path | None) 
         return subprocess.Popen(
             ["haproxy", "-db", "-f", path], stdin=subprocess.DEVNULL, stdout=log, stderr=log
         )
+
+
+def count_overloads(home: Path) -> int:
+    """Return how often a health check that timed out has removed the last member."""
+    log = home / "haproxy.log"
+    return len(LAST_MEMBER_TIMED_OUT.findall(log.read_text())) if log.exists() else 0

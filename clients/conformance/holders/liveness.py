@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from statistics import median
 
+from . import haproxy
 from .deployment import LEARNER, Deployment
 from .drivers import Client, Job
 from .episode import Episode, Script
@@ -26,6 +27,7 @@ NAMES = (RESTORE, FROZEN, RESTARTED)
 TTL = 15
 PROBE_INTERVAL = 0.25
 MODES = ("exclusive", "term")
+PROGRESS_RULES = ("grant-lost", "no-takeover", "no-grant")
 
 
 class Liveness:
@@ -47,14 +49,15 @@ class Liveness:
         learners = list(range(LEARNER, len(cluster.ports)))
         others = [member for member in MEMBERS if member != victim]
 
-        holders, waiters = await self.line_up(episode, ttl, [victim, *learners, *others])
-        entries = await asyncio.gather(*map(episode.listed, episode.jobs))
-        sessions = {job: entry.session for job, entry in zip(episode.jobs, entries)}
-
         # Another member has to raise the alarm, because only the one that did so clears it.
         cluster.faulty.add(victim)
         try:
-            with assuming_quorum(episode, ttl):
+            # The first renewals can be due before the fault.
+            with assuming_quorum(episode, ttl), assuming_backends(cluster):
+                holders, waiters = await self.line_up(episode, ttl, [victim, *learners, *others])
+                entries = await asyncio.gather(*map(episode.listed, episode.jobs))
+                sessions = {job: entry.session for job, entry in zip(episode.jobs, entries)}
+
                 async with cluster.under_pressure():
                     await outlast_fault(episode, victim, freeze, ttl)
                     await require_running(holders, "grant-lost", "did not keep their grants")
@@ -185,8 +188,21 @@ def assuming_quorum(episode: Episode, ttl: int) -> Iterator[None]:
         waits = [later - earlier - PROBE_INTERVAL for earlier, later in zip(commits, [*commits[1:], now()])]
         speed = f"commits took {median(waits):.2f} s in the median, and up to {max(waits):.1f} s"
         episode.history.note("log", speed)
-        if finding.rule in ("grant-lost", "no-takeover", "no-grant"):
+        if finding.rule in PROGRESS_RULES:
             assume(max(waits) < TTL / 3 and median(waits) < ttl / 100, f"{speed}: {finding}")
         raise
     finally:
         probing.cancel()
+
+
+@contextlib.contextmanager
+def assuming_backends(cluster: Deployment) -> Iterator[None]:
+    """Make a lack of progress inconclusive if a busy machine left the proxy without any member."""
+    before = haproxy.count_overloads(cluster.home)
+    try:
+        yield
+    except Finding as finding:
+        if finding.rule in PROGRESS_RULES:
+            has_served = haproxy.count_overloads(cluster.home) == before
+            assume(has_served, f"the proxy's health checks timed out at its last member: {finding}")
+        raise

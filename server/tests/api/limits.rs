@@ -129,7 +129,16 @@ async fn concurrent_puts_do_not_overrun_the_quota() {
 
     let puts = (0..1_000).map(|number| {
         let mut kv = kv.clone();
-        async move { kv.put(put(&format!("key{number}"), 10_000)).await }
+        async move {
+            // On a busy machine, a put can time out in the queue before the quota is reached.
+            while let Err(status) = kv.put(put(&format!("key{number}"), 10_000)).await {
+                let message = status.message();
+                if message.contains("database space exceeded") {
+                    break;
+                }
+                assert!(message.contains("too many requests") || message.contains("timed out"), "{status}");
+            }
+        }
     });
     futures::future::join_all(puts).await;
 
