@@ -68,10 +68,7 @@ mkdir "$home/former"
 dpkg-deb --raw-extract "dist/tenure_${version}_amd64.deb" "$home/former"
 previous="$(.ci/fetch/earlier-releases.sh "$latest_release")"
 cp "$previous/tenured" "$previous/tenure" "$home/former/usr/bin"
-# Up to version 0.4.0, the settings were a conffile of the package.
-mkdir -p "$home/former/etc/tenure"
-echo /etc/tenure/tenured.yml > "$home/former/DEBIAN/conffiles"
-git show "$latest_release:server/packages/tenured.yml" > "$home/former/etc/tenure/tenured.yml"
+git show "$latest_release:server/packages/tenured.yml" > "$home/former/usr/share/tenure/tenured.yml"
 # For dpkg, a version with a tilde precedes the same version without it.
 sed -i "s/^Version: .*/Version: $version~previous/" "$home/former/DEBIAN/control"
 dpkg-deb --root-owner-group -Znone --build "$home/former" "$home/former.deb" > /dev/null
