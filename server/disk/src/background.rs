@@ -15,6 +15,9 @@ use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 const NICENESS: i32 = 10;
 /// The directory in which Linux lists the threads of this process.
 const THREADS: &str = "/proc/self/task";
+/// Number of times that the threads are listed. A listing can skip a thread if another one ends at
+/// that moment, and does not show that it has.
+const LISTINGS: usize = 8;
 
 /// Starts a thread with lowered priority.
 ///
@@ -49,7 +52,8 @@ pub fn run_with_children<T: Send + 'static>(
         let result = work();
 
         // A new thread has its parent's name until it has set its own.
-        for thread in threads_named(&[name, children]) {
+        let names = [name, children];
+        for thread in (0..LISTINGS).flat_map(|_| threads_named(&names)) {
             let _ = lower_priority(Some(thread));
         }
         result
@@ -87,17 +91,33 @@ fn lower_priority(thread: Option<Pid>) -> io::Result<()> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::sync::mpsc;
+    use std::sync::{Arc, Barrier, mpsc};
 
     use super::*;
 
+    const OTHERS: usize = 8;
+
     #[test]
     fn only_children_get_the_lowered_priority() {
+        for _ in 0..200 {
+            assert_only_child_is_lowered();
+        }
+    }
+
+    fn assert_only_child_is_lowered() {
         let priority = || getpriority_process(None).unwrap();
         let (resume, resumed) = mpsc::sync_channel(1);
         let work = move || {
+            // These precede the child in the list of threads, and end while it is read.
+            let end = Arc::new(Barrier::new(OTHERS + 1));
+            for end in vec![end.clone(); OTHERS] {
+                thread::spawn(move || end.wait());
+            }
+
             let child = thread::Builder::new().name("test-child".to_owned());
-            (priority(), child.spawn(move || resumed.recv().map(|()| priority())).unwrap())
+            let child = child.spawn(move || resumed.recv().map(|()| priority())).unwrap();
+            end.wait();
+            (priority(), child)
         };
 
         let (during_work, child) = run_with_children("test-parent", "test-child", work).unwrap();
