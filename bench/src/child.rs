@@ -7,9 +7,9 @@ use std::fs::File;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, ExitStatus, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
 
@@ -22,6 +22,7 @@ static RUNNING: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
 /// Time that a server has to end after a signal before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running server.
@@ -41,7 +42,7 @@ impl Process {
         let stderr =
             stdout.try_clone().map_err(|error| setup_error("duplicate the log file handle", error))?;
 
-        let mut running = running();
+        let mut running = RUNNING.lock();
         let child = std::process::Command::new(&command.program)
             .args(&command.arguments)
             .envs(command.env.iter().cloned())
@@ -62,7 +63,7 @@ impl Process {
 
     /// Returns the exit status if the process has ended.
     pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
-        let mut running = running();
+        let mut running = RUNNING.lock();
         let status = self.child.try_wait().ok().flatten()?;
         running.retain(|id| *id != self.child.id());
         Some(status)
@@ -70,7 +71,7 @@ impl Process {
 
     /// Sends a signal, unless the process has ended.
     pub(crate) fn signal(&self, signal: Signal) {
-        if running().contains(&self.child.id()) {
+        if RUNNING.lock().contains(&self.child.id()) {
             send_signal(self.child.id(), signal);
         }
     }
@@ -93,7 +94,7 @@ impl Process {
 
     /// Kills and reaps the process, unless it has been reaped already.
     fn kill(&mut self) {
-        let mut running = running();
+        let mut running = RUNNING.lock();
         if running.contains(&self.child.id()) {
             self.child.kill().ok();
             self.child.wait().ok();
@@ -110,8 +111,8 @@ impl Drop for Process {
 
 /// Kills all running children.
 pub(crate) fn kill_all() {
-    // If the lock is held during a panic, waiting for it could block forever.
-    let Ok(running) = RUNNING.try_lock() else { return };
+    // The thread that panics may hold the lock itself, so the wait needs a limit.
+    let Some(running) = RUNNING.try_lock_for(LOCK_TIMEOUT) else { return };
     for id in running.iter() {
         send_signal(*id, Signal::KILL);
     }
@@ -124,10 +125,6 @@ pub(crate) fn kill_all_on_panic() {
         kill_all();
         previous_hook(panic);
     }));
-}
-
-fn running() -> MutexGuard<'static, Vec<u32>> {
-    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn send_signal(id: u32, signal: Signal) {
@@ -165,7 +162,7 @@ mod tests {
         assert!(!is_gone(id));
         drop(dropped);
         assert!(is_gone(id));
-        assert!(!running().contains(&id));
+        assert!(!RUNNING.lock().contains(&id));
 
         let mut orphan = sleeper(&log);
         kill_all_on_panic();
