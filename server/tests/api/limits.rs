@@ -140,7 +140,8 @@ async fn concurrent_puts_do_not_overrun_the_quota() {
             }
         }
     });
-    futures::future::join_all(puts).await;
+    let puts = tokio::time::timeout(std::time::Duration::from_secs(300), futures::future::join_all(puts));
+    puts.await.expect("each put succeeds or exceeds the quota");
 
     let mut maintenance = MaintenanceClient::connect(server.endpoint()).await.unwrap();
     let size = maintenance.status(StatusRequest {}).await.unwrap().into_inner().db_size;

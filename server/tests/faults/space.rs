@@ -137,9 +137,14 @@ async fn nearly_full_disk_is_reported_and_freed_by_a_compaction() {
     let _turn = ONE_AT_A_TIME.lock().await;
     let home = tempfile::tempdir().unwrap();
     let volume = Volume::new(home.path()).unwrap();
-    let server = start_with_store_on(&volume, home.path());
+    let mut server = start_with_store_on(&volume, home.path());
     let mut writer = Writer::connect(&server).await;
     writer.write(240).await;
+
+    // A copy during these writes counts them as its overhead, which postpones the next copy.
+    server.kill();
+    server.restart();
+    writer.kv = KvClient::connect(server.endpoint()).await.unwrap();
     eventually("the store's writes", TIMEOUT, || {
         (metric(&server, "tenure_store_pending_bytes") == 0).then_some(())
     });
