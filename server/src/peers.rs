@@ -50,6 +50,9 @@ const SUCCESSOR: &str = "tenure-successor";
 const ENTRIES_WINDOW: u32 = 8 << 20;
 /// Flow-control window of all other connections, in bytes.
 const WINDOW: u32 = 1 << 20;
+/// Number of election timeouts that a ping may take during a snapshot. It waits behind all that
+/// proxies and tunnels have buffered, and a lost connection restarts the whole transfer.
+const SNAPSHOT_PING_TIMEOUTS: u32 = 15;
 
 /// Purpose of a connection. Each purpose has its own connection, so that a long snapshot or a
 /// blocked stream of entries does not delay heartbeats.
@@ -270,9 +273,8 @@ impl Peers {
 
         let PeerTable { net, timeout, .. } = &*self.table;
         let urls = Arc::new(entry.peer_urls.clone());
-        let window = if lane == Lane::Entries { ENTRIES_WINDOW } else { WINDOW };
         let traffic = Some(self.traffic_with(member));
-        let channel = connect(Dialer { net: net.clone(), urls, timeout: *timeout, traffic }, window);
+        let channel = connect(Dialer { net: net.clone(), urls, timeout: *timeout, traffic }, lane);
         entry.channels.insert(lane, channel.clone());
         Some(channel)
     }
@@ -390,15 +392,18 @@ fn encode_id(id: u64) -> MetadataValue<Ascii> {
 
 /// Creates a lazy channel to `peer_urls`, for use before the cluster's members are known.
 pub fn connect_to_urls(net: Arc<dyn Net>, peer_urls: &[String], timeout: Duration) -> Channel {
-    connect(Dialer { net, urls: Arc::new(peer_urls.to_vec()), timeout, traffic: None }, WINDOW)
+    connect(Dialer { net, urls: Arc::new(peer_urls.to_vec()), timeout, traffic: None }, Lane::Control)
 }
 
-fn connect(dialer: Dialer, window: u32) -> Channel {
+fn connect(dialer: Dialer, lane: Lane) -> Channel {
+    let window = if lane == Lane::Entries { ENTRIES_WINDOW } else { WINDOW };
+    let ping_timeouts = if lane == Lane::Snapshot { SNAPSHOT_PING_TIMEOUTS } else { 1 };
+
     // The URI only sets the requests' authority. The dialer knows the addresses.
     Endpoint::from_static("http://peer.tenure")
         .connect_timeout(dialer.timeout)
         .http2_keep_alive_interval(dialer.timeout)
-        .keep_alive_timeout(dialer.timeout)
+        .keep_alive_timeout(dialer.timeout * ping_timeouts)
         .keep_alive_while_idle(true)
         .initial_connection_window_size(window)
         .initial_stream_window_size(window)

@@ -21,9 +21,9 @@ use crate::transport::net::PeerListener;
 use crate::transport::traffic::{ConnectionTraffic, Counted};
 use crate::transport::{self, AcceptFailures, DeadlineLayer, HttpLimits, Services, Staged};
 
-/// Maximum size of an HTTP/2 frame, in bytes. Entries arrive in messages of up to 2 MiB, and few
-/// large frames cost less than many small ones.
-const FRAME_BYTES_MAX: u32 = 1 << 20;
+/// Maximum size of an HTTP/2 frame, in bytes. Larger frames cost less, but a ping cannot overtake
+/// one, and a connection counts as silent until a whole frame has arrived.
+const FRAME_BYTES_MAX: u32 = 32 << 10;
 
 /// Maximum size of a query before the node runs, in bytes. It bounds the stored invitations.
 const QUERY_BYTES_MAX: usize = 64 << 10;

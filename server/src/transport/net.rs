@@ -73,7 +73,7 @@ impl Net for Tcp {
         Box::pin(async move {
             let addresses = lookup_host((url.host(), url.port())).await?;
             let connection = first_connected(addresses.map(TcpStream::connect)).await?;
-            connection.set_nodelay(true)?;
+            minimize_delay(&connection)?;
             if url.scheme() != Scheme::Https {
                 return Ok(Box::new(connection) as Box<dyn PeerStream>);
             }
@@ -99,6 +99,16 @@ impl Net for Tcp {
             Ok(Box::new(TcpPeerListener { listener, acceptor, schemes }) as Box<dyn PeerListener>)
         })
     }
+}
+
+/// Sends small messages at once, and keeps the kernel's queue of unsent data short. On a slow link,
+/// a ping would time out behind a full send buffer, and end a transfer that makes progress.
+fn minimize_delay(connection: &TcpStream) -> io::Result<()> {
+    // Some sandboxes lack this option, which only slow links need.
+    #[cfg(target_os = "linux")]
+    let _ = SockRef::from(connection).set_tcp_notsent_lowat(32 << 10);
+
+    connection.set_nodelay(true)
 }
 
 /// Races connection attempts with staggered starts ("Happy Eyeballs"), and returns the first
@@ -222,7 +232,7 @@ impl PeerListener for TcpPeerListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn PeerStream>>> {
         Box::pin(async move {
             let (connection, address) = self.listener.accept().await?;
-            connection.set_nodelay(true)?;
+            minimize_delay(&connection)?;
 
             Ok(match &self.acceptor {
                 Some(acceptor) => {

@@ -16,6 +16,7 @@ mod load;
 mod network;
 mod planted;
 mod probe;
+mod slow_links;
 mod space;
 mod volume;
 

@@ -127,6 +127,18 @@ impl Network {
         run("tc", &arguments).expect("the kernel supports this qdisc");
     }
 
+    /// Limits the bandwidth to and from a member, to a rate such as `4mbit`, for the rest of the test.
+    pub fn narrow(&self, member: usize, rate: &str) {
+        let qdisc = ["root", "tbf", "rate", rate, "burst", "16kb", "latency", "100ms"];
+        let (namespace, outer) = (self.namespace(member), format!("{}o{member}", self.name));
+        let inbound = ["qdisc", "replace", "dev", &outer];
+        let outbound = ["-n", &namespace, "qdisc", "replace", "dev", "eth0"];
+
+        for device in [&inbound[..], &outbound] {
+            run("tc", &[device, &qdisc].concat()).expect("the kernel supports this qdisc");
+        }
+    }
+
     /// Removes all disturbances.
     pub fn heal(&mut self) {
         let touched: std::collections::BTreeSet<usize> = self.faults.keys().map(|(_, to)| *to).collect();
