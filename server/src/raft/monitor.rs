@@ -174,6 +174,9 @@ impl Monitor {
 
         let cluster_problem = if is_leader {
             self.check_as_leader(&mut table, &metrics)
+        } else if metrics.membership_config.nodes().next().is_none() {
+            // An empty member learns the leader's address only from its first entries or snapshot.
+            None
         } else {
             self.check_as_follower(&mut table)
         };
@@ -363,9 +366,11 @@ impl Monitor {
             return None;
         };
 
-        // A follower connects only after it has saved its vote.
+        // A follower connects only after it has saved its vote. One that still waits for a snapshot
+        // may not know this member's address, and a handover would restart that snapshot.
+        let matched = *metrics.replication.as_ref()?.get(&id)?;
         let is_saving_vote = response.disks.is_some_and(|disks| disks.log_wait_ms > 0);
-        if contact.links == 0 && !is_saving_vote {
+        if contact.links == 0 && !is_saving_vote && matched.is_some() {
             contact.unlinked_ms += self.tick_ms;
         }
         let allowed_ms = CONNECT_TICKS * self.tick_ms + CONNECT_ROUND_TRIPS * response.round_trip_ms;
@@ -382,7 +387,7 @@ impl Monitor {
             self.logged_unlinked.remove(&id);
         }
 
-        let matched = metrics.replication.as_ref()?.get(&id)?.map_or(0, |entry| entry.index);
+        let matched = matched.map_or(0, |entry| entry.index);
         Some(Voter { id, matched, disks: response.disks, disconnected, priority: contact.priority })
     }
 }

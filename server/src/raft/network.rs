@@ -73,9 +73,6 @@ const THROTTLE_FACTOR: u32 = 1;
 const THROTTLE_MAX: Duration = Duration::from_millis(100);
 /// Number of a snapshot's chunks that are read ahead.
 const READ_AHEAD_CHUNKS: usize = 2;
-/// Maximum time that a follower may take for one chunk of a snapshot. Its disk may be busy with the
-/// last one.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates connections to peers.
 pub struct Network {
@@ -462,7 +459,8 @@ impl NetSnapshot<TypeConfig> for Connection {
 }
 
 impl Connection {
-    /// Streams a snapshot to the peer, then waits up to `install_timeout` for its installation.
+    /// Streams a snapshot to the peer, and waits for its installation. That may take `install_timeout`,
+    /// and so may each chunk, because the peer creates a whole store before it reads on.
     async fn send_snapshot(
         &self,
         vote: Vote,
@@ -483,7 +481,7 @@ impl Connection {
         let early_response = tokio::select! {
             biased;
             response = &mut call => Some(response),
-            result = send_chunks(splitter, chunks, background) => {
+            result = send_chunks(splitter, chunks, background, install_timeout) => {
                 result.map_err(|error| self.unreachable(error))?;
                 None
             }
@@ -507,6 +505,7 @@ async fn send_chunks(
     mut splitter: Large<SnapshotSplitter>,
     chunks: mpsc::Sender<SnapshotPiece>,
     background: Background,
+    chunk_timeout: Duration,
 ) -> io::Result<()> {
     loop {
         let started = Instant::now();
@@ -518,7 +517,7 @@ async fn send_chunks(
         (splitter, chunk) = read.await.map_err(io::Error::other)?;
         let Some(chunk) = chunk? else { return Ok(()) };
 
-        match tokio::time::timeout(CHUNK_TIMEOUT, chunks.send(chunk)).await {
+        match tokio::time::timeout(chunk_timeout, chunks.send(chunk)).await {
             Ok(Ok(())) => {}
             // The call has ended, and its result says why.
             Ok(Err(_)) => return Ok(()),

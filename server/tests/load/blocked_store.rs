@@ -5,8 +5,7 @@
 //! `blocked_store.c` is loaded into the servers; it needs a C compiler.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
@@ -79,10 +78,7 @@ impl Stage {
     /// Starts the members without a cache for values, writes a key, and takes a lock.
     fn start() -> Stage {
         let home = tempfile::tempdir().unwrap();
-        let library = home.path().join("blocker.so");
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/load/blocked_store.c");
-        let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(source).status();
-        assert!(built.expect("this test needs a C compiler, `cc`").success());
+        let library = crate::preload::build("blocked_store.c", home.path());
 
         let mut cluster = Cluster::configured(2, |member, launch| {
             launch.wrapper = vec![

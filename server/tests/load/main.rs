@@ -5,8 +5,10 @@
 mod blocked_store;
 mod keepalives_overload;
 mod leases;
+mod preload;
 mod restarts;
 mod slow_sessions;
+mod slow_snapshots;
 mod slow_watcher;
 
 use tokio::sync::RwLock;

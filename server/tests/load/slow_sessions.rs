@@ -4,7 +4,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
@@ -40,10 +39,7 @@ impl Drop for Gate {
 }
 
 fn start(home: &Path) -> Cluster {
-    let library = home.join("gate.so");
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/load/slow_sessions.c");
-    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(source).status();
-    assert!(built.expect("this test needs a C compiler, `cc`").success());
+    let library = crate::preload::build("slow_sessions.c", home);
 
     let mut cluster = Cluster::configured(1, |_, launch| {
         let gate = format!("GATE={}/gate", home.display());

@@ -46,6 +46,8 @@ pub struct Service {
     snapshot_receiver: SnapshotReceiver,
     inbound: Inbound,
     detector: FailureDetector,
+    /// Locked until a received snapshot is installed or discarded.
+    receiving: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Resources for receiving a snapshot.
@@ -63,7 +65,8 @@ impl Service {
         inbound: Inbound,
         detector: FailureDetector,
     ) -> ReplicationServer<Service> {
-        let service = Service { raft, peers, snapshot_receiver, inbound, detector };
+        let service =
+            Service { raft, peers, snapshot_receiver, inbound, detector, receiving: Arc::default() };
         ReplicationServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
@@ -211,6 +214,11 @@ impl Service {
             return Ok(higher_vote);
         }
 
+        // On a slow disk, a snapshot can outlast its sender's term. That is no failure to store it.
+        let Ok(_receiving) = self.receiving.try_lock() else {
+            return Err(Status::unavailable("tenure: the disk is still busy with an earlier snapshot"));
+        };
+
         let index = meta.last_log_id.map_or(0, |id| id.index);
         tracing::info!(from = %caller, index, "receiving a snapshot");
         let leader = LeaderTerm { term: vote.leader_id.term, member: caller.0 };
@@ -226,6 +234,7 @@ impl Service {
 
         // Check again, because the term or the log may have changed during the transfer.
         if let Some(higher_vote) = self.check_snapshot(&vote, &meta)? {
+            self.discard(received.into_inner(), &background).await?;
             return Ok(higher_vote);
         }
 
@@ -276,12 +285,7 @@ impl Service {
             let chunk = match next_chunk {
                 Ok(chunk) => chunk,
                 Err(status) => {
-                    // Dropping a partial snapshot may block on the disk.
-                    let discard = move || {
-                        drop(assembler);
-                        Ok(())
-                    };
-                    self.run_in_background(background, discard).await?;
+                    self.discard(assembler, background).await?;
                     return Err(status);
                 }
             };
@@ -292,6 +296,15 @@ impl Service {
                 Assembled::Complete(received) => return Ok(received),
             }
         }
+    }
+
+    /// Drops a partial or outdated snapshot, which may block on the disk.
+    async fn discard(&self, snapshot: impl Send + 'static, background: &Background) -> Result<(), Status> {
+        let discard = move || {
+            drop(snapshot);
+            Ok(())
+        };
+        self.run_in_background(background, discard).await
     }
 
     /// Runs the part of receiving a snapshot that blocks on the disk.
