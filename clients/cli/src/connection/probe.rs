@@ -40,7 +40,7 @@ pub async fn dial(endpoint: Endpoint, limit: Duration) -> Result<Channel, String
 
     let attempt = async |address| {
         let connected = timeout(2 * limit, connect_to_address(&endpoint, address, limit)).await.map_err(|_| {
-            "the TLS handshake timed out: the member is paused, or has not found a quorum since its start"
+            "the TLS handshake timed out: the member is paused, or has not caught up with a leader since its start"
         })?;
         let channel = connected.map_err(|error| root_cause(&error))?;
         let has_choice = addresses.len() > 1;

@@ -20,6 +20,8 @@ use tonic::transport::server::TcpIncoming;
 use crate::fixture::{run_ok, tenure};
 
 const REASON: &str = "waiting for m2 and m3";
+/// The ID of a member that is listed without a name, as all are right after a restore.
+const UNNAMED: u64 = 99;
 
 /// A member that returns its status and its member list, and refuses all other calls.
 #[derive(Clone)]
@@ -65,7 +67,8 @@ impl Service<Request<Body>> for Mock {
         let message = match request.uri().path() {
             "/etcdserverpb.Maintenance/Status" => (self.status)().encode_to_vec(),
             "/etcdserverpb.Cluster/MemberList" if !(self.is_waiting && is_linearizable) => {
-                let member = |&id: &u64| Member { id, name: format!("m{id}"), ..Default::default() };
+                let name = |id| if id == UNNAMED { String::new() } else { format!("m{id}") };
+                let member = |&id: &u64| Member { id, name: name(id), ..Default::default() };
                 MemberListResponse { header: None, members: self.listed.iter().map(member).collect() }
                     .encode_to_vec()
             }
@@ -88,6 +91,12 @@ fn run(command: &str, endpoints: &str) -> (i32, String) {
     let args: Vec<&str> = command.split(' ').chain(["--endpoints", endpoints]).collect();
     let output = tenure(&args);
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_counts_no_voters_before_any_member_has_served() {
+    let (code, text) = run("doctor", &Mock::waiting(7, UNNAMED, &[UNNAMED]));
+    assert!(code == 1 && text.contains("does not serve: no member serves clients yet"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -40,8 +40,8 @@ impl Report {
     pub async fn fetch(endpoints: &Endpoints, address: &str) -> Result<Report, Failure> {
         let no_response = || {
             Failure::unreachable(format!(
-                "{address} accepts connections but does not respond: the member is paused, or has not found a \
-                 quorum since its start"
+                "{address} accepts connections but does not respond: the member is paused, or has not caught \
+                 up with a leader since its start (see its /readyz)"
             ))
         };
         let channel = endpoints.open_channel(address).await?;

@@ -42,7 +42,7 @@ pub struct Survey {
     pub has_leader: bool,
     /// True if [`Overview::collect_confirmed`] has made a linearizable read.
     pub is_confirmed: bool,
-    /// True if no members are listed, and some wait for their cluster.
+    /// True if members wait for their cluster, and none is listed as a voter yet.
     pub is_starting: bool,
     /// True if it has no leader, and a cluster with a leader has taken over one of its addresses.
     pub is_replaced: bool,
@@ -194,7 +194,8 @@ impl Survey {
         // A leader ID of 0 means that the member knows no leader.
         let has_leader =
             members.iter().flat_map(|member| &member.report).any(|report| report.status.leader != 0);
-        Survey { cluster_id, members, listed, has_leader, ..Survey::default() }
+        let is_starting = !members.iter().any(Member::is_voter);
+        Survey { cluster_id, members, listed, has_leader, is_starting, ..Survey::default() }
     }
 
     /// Returns whether any voter completes a linearizable read in time.
