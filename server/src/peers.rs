@@ -50,9 +50,6 @@ const SUCCESSOR: &str = "tenure-successor";
 const ENTRIES_WINDOW: u32 = 8 << 20;
 /// Flow-control window of all other connections, in bytes.
 const WINDOW: u32 = 1 << 20;
-/// Number of election timeouts that a ping may take during a snapshot. It waits behind all that
-/// proxies and tunnels have buffered, and a lost connection restarts the whole transfer.
-const SNAPSHOT_PING_TIMEOUTS: u32 = 15;
 
 /// Purpose of a connection. Each purpose has its own connection, so that a long snapshot or a
 /// blocked stream of entries does not delay heartbeats.
@@ -69,6 +66,19 @@ pub enum Lane {
     Bulk,
 }
 
+impl Lane {
+    /// Returns the number of election timeouts that a ping may take. On a slow link, it waits behind
+    /// the data in flight, and a timeout restarts the transfer.
+    fn ping_timeouts(self) -> u32 {
+        match self {
+            Lane::Snapshot => 15,
+            // More would delay writes after a partition, while TCP backs off.
+            Lane::Entries => 3,
+            Lane::Control | Lane::Forwarding | Lane::Bulk => 1,
+        }
+    }
+}
+
 /// The known members and the connections to them. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Peers {
@@ -80,7 +90,7 @@ struct PeerTable {
     cluster: ClusterId,
     local_id: MemberId,
     net: Arc<dyn Net>,
-    /// Time after which a silent peer's connection is closed. Also the timeout of a call.
+    /// Time after which a silent peer is pinged. Also the timeout of a call.
     timeout: Duration,
     entries: Mutex<BTreeMap<u64, Entry>>,
     /// Traffic exchanged with each member, former ones included.
@@ -397,13 +407,12 @@ pub fn connect_to_urls(net: Arc<dyn Net>, peer_urls: &[String], timeout: Duratio
 
 fn connect(dialer: Dialer, lane: Lane) -> Channel {
     let window = if lane == Lane::Entries { ENTRIES_WINDOW } else { WINDOW };
-    let ping_timeouts = if lane == Lane::Snapshot { SNAPSHOT_PING_TIMEOUTS } else { 1 };
 
     // The URI only sets the requests' authority. The dialer knows the addresses.
     Endpoint::from_static("http://peer.tenure")
         .connect_timeout(dialer.timeout)
         .http2_keep_alive_interval(dialer.timeout)
-        .keep_alive_timeout(dialer.timeout * ping_timeouts)
+        .keep_alive_timeout(dialer.timeout * lane.ping_timeouts())
         .keep_alive_while_idle(true)
         .initial_connection_window_size(window)
         .initial_stream_window_size(window)
