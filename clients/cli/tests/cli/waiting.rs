@@ -97,6 +97,7 @@ fn run(command: &str, endpoints: &str) -> (i32, String) {
 async fn doctor_counts_no_voters_before_any_member_has_served() {
     let (code, text) = run("doctor", &Mock::waiting(7, UNNAMED, &[UNNAMED]));
     assert!(code == 1 && text.contains("does not serve: no member serves clients yet"), "{text}");
+    assert!(!text.contains("[member-unstarted]"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use tenure_proto::tenure::v1::Problem;
-use tenure_recipes::problems::{Facts, Kind, Severity, members};
+use tenure_recipes::problems::{Code, Facts, Kind, Severity, members};
 use tenure_state::Revision;
 use tenure_state::raise::{self, Skip};
 
@@ -111,6 +111,11 @@ pub fn run(survey: &Survey, limits: &members::Thresholds) -> Vec<Finding> {
     findings.extend(held_level(survey));
     findings.extend(revision_ahead(survey, now_unix_ms().unsigned_abs()));
     findings.extend(missing_metrics(survey));
+
+    // This finding advises an empty directory, also for the member that alone has the restored data.
+    if survey.is_starting {
+        findings.retain(|finding| finding.code != Code::MemberUnstarted.as_str());
+    }
     findings
 }
 
