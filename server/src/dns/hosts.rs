@@ -125,7 +125,7 @@ impl Hosts {
 async fn refresh(name: String, entry: watch::Sender<Entry>, lookup: Lookup, permits: Arc<Semaphore>) {
     let _permit = permits.acquire().await;
     let previous = entry.borrow().addresses.clone();
-    let result = tokio::task::spawn_blocking(move || confirmed_lookup(&name, &previous, lookup)).await;
+    let result = tenure_nss::lookups::run(move || confirmed_lookup(&name, &previous, lookup)).await;
 
     entry.send_modify(|entry| {
         if let Ok(Some(mut addresses)) = result {
@@ -189,14 +189,21 @@ mod tests {
     const REMOTE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
     const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    async fn resolve(hosts: &Hosts, client: IpAddr) -> Vec<IpAddr> {
+    async fn query(hosts: &Hosts, client: IpAddr) -> Vec<IpAddr> {
         let mut targets = [Target::host_only(Host::parse("db"))];
         hosts.resolve(&mut targets, client).await;
         targets[0].addresses.clone()
     }
 
-    // The paused clock does not advance while a blocking lookup runs, so no wait times out.
-    #[tokio::test(start_paused = true)]
+    /// Returns the result of a query after any lookup that is due has ended.
+    async fn resolve(hosts: &Hosts, client: IpAddr) -> Vec<IpAddr> {
+        query(hosts, client).await;
+        let mut entry = hosts.entries.lock()["db"].subscribe();
+        entry.wait_for(|entry| !entry.in_progress).await.unwrap();
+        query(hosts, client).await
+    }
+
+    #[tokio::test]
     async fn cached_addresses_are_kept_only_on_temporary_lookup_failures() {
         let clock = Arc::new(ManualClock::starting_at(0));
         let mut hosts = Hosts::new(clock.clone(), |_, _| Some(vec![LOOPBACK, REMOTE]));
@@ -232,6 +239,6 @@ mod tests {
 
         let _all_permits = hosts.permits.acquire_many(LOOKUPS_MAX as u32).await.unwrap();
         clock.advance(REFRESH_MS);
-        assert_eq!(resolve(&hosts, REMOTE).await, [REMOTE]);
+        assert_eq!(query(&hosts, REMOTE).await, [REMOTE]);
     }
 }

@@ -13,8 +13,9 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tenure_data::urls::{Scheme, Url};
+use tenure_nss::lookups;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket, lookup_host};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 
 use super::tls::{Acceptor, Connector, Schemes};
 
@@ -71,8 +72,8 @@ impl Net for Tcp {
     fn dial(&self, url: Url) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>> {
         let tls = self.tls.clone();
         Box::pin(async move {
-            let addresses = lookup_host((url.host(), url.port())).await?;
-            let connection = first_connected(addresses.map(TcpStream::connect)).await?;
+            let addresses = lookups::resolve(url.host(), url.port()).await?;
+            let connection = first_connected(addresses.into_iter().map(TcpStream::connect)).await?;
             minimize_delay(&connection)?;
             if url.scheme() != Scheme::Https {
                 return Ok(Box::new(connection) as Box<dyn PeerStream>);

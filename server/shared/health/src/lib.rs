@@ -12,11 +12,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tenure_grpc::health::health_client::HealthClient;
+use tenure_nss::lookups;
 use tenure_proto::health::HealthCheckRequest;
 use tenure_proto::health::health_check_response::ServingStatus;
 use tenure_proto::tenure::v1::health_check::Question;
 use tenure_proto::tenure::v1::{Health, HealthCheck};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 
 pub use syntax::{format_probe, parse};
@@ -96,7 +97,7 @@ async fn resolve<'a>(
     allows: impl Fn(IpAddr) -> bool,
 ) -> Result<Target<'a>, BoxError> {
     let port = u16::try_from(check.port).ok().filter(|port| *port != 0).unwrap_or(port);
-    let mut addresses: Vec<SocketAddr> = lookup_host((host, port)).await?.collect();
+    let mut addresses = lookups::resolve(host, port).await?;
     let first = addresses.first().ok_or("the host has no IP address")?.ip();
 
     addresses.retain(|address| allows(address.ip()));

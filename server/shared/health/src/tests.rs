@@ -227,3 +227,22 @@ async fn https_accepts_an_unusual_expired_certificate_only_if_listed_or_insecure
         assert_eq!(probe_loopback(&check, port).await.health, expected, "{check:?}");
     }
 }
+
+#[test]
+fn runtime_stops_during_a_lookup() {
+    let (finish, finished) = std::sync::mpsc::sync_channel::<()>(1);
+    let (start, started) = tokio::sync::oneshot::channel();
+    let (report, outcome) = std::sync::mpsc::sync_channel(1);
+    let lookup = move || {
+        start.send(()).unwrap();
+        report.send(finished.recv_timeout(Duration::from_secs(60))).unwrap();
+    };
+
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    runtime.spawn(tenure_nss::lookups::run(lookup));
+    runtime.block_on(started).unwrap();
+    drop(runtime);
+
+    let _ = finish.send(());
+    assert_eq!(outcome.recv().unwrap(), Ok(()), "the runtime has waited for the lookup");
+}

@@ -1,9 +1,11 @@
-//! Name lookups in statically linked binaries.
+//! Name lookups with the system's resolver.
 //!
 //! A static glibc still loads the modules that `/etc/nsswitch.conf` names, such as `myhostname` or
 //! `mdns4_minimal`, and with them the host's own glibc. If that is another version, the process
 //! crashes. `server/packages/checks/name-lookups.sh` tests this with the libraries of a second
 //! distribution.
+
+pub mod lookups;
 
 /// Restricts host name lookups to `/etc/hosts` and DNS, which glibc has built in since 2.34.
 ///

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use rustls::pki_types::{CertificateDer, ServerName};
+use tenure_nss::lookups;
 use tenure_tls::Certificate;
 
 /// Returns true if a peer's certificate matches its source address. As in etcd, a SAN must be the
@@ -23,14 +24,14 @@ pub async fn allows_address(certificate: &CertificateDer<'_>, address: IpAddr) -
 
     for hostname in hostnames {
         // The lookup requires a port, but its value is irrelevant.
-        let Ok(mut resolved) = tokio::net::lookup_host((hostname, 0)).await else { continue };
-        if resolved.any(|candidate| candidate.ip() == address) {
+        let Ok(resolved) = lookups::resolve(hostname, 0).await else { continue };
+        if resolved.iter().any(|candidate| candidate.ip() == address) {
             return true;
         }
     }
 
     // A wildcard cannot be resolved, so match it against the reverse lookup.
-    let lookup = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&address)).await;
+    let lookup = lookups::run(move || dns_lookup::lookup_addr(&address)).await;
     let Ok(Ok(hostname)) = lookup else { return false };
     ServerName::try_from(hostname).is_ok_and(|hostname| certificate.is_valid_for(&hostname))
 }
