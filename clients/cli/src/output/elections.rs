@@ -62,9 +62,18 @@ pub fn leader_value(term: &ElectionTerm) -> String {
     if term.seq > 0 { term.value.clone() } else { initial_value }
 }
 
+/// Formats the leader's ID, and its value in parentheses if it has one.
+pub fn format_leader(term: &ElectionTerm) -> String {
+    match leader_value(term) {
+        value if value.is_empty() => leader_id(term),
+        value => format!("{} ({value})", leader_id(term)),
+    }
+}
+
 pub fn format_end(term: &ElectionTerm) -> String {
     match term.end() {
         End::Running => "(current)".to_owned(),
+        _ if term.failed => "failed".to_owned(),
         end => end.as_str_name().to_lowercase().replace('_', " "),
     }
 }

@@ -143,3 +143,10 @@ async fn full_store_refuses_a_transfer_whose_quorum_needs_the_leader() {
     assert!(code == 1 && stderr.contains("quota"), "{code}: {stderr}");
     assert_eq!(election(&member)["vacant"], false);
 }
+
+#[test]
+fn leader_without_a_value_is_shown_without_parentheses() {
+    let member = Single::start(&[]);
+    let shown = member.ok(&format!("elect db --id app -- {} show db", env!("CARGO_BIN_EXE_tenure")));
+    assert!(shown.contains("led by app, epoch 1"), "{shown}");
+}

@@ -22,8 +22,10 @@ fn failures_of_the_night_are_found_in_the_morning_and_in_a_backup() {
 
     let entries = json(&["history", "--since", "1h"]);
     let states: Vec<_> = entries.as_array().unwrap().iter().map(|entry| &entry["state"]).collect();
-    assert_eq!(states, ["resigned", "succeeded", "failed", "released"]);
+    assert_eq!(states, ["failed", "succeeded", "failed", "released"]);
     assert_eq!(json(&["history", "primary"])[0]["note"], "the command exited with code 9");
+    let terms = run(&["history", "primary"]);
+    assert!(terms.contains(" failed ") && !terms.contains("resigned"), "{terms}");
     assert!(run(&["why", "report"]).contains("failed (exit code 13)"));
 
     let second = (entries[3]["startUnixMs"].as_i64().unwrap() / 1_000).to_string();

@@ -242,7 +242,7 @@ fn term(name: &str, kv: &KeyValue) -> HistoryEntry {
     let term: ElectionTerm = decode(kv);
     let (state, default_reason) = match term.end() {
         End::Running => (State::Leading, ""),
-        End::Resigned | End::Closed if term.failed => (State::Resigned, "the leader's work failed"),
+        End::Resigned | End::Closed if term.failed => (State::Failed, "the leader's work failed"),
         End::Resigned | End::Closed => (State::Resigned, ""),
         End::Transferred => (State::Transferred, ""),
         End::SessionExpired => (State::Lost, "the session expired or was killed"),

@@ -10,7 +10,7 @@ use super::denials::Denials;
 use super::why;
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::elections::{CANDIDATES, TERMS, leader_id, leader_value};
+use crate::output::elections::{CANDIDATES, TERMS, format_leader};
 use crate::output::jobs::{JOBS, LastRun};
 use crate::output::locks::{self, HOLDERS, LOCKS};
 use crate::output::{Format, Output, escape, instances, print_json, print_line, problems};
@@ -178,9 +178,8 @@ fn leadership_text(name: &str, state: &ElectionLeaderResponse) -> String {
     let mut text = format!("election {}\n", escape(name));
     match state.term.as_ref().filter(|_| !state.vacant) {
         Some(term) => text.push_str(&format!(
-            "led by {} ({}), epoch {}, token {}",
-            escape(&leader_id(term)),
-            escape(&leader_value(term)),
+            "led by {}, epoch {}, token {}",
+            escape(&format_leader(term)),
             term.epoch,
             term.token
         )),

@@ -20,7 +20,7 @@ use super::show::inspect_lock;
 use crate::commands::keys::{key_bytes, pair_json};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::elections::{TERMS, format_end, leader_id, leader_value};
+use crate::output::elections::{TERMS, format_end, format_leader};
 use crate::output::instances::{self, INSTANCES};
 use crate::output::locks::LOCKS;
 use crate::output::{self, Format, Output, print_json, print_line, warn};
@@ -226,13 +226,7 @@ impl Watch {
 
             let line = match &event {
                 ObserverEvent::Started(term) => {
-                    format!(
-                        "epoch {}  led by {} ({})  token {}",
-                        term.epoch,
-                        leader_id(term),
-                        leader_value(term),
-                        term.token
-                    )
+                    format!("epoch {}  led by {}  token {}", term.epoch, format_leader(term), term.token)
                 }
                 ObserverEvent::Ended(term) => {
                     let cause = format_end(term);

@@ -15,7 +15,7 @@ use super::denials::Denials;
 use super::show::{inspect_election, inspect_lock, leader_process};
 use crate::connection::Endpoints;
 use crate::failure::Failure;
-use crate::output::elections::{leader_id, leader_value};
+use crate::output::elections::format_leader;
 use crate::output::jobs::LastRun;
 use crate::output::{escape, events, instances, print_line, problems, warn};
 use crate::{duration, labels, moment};
@@ -226,11 +226,9 @@ fn reason_suffix(reason: &str) -> String {
 fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
     let mut text = match state.term.as_ref().filter(|_| !state.vacant) {
         Some(term) => {
-            let value = leader_value(term);
-            let value = if value.is_empty() { String::new() } else { format!(" ({value})") };
             format!(
-                "The election {name} is led by {}{value} in epoch {} with token {}.",
-                leader_id(term),
+                "The election {name} is led by {} in epoch {} with token {}.",
+                format_leader(term),
                 term.epoch,
                 term.token
             )

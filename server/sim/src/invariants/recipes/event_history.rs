@@ -91,7 +91,7 @@ impl Outcomes {
                 if recorded_end(change, leader.session_id) == Some(How::Closed)
                     && latest.states == [State::Lost]
                 {
-                    latest.states.push(State::Resigned);
+                    latest.states.extend([State::Resigned, State::Failed]);
                 }
             }
         }
@@ -180,9 +180,11 @@ fn ending(change: &Change<'_>, kind: Kind, holder: &KeyValue) -> &'static [State
         // The holder may have been quicker than the operator.
         Kind::Lock if how == Some(How::Killed) => &[State::Revoked, State::Released],
         Kind::Lock => &[State::Released],
-        _ if how == Some(How::Killed) => &[State::Lost, State::Revoked, State::Resigned, State::Transferred],
+        _ if how == Some(How::Killed) => {
+            &[State::Lost, State::Revoked, State::Resigned, State::Failed, State::Transferred]
+        }
         _ if is_revoked => &[State::Revoked],
-        _ => &[State::Resigned, State::Transferred],
+        _ => &[State::Resigned, State::Failed, State::Transferred],
     }
 }
 
