@@ -43,11 +43,15 @@ impl Patience {
                 result => return Ok(result?),
             };
 
-            // After a refused login, only a new process can have another password.
             let is_admitted =
                 |code| matches!(code, tonic::Code::ResourceExhausted | tonic::Code::PermissionDenied);
             if self.is_candidate && matches!(error, Error::Refused { code, .. } if is_admitted(code)) {
                 self.is_limited = false;
+            }
+
+            // Only an exit stops the rollout of a wrong password.
+            if self.is_limited && error.is_unauthorized() && !is_denied(&error) {
+                return Err(error.into());
             }
             self.pause(error.into()).await?;
         }

@@ -211,3 +211,18 @@ fn check_counts_failures_while_the_value_cannot_be_published() {
     fs::write(&health, "").unwrap();
     wait_for_line(&log, "the health check keeps failing");
 }
+
+#[test]
+fn refused_first_login_ends_a_candidate_at_once() {
+    let member = Single::start(&[]);
+    for line in ["user add root:r --role root", "auth enable"] {
+        member.ok(line);
+    }
+
+    for (user, cause) in [("--user root:wrong", "authentication failed"), ("", "authentication is required")]
+    {
+        let (candidate, log) = start(&member, &format!("{user} elect db --ttl 1h -- true"));
+        assert_eq!(candidate.wait_exit_code(), 77);
+        wait_for_line(&log, cause);
+    }
+}

@@ -155,6 +155,10 @@ impl Client {
         self.shared.login.has_user()
     }
 
+    pub(crate) fn has_logged_in(&self) -> bool {
+        self.shared.login.has_succeeded()
+    }
+
     /// Logs in again to replace the current auth token, trying the members in turn.
     pub(crate) async fn log_in(&self) -> Result<(), Error> {
         let send = |channel: Channel| async move { channel.log_in(channel.token()).await.map(Response::new) };

@@ -105,6 +105,10 @@ impl Error {
             || LOGIN_ERRORS.iter().any(|start| text.starts_with(start))
     }
 
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(self, Error::Refused { code: Code::PermissionDenied, .. })
+    }
+
     pub(crate) fn cluster_changed(text: String) -> Error {
         Error::Refused { code: Code::FailedPrecondition, reason: CLUSTER_CHANGED.to_owned(), text }
     }

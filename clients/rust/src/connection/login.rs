@@ -56,6 +56,8 @@ pub(crate) struct Login {
     token: RwLock<Option<HeaderValue>>,
     /// This user has a token, or authentication was disabled when it asked for one.
     is_initialized: AtomicBool,
+    /// A login has returned a token at some time.
+    has_succeeded: AtomicBool,
 }
 
 impl Login {
@@ -65,6 +67,10 @@ impl Login {
 
     pub fn has_user(&self) -> bool {
         self.user.read().is_some()
+    }
+
+    pub fn has_succeeded(&self) -> bool {
+        self.has_succeeded.load(Ordering::Relaxed)
     }
 
     fn token(&self) -> Option<HeaderValue> {
@@ -175,6 +181,7 @@ impl Channel {
             Err(status) => return Err(status),
         };
 
+        self.login.has_succeeded.fetch_or(token.is_some(), Ordering::Relaxed);
         *self.login.token.write() = token;
         self.login.is_initialized.store(true, Ordering::Relaxed);
 

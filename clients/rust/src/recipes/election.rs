@@ -261,8 +261,9 @@ impl Candidate {
     /// term, loss and outage. `stop` ends a running term as a loss does: [`lost`](crate::Held::lost) returns,
     /// and the leader resigns once `lead` has ended.
     ///
-    /// A refused login or a missing permission is logged and retried. Fails if the candidate is
-    /// invalid, the client is closed, or the session of [`Candidate::session`] is lost.
+    /// A missing permission is logged and retried. So is a refused login, but only if an earlier login of
+    /// this client has succeeded. Also fails if the candidate is invalid, the client is closed, or the
+    /// session of [`Candidate::session`] is lost.
     pub async fn run_until<F, A>(&self, stop: impl Future<Output = ()>, mut lead: F) -> Result<(), Error>
     where
         F: FnMut(Term) -> A,
@@ -279,7 +280,7 @@ impl Candidate {
             let leadership = tokio::select! {
                 biased;
                 () = &mut stop => return Ok(()),
-                leadership = campaign => leadership?,
+                leadership = campaign => leadership.inspect_err(|error| self.report_end(error))?,
             };
 
             let elected_at = Moment::now();
@@ -318,7 +319,7 @@ impl Candidate {
                 Err(error) if error.is_transient() => {
                     tracing::warn!(election = self.request.name, %error, "campaign failed; retrying");
                 }
-                Err(error) if error.is_temporary() || error.is_unauthorized() => {
+                Err(error) if self.outlasts(&error) => {
                     if reported.as_ref() != Some(&error) {
                         report(format!(
                             "cannot stand in election {} yet, retrying: {error}",
@@ -333,6 +334,19 @@ impl Candidate {
                 Err(error) => return Err(error),
             }
             tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Returns whether to retry after a refusal. The cluster reports a missing permission, but only an exit
+    /// stops the rollout of a wrong password.
+    fn outlasts(&self, error: &Error) -> bool {
+        error.is_temporary() || error.is_denied() || (error.is_unauthorized() && self.client.has_logged_in())
+    }
+
+    /// Logs the error that ends the loop, because nothing may await its task.
+    fn report_end(&self, error: &Error) {
+        if !self.client.lifecycle().is_shutting_down() && *error != Error::Closed {
+            report(format!("no longer standing in election {}: {error}", self.request.name));
         }
     }
 

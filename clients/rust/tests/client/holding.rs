@@ -7,7 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tenure_client::proto::etcdserverpb::alarm_request::AlarmAction;
-use tenure_client::proto::etcdserverpb::{AlarmRequest, AlarmType};
+use tenure_client::proto::etcdserverpb::{
+    AlarmRequest, AlarmType, AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthUserGrantRoleRequest,
+};
 use tenure_client::proto::tenure::v1::{BreakLockRequest, Health};
 use tenure_client::{Client, Error, ObserverEvent, Options};
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -435,4 +438,47 @@ async fn failure_or_panic_of_a_leader_is_recorded() {
     let terms = election.history(3).await.unwrap();
     let ends: Vec<_> = terms.iter().map(|term| (term.failed, term.note.as_str())).collect();
     assert_eq!(ends, [(true, "the leader's work panicked"), (true, "no database"), (false, "")]);
+}
+
+#[tokio::test]
+async fn candidate_outlasts_a_refused_login_only_after_an_accepted_one() {
+    let cluster = Cluster::single();
+    let root = cluster.client().as_user("root", "root");
+    let users = root.users();
+    for name in ["root", "app"] {
+        let user = AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
+        users.add(user).await.unwrap();
+        users.grant_role(AuthUserGrantRoleRequest { user: name.into(), role: "root".into() }).await.unwrap();
+    }
+    users.enable(AuthEnableRequest {}).await.unwrap();
+
+    for client in [cluster.client(), cluster.client().as_user("app", "mistyped")] {
+        let candidate = client.election("e").candidate("a");
+        let result = fixture::with_timeout(candidate.run_until(std::future::pending(), async |_| ())).await;
+        assert!(result.unwrap_err().is_unauthorized());
+    }
+
+    let app = cluster.client().as_user("app", "app");
+    app.kv().get("key").await.unwrap();
+    let set_password = async |password: &str| {
+        let request = AuthUserChangePasswordRequest {
+            name: "app".into(),
+            password: password.into(),
+            ..Default::default()
+        };
+        users.change_password(request).await.unwrap();
+    };
+    set_password("other").await;
+
+    let repair = async {
+        // The candidate is refused alongside these calls.
+        for _ in 0..2 {
+            assert!(app.session(TTL).await.err().unwrap().is_unauthorized());
+        }
+        set_password("app").await;
+    };
+    let elected = tokio::sync::Notify::new();
+    let candidate = app.election("e").candidate("a");
+    let run = candidate.run_until(elected.notified(), |_| async { elected.notify_one() });
+    tokio::join!(fixture::with_timeout(run), repair).0.unwrap();
 }

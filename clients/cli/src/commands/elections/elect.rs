@@ -31,7 +31,7 @@ the environment variables listed in `tenure lock --help`. It receives SIGTERM wh
 lost or an operator runs `tenure transfer`. The leadership is handed over after the command exits.
 
 Without --wait, the candidate outlasts outages, a full quota and a missing permission. If it has never
-reached the cluster or logged in, it gives up after one --ttl.
+reached the cluster, it gives up after one --ttl, and at once if its first login is refused.
 
 With --check, the value is published when the check first passes. After three consecutive failures
 from then on, the command is stopped and the term ends as failed. HTTP status 429 and a script's exit
