@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use self::certificates::Certificates;
 use self::login::{Login, Token};
 use self::probe::Probe;
-pub use self::probe::lacks_leader;
+pub use self::probe::{lacks_leader, root_cause};
 use crate::failure::{Failure, waiting_reason};
 use crate::output::warn;
 
@@ -134,7 +134,7 @@ impl Endpoints {
 
     /// Returns the endpoint for an address in any form that [`endpoint_url`] understands.
     /// Also records the connection flags for [`add_hint`].
-    fn endpoint(&self, address: &str) -> Result<Endpoint, Failure> {
+    pub fn endpoint(&self, address: &str) -> Result<Endpoint, Failure> {
         self.record_target();
         endpoint_with(address, self.certificates.files_for(address)?.as_ref())
     }

@@ -108,6 +108,10 @@ impl Failure {
         matches!(self.kind, Kind::NotAcquired)
     }
 
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self.kind, Kind::Unreachable)
+    }
+
     /// Returns whether the failed request received no response, so that the cause is unknown.
     pub fn had_no_response(&self) -> bool {
         self.no_response

@@ -102,7 +102,7 @@ async fn refusal(channel: Channel) -> Option<String> {
 }
 
 /// Returns the message of the innermost error, because tonic's outer errors omit the cause.
-fn root_cause(error: &dyn std::error::Error) -> String {
+pub fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
         cause = source;

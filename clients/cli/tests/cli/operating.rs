@@ -9,10 +9,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use tenure_harness::{Launch, Server};
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RequestOp, StatusRequest, TxnRequest};
 
+use crate::fixture::running::until;
 use crate::fixture::{Client, Cluster, TIMEOUT, bytes, free_ports, run_err, run_ok, tenure};
 
 fn json_of(args: &[&str]) -> Value {
@@ -89,7 +91,7 @@ async fn endpoint_health_sets_the_exit_code() {
     assert!(table.contains("yes") && table.contains("no "), "{table}");
 
     // Endpoints of different clusters cause only a warning.
-    let other = tenure_harness::Server::start();
+    let other = Server::start();
     let mixed = format!("{endpoint},{}", other.endpoint());
     for subcommand in ["health", "status"] {
         let output = tenure(&["endpoint", subcommand, "--endpoints", &mixed]);
@@ -360,9 +362,33 @@ fn show_includes_the_latest_remote_check() {
 
 #[test]
 fn peer_port_as_endpoint_prints_a_hint() {
-    let server = tenure_harness::Server::start();
+    let server = Server::start();
     for subcommand in ["get", "show"] {
         let (code, stderr) = run_err(&[subcommand, "x", "--endpoints", &server.launch.peer_url()]);
         assert!(code == 1 && stderr.contains("may be a peer port"), "{subcommand}: {code}: {stderr}");
     }
+}
+
+#[test]
+fn liveness_needs_neither_a_quorum_nor_a_login() {
+    let home = tempfile::tempdir().unwrap();
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    let socket = home.path().join("health");
+    launch.initial_cluster =
+        Some(format!("default={},absent=http://127.0.0.1:{}", launch.peer_url(), free_ports(1)));
+    launch.extra_flags = vec![format!("--health-socket={}", socket.display())];
+    let mut server = Server::prepared(launch, home);
+    server.spawn();
+
+    let endpoints = format!("{},unix://{}", server.endpoint(), socket.display());
+    let live = || tenure(&["endpoint", "health", "--live", "--user", "nobody", "--endpoints", &endpoints]);
+    until("the member is alive", || live().status.success());
+    assert_eq!(run_err(&["endpoint", "health", "--endpoints", &server.endpoint()]).0, 3);
+
+    // A second member starts although the socket is taken, and its peer port does not pass for a live one.
+    let other = Server::start_with(&[&server.launch.extra_flags[0]]);
+    assert_eq!(run_err(&["endpoint", "health", "--live", "--endpoints", &other.launch.peer_url()]).0, 1);
+
+    server.stop();
+    assert_eq!(live().status.code(), Some(3));
 }

@@ -1,5 +1,7 @@
 //! The `endpoint` subcommands, which query the state of individual members.
 
+mod liveness;
+
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
@@ -23,6 +25,10 @@ use crate::output::{self, Output, warn};
 const HEALTH: &str = "\
 A member is healthy if it can serve a linearizable read and no alarm is active. A learner cannot
 serve such reads and only needs to know the leader.
+
+With --live, a member only has to respond and have a working disk, as on its page /livez. That needs
+no quorum and no login, so it suits a supervisor that restarts members. An endpoint may then also be
+the member's --health-socket, as unix://PATH.
 
 Exits with 1 if a member is unhealthy, and with 3 if one is unreachable.
 
@@ -48,7 +54,13 @@ pub enum Endpoint {
     Status(EndpointArgs),
     /// Check whether each member can serve requests
     #[command(after_help = HEALTH)]
-    Health(EndpointArgs),
+    Health {
+        /// Check only that each member is alive, even without a quorum
+        #[arg(long)]
+        live: bool,
+        #[command(flatten)]
+        members: EndpointArgs,
+    },
 }
 
 /// The members to query.
@@ -67,7 +79,8 @@ impl Endpoint {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
             Endpoint::Status(args) => args.print_status().await,
-            Endpoint::Health(args) => args.check_health().await,
+            Endpoint::Health { live: true, members } => members.check_liveness().await,
+            Endpoint::Health { live: false, members } => members.check_health().await,
         }
     }
 }
@@ -157,14 +170,51 @@ impl EndpointArgs {
         CHECKS.list(&checks).print(self.output.format)?;
 
         require_statuses(&statuses)?;
-
-        let failed = checks.iter().filter(|check| check.error.is_some());
-        let unhealthy: Vec<&str> = failed.map(|check| &*check.address).collect();
-        if !unhealthy.is_empty() {
-            return Err(Failure::failed(format!("not healthy: {}", unhealthy.join(", "))));
-        }
-        Ok(())
+        require_health(&checks)
     }
+
+    /// Checks that all members are alive, and prints the results.
+    async fn check_liveness(&self) -> Result<(), Failure> {
+        let client = if self.cluster { Some(self.client().await?) } else { None };
+        let addresses =
+            client.as_ref().map_or_else(|| self.endpoints.addresses().collect(), Client::endpoints);
+        if addresses.is_empty() {
+            return Err(Failure::failed("--endpoints is empty; expected host:port"));
+        }
+
+        let check = async |address: &str| {
+            let started = Instant::now();
+            let result =
+                tokio::time::timeout(HEALTH_TIMEOUT, liveness::check(&self.endpoints, address)).await;
+            let result = result.unwrap_or_else(|_| Err(Failure::unreachable("timed out")));
+            let is_unreachable = result.as_ref().is_err_and(Failure::is_unreachable);
+
+            let error = result.err().map(|failure| failure.message());
+            let elapsed_ms = started.elapsed().as_secs_f64() * 1e3;
+            (
+                Health { address: address.to_owned(), elapsed_ms, error },
+                is_unreachable.then(|| address.to_owned()),
+            )
+        };
+        let results = futures::future::join_all(addresses.into_iter().map(check)).await;
+        let (checks, unreachable): (Vec<_>, Vec<_>) = results.into_iter().unzip();
+        CHECKS.list(&checks).print(self.output.format)?;
+
+        let unreachable: Vec<String> = unreachable.into_iter().flatten().collect();
+        if !unreachable.is_empty() {
+            return Err(Failure::unreachable(format!("no response from {}", unreachable.join(", "))));
+        }
+        require_health(&checks)
+    }
+}
+
+fn require_health(checks: &[Health]) -> Result<(), Failure> {
+    let failed = checks.iter().filter(|check| check.error.is_some());
+    let unhealthy: Vec<&str> = failed.map(|check| &*check.address).collect();
+    if !unhealthy.is_empty() {
+        return Err(Failure::failed(format!("not healthy: {}", unhealthy.join(", "))));
+    }
+    Ok(())
 }
 
 /// Returns an error if any member did not return its status. A waiting member refuses the login.
