@@ -15,12 +15,14 @@
 //! [`Config::bootstrap`]. A member that has data must start whatever these flags say.
 //!
 //! This module accesses no network, and reads files only through a function that its caller passes
-//! in. It may import `ids` and `logging`, and no higher module.
+//! in; only `container` looks at the working directory. It may import `ids` and `logging`, and no
+//! higher module.
 
 mod auth;
 mod bootstrap;
 mod check;
 mod checks;
+mod container;
 mod dns;
 mod environment;
 mod file;
@@ -221,6 +223,8 @@ pub struct Listen {
     pub peer_tls: Option<Tls>,
     /// Addresses that serve only metrics and health; may be empty.
     pub metrics: Vec<ListenUrl>,
+    /// A Unix socket that serves the same. The member also starts without it.
+    pub health_socket: Option<PathBuf>,
     /// Let other processes listen on the same ports (`SO_REUSEPORT`).
     pub reuse_port: bool,
 }

@@ -313,11 +313,12 @@ fn log_ready(config: &Config, identity: &Identity, node: &Node) {
 
     // With TLS, the command would also need files that only the client knows.
     if let Some(url) = urls.iter().find(|url| url.starts_with("http://")) {
+        let url = url.replace("//0.0.0.0:", "//127.0.0.1:");
         tracing::info!("try: tenure lock demo --endpoints {url} -- echo hello");
     }
     if let Some(url) = unprotected_url(config) {
         tracing::warn!(
-            "authentication is disabled: any client that can reach {url} can read and write all data; see `tenure auth enable --help`"
+            "authentication is disabled: anyone who can reach {url} has full access to all data; see `tenure auth enable --help`"
         );
     }
 }

@@ -2,6 +2,7 @@
 //! and the exact text of every error.
 
 mod cluster;
+mod container;
 mod errors;
 mod file;
 mod flags;
@@ -325,7 +326,10 @@ fn unparsable_flags_exit_with_code_2() {
         ("--data-dri x", "flag provided but not defined: --data-dri; did you mean --data-dir?"),
         ("--max-txn-ops", "flag needs an argument: --max-txn-ops"),
         ("---name x", "bad flag syntax: \"---name\""),
-        ("gateway start", "\"gateway\" is not a valid flag; the only subcommand is 'tenured config check'"),
+        (
+            "gateway start",
+            "\"gateway\" is not a valid flag; the subcommands are 'config check' and 'container'",
+        ),
         ("--pre-vote yes", "\"yes\" is not a valid flag; to set a boolean, use --pre-vote=yes"),
         ("--pre-vote=yes", "invalid value \"yes\" for --pre-vote: expected true or false"),
         ("--max-txn-ops 0", "invalid value \"0\" for --max-txn-ops: 0 is not in 1..=4294967295"),

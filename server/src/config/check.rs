@@ -33,8 +33,8 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
     errors.require(!member.name.is_empty(), "--name is empty; each member needs a unique name");
     warn_ineffective_flags(&limits, &flags.unsafe_flags, warnings);
 
-    let metrics_urls = observability.listen_metrics_urls.as_ref();
-    let listen = errors.record(parse_listen_flags(&member, &clustering, metrics_urls, &flags.tls, warnings));
+    let listen =
+        errors.record(parse_listen_flags(&member, &clustering, &observability, &flags.tls, warnings));
     let advertise_client_urls = urls_or_default(clustering.advertise_client_urls.clone(), default_url(2379));
     let initial = collect_initial_flags(&clustering);
     // Assume TLS if the listeners are invalid, to avoid a misleading warning.
@@ -182,7 +182,7 @@ fn warn_ineffective_flags(limits: &LimitFlags, unsafe_flags: &UnsafeFlags, warni
 fn parse_listen_flags(
     member: &MemberFlags,
     clustering: &ClusteringFlags,
-    metrics: Option<&UrlList<ListenUrl>>,
+    observability: &ObservabilityFlags,
     tls: &TlsFlags,
     warnings: &mut Vec<String>,
 ) -> Result<Listen, Error> {
@@ -200,11 +200,22 @@ fn parse_listen_flags(
     }
 
     let peer = urls_or_default(member.listen_peer_urls.clone(), default_listener(2380));
-    let metrics = metrics.map(|list| list.0.clone()).unwrap_or_default();
+    let metrics = observability.listen_metrics_urls.as_ref().map(|list| list.0.clone()).unwrap_or_default();
     let advertised_peer = clustering.initial_advertise_peer_urls.as_ref().map_or(&[][..], |list| &list.0);
     let urls = super::tls::Urls { client: &client, metrics: &metrics, peer: &peer, advertised_peer };
     let (client_tls, peer_tls) = super::tls::parse_tls_flags(tls, &urls, warnings)?;
-    Ok(Listen { client, client_tls, peer, peer_tls, metrics, reuse_port: member.socket_reuse_port })
+
+    let health_socket =
+        observability.health_socket.as_deref().filter(|path| !path.is_empty()).map(PathBuf::from);
+    Ok(Listen {
+        client,
+        client_tls,
+        peer,
+        peer_tls,
+        metrics,
+        health_socket,
+        reuse_port: member.socket_reuse_port,
+    })
 }
 
 fn collect_initial_flags(clustering: &ClusteringFlags) -> InitialFlags {

@@ -1,6 +1,6 @@
 //! Environment variables with the server's prefixes that are not server settings: those that
 //! `tenure lock` and similar commands set for the program that they run, and those that the
-//! command-line client reads.
+//! command-line client or another image reads.
 
 use std::ffi::OsString;
 
@@ -43,6 +43,20 @@ pub(super) fn remove_client_variables(variables: &mut Vec<(String, OsString)>, w
         }
         !CLIENT_VARIABLES.contains(&variable.as_str())
     });
+}
+
+/// Removes the variables by which Bitnami's image of etcd enables authentication, with a warning.
+pub(super) fn remove_root_password(variables: &mut Vec<(String, OsString)>, warnings: &mut Vec<String>) {
+    let is_root_password = |(variable, _): &mut (String, OsString)| {
+        let name = variable.strip_prefix("ETCD_").or_else(|| variable.strip_prefix("TENURE_"));
+        matches!(name, Some("ROOT_PASSWORD" | "ROOT_PASSWORD_FILE"))
+    };
+    for (variable, _) in variables.extract_if(.., is_root_password).filter(|(_, value)| !value.is_empty()) {
+        warnings.push(format!(
+            "{variable} is ignored, and does not enable authentication; to secure this server, run \
+             `tenure user add root --role root` and then `tenure auth enable` once"
+        ));
+    }
 }
 
 /// Returns the name of the lock or election that this process was started under, according to

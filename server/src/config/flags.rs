@@ -27,6 +27,7 @@ const USAGE: &str = "\
 tenured [flags]
        tenured --config-file FILE
        tenured config check [FILE] [flags]
+       tenured container [ARGUMENTS]   the same, with the defaults of the container image
        tenured --version
        tenured -h | --help";
 
@@ -443,6 +444,10 @@ pub(super) struct ObservabilityFlags {
     /// Additional URLs that serve only the metrics and health endpoints.
     #[arg(long, value_name = "URLS", value_parser = parse_listen_client_urls)]
     pub listen_metrics_urls: Option<UrlList<ListenUrl>>,
+    /// Unix socket that serves the same without TLS, for the image's health check. If it cannot be
+    /// created, the member only logs a warning (not in etcd).
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
+    pub health_socket: Option<String>,
     #[command(flatten)]
     pub job_metrics: super::JobMetrics,
     /// Log level: debug, info, warn or error. panic and fatal are treated as error.

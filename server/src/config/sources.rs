@@ -3,13 +3,13 @@
 //! result has one text for each setting, with the name under which it was given, so that later
 //! errors can use that name. Files are read through a function that the caller passes in.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::Path;
 
 use super::foreign::{self, Handling};
 use super::go_syntax::{self, Kind, Pair, SyntaxError};
-use super::{Error, Files, environment, file, flags, normalize};
+use super::{Error, Files, container, environment, file, flags, normalize};
 
 const TENURE_PREFIX: &str = "TENURE_";
 const ETCD_PREFIX: &str = "ETCD_";
@@ -17,9 +17,9 @@ const ETCD_PREFIX: &str = "ETCD_";
 /// The flag that names the configuration file. It cannot be set in the file, and is not ignored
 /// beside one.
 const CONFIG_FILE: &str = "config-file";
-/// The other flags that apply beside a configuration file, because they are set only for a while.
-/// Ignoring the limit would also let the feature level rise, which cannot be undone.
-const TEMPORARY_FLAGS: [&str; 2] = ["recover-root", "max-feature-level"];
+/// The other flags that apply beside a configuration file, because they are set only for a while, or
+/// by the image. Ignoring the limit would also let the feature level rise, which cannot be undone.
+const FLAGS_BESIDE_FILE: [&str; 3] = ["recover-root", "max-feature-level", "health-socket"];
 
 /// Flags that request a text instead of starting the server, wherever they stand on the command
 /// line.
@@ -81,7 +81,9 @@ pub(super) fn gather(
     files: Files<'_>,
 ) -> Result<Action, Error> {
     let known = known_flags();
-    let arguments = utf8_arguments(arguments)?;
+    let mut arguments = utf8_arguments(arguments)?;
+    let is_container = arguments.first().is_some_and(|first| first == container::SUBCOMMAND);
+    arguments.drain(..usize::from(is_container));
     let check = Check::parse(&arguments)?;
     // The flags follow the subcommand `config check [FILE]`, if there is one.
     let flags_start = check.as_ref().map_or(0, |check| check.argument_count);
@@ -103,6 +105,7 @@ pub(super) fn gather(
     let mut variables = sorted_variables(environment);
     let mut sources = Sources::default();
     environment::remove_client_variables(&mut variables, &mut sources.warnings);
+    environment::remove_root_password(&mut variables, &mut sources.warnings);
 
     let file_to_check = check.as_ref().and_then(|check| check.file.clone());
     match file_to_check.or_else(|| config_file_path(&pairs, &variables)) {
@@ -110,9 +113,9 @@ pub(super) fn gather(
             let ignored = overridden_by_file(&known, &pairs, &variables);
             sources.read_file(&known, &path, files, ignored);
 
-            let is_temporary = |name: &str| TEMPORARY_FLAGS.contains(&name);
-            sources.add_flags(pairs.into_iter().filter(|(name, _)| is_temporary(name)));
-            variables.retain(|(variable, _)| setting_name(variable).is_some_and(|name| is_temporary(&name)));
+            let applies = |name: &str| FLAGS_BESIDE_FILE.contains(&name);
+            sources.add_flags(pairs.into_iter().filter(|(name, _)| applies(name)));
+            variables.retain(|(variable, _)| setting_name(variable).is_some_and(|name| applies(&name)));
             sources.add_environment(&known, variables);
         }
         None => {
@@ -124,6 +127,9 @@ pub(super) fn gather(
     sources.settings.remove(CONFIG_FILE);
     sources.normalize_values(&known);
     sources.handle_foreign_flags();
+    if is_container {
+        container::add_defaults(&mut sources.settings, &mut sources.warnings);
+    }
     Ok(if check.is_some() { Action::Check(sources) } else { Action::Run(sources) })
 }
 
@@ -364,7 +370,7 @@ fn overridden_by_file(
     variables: &[(String, OsString)],
 ) -> Vec<String> {
     let is_setting =
-        |name: &str| name != CONFIG_FILE && !TEMPORARY_FLAGS.contains(&name) && !INFO_FLAGS.contains(&name);
+        |name: &str| name != CONFIG_FILE && !FLAGS_BESIDE_FILE.contains(&name) && !INFO_FLAGS.contains(&name);
     let ignored_flags =
         pairs.iter().filter(|(name, _)| is_setting(name)).map(|(name, _)| format!("--{name}"));
 
@@ -374,9 +380,8 @@ fn overridden_by_file(
     };
     let ignored_variables = variables.iter().filter(sets_known_setting).map(|(variable, _)| variable.clone());
 
-    let mut names: Vec<String> = ignored_flags.chain(ignored_variables).collect();
-    names.dedup();
-    names
+    let mut seen = BTreeSet::new();
+    ignored_flags.chain(ignored_variables).filter(|name| seen.insert(name.clone())).collect()
 }
 
 fn read_text(path: &str, files: Files<'_>) -> Result<String, String> {
@@ -431,8 +436,18 @@ fn convert_syntax_error(error: SyntaxError) -> Error {
         SyntaxError::UnexpectedArgument(word, Some(boolean)) => {
             format!("{word:?} is not a valid flag; to set a boolean, use --{boolean}={word}")
         }
-        SyntaxError::UnexpectedArgument(word, None) => {
-            format!("{word:?} is not a valid flag; the only subcommand is 'tenured config check'")
-        }
+        // The image passes its command to the server.
+        SyntaxError::UnexpectedArgument(word, None) => match word.rsplit('/').next() {
+            Some("etcd" | "tenured") => {
+                format!(
+                    "remove {word:?} from the command: the server is already being started, and takes only flags"
+                )
+            }
+            Some("tenure" | "etcdctl") => format!(
+                "{word:?} is a client, but this is the server; use 'docker exec CONTAINER tenure ...' or \
+                 'docker run --entrypoint tenure IMAGE ...'"
+            ),
+            _ => format!("{word:?} is not a valid flag; the subcommands are 'config check' and 'container'"),
+        },
     })
 }

@@ -1,6 +1,7 @@
 //! Client listeners: accept connections and serve gRPC, JSON and the HTTP pages on them.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use futures::{FutureExt, Stream};
@@ -83,7 +84,9 @@ pub fn serve_ports(
         servers.spawn(transport::serve(connections, threads.clone(), service, limits.clone(), stopping));
     }
 
-    for bound in listen(&config.listen, &config.listen.metrics, tls, "listen-metrics-urls")? {
+    let mut monitoring = listen(&config.listen, &config.listen.metrics, tls, "listen-metrics-urls")?;
+    monitoring.extend(config.listen.health_socket.as_deref().and_then(listen_for_health_checks));
+    for bound in monitoring {
         let connections = incoming(bound, Arc::default(), None);
         let service = ports.monitoring.clone();
         let stopping = stopped(stopping.clone());
@@ -164,6 +167,22 @@ fn listen(
         listeners.push(BoundListener { listener: listener?, acceptor, schemes });
     }
     Ok(listeners)
+}
+
+/// Binds `--health-socket`. The image sets that flag for all users, so a failure must not stop the
+/// member.
+fn listen_for_health_checks(path: &Path) -> Option<BoundListener> {
+    let listener = ClientListener::unix(path).inspect_err(|error| {
+        tracing::warn!(
+            "cannot listen on --health-socket {}: {error}; the container's health check cannot reach this member",
+            path.display()
+        );
+    });
+    Some(BoundListener {
+        listener: listener.ok()?,
+        acceptor: None,
+        schemes: Schemes { plain: true, tls: false },
+    })
 }
 
 fn http_limits(config: &Config, meters: Requests) -> HttpLimits {

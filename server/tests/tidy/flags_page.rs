@@ -51,10 +51,10 @@ Windows line endings, are an error. Numbers may use the notation of YAML and Hel
 **File.** `--config-file FILE` (or `TENURE_CONFIG_FILE`, `ETCD_CONFIG_FILE`) names a YAML or JSON
 file with the flag names as keys, and etcd's sections `client-transport-security`,
 `peer-transport-security`, `socket-options` and `discovery-config`. As in etcd, flags and variables
-are then ignored (a warning lists them), except `--recover-root` and `--max-feature-level`. A
-duration without a unit is in nanoseconds; `5s` is also accepted. An unknown key is an error that
-gives its line and the most similar known key; etcd ignores it. The file must be UTF-8, or UTF-16
-with a byte-order mark. A file without settings causes a warning.
+are then ignored (a warning lists them), except `--recover-root`, `--max-feature-level` and
+`--health-socket`. A duration without a unit is in nanoseconds; `5s` is also accepted. An unknown key
+is an error that gives its line and the most similar known key; etcd ignores it. The file must be
+UTF-8, or UTF-16 with a byte-order mark. A file without settings causes a warning.
 
 **Check.** `tenured config check [FILE] [flags]` prints the effective settings and their sources as
 a configuration file. If there are errors, it prints all of them and exits with 1 or 2.

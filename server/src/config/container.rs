@@ -1,0 +1,66 @@
+//! The defaults of `tenured container`, which is the entry point of the image.
+//!
+//! They are not environment variables of the image, because those would conflict with a user's flags,
+//! be ignored beside a configuration file, and also apply to the chart's pods.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::sources::RawSetting;
+
+pub(super) const SUBCOMMAND: &str = "container";
+
+/// A directory in the image's volume.
+const DATA_DIR: &str = "/var/lib/tenure/data";
+
+/// The usual mount points of other images' volumes. None exists in this image.
+const ETCD_VOLUMES: [&str; 3] = ["/bitnami", "/etcd-data", "/var/lib/etcd"];
+
+/// Adds the image's default for each setting that the user has not given.
+pub(super) fn add_defaults(settings: &mut BTreeMap<String, RawSetting>, warnings: &mut Vec<String>) {
+    let given = |name: &str| Some(settings.get(name)?.value.as_str()).filter(|value| !value.is_empty());
+    let is_on = |name: &str| given(name).is_some_and(|value| tenure_units::parse_boolean(value) == Ok(true));
+    let listen_url = |prefix: &str, port: u16| {
+        let has_tls = given(&format!("{prefix}cert-file")).is_some() || is_on(&format!("{prefix}auto-tls"));
+        format!("{}://0.0.0.0:{port}", if has_tls { "https" } else { "http" })
+    };
+
+    let listen = given("listen-client-urls").map_or_else(|| listen_url("", 2379), str::to_owned);
+    let advertise = listen.replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:");
+    let mut defaults = vec![
+        ("listen-client-urls", listen),
+        ("advertise-client-urls", advertise),
+        ("compact-when-full", "true".to_owned()),
+    ];
+
+    // Authentication does not protect the peer port, so it is opened only for other members.
+    if given("initial-advertise-peer-urls").is_some_and(|urls| !is_loopback(urls)) {
+        defaults.push(("listen-peer-urls", listen_url("peer-", 2380)));
+    }
+    if given("auto-compaction-mode").is_none_or(|mode| mode == "periodic") {
+        defaults.push(("auto-compaction-retention", "1h".to_owned()));
+    }
+    if given("data-dir").is_none() && !has_own_directory(given("name").unwrap_or("default")) {
+        defaults.push(("data-dir", DATA_DIR.to_owned()));
+        warnings.extend(ETCD_VOLUMES.iter().filter(|path| Path::new(path).exists()).map(|path| {
+            format!("the volume at {path} is not used; to keep the data, mount a volume at /var/lib/tenure")
+        }));
+    }
+
+    defaults.retain(|(name, _)| given(name).is_none());
+    for (name, value) in defaults {
+        let setting = RawSetting { value, origin: "the image's default".to_owned(), location: None };
+        settings.insert(name.to_owned(), setting);
+    }
+}
+
+fn is_loopback(urls: &str) -> bool {
+    urls.split(',').all(|url| ["//localhost:", "//127.", "//[::1]:"].iter().any(|host| url.contains(host)))
+}
+
+/// Returns whether the user has provided for the usual data directory, `NAME.etcd`, by mounting it or
+/// by changing the working directory. Any other directory would leave the data behind.
+fn has_own_directory(name: &str) -> bool {
+    let has_moved = std::env::current_dir().is_ok_and(|directory| directory != Path::new("/"));
+    has_moved || Path::new(&format!("{name}.etcd")).exists()
+}

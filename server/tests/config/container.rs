@@ -1,0 +1,114 @@
+//! Tests the image's defaults, which lose against every source of a user's settings.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use tenure_harness::Launch;
+
+use super::{error_of, run_with_env};
+
+/// Returns the settings that the image's entry point would use in this working directory.
+fn settings_in(directory: &Path, line: &str, environment: &[(&str, &str)]) -> BTreeMap<String, String> {
+    let output = Command::new(Launch::program_under_test())
+        .args(["container", "config", "check"])
+        .args(line.split_whitespace())
+        .current_dir(directory)
+        .env_clear()
+        .envs(environment.iter().copied())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+
+    let parse = |line: &str| {
+        let (name, value) = line.split_once(" # ")?.0.split_once(':')?;
+        Some((name.to_owned(), value.trim().to_owned()))
+    };
+    String::from_utf8(output.stdout).unwrap().lines().filter_map(parse).collect()
+}
+
+fn settings(line: &str, environment: &[(&str, &str)]) -> BTreeMap<String, String> {
+    settings_in(Path::new("/"), line, environment)
+}
+
+#[test]
+fn image_serves_clients_from_its_volume_and_compacts_like_the_packages() {
+    let settings = settings("", &[]);
+    assert_eq!(settings["listen-client-urls"], "http://0.0.0.0:2379");
+    assert_eq!(settings["listen-peer-urls"], "http://localhost:2380");
+
+    let packaged = include_str!("../../packages/tenured.yml");
+    for (name, value) in
+        packaged.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(": "))
+    {
+        assert_eq!(settings[name], value, "{name}");
+    }
+}
+
+#[test]
+fn every_source_wins_over_the_image() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("tenured.yml");
+    fs::write(&file, "data-dir: /mine\ncompact-when-full: false\n").unwrap();
+    let socket = ("TENURE_HEALTH_SOCKET", "/run/health");
+
+    for settings in [
+        settings("--data-dir /mine --compact-when-full=false", &[socket]),
+        settings("", &[socket, ("TENURE_DATA_DIR", "/mine"), ("TENURE_COMPACT_WHEN_FULL", "false")]),
+        settings("", &[socket, ("ETCD_DATA_DIR", "/mine"), ("ETCD_COMPACT_WHEN_FULL", "false")]),
+        settings(&format!("--config-file {}", file.display()), &[socket]),
+    ] {
+        assert_eq!([&settings["data-dir"], &settings["compact-when-full"]], ["/mine", "false"]);
+        assert_eq!(settings["listen-client-urls"], "http://0.0.0.0:2379");
+        assert_eq!(settings["health-socket"], "/run/health");
+    }
+}
+
+#[test]
+fn defaults_fit_the_settings_of_the_user() {
+    for (line, name, expected) in [
+        ("--auto-compaction-mode revision", "auto-compaction-retention", "0"),
+        ("--auto-tls", "listen-client-urls", "https://0.0.0.0:2379"),
+        ("--listen-client-urls http://0.0.0.0:4001", "advertise-client-urls", "http://localhost:4001"),
+        ("--initial-advertise-peer-urls http://a:2380", "listen-peer-urls", "http://0.0.0.0:2380"),
+        ("--initial-advertise-peer-urls http://127.0.0.1:2380", "listen-peer-urls", "http://localhost:2380"),
+        (
+            "--initial-advertise-peer-urls https://a:2380 --peer-auto-tls",
+            "listen-peer-urls",
+            "https://0.0.0.0:2380",
+        ),
+    ] {
+        assert_eq!(settings(line, &[])[name], expected, "{line}");
+    }
+}
+
+#[test]
+fn data_stays_in_a_working_directory_that_the_user_has_chosen() {
+    let home = tempfile::tempdir().unwrap();
+    assert_eq!(settings_in(home.path(), "--name a", &[])["data-dir"], "a.etcd");
+
+    // As with a volume that is mounted at /NAME.etcd.
+    fs::create_dir(home.path().join("a.etcd")).unwrap();
+    let name = home.path().join("a").strip_prefix("/").unwrap().display().to_string();
+    assert_eq!(settings(&format!("--name {name}"), &[])["data-dir"], format!("{name}.etcd"));
+}
+
+#[test]
+fn name_of_a_binary_as_the_first_argument_gets_a_hint() {
+    for (line, hint) in [
+        ("container etcd --name a", "remove \"etcd\" from the command"),
+        ("container /usr/local/bin/etcd", "remove \"/usr/local/bin/etcd\" from the command"),
+        ("container tenure ls", "--entrypoint tenure"),
+    ] {
+        let (code, text) = error_of(line);
+        assert!(code == 2 && text.contains(hint), "{line}: {text}");
+    }
+}
+
+#[test]
+fn root_password_variable_names_the_way_to_enable_authentication() {
+    let (_, warnings) = run_with_env("", &[("ETCD_ROOT_PASSWORD", "secret")]);
+    let [warning] = &warnings[..] else { panic!("{warnings:?}") };
+    assert!(warning.contains("`tenure auth enable`") && !warning.contains("secret"), "{warning}");
+}
