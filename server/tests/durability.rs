@@ -3,5 +3,6 @@
 mod damage;
 mod disk_failure;
 mod kill;
+#[cfg(target_os = "linux")]
 mod power_cut;
 mod released;

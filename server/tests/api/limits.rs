@@ -285,6 +285,7 @@ async fn client_connections_leave_file_descriptors_for_storage() {
 /// A client whose machine loses power does not close its connection. TCP keepalives must detect
 /// that.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn idle_connections_have_tcp_keepalive() {
     const KEEPALIVE_TIMER: &str = "02";
     let server = Server::start();

@@ -2,11 +2,13 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[cfg(target_os = "linux")]
 mod blocked_store;
 mod keepalives_overload;
 mod leases;
 mod preload;
 mod restarts;
+#[cfg(target_os = "linux")]
 mod slow_sessions;
 mod slow_snapshots;
 mod slow_watcher;

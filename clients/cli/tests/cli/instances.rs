@@ -3,6 +3,7 @@
 
 mod daemon;
 mod hosts;
+#[cfg(target_os = "linux")]
 mod leaks;
 mod templates;
 

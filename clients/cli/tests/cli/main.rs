@@ -8,6 +8,7 @@ mod clients_after_restore;
 mod cluster;
 mod cutover;
 mod day_two;
+#[cfg(target_os = "linux")]
 mod descendants;
 mod doctor;
 mod elections;

@@ -225,6 +225,7 @@ fn check_can_execute_a_rendered_script() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn orphan_of_a_hook_is_adopted_and_reaped() {
     let setup = Setup::start();
     let template = setup.template("out", "text");

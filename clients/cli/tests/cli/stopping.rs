@@ -154,6 +154,7 @@ fn revoked_command_gets_the_stop_timeout() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn stop_timeout_is_reserved_before_the_session_expires() {
     let member = Single::start(&[]);
     let cleanup = "trap 'sleep 0.5; echo cleaned' TERM; work";

@@ -92,6 +92,7 @@ fn limited_user_keeps_a_drain_only_for_their_service() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn published_address_that_refuses_what_the_check_accepts_is_reported() {
     let registry = Registry::start();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
