@@ -1,12 +1,13 @@
 //! Turns the services of `proto/` into tonic servers and clients whose messages are those of `tenure-proto`.
 
-#[path = "../sources.rs"]
-mod sources;
-
 mod rpcs;
 
 use std::error::Error;
 use std::path::Path;
+
+use prost::Message;
+use protox::prost_reflect::DescriptorPool;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 /// Packages and the modules of `tenure_proto` that hold their messages.
 const MESSAGES: [(&str, &str); 8] = [
@@ -21,14 +22,27 @@ const MESSAGES: [(&str, &str); 8] = [
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let mut compiler = sources::compile(Path::new(".."))?;
+    let encoded = read_descriptors()?;
     let output = Path::new(&std::env::var("OUT_DIR")?).join("rpcs.rs");
-    std::fs::write(output, rpcs::generate(&compiler.descriptor_pool()))?;
+    std::fs::write(output, rpcs::generate(&DescriptorPool::decode(&encoded[..])?))?;
 
     let mut builder = tonic_prost_build::configure().codec_path("crate::codec::Codec");
     for (package, module) in MESSAGES {
         builder = builder.extern_path(package, module);
     }
-    builder.compile_fds(compiler.include_source_info(true).file_descriptor_set())?;
+    let mut descriptors = FileDescriptorSet::decode(&encoded[..])?;
+    descriptors.file.retain(|file| !file.package().starts_with("google."));
+    builder.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Reads the descriptor set that the build script of `tenure-proto` has written.
+fn read_descriptors() -> Result<Vec<u8>, Box<dyn Error>> {
+    let links =
+        concat!("tenure_proto_", env!("CARGO_PKG_VERSION_MAJOR"), "_", env!("CARGO_PKG_VERSION_MINOR"));
+    let path = std::env::var(format!("DEP_{}_DESCRIPTORS", links.to_uppercase()))
+        .map_err(|_| format!("set `links = \"{links}\"` in proto/Cargo.toml"))?;
+
+    println!("cargo:rerun-if-changed={path}");
+    Ok(std::fs::read(path)?)
 }

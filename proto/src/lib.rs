@@ -11,8 +11,7 @@
 //!   tenure/v1/  Tenure's own services. One file per service; they share guard.proto.
 //!   internal/   Tenure's log entries, snapshots and peer protocol. May change between versions.
 //!   google/api/ the part of the HTTP annotations that the files above need.
-//!   sources.rs  selects the files to compile; build.rs and grpc/build.rs generate code from them, without
-//!               protoc.
+//!   build.rs    compiles these files without protoc, and passes their descriptors to grpc/build.rs.
 //!   src/        this crate: generated messages, and [`DESCRIPTORS`].
 //!   grpc/       the crate `tenure-grpc`: servers and clients for the messages of this crate.
 //!   tests/      compares etcd/ with other projects' builds of the same API, kept as tables in tests/peer/.
