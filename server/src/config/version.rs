@@ -16,10 +16,11 @@ pub const BUILD_NOTICE: Option<&str> = if cfg!(debug_assertions) {
 pub(super) fn text() -> String {
     let arch = go_name_of_arch(std::env::consts::ARCH);
     let os = std::env::consts::OS;
+    let commit = option_env!("TENURE_COMMIT").filter(|commit| !commit.is_empty()).unwrap_or("none");
     let notice = BUILD_NOTICE.map(|notice| format!("Note: {notice}\n")).unwrap_or_default();
     format!(
         "etcd Version: {ETCD_COMPATIBILITY_VERSION}\n\
-         Git SHA: none\n\
+         Git SHA: {commit}\n\
          Go Version: none\n\
          Go OS/Arch: {os}/{arch}\n\
          Tenure Version: {}\n\

@@ -81,6 +81,11 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
         advice: "do not block a runtime thread; use `simulation::blocking` or a thread of a lower layer",
     },
     RestrictedCall {
+        patterns: &["lookup_host"],
+        allowed: &["clients/", "bench/"],
+        advice: "use `tenure_nss::lookups`, so that a member's exit does not wait for a name server",
+    },
+    RestrictedCall {
         patterns: &["unsafe_code"],
         allowed: &["server/sim/src/system.rs", "server/shared/nss/src/lib.rs"],
         advice: "use safe code",
@@ -91,14 +96,15 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
         advice: "use a bounded channel",
     },
     RestrictedCall {
-        // The build scripts in proto/ communicate with Cargo through standard output.
+        // Build scripts communicate with Cargo through standard output.
         patterns: &["println!", "eprintln!", "print!", "eprint!", "dbg!"],
-        allowed: &["server/sim/src/main.rs", "bench/", "proto/", "examples/"],
+        allowed: &["server/build.rs", "server/sim/src/main.rs", "bench/", "proto/", "examples/"],
         advice: "log the text or return it; only main.rs writes to standard output",
     },
     RestrictedCall {
         patterns: &["env::var", "env::args"],
         allowed: &[
+            "server/build.rs",
             "server/src/main.rs",
             "server/src/planted.rs",
             // Reads the host name on Windows.
