@@ -254,6 +254,8 @@ func (c *Client) recordSuccess(call call, route *route, used *connection, took t
 	}
 	if slices.Contains(openingMethods, call.method) {
 		c.lookForSplit(call.cluster, route.member)
+		// Per-RPC credentials need no login.
+		c.hasLoggedIn.CompareAndSwap(false, c.name == "" && len(c.dialing) > 0)
 	}
 	if call.interrupts.flight != nil && !c.orderedEndpoints && route.surveys.startsAfter(took, headerOf(call.out).GetRaftTerm()) {
 		go func() { route.surveys.finish(c.survey(route)) }()
@@ -380,11 +382,13 @@ func (c *Client) logIn(ctx context.Context, pinned *cluster, turn chan struct{},
 	out := &etcd.AuthenticateResponse{}
 	err := call{method: "/etcdserverpb.Auth/Authenticate", in: in, out: out, cluster: pinned}.invoke(ctx, via)
 	token := &out.Token
-	if err != nil {
-		if !strings.Contains(err.Error(), "authentication is not enabled") {
-			return nil, errorOf(err)
-		}
+	switch {
+	case err == nil:
+		c.hasLoggedIn.Store(true)
+	case strings.Contains(err.Error(), "authentication is not enabled"):
 		token = authDisabled
+	default:
+		return nil, errorOf(err)
 	}
 	pinned.token.Store(token)
 	return token, nil

@@ -52,8 +52,8 @@ type Client struct {
 	running   running
 	logs      queue
 	callbacks queue
-	// wasConnected is set by the first response.
-	wasConnected atomic.Bool
+	// wasConnected is set by the first response, and hasLoggedIn once credentials have been accepted.
+	wasConnected, hasLoggedIn atomic.Bool
 
 	lock  sync.Mutex
 	state State

@@ -20,12 +20,20 @@ const (
 )
 
 // Run stands for election again and again, and calls lead for each term as Lead does. It outlasts outages,
-// overload and a full quota or queue. Without WithWait, it also outlasts a refused login and a missing
-// permission, which it logs. After a term of less than a second, it pauses for up to a second.
+// overload and a full quota or queue. Without WithWait, it also outlasts a missing permission, and a refused
+// login if an earlier one has succeeded. After a term of less than a second, it pauses for up to a second.
 //
-// To stop it, cancel the context. An error of lead also ends it, unless that is a LostError or the loss of
-// the term has caused it. The process is then no candidate, so it should exit or call Run again.
+// To stop it, cancel the context. An error of lead also ends it, unless that is a LostError, or follows a
+// loss or a request to stop or hand over. The process is then no candidate, so it should exit or call Run again.
 func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
+	err := e.run(ctx, candidate, lead)
+	if ctx.Err() == nil && e.client.admitting.Err() == nil {
+		e.client.log(slog.LevelError, "no longer standing", "name", e.name, "error", err)
+	}
+	return err
+}
+
+func (e *Election) run(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
 	var pauses backoff
 	var failurePause time.Duration
 	rank := e.newLiveRank(candidate)
@@ -37,16 +45,17 @@ func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(conte
 
 		elected := now()
 		err = term.lead(ctx, lead)
-		causedByLoss := term.wasLost() && (isOutage(err) || errors.Is(err, ErrStale))
-		if err != nil && !isLost(err) && !causedByLoss {
+		hasFailed := term.failure != "" && !term.wasLost()
+		switch {
+		case hasFailed && !isLost(err), err != nil && errors.Is(err, ctx.Err()):
 			return err
-		}
-
-		if term.failure != "" && !term.wasLost() {
+		case hasFailed:
 			e.client.log(slog.LevelWarn, "the leader's work failed; standing again", "name", e.name, "error", err)
 			failurePause = nextSetbackPause(failurePause)
 			e.pause(ctx, failurePause)
 			continue
+		case err != nil && !isLost(err):
+			e.client.log(slog.LevelWarn, "the leader's work stopped with an error", "name", e.name, "error", err)
 		}
 
 		failurePause = 0
@@ -75,7 +84,7 @@ func (e *Election) winEventually(ctx context.Context, candidate Candidate, rank 
 		case isLost(err) || isOutage(err):
 			e.client.log(slog.LevelWarn, "standing again", "name", e.name, "error", err)
 			e.pause(ctx, outagePauses.pause())
-		case isFull(err) || isDenied(err) && giveUp == never:
+		case isFull(err) || isDenied(err, e.client.hasLoggedIn.Load()) && giveUp == never:
 			if err.Error() != loggedRefusal {
 				loggedRefusal = err.Error()
 				e.client.log(slog.LevelWarn, "standing again", "name", e.name, "error", err)

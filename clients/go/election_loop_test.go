@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -27,27 +28,148 @@ func recordResignations() (<-chan *wire.ElectionResignRequest, tenure.Option) {
 	})
 }
 
-func TestRunOutlastsARefusedLoginAndAMissingPermission(t *testing.T) {
-	server := start(t, "--bcrypt-cost=4")
-	server.cli("user", "add", "root:example", "--role", "root")
-	server.cli("auth", "enable")
-	lines := make(logLines, 100)
-	db := connect(t, server.endpoint, tenure.User("app", "example"), tenure.Logger(slog.New(slog.NewTextHandler(lines, nil))))
-	election := db.Election("e")
+func recordLog() (logLines, tenure.Option) {
+	lines := make(logLines, 1000)
+	return lines, tenure.Logger(slog.New(slog.NewTextHandler(lines, nil)))
+}
 
-	terms := make(chan *tenure.Term, 1)
-	background(func() error { return election.Run(t.Context(), tenure.Candidate{}, untilCancelled(terms)) })
+// awaitLine skips lines until one contains both texts.
+func awaitLine(t *testing.T, lines logLines, event, reason string) {
+	t.Helper()
+	eventually(t, "the log has "+event+" and "+reason, func() bool {
+		line := next(t, lines)
+		return strings.Contains(line, event) && strings.Contains(line, reason)
+	})
+}
+
+// runInBackground stands in the election e for as long as Run does.
+func runInBackground(t *testing.T, db *tenure.Client) (<-chan *tenure.Term, <-chan error) {
+	terms := make(chan *tenure.Term, 10)
+	return terms, background(func() error { return db.Election("e").Run(t.Context(), tenure.Candidate{}, untilCancelled(terms)) })
+}
+
+func (s *server) enableAuthentication() {
+	s.cli("user", "add", "root:example", "--role", "root")
+	s.cli("auth", "enable")
+}
+
+func TestRunEndsAtARefusedLoginIfNoneHasSucceeded(t *testing.T) {
+	for reason, credentials := range map[string]tenure.Option{
+		"authentication failed": tenure.User("root", "mistyped"),
+		"user name is empty":    tenure.Dialing(),
+	} {
+		t.Run(reason, func(t *testing.T) {
+			server := start(t, "--bcrypt-cost=4")
+			terms, earlier := runInBackground(t, connect(t, server.endpoint, credentials, tenure.TTL(3*time.Second)))
+			next(t, terms)
+
+			server.enableAuthentication()
+			mentions(t, next(t, earlier), reason)
+
+			lines, logger := recordLog()
+			_, later := runInBackground(t, connect(t, server.endpoint, credentials, logger))
+			mentions(t, next(t, later), reason)
+			awaitLine(t, lines, "no longer standing", reason)
+		})
+	}
+}
+
+func TestRunOutlastsAMissingPermissionAndAChangedPassword(t *testing.T) {
+	server := start(t, "--bcrypt-cost=4")
+	server.cli("user", "add", "app:example")
+	server.enableAuthentication()
+	lines, logger := recordLog()
+	db := connect(t, server.endpoint, tenure.User("app", "example"), tenure.TTL(3*time.Second), logger)
+	terms, _ := runInBackground(t, db)
+
 	expectRefusal := func(reason string) {
-		eventually(t, "the refusal is logged", func() bool { return strings.Contains(next(t, lines), reason) })
-		mentions(t, election.Lead(t.Context(), tenure.Candidate{}, nothing), reason)
-		mentions(t, election.WithWait(time.Hour).Run(t.Context(), tenure.Candidate{}, nothing), reason)
+		awaitLine(t, lines, "standing again", reason)
+		once := tenure.Candidate{ID: "once"}
+		mentions(t, db.Election("e").Lead(t.Context(), once, nothing), reason)
+		mentions(t, db.Election("e").WithWait(time.Hour).Run(t.Context(), once, nothing), reason)
 	}
 
-	expectRefusal("authentication failed")
-	server.cli("--user=root:example", "user", "add", "app:example")
 	expectRefusal("permission")
 	server.cli("--user=root:example", "grant", "app", "election", "e")
 	next(t, terms)
+
+	server.cli("--user=root:example", "user", "password", "app", "--new-password=changed")
+	expectRefusal("authentication failed")
+	server.cli("--user=root:example", "user", "password", "app", "--new-password=example")
+	next(t, terms)
+}
+
+func TestRunOutlastsRefusedPerRPCCredentialsOnlyIfTheyHaveWorked(t *testing.T) {
+	server := start(t, "--bcrypt-cost=4")
+	server.enableAuthentication()
+	credentials := &changingToken{}
+	lines, logger := recordLog()
+	db := connect(t, server.endpoint, tenure.Dialing(grpc.WithPerRPCCredentials(credentials)), tenure.UnaryCalls(),
+		tenure.TTL(3*time.Second), logger)
+
+	credentials.token.Store(new("expired"))
+	_, refused := runInBackground(t, db)
+	mentions(t, next(t, refused), "invalid auth token")
+
+	valid := server.rootToken()
+	credentials.token.Store(&valid)
+	terms, _ := runInBackground(t, db)
+	next(t, terms)
+
+	credentials.token.Store(new("expired"))
+	awaitLine(t, lines, "standing again", "invalid auth token")
+	credentials.token.Store(&valid)
+	next(t, terms)
+}
+
+func TestRunLogsAnyErrorThatFollowsALossOrARequestToStop(t *testing.T) {
+	errKilled := errors.New("signal: killed")
+	for event, result := range map[string]error{
+		"loss": errCut, "handover": errCut, "cancel": context.Canceled, "close": tenure.ErrClosed,
+	} {
+		t.Run(event, func(t *testing.T) {
+			server := start(t)
+			lines, logger := recordLog()
+			db := connect(t, server.endpoint, logger)
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+
+			terms := make(chan *tenure.Term, 1)
+			running := background(func() error {
+				return db.Election("e").Run(ctx, tenure.Candidate{}, func(ctx context.Context, term *tenure.Term) error {
+					if term.Epoch() > 1 {
+						return errCut
+					}
+					terms <- term
+					select {
+					case <-ctx.Done():
+					case <-term.Handover():
+					}
+					return errKilled
+				})
+			})
+
+			switch term := next(t, terms); event {
+			case "loss":
+				server.post("/v1/elections/depose", `{"name":"e","token":"%d","skip_delay":true}`, term.Token())
+			case "handover":
+				other := connect(t, server.endpoint).Election("e")
+				background(func() error { return other.Lead(t.Context(), tenure.Candidate{ID: "other"}, nothing) })
+				eventually(t, "the successor waits", func() bool {
+					waiting, err := other.Candidates(t.Context())
+					return err == nil && len(waiting) == 1
+				})
+				server.post("/v1/elections/transfer", `{"name":"e","transfer_id":"t","to_candidate_id":"other"}`)
+			case "cancel":
+				cancel()
+			case "close":
+				must(t, db.Close())
+			}
+
+			is(t, next(t, running), result)
+			awaitLine(t, lines, "stopped with an error", errKilled.Error())
+		})
+	}
 }
 
 func TestRefusedRunLogsEachReasonOnceAndEndsWithItsClient(t *testing.T) {

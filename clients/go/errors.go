@@ -188,12 +188,12 @@ func isOutage(err error) bool { return errors.Is(err, ErrUnavailable) || errors.
 // large has the same code, but none of these reasons.
 func isFull(err error) bool { return refusedFor(err, "QUOTA") || refusedFor(err, "QUEUE_FULL") }
 
-// isDenied tells whether a call was refused for its login or for lack of a permission. etcd's errors for a
-// missing or wrong login have the code of an invalid request.
-func isDenied(err error) bool {
+// isDenied tells whether a call was refused for lack of a permission, or for a login that has worked before.
+// etcd's errors for a missing or wrong login have the code of an invalid request.
+func isDenied(err error, hasLoggedIn bool) bool {
 	refused, ok := errors.AsType[*RefusedError](err)
-	return ok && (refused.Code == codes.PermissionDenied || refused.Code == codes.Unauthenticated ||
-		loginText.MatchString(refused.Text) || strings.Contains(refused.Text, ": authentication failed, "))
+	return ok && (refused.Code == codes.PermissionDenied || hasLoggedIn && (refused.Code == codes.Unauthenticated ||
+		loginText.MatchString(refused.Text) || strings.Contains(refused.Text, ": authentication failed, ")))
 }
 
 func isLost(err error) bool {

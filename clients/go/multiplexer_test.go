@@ -171,20 +171,25 @@ func (c *changingToken) GetRequestMetadata(context.Context, ...string) (map[stri
 	return nil, nil
 }
 
+// rootToken logs in as the user that enableAuthentication has added.
+func (s *server) rootToken() string {
+	login := strings.NewReader(`{"name":"root","password":"example"}`)
+	response, err := http.Post("http://"+s.endpoint+"/v3/auth/authenticate", "application/json", login)
+	must(s.t, err)
+	defer response.Body.Close()
+
+	var body struct{ Token string }
+	must(s.t, json.NewDecoder(response.Body).Decode(&body))
+	return body.Token
+}
+
 func TestStreamWithOutdatedCredentialsIsReplaced(t *testing.T) {
 	server := start(t, "--bcrypt-cost=4")
 	credentials := &changingToken{}
 	db, spy := connectMultiplexed(t, server.endpoint, tenure.Dialing(grpc.WithPerRPCCredentials(credentials)))
 
-	server.cli("user", "add", "root:example", "--role", "root")
-	server.cli("auth", "enable")
-	login := strings.NewReader(`{"name":"root","password":"example"}`)
-	response, err := http.Post("http://"+server.endpoint+"/v3/auth/authenticate", "application/json", login)
-	must(t, err)
-	defer response.Body.Close()
-	var body struct{ Token string }
-	must(t, json.NewDecoder(response.Body).Decode(&body))
-	credentials.token.Store(&body.Token)
+	server.enableAuthentication()
+	credentials.token.Store(new(server.rootToken()))
 
 	must(t, db.Lock("job").Do(t.Context(), nothing))
 	responses := spy.responses.Load()

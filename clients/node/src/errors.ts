@@ -62,8 +62,8 @@ export class ClusterChangedError extends OutcomeUnknownError {
   override name = "ClusterChangedError";
 }
 
-/** PERMISSION_DENIED and UNAUTHENTICATED. */
-const CODES_DENIED = [7, 16];
+const PERMISSION_DENIED = 7;
+export const UNAUTHENTICATED = 16;
 
 /** Returns whether an error may pass without a change of settings. */
 export function isOutage(error: unknown): boolean {
@@ -71,11 +71,12 @@ export function isOutage(error: unknown): boolean {
   return error instanceof UnavailableError || error instanceof OutcomeUnknownError;
 }
 
-/** Returns whether a call was refused for its login or for lack of a permission. */
-export function isDenied(error: unknown): boolean {
+/** Returns whether a call was refused for lack of a permission, or for a login that has worked before. */
+export function isDenied(error: unknown, hasLoggedIn: boolean): boolean {
   if (!(error instanceof RefusedError)) return false;
   // etcd's error for a wrong password has the code of an invalid request.
-  return CODES_DENIED.includes(error.code) || error.message.includes(": authentication failed, ");
+  const isLogin = error.code === UNAUTHENTICATED || error.message.includes(": authentication failed, ");
+  return isLogin ? hasLoggedIn : error.code === PERMISSION_DENIED;
 }
 
 export function isRefusal(error: unknown, ...reasons: string[]): boolean {

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import importlib.util
+import json
+import subprocess
 import sys
+import threading
+from concurrent.futures import Future
+from subprocess import PIPE
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -14,6 +20,7 @@ from support import PATIENCE, Member, Proxy, background, eventually, post, requi
 from tenure import Client, Refused, Term, Unavailable, aio
 from tenure._connection.cluster import Cluster
 from tenure._latch import Latch, wait_any
+from tenure._loop import run
 from tenure.testing import FakeServer
 
 RESIGN = "/v1/elections/resign"
@@ -137,45 +144,159 @@ def test_pause_doubles_until_a_term_ends_without_a_failure(pauses: list[float]) 
     assert [pause for pause in pauses if pause >= 1] == [1, 2, 4, 5, 5, 1]
 
 
-def test_loop_outlasts_an_outage_a_refused_login_and_a_missing_permission(
+def administer(member: Member, path: str, **request: object) -> None:
+    async def send() -> None:
+        async with aio.Client(member.endpoint, user="root:example", timeout=PATIENCE) as root:
+            await root._scopes.call(f"/v3/auth/{path}", request, repeat=False)
+
+    asyncio.run(send())
+
+
+def enable_authentication(member: Member) -> None:
+    administer(member, "user/add", name="root", password="example")
+    administer(member, "user/grant", user="root", role="root")
+    administer(member, "enable")
+
+
+def test_loop_outlasts_an_outage_a_missing_permission_and_a_changed_password(
     member: Member, pauses: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:
-    def administer(path: str, **request: object) -> None:
-        async def send() -> None:
-            async with aio.Client(member.endpoint, user="root:example", timeout=PATIENCE) as root:
-                await root._scopes.call(f"/v3/auth/{path}", request, repeat=False)
-
-        asyncio.run(send())
-
     def warnings(text: str) -> list[str]:
         assert not running.done(), running.exception()
         return [line for line in caplog.messages if "campaigning again" in line and text in line]
 
-    member.start()
-    administer("user/add", name="root", password="example")
-    administer("user/grant", user="root", role="root")
-    administer("enable")
+    member.start("--bcrypt-cost=4")
+    enable_authentication(member)
+    administer(member, "user/add", name="app", password="example")
     member.kill()
 
-    with Client(member.endpoint, user="app:example", timeout=1) as db:
+    with Client(member.endpoint, user="app:example", timeout=1, ttl=3) as db:
         election = db.election("e")
         running = background(election.run, lambda term: term.lost.wait())
         eventually(lambda: warnings(member.endpoint))
 
-        member.start()
-        eventually(lambda: warnings("authentication failed"))
-        administer("user/add", name="app", password="example")
+        member.start("--bcrypt-cost=4")
         eventually(lambda: warnings("permission") and pauses.count(5) > 1)
-        assert len(warnings("authentication failed")) == len(warnings("permission")) == 1
+        assert len(warnings("permission")) == 1
         assert [pause for pause in pauses if pause >= 1][:5] == [1, 2, 4, 5, 5]
 
         with pytest.raises(Refused, match="permission"):
             db.election("e").run(print, wait=10 * PATIENCE)
 
-        administer("user/grant", user="app", role="root")
-        eventually(lambda: election.is_leader or running.done())
-        assert not running.done(), running.exception()
+        administer(member, "user/grant", user="app", role="root")
+        eventually(lambda: election.is_leader)
+
+        administer(member, "user/changepw", name="app", password="changed")
+        eventually(lambda: warnings("authentication failed") and not election.is_leader)
+        administer(member, "user/changepw", name="app", password="example")
+        eventually(lambda: election.is_leader)
     running.result(PATIENCE)
+
+
+@pytest.mark.parametrize(
+    ("user", "reason"), [("root:mistyped", "authentication failed"), ("", "user name is empty")]
+)
+def test_loop_ends_at_a_refused_login_if_none_has_succeeded(
+    member: Member, caplog: pytest.LogCaptureFixture, user: str, reason: str
+) -> None:
+    member.start("--bcrypt-cost=4")
+    with Client(member.endpoint, user=user, ttl=3) as db:
+        election = db.election("e")
+        running = background(election.run, lambda term: term.lost.wait())
+        eventually(lambda: election.is_leader)
+
+        enable_authentication(member)
+        assert reason in str(running.exception(PATIENCE))
+
+    member.kill()
+    with Client(member.endpoint, user=user, timeout=1) as db:
+        caplog.clear()
+        running = background(db.election("e").run, print)
+        eventually(lambda: "campaigning again" in caplog.text)
+
+        member.start("--bcrypt-cost=4")
+        assert reason in str(running.exception(PATIENCE))
+
+
+def test_loop_whose_task_nobody_awaits_reports_its_end_without_a_log(endpoints: str) -> None:
+    source = """
+import asyncio, sys, tenure.aio
+
+async def main():
+    task = asyncio.create_task(tenure.aio.Client().election("").run(print))
+    await asyncio.to_thread(sys.stdin.read)
+
+asyncio.run(main())
+"""
+    with subprocess.Popen([sys.executable, "-c", source], stdin=PIPE, stderr=PIPE, text=True) as program:
+        assert program.stderr
+        line = background(program.stderr.readline)
+        try:
+            assert "no longer campaigning in election : Refused" in line.result(PATIENCE)
+        finally:
+            program.kill()
+
+
+def start_loop(db: Client, name: str, is_async: bool, terms: list[Any]) -> tuple[Future[None], Any]:
+    """Run a loop whose work raises `ChildProcessError` when it must stop, and `KeyError` in a later term."""
+
+    def begin(term: Any) -> threading.Event:
+        if terms:
+            raise KeyError("the next term")
+        asked = threading.Event()
+        term.on_handover(lambda _: asked.set())
+        terms.append(term)
+        return asked
+
+    def work(term: Term) -> None:
+        asked = begin(term)
+        eventually(lambda: asked.is_set() or term.lost.is_set())
+        raise ChildProcessError("killed")
+
+    async def work_in_task(term: aio.Term) -> None:
+        asked = begin(term)
+        with contextlib.suppress(asyncio.CancelledError):
+            while not asked.is_set():  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        raise ChildProcessError("killed")
+
+    election = db.election(name)
+    if is_async:
+        return background(run, election._election.run(work_in_task)), election
+    return background(election.run, work), election
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("event", ["loss", "handover", "stop", "close", "shutdown"])
+def test_loop_logs_any_exception_that_follows_a_loss_or_a_request_to_stop(
+    db: Client, other: Client, name: str, caplog: pytest.LogCaptureFixture, is_async: bool, event: str
+) -> None:
+    terms: list[Any] = []
+    running, election = start_loop(db, name, is_async, terms)
+    eventually(lambda: terms)
+
+    if event == "loss":
+        post("/v1/elections/depose", name=name, token=terms[0].token, skip_delay=True)
+    elif event == "handover":
+        background(lambda: other.election(name).lead(id="other").stand().resign())
+        eventually(election.candidates)
+        with contextlib.suppress(json.JSONDecodeError):  # The response is a stream.
+            post("/v1/elections/transfer", name=name, transfer_id=name, to_candidate_id="other")
+    else:
+        {"stop": election.stop, "close": db.close, "shutdown": lambda: db.shutdown(60)}[event]()
+
+    ending = KeyError if event in ("loss", "handover") else type(None)
+    assert type(running.exception(PATIENCE)) is ending
+    assert "ChildProcessError: killed" in caplog.text
+
+
+@pytest.mark.parametrize("failed", [False, True])
+def test_loop_ends_if_work_resigns_unasked_and_raises(db: Client, name: str, failed: bool) -> None:
+    def work(term: Term) -> None:
+        term.resign(failed=failed)
+        raise ChildProcessError
+
+    assert isinstance(background(db.election(name).run, work).exception(PATIENCE), ChildProcessError)
 
 
 def test_invalid_request_ends_the_loop(db: Client) -> None:

@@ -7,6 +7,7 @@ import {
   ClusterChangedError,
   OutcomeUnknownError,
   RefusedError,
+  UNAUTHENTICATED,
   UnavailableError,
   UntrustedError,
 } from "../errors.js";
@@ -14,7 +15,7 @@ import { isStopped, join, Latch, type Stops, throwIfStopped, waitAny } from "../
 import { Chooser } from "./chooser.js";
 import type { Limits, Member } from "./member.js";
 import { Members } from "./members.js";
-import { decode, Fault, type Message, type Reply, UNAUTHENTICATED, WrongCluster } from "./response.js";
+import { decode, Fault, type Message, type Reply, WrongCluster } from "./response.js";
 import type { Settings } from "./settings.js";
 import { Slots } from "./slots.js";
 import { Split } from "./split.js";
@@ -68,6 +69,7 @@ export class Cluster {
   /** The last holder has stopped: all calls but releases end. */
   readonly closed = new Latch();
   lastFailure = "no response";
+  hasLoggedIn = false;
   readonly #pin = new Pin();
   readonly #split: Split;
   readonly #slots = new Slots();
@@ -356,6 +358,7 @@ export class Cluster {
     try {
       const response = await this.#exchange(member, timeline, "/v3/auth/authenticate", request, {}, limits);
       timeline.login = { authorization: (response as { token?: string }).token ?? "" };
+      this.hasLoggedIn = true;
     } catch (error) {
       // The calls that wait for this login were not sent.
       if (error instanceof Fault) throw new Fault(error.message, false, error.kind);

@@ -1,6 +1,6 @@
 // Decodes responses, and decides what follows an error; see clients/conformance/retries.json.
 
-import { RefusedError, StaleError } from "../errors.js";
+import { RefusedError, StaleError, UNAUTHENTICATED } from "../errors.js";
 
 /** Messages carry 64-bit numbers as strings, and omit fields that have their default value. */
 export interface Message {
@@ -52,7 +52,6 @@ export class WrongCluster extends Fault {
 /** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, ABORTED, INTERNAL and UNAVAILABLE. */
 const CODES_INTERRUPTED = [1, 2, 4, 10, 13, 14];
 const REASONS_NOT_SERVED = ["NO_LEADER", "NO_QUORUM", "OVERLOADED", "NOT_SERVING"];
-export const UNAUTHENTICATED = 16;
 
 export interface Decoded {
   /** 0 unless the reply has a header that names its cluster. */

@@ -70,9 +70,9 @@ export class Campaign {
       try {
         await this.work.call(undefined, term);
       } catch (error) {
-        wasToldToStop = granted.shouldStop();
+        wasToldToStop = granted.shouldStop() || granted.asked !== undefined;
         // The error may end the process, so the record must not be left to the background.
-        if (!wasToldToStop && !granted.asked) await term.fail();
+        if (!wasToldToStop) await term.fail();
         throw error;
       } finally {
         if (now() - elected > STABLE_TERM_MS) this.#retries = 0;
@@ -94,7 +94,7 @@ export class Campaign {
 
   /** Returns the pause after a failed candidacy. Throws an error that neither time nor an operator repairs. */
   #pauseAfter(error: unknown): number {
-    if (isDenied(error) || isRefusal(error, "QUOTA", "QUEUE_FULL")) {
+    if (isDenied(error, this.holder.cluster.hasLoggedIn) || isRefusal(error, "QUOTA", "QUEUE_FULL")) {
       if (this.#refusals === 0 || describe(error) !== this.#lastRefusal) {
         this.holder.cluster.settings.warn(`a candidacy in ${this.claim.name} was refused; retrying`, error);
       }

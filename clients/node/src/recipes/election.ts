@@ -67,12 +67,12 @@ export class Election {
   }
 
   /**
-   * Calls `work` for each term, with `value` published; returning resigns. Campaigns again after a
-   * term, an outage, a full quota or queue, a refused login and a missing permission. The signal and the
-   * client's end abort the term's signal at once, and this call resolves once `work` has settled.
+   * Calls `work` for each term, with `value` published; returning resigns. Campaigns again after a term, an
+   * outage, a full quota or queue, a missing permission, and a refused login if an earlier one has succeeded.
+   * The signal and the client's end abort the term's signal at once; this call resolves once `work` has settled.
    *
-   * If `work` throws before it is asked to stop or hand over, its term is recorded as failed. An error during
-   * a valid term also rejects this call, unless it is one of this library's that may pass, as in an outage.
+   * If `work` throws before a loss or a request to stop or hand over, its term is recorded as failed, and this
+   * call rejects, unless the error is one of this library's that may pass. Any later error is only logged.
    */
   run(value: string, work: Work): Promise<void>;
   run(value: string, options: CandidateOptions, work: Work): Promise<void>;
@@ -86,7 +86,10 @@ export class Election {
 
     throwIfStopped([this.#holder.cluster.closing]);
     const campaign = new Campaign(this.#holder, this.#claim(value, options), stopsOf(options.signal), work);
-    await keepAlive(campaign.run());
+    await keepAlive(campaign.run()).catch((error: unknown) => {
+      this.#holder.cluster.settings.warn(`no longer campaigning in ${this.name}`, error);
+      throw error;
+    });
   }
 
   /** Waits for one term, which the caller must `release` or `fail`. Rejects with `BusyError` after `waitMs`. */

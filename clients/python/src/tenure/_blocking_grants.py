@@ -20,7 +20,7 @@ from ._recipes.held import Block, Holding, enclosing, find_block, innermost, ref
 from ._recipes.once import OnceResult, check_function
 from ._recipes.once_record import Run
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
-from .errors import Busy, Error, Lost
+from .errors import Busy, Lost
 
 
 class _LostEvent(threading.Event):
@@ -322,10 +322,10 @@ class Election:
                 with candidacy as term:
                     retry.on_elected(term._acquisition)
                     call_to_completion(lead, term)
-            except Error as error:
-                run(retry.after(error))
-            else:
-                run(retry.after_term())
+            except Exception as error:
+                if not retry.outlasts(error):
+                    raise
+            run(retry.pause())
 
     def stop(self) -> None:
         """End all candidacies of this object for good: `run` returns, and `lead` raises `Lost`.

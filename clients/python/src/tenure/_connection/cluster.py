@@ -476,6 +476,7 @@ class Cluster:
         call = _Call(timeline, "/v3/auth/authenticate", credentials, math.inf, ATTEMPT_TIMEOUT * 2, [])
         try:
             response = (await self._exchange(member, call, "", math.inf)).response
+            self.pin.has_logged_in = True
         except LoginNeeded as error:
             raise error.refusal from None
         except Broken as error:

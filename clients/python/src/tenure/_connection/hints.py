@@ -18,7 +18,7 @@ _UNAUTHENTICATED = 16
 #: CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, ABORTED, INTERNAL and UNAVAILABLE.
 _CODES_INTERRUPTED = (1, 2, 4, 10, 13, 14)
 _TEXTS_LOGIN = ("invalid auth token", "user name is empty", "revision of auth store is old")
-_TEXTS_DENIED = (*_TEXTS_LOGIN, "etcdserver: authentication failed", "HTTP status 401", "HTTP status 403")
+_TEXTS_LOGIN_REFUSED = (*_TEXTS_LOGIN, "etcdserver: authentication failed", "HTTP status 401")
 _TEXTS_NOT_SERVED = (
     "etcdserver: no leader",
     "etcdserver: too many requests",
@@ -51,9 +51,11 @@ def infer_from_error(code: int, text: str, reason: str) -> Hint:
     return Hint(ELSEWHERE, True) if code in _CODES_INTERRUPTED else Hint(NEVER, False)
 
 
-def is_denial(code: int, text: str) -> bool:
-    """Return whether a member or a proxy has refused a login, or a call for lack of a permission."""
-    return code in (_PERMISSION_DENIED, _UNAUTHENTICATED) or any(part in text for part in _TEXTS_DENIED)
+def is_denial(code: int, text: str, has_logged_in: bool) -> bool:
+    """Return whether a member or a proxy has refused a permission, or a login that has worked before."""
+    if code == _UNAUTHENTICATED or any(part in text for part in _TEXTS_LOGIN_REFUSED):
+        return has_logged_in
+    return code == _PERMISSION_DENIED or "HTTP status 403" in text
 
 
 def infer_from_page(status: int) -> Hint:

@@ -34,6 +34,7 @@ class Pin:
         self._known: dict[int, Timeline] = {}
         #: The clusters that have run beside the pinned one without being recovered from it.
         self.unrelated: set[int] = set()
+        self.has_logged_in = False
 
     @property
     def has_contact(self) -> bool:

@@ -78,6 +78,8 @@ class Acquisition(abc.ABC):
         self._is_revoked = False
         #: The note for a term whose work has failed. The server must get it before the acquisition ends.
         self.failure = ""
+        #: A term's work has raised an exception after a loss or a request to stop.
+        self.was_stopped = False
 
         #: The grant may no longer be relied on.
         self.loss = Latch()

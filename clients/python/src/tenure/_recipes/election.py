@@ -136,8 +136,9 @@ class Election:
         """Call `lead` for each term, until `stop` or the client's end. Returning from it resigns.
 
         The other arguments are those of `Election.lead`. The candidate stands again after a lost term, an
-        outage, or a full quota or queue; without `wait`, also after a refused login or a missing permission.
-        An exception of `lead` records the term as failed, and is raised unless it is a loss or an outage.
+        outage, or a full quota or queue. Without `wait`, it also outlasts a missing permission, and a refused
+        login if an earlier one has succeeded. An exception of `lead` is only logged if it follows a loss or a
+        request to stop or hand over. Others fail the term and, except for a loss or an outage, are raised.
         The pause is 1 to 5 s after a refusal or a failed term, and up to 1 s after a term below a second.
         """
         candidacy = self.lead(value, **candidate)
@@ -147,10 +148,10 @@ class Election:
                 async with candidacy as term:
                     retry.on_elected(term._acquisition)
                     await lead(term)
-            except Error as error:
-                await retry.after(error)
-            else:
-                await retry.after_term()
+            except Exception as error:
+                if not retry.outlasts(error):
+                    raise
+            await retry.pause()
 
     def stop(self) -> None:
         """End all candidacies of this object for good: `run` returns, and `lead` raises `Lost`.
@@ -184,6 +185,7 @@ class Retry:
         self._give_up = math.inf
         #: Whether an error comes from the candidacy rather than from the application's function.
         self._is_standing = False
+        self._was_refused = False
         self._elected = -math.inf
         self._term: Acquisition | None = None
         self._refusal_pauses = _Pauses()
@@ -211,34 +213,39 @@ class Retry:
         self._refusal_pauses = _Pauses()
         self._reported.clear()
 
-    async def after_term(self) -> None:
-        """Pause if the term has failed, or has ended at once: each one costs the cluster several writes."""
+    def outlasts(self, error: Exception) -> bool:
+        """Log an error, and return false if it must end the loop."""
+        self._was_refused = isinstance(error, Refused)
+        if self._is_temporary(error) or (self.is_over and isinstance(error, Closed)):
+            if not self.is_over:
+                self._report(error)
+            return True
+
+        # Nobody may await the loop's task, so its end is logged too.
+        was_stopped = not self._is_standing and self._term is not None and self._term.was_stopped
+        event = "the work has stopped" if was_stopped else "no longer campaigning"
+        warn(f"{event} in election {self._name}: {type(error).__name__}: {error}")
+        return was_stopped
+
+    async def pause(self) -> None:
+        """Wait before the next candidacy, also after a brief term: each costs the cluster several writes."""
+        await wait_any(*self._ends, timeout=self._next_pause())
+
+    def _next_pause(self) -> float:
+        if self._is_standing and self._was_refused:
+            return min(next(self._refusal_pauses), self._give_up - _clock.now())
+        if self._is_standing:
+            return self._backoff.pause()
         if self._term is not None and self._term.failure:
-            await wait_any(*self._ends, timeout=next(self._failure_pauses))
-            return
+            return next(self._failure_pauses)
 
         self._failure_pauses = _Pauses()
         if _clock.now() - self._elected < _BRIEF_TERM:
-            await wait_any(*self._ends, timeout=self._backoff.pause())
-        else:
-            self._backoff = Backoff()
+            return self._backoff.pause()
+        self._backoff = Backoff()
+        return 0
 
-    async def after(self, error: Error) -> None:
-        """Pause before the next candidacy, or raise `error` if standing again does not help."""
-        if not self._is_temporary(error) and not (self.is_over and isinstance(error, Closed)):
-            raise error
-        if self.is_over:
-            return
-
-        self._report(error)
-        if not self._is_standing:
-            await self.after_term()
-        elif isinstance(error, Refused):
-            await wait_any(*self._ends, timeout=min(next(self._refusal_pauses), self._give_up - _clock.now()))
-        else:
-            await wait_any(*self._ends, timeout=self._backoff.pause())
-
-    def _is_temporary(self, error: Error) -> bool:
+    def _is_temporary(self, error: Exception) -> bool:
         has_time = _clock.now() < self._give_up
         if self._is_standing and self._wait > 0 and not has_time and not self.is_over:
             return False
@@ -249,10 +256,10 @@ class Retry:
         if isinstance(error, Refused) and self._is_standing:
             if error.reason in ("QUOTA", "QUEUE_FULL"):
                 return has_time
-            return self._wait == math.inf and is_denial(error.code, str(error))
+            return self._wait == math.inf and is_denial(error.code, str(error), self._pin.has_logged_in)
         return isinstance(error, (Lost, Stale, Unavailable, OutcomeUnknown))
 
-    def _report(self, error: Error) -> None:
+    def _report(self, error: Exception) -> None:
         text = f"campaigning again in election {self._name}: {error}"
         if not self._is_standing or isinstance(error, (Lost, Stale)):
             log.warning("%s", text)
@@ -419,7 +426,10 @@ class _Campaign(Acquisition):
     def on_error(self, error: BaseException) -> None:
         is_handing_over = self._request_seen is not None and self._listeners
         was_asked_to_stop = self.stop_request.reason or self._is_shutting_down or is_handing_over
-        if _is_failure(error) and self.remaining and not was_asked_to_stop:
+        if was_asked_to_stop or not self.remaining:
+            has_resigned_unasked = self.is_released and not self.is_running and self._request_seen is None
+            self.was_stopped = not has_resigned_unasked
+        elif _is_failure(error):
             # The error's text may contain secrets.
             self.failure = f"the work raised {type(error).__name__}"
 
