@@ -34,7 +34,7 @@ APPLICATIONS = {
     "spring": ("java/spring/tests/rolling/build", ["orders", "messages", "tasks"]),
     "net-http": ("go/internal/restarted/http/build", ["orders"]),
     "fastapi": ("python/tests/rolling/build", ["orders", "tasks"]),
-    "nestjs": ("node/test/rolling/build", ["orders"]),
+    "nestjs": ("node/test/rolling/build", ["orders", "tasks"]),
 }
 INSTANCES = 2
 CALLERS = 4

@@ -1,12 +1,25 @@
 // "Shutting down" in docs/internals/holder-protocol.md.
 
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { ClosedError, type Held, LostError, type Tenure } from "../src/index.js";
 import { Latch, waitAny } from "../src/latch.js";
-import { block, connect, fault, post, program, proxy, refuse, stateOf, unique, until } from "./fixture.js";
+import {
+  block,
+  connect,
+  fault,
+  post,
+  program,
+  proxy,
+  refuse,
+  ROOT,
+  stateOf,
+  unique,
+  until,
+} from "./fixture.js";
 
 const AMPLE = { graceMs: 600_000 };
 const DAILY = { perMs: 86_400_000 };
@@ -281,4 +294,11 @@ test("a leader whose campaign was stopped is awaited until it is deposed", { tim
   await shutdown;
   resumed.set();
   await campaign;
+});
+
+test("the rolling restarts run the README's signal handler for NestJS", () => {
+  const [handler] = /^const db = app\.get.*?^process\.on.*?$/ms.exec(
+    readFileSync(`${ROOT}/README.md`, "utf8"),
+  )!;
+  assert.ok(readFileSync(`${ROOT}/test/acceptance/applications/orders.ts`, "utf8").includes(handler));
 });

@@ -3,7 +3,7 @@
 import { appendFileSync, openSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Injectable, Module, type OnApplicationShutdown } from "@nestjs/common";
+import { Injectable, Module } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
 import { Interval, ScheduleModule } from "@nestjs/schedule";
 import { ClosedError, Tenure } from "tenure-client";
@@ -18,14 +18,9 @@ function log(kind: string, value: unknown): void {
 }
 
 @Injectable()
-class TenureService extends Tenure implements OnApplicationShutdown {
+class TenureService extends Tenure {
   constructor() {
     super(undefined, { ttlMs: TTL_MS });
-  }
-
-  onApplicationShutdown(): Promise<void> {
-    log("closing", "");
-    return this.shutdown({ graceMs: 25_000 });
   }
 }
 
@@ -60,5 +55,12 @@ class Billing {
 @Module({ imports: [ScheduleModule.forRoot()], providers: [TenureService, Billing] })
 class Application {}
 
-(await NestFactory.createApplicationContext(Application, { logger: ["error"] })).enableShutdownHooks();
+const app = await NestFactory.createApplicationContext(Application, { logger: ["error"] });
+const db = app.get(TenureService);
+process.once("SIGTERM", async () => {
+  log("closing", "");
+  await app.close();
+  await db.shutdown({ graceMs: 25_000 });
+  process.exit();
+});
 log("ready", "");

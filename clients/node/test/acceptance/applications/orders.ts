@@ -3,7 +3,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Controller, HttpCode, Injectable, Module, Param, Post } from "@nestjs/common";
+import { Controller, Global, HttpCode, Injectable, Module, Param, Post } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
 import { type Registration, Tenure } from "tenure-client";
 
@@ -11,28 +11,36 @@ const SERVICE = process.env.SERVICE!;
 const PORT = Number(process.env.PORT);
 
 @Injectable()
-class TenureService extends Tenure {
-  readonly leaving = new AbortController(); // pass its signal to elections
-  instance?: Registration;
+class TenureService extends Tenure {}
 
-  // 1. Leave while the port is open. 2. NestJS then closes it, and finishes the requests.
-  async beforeApplicationShutdown(): Promise<void> {
-    this.leaving.abort();
-    await this.instance?.deregister();
-    await sleep(2000); // until callers have noticed
-  }
+@Module({ providers: [TenureService], exports: [TenureService] })
+class Coordination {}
 
-  // 3. Only now are locks refused.
-  onApplicationShutdown(): Promise<void> {
-    return this.shutdown({ graceMs: 20_000 });
+/** Finishes its running jobs in the last hook, as a worker of BullMQ does. */
+@Injectable()
+class Worker {
+  readonly jobs: Promise<void>[] = [];
+
+  async onApplicationShutdown(): Promise<void> {
+    await Promise.all(this.jobs);
   }
 }
 
-@Controller("orders")
+@Controller()
 class Orders {
-  constructor(private readonly db: TenureService) {}
+  constructor(
+    private readonly db: TenureService,
+    private readonly worker: Worker,
+  ) {}
 
-  @Post(":id")
+  @Post("tasks/:id")
+  @HttpCode(202)
+  placeLater(@Param("id") id: string): void {
+    // Outlasts the open port.
+    this.worker.jobs.push(sleep(3000).then(() => this.place(id)));
+  }
+
+  @Post("orders/:id")
   @HttpCode(200)
   async place(@Param("id") id: string): Promise<void> {
     // A shutdown can begin between the request and its lock.
@@ -43,10 +51,32 @@ class Orders {
   }
 }
 
-@Module({ controllers: [Orders], providers: [TenureService] })
+// NestJS calls the hooks of a global module last.
+@Global()
+@Module({ providers: [Worker], exports: [Worker] })
+class Queues {}
+
+@Module({ imports: [Coordination, Queues], controllers: [Orders] })
 class Application {}
 
 const app = await NestFactory.create(Application, { logger: ["error"] });
-await app.enableShutdownHooks().listen(PORT, "127.0.0.1");
 const db = app.get(TenureService);
-db.instance = await db.register(SERVICE, { host: "127.0.0.1", port: PORT });
+const leaving = new AbortController(); // pass its signal to elections
+let instance: Registration | undefined;
+
+const stop = async () => {
+  if (leaving.signal.aborted) return;
+
+  // 1. Leave while the port is open, and serve until callers have noticed.
+  leaving.abort();
+  await instance?.deregister();
+  await sleep(2000);
+
+  await app.close(); // 2. Finish the requests, and the running jobs of queues.
+  await db.shutdown({ graceMs: 20_000 }); // 3. Only now are locks refused.
+  process.exit();
+};
+process.on("SIGTERM", stop).on("SIGINT", stop);
+
+await app.listen(PORT, "127.0.0.1");
+instance = await db.register(SERVICE, { host: "127.0.0.1", port: PORT });
