@@ -5,12 +5,13 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 server="$(realpath "${1:-${CARGO_TARGET_DIR:-target}/debug/tenured}")"
-tools="${TENURE_PEERS:-$HOME/.cache/tenure-peers}/languages-3"
+tools="${TENURE_PEERS:-$HOME/.cache/tenure-peers}/languages-4"
 if [ ! -x "$tools/bin/pytest" ]; then
   rm -rf "$tools"
   python3 -m venv "$tools"
   "$tools/bin/pip" install --quiet ruff==0.17.8 mypy==2.5.0 pytest==9.2.0 anyio==4.17.0 \
-    "eventlet==0.41.4" "gevent==26.9.0" "uvloop==0.24.0" "psycopg[binary]==3.3.11" "tooz==9.2.0" >&2
+    "eventlet==0.41.4" "gevent==26.9.0" "uvloop==0.24.0" "psycopg[binary]==3.3.11" "tooz==9.2.0" \
+    "uvicorn==0.58.0" >&2
 fi
 oldest_python="$(.ci/fetch/python.sh 3.9 pytest==8.4.2)"
 newest_python="$(.ci/fetch/python.sh 3.15 pytest==9.2.0)"
@@ -24,7 +25,7 @@ newest_python="$(.ci/fetch/python.sh 3.15 pytest==9.2.0)"
 
   # The tests mostly wait, so three runs share the time. Those that need other packages use the
   # system's Python, and all others both the oldest and the newest supported version.
-  integrations="anyio or eventlet or gevent or uvloop or postgres or tooz"
+  integrations="anyio or eventlet or gevent or uvicorn or uvloop or postgres or tooz"
   pytest=(-m pytest --quiet -p no:cacheprovider tests -k)
   runs=()
   for python in "$oldest_python" "$newest_python"; do

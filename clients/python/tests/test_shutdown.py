@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-import re
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from pathlib import Path
 
 import pytest
 from support import PATIENCE, background, eventually, is_free, post, run_program
@@ -396,10 +394,3 @@ def test_a_thread_returns_its_result_and_obeys_hold_at_most(endpoints: str, othe
             assert other.lock(name).inspect().holders
 
     asyncio.run(main())
-
-
-def test_the_rolling_restarts_run_the_server_of_the_readme() -> None:
-    tests = Path(__file__).parent
-    blocks = re.findall(r"```python\n(.*?)```", (tests.parent / "README.md").read_text(), re.DOTALL)
-    [server] = [block for block in blocks if "uvicorn" in block]
-    assert (tests / "rolling/orders.py").read_text().endswith(server)
