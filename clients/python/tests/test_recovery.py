@@ -60,7 +60,8 @@ def test_run_outlasts_a_full_quota_or_queue(db, name, script, caplog, is_async):
 
     running = background(asyncio.run, main()) if is_async else background(db.election(name).run, lead)
     assert running.exception(PATIENCE) is own
-    assert caplog.text.count("no room") == 2
+    assert caplog.text.count("campaigning again") == 2
+    assert caplog.text.count("no longer campaigning") == 1
 
 
 @pytest.mark.parametrize(("reason", "wait"), [("", None), ("QUOTA", 0)])
