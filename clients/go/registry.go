@@ -116,7 +116,7 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	if err == nil && told.GetOutcome() != wire.RegisterResponse_REGISTERED {
 		text := "was registered or deregistered later than this process started; check the system clock"
 		if told.GetOutcome() == wire.RegisterResponse_ALREADY_REGISTERED {
-			text = "is registered by another running process; if this is its restart, take over"
+			text = "is registered by another running process; give each replica its own ID, or take over after a restart"
 		}
 		name := told.GetOutcome().String()
 		err = &RefusedError{Reason: name, Text: fmt.Sprintf("%s of %s %s", instance.ID, instance.Service, text)}

@@ -121,7 +121,7 @@ export class Registration implements AsyncDisposable {
       const { outcome } = await this.#register(takeover, stops);
       if (outcome === "ALREADY_REGISTERED") {
         throw new RefusedError(
-          `another process is registered as ${this.id}; if this is its restart, set takeover`,
+          `another process is registered as ${this.id}; give each replica its own id, or set takeover after a restart`,
           outcome,
         );
       }

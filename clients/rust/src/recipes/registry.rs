@@ -250,8 +250,8 @@ impl Instance {
             RegisterOutcome::Registered => ttl_from_seconds(response.ttl_s),
             RegisterOutcome::AlreadyRegistered => {
                 let text = format!(
-                    "instance {id} of {service} is already registered by another process; enable takeover \
-                     if this is a restart"
+                    "instance {id} of {service} is already registered by another process; give each \
+                     replica its own id, or enable takeover if this is a restart"
                 );
                 let reason = ALREADY_REGISTERED.to_owned();
                 return Err(Error::Refused { code: Code::FailedPrecondition, reason, text });

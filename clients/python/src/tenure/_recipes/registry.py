@@ -82,8 +82,8 @@ class Registered:
         outcome = told.get("outcome")
         if outcome != "REGISTERED":
             text = {
-                "ALREADY_REGISTERED": "is registered by another running process; if this is its"
-                " restart, take over",
+                "ALREADY_REGISTERED": "is registered by another running process; give each replica"
+                " its own id, or take over after a restart",
             }.get(
                 str(outcome),
                 "was registered or deregistered later than this process started; check the system clock",

@@ -73,8 +73,8 @@ impl Instances {
         }
         let registered = result.map_err(|error| match error.reason() {
             tenure_client::ALREADY_REGISTERED => Failure::not_acquired(format!(
-                "instance {name} is already registered by another process; if this is a restart, pass \
-                 --takeover or wait for the TTL"
+                "instance {name} is already registered by another process; give each replica its own \
+                 --id, or after a restart wait for the TTL or pass --takeover"
             )),
             _ => Failure::from(error),
         })?;

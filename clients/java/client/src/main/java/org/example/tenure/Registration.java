@@ -184,7 +184,8 @@ public final class Registration implements AutoCloseable {
         throw new RefusedException(
             this
                 + (outcome.equals("ALREADY_REGISTERED")
-                    ? " is registered by another process; if this is its restart, use takeover()"
+                    ? " is registered by another process; give each replica its own id, or use"
+                        + " takeover() after a restart"
                     : " was replaced or deregistered"),
             outcome);
       }
