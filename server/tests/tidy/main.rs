@@ -215,6 +215,29 @@ fn tests_reuse_the_dependencies_of_the_first_build() {
 }
 
 #[test]
+fn notices_name_every_crate_in_the_binaries() {
+    let mut cargo = std::process::Command::new(env!("CARGO"));
+    cargo.args(["tree", "--frozen", "--prefix=none", "--format={p}", "--edges=normal,no-proc-macro"]);
+    let output = cargo.current_dir(root()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    // The workspace's own crates, and repeated ones, have a remark in parentheses.
+    let tree = String::from_utf8(output.stdout).unwrap();
+    let crates = tree.lines().filter(|line| !line.is_empty() && !line.contains('('));
+    let notices = read("server/packages/NOTICES.txt");
+    let missing: BTreeSet<_> =
+        crates.filter(|name| !notices.contains(&format!("- {}\n", name.replace(" v", " ")))).collect();
+    assert!(missing.is_empty(), "run server/packages/notices.py, which adds {missing:?}");
+}
+
+#[test]
+fn image_is_built_with_the_pinned_toolchain() {
+    let toolchain = read("rust-toolchain.toml");
+    let version = toolchain.split('"').nth(1).unwrap();
+    assert!(read("Dockerfile").contains(&format!("=rust:{version}-")), "the Dockerfile needs Rust {version}");
+}
+
+#[test]
 fn disabled_test_targets_contain_no_tests() {
     let mut violations =
         Violations::new("remove `test = false` or `doctest = false` from the crate's Cargo.toml");
