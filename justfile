@@ -62,13 +62,14 @@ advisories:
 spelling:
     typos
 
-# Makes all packages in dist/, with checksums. `--quick` reuses the optimised build, and leaves out arm64.
+# Makes all packages in dist/, with checksums. `--quick` reuses the optimised build, and leaves out arm64. `--server` makes only the server's.
 release *flags:
     server/packages/release {{ flags }}
 
-# Checks advisories, the packages in dist/, Kubernetes, `cargo install`, upgrades from older releases, speed, types for macOS, and arm64 if the release has it. Needs root.
+# Checks advisories, the packages in dist/, the image under Docker, Kubernetes, `cargo install`, upgrades from older releases, speed, types for macOS, and arm64 if the release has it. Needs root.
 check-release: advisories
     server/packages/checks/packages.sh dist
+    server/packages/checks/containers.py
     server/packages/checks/bundle.sh
     server/packages/checks/bundle-lifetime.sh
     server/packages/checks/kubernetes-storage.sh dist
