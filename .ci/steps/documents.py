@@ -352,7 +352,7 @@ PAGES = {
     ),
     "clients/python/README.md": Page(
         {
-            "pip install": Install(before="python3 -m venv venv"),
+            "pip install ./clients": Install(before="python3 -m venv venv"),
             "requests.post": Program("posts: 1", template=PYTHON_WITH_REQUESTS),
             "on_handover": Program(
                 "the leader is n2",
@@ -368,6 +368,8 @@ PAGES = {
                 template="from tenure import Client\ndb = Client()\nBLOCK",
                 trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/config/colour",
             ),
+            "--find-links dist": Skip("server/packages/checks/test-servers.py runs it with a release"),
+            "TestServer": Skip("server/packages/checks/test-servers.py runs it with a release"),
             "FakeServer": Program("Lost: ", status=1),
         }
     ),

@@ -6,8 +6,9 @@ import { keepAlive } from "./clock.js";
 import { Cluster } from "./connection/cluster.js";
 import { Settings, type TenureOptions } from "./connection/settings.js";
 import { ClosedError, RefusedError } from "./errors.js";
-import { liveSessions } from "./holder/session.js";
+import { liveSessions, type Session } from "./holder/session.js";
 import { waitAny } from "./latch.js";
+import { findBinary } from "./testing/binary.js";
 import { freeEndpoint, ServerProcess } from "./testing/process.js";
 import { describe } from "./text.js";
 import * as validate from "./validate.js";
@@ -18,7 +19,7 @@ const START_ATTEMPTS = 5;
 const NO_CREDENTIALS = { caFile: "", certFile: "", keyFile: "", user: "" };
 
 export interface TestServerOptions {
-  /** The path of the server. Default: `TENURED`, or else `tenured` on the `PATH`. */
+  /** The path of the server. Default: `TENURED`, or else the package `tenure-server`, or else the `PATH`. */
   binary?: string;
   /** Further flags of the server. */
   flags?: readonly string[];
@@ -28,6 +29,12 @@ interface Grant {
   session_id: string;
   owner_id?: string;
   token: string;
+}
+
+interface Leadership {
+  vacant?: boolean;
+  pause?: string;
+  term: { token: string; leader: { session_id: string } };
 }
 
 interface Inspection {
@@ -48,7 +55,7 @@ export class TestServer implements AsyncDisposable {
 
   static async start(options: TestServerOptions = {}): Promise<TestServer> {
     validate.options(options, ["binary", "flags"]);
-    const binary = validate.text("binary", options.binary ?? (process.env.TENURED || "tenured"), 1, Infinity);
+    const binary = validate.text("binary", options.binary ?? findBinary(), 1, Infinity);
     const flags = [options.flags ?? []].flat().map((flag) => validate.text("a flag", flag, 0, Infinity));
 
     for (let attempt = 1; ; attempt++) {
@@ -90,6 +97,14 @@ export class TestServer implements AsyncDisposable {
     await keepAlive(Promise.all(holders.map((grant) => this.#break(name, grant, reason))));
   }
 
+  /**
+   * Ends the current term of an election, as `breakLock` ends a grant. Rejects with `RefusedError` if there
+   * is no leader.
+   */
+  async depose(name: string, reason = "deposed by a test"): Promise<void> {
+    await keepAlive(this.#depose(validate.text("name", name), validate.text("reason", reason, 0)));
+  }
+
   /** Starts an outage by killing the server. Holders lose their grants if it lasts for their TTL. */
   stop(): Promise<void> {
     return this.#process.kill();
@@ -115,11 +130,32 @@ export class TestServer implements AsyncDisposable {
     return this.#operator.call<Inspection>("/v1/locks/inspect", { name, limit: 1000 });
   }
 
-  async #break(name: string, { session_id, owner_id, token }: Grant, reason: string): Promise<void> {
+  #localSession(id: string): Session | undefined {
     const { clusterId } = this.#operator.timeline;
-    const session = [...liveSessions].find(
-      (one) => one.id === session_id && one.timeline.clusterId === clusterId,
-    );
+    return [...liveSessions].find((one) => one.id === id && one.timeline.clusterId === clusterId);
+  }
+
+  async #depose(name: string, note: string): Promise<void> {
+    const inspect = (): Promise<Leadership> =>
+      this.#operator.call<Leadership>("/v1/elections/leader", { name });
+    const { vacant, term } = await inspect();
+    if (vacant) throw new RefusedError(`cannot depose the leader of ${name}: there is none`);
+
+    const session = this.#localSession(term.leader.session_id);
+    const isUnaware = async (): Promise<boolean> => {
+      if (!session) return (await inspect()).pause === "REVOCATION";
+      return [...session.acquisitions.values()].some(
+        (one) => one.token === BigInt(term.token) && !one.loss.isSet,
+      );
+    };
+
+    const request = { name, token: term.token, note, skip_delay: session !== undefined };
+    await this.#operator.call("/v1/elections/depose", request);
+    while (await isUnaware()) await waitAny([], POLL_MS);
+  }
+
+  async #break(name: string, { session_id, owner_id, token }: Grant, reason: string): Promise<void> {
+    const session = this.#localSession(session_id);
     const isUnaware = async (): Promise<boolean> => {
       if (!session) {
         return (await this.#inspect(name)).lock?.revoked?.some((one) => one.token === token) ?? false;

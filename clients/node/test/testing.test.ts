@@ -47,6 +47,17 @@ test("a break waits for a holder in another process", async () => {
   assert.equal(await output, "LostError\n");
 });
 
+test("a deposed leader knows it when the call returns, and the next one starts", async () => {
+  await using server = await TestServer.start({ binary });
+  const first = await server.client().election("e").lead("value");
+  await server.depose("e");
+  assert.throws(() => first.check(), /LostError/);
+
+  const second = await server.client().election("e").lead("value");
+  await Promise.all([first.release(), second.release()]);
+  await assert.rejects(server.depose("e"), /there is none/);
+});
+
 test("an outage ends grants and keeps the data", async () => {
   await using server = await TestServer.start({ binary });
   const db = server.client({ ttlMs: 2000 });

@@ -10,6 +10,7 @@ import { basename, join } from "node:path";
 import { afterReading, keepAlive } from "../clock.js";
 import { ClosedError, UnavailableError } from "../errors.js";
 import { Latch, waitAny } from "../latch.js";
+import { installationAdvice } from "./binary.js";
 
 const START_MS = 30_000;
 const LOG_MAX = 16_384;
@@ -43,7 +44,7 @@ export class ServerProcess {
     const ready = new Latch();
     const failed = new Latch();
     let log = "";
-    server.on("error", ({ message }) => failed.set(`${message}; put tenured on the PATH, or set TENURED`));
+    server.on("error", ({ message }) => failed.set(`${message}; ${installationAdvice()}`));
     server.on("close", () => failed.set("it has exited"));
     server.stderr!.on("data", (data) => {
       log = log.slice(-LOG_MAX) + String(data);

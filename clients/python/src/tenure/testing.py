@@ -1,4 +1,6 @@
-"""A server inside the test process, for tests of programs that use this package.
+"""Servers for tests of programs that use this package.
+
+`TestServer` runs a real `tenured`. `FakeServer` runs inside the test process:
 
     from tenure import Client
     from tenure.testing import FakeServer
@@ -25,8 +27,11 @@ from ._connection.responses import Message
 from ._fake.grants import Grants, _Queue
 from ._fake.keys import Refusal
 from ._fake.registry import Registry
-from ._holder import scope
 from ._loop import call, run
+from ._testing.holders import local_holders
+from ._testing.server import TestServer
+
+__all__ = ["FakeServer", "TestServer"]
 
 _Answer = Union[Message, AsyncGenerator[Message, None]]
 #: Seconds between the empty messages that keep clients from reopening a stream.
@@ -76,14 +81,8 @@ class FakeServer(Grants, Registry):
     def _revoke(self, queue: _Queue, cause: str, reason: str) -> None:
         """Tell the holders in this process directly, as the caller may be blocking their event loop."""
         revoked = {(place.session, place.token) for place in queue.holders}
-        for client in scope.live.copy():
-            if any(
-                self.endpoint.endswith(f":{address.port}") for address in client.cluster.options.addresses
-            ):
-                for session in client.sessions.copy():
-                    for acquisition in session.acquisitions.copy():
-                        if any((session.id, int(grant["token"])) in revoked for grant in acquisition.grants):
-                            acquisition.apply_revocation({"cause": cause, "reason": reason})
+        for acquisition in local_holders(self.endpoint, revoked):
+            acquisition.apply_revocation({"cause": cause, "reason": reason})
 
         super()._revoke(queue, cause, reason)
 

@@ -4,7 +4,7 @@ package org.example.tenure;
 public final class BusyException extends TenureException {
   private static final long serialVersionUID = 1;
 
-  BusyException(String message) {
+  public BusyException(String message) {
     super(message);
   }
 }

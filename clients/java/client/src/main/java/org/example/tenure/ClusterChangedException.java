@@ -4,7 +4,7 @@ package org.example.tenure;
 public final class ClusterChangedException extends OutcomeUnknownException {
   private static final long serialVersionUID = 1;
 
-  ClusterChangedException(String message) {
+  public ClusterChangedException(String message) {
     super(message);
   }
 }

@@ -4,7 +4,7 @@ package org.example.tenure;
 public final class LostException extends TenureException {
   private static final long serialVersionUID = 1;
 
-  LostException(String message) {
+  public LostException(String message) {
     super(message);
   }
 }

@@ -4,7 +4,7 @@ package org.example.tenure;
 public class OutcomeUnknownException extends TenureException {
   private static final long serialVersionUID = 1;
 
-  OutcomeUnknownException(String message) {
+  public OutcomeUnknownException(String message) {
     super(message);
   }
 }

@@ -9,7 +9,7 @@ public class RefusedException extends TenureException {
   /** The login was refused, or a permission is missing. */
   final boolean isDenial;
 
-  RefusedException(String message, String reason) {
+  public RefusedException(String message, String reason) {
     this(message, reason, false);
   }
 

@@ -4,7 +4,7 @@ package org.example.tenure;
 public final class StaleException extends RefusedException {
   private static final long serialVersionUID = 1;
 
-  StaleException(String message) {
+  public StaleException(String message) {
     super(message, "STALE_TOKEN");
   }
 }

@@ -4,7 +4,7 @@ package org.example.tenure;
 public class TenureException extends RuntimeException {
   private static final long serialVersionUID = 1;
 
-  TenureException(String message) {
+  public TenureException(String message) {
     super(message);
   }
 }

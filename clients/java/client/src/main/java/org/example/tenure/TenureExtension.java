@@ -15,7 +15,7 @@ public final class TenureExtension extends TestingServer
     implements BeforeAllCallback, AfterEachCallback {
   private volatile boolean isShared;
 
-  /** Starts the binary that {@code TENURED} names, or else {@code tenured} on the {@code PATH}. */
+  /** Starts the binary that {@link TestingServer#TestingServer(String...)} finds. */
   public TenureExtension(String... flags) {
     super(flags);
   }

@@ -2,13 +2,13 @@ package org.example.tenure;
 
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.lang.ProcessBuilder.Redirect;
 import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.net.Socket;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.ArrayList;
-import java.util.Comparator;
 import java.util.List;
 import java.util.UUID;
 import java.util.function.BooleanSupplier;
@@ -17,7 +17,7 @@ import org.jspecify.annotations.Nullable;
 
 /**
  * A real server for an application's tests, on a free loopback port and with temporary data. With
- * JUnit, use {@link TenureExtension}.
+ * JUnit, use {@link TenureExtension}. A server that is not closed is removed after the JVM's exit.
  */
 @SuppressWarnings("AddressSelection") // The server listens on this one address.
 public class TestingServer implements AutoCloseable {
@@ -26,33 +26,53 @@ public class TestingServer implements AutoCloseable {
   private static final double LISTENER_SECONDS_MAX = 2;
   private static final double POLL_SECONDS = 0.01;
 
+  /**
+   * Reads the server's current process ID, and cleans up when its input ends. A shutdown hook would
+   * kill the server while other hooks still close their clients, which would then wait for it.
+   */
+  private static final String JANITOR =
+      "trap '' HUP INT TERM; while read -r line; do pid=$line; done;"
+          + " [ -z \"$pid\" ] || kill -9 \"$pid\"; rm -rf \"$0\"";
+
   private final Path folder;
   private final int port;
   private final ProcessBuilder command;
   private final Tenure operator;
   private final List<Tenure> clients = new ArrayList<>();
-  private final Thread exitHook = new Thread(this::remove);
+  private final Process janitor;
   private @Nullable Process process;
   private boolean isClosed;
 
   /**
-   * Starts the binary that the variable {@code TENURED} names, or else {@code tenured} on the
-   * {@code PATH}, and waits until it serves.
+   * Starts the binary that the variable {@code TENURED} names, or else that of the artifact {@code
+   * tenure-server}, or else {@code tenured} on the {@code PATH}, and waits until it serves.
    */
   public TestingServer(String... flags) {
-    this(Path.of(System.getenv().getOrDefault("TENURED", "tenured")), flags);
+    this(List.of(flags), null);
   }
 
   /** Starts this binary with further flags, and waits until it serves. */
   public TestingServer(Path binary, String... flags) {
+    this(List.of(flags), binary);
+  }
+
+  private TestingServer(List<String> flags, @Nullable Path given) {
     String peer;
+    Path binary;
     try (var first = new ServerSocket(0, 1, InetAddress.getByName(HOST));
         var second = new ServerSocket(0, 1, InetAddress.getByName(HOST))) {
       port = first.getLocalPort();
       peer = "http://" + HOST + ":" + second.getLocalPort();
       folder = Files.createTempDirectory("tenure-testing-");
+      janitor =
+          new ProcessBuilder("/bin/sh", "-c", JANITOR, folder.toString())
+              .redirectOutput(Redirect.DISCARD)
+              .redirectError(Redirect.DISCARD)
+              .start();
+      binary = given != null ? given : ServerBinary.find(folder);
     } catch (IOException e) {
-      throw new UncheckedIOException(e);
+      throw new UncheckedIOException(
+          "cannot prepare a server: " + e.getMessage() + "; " + ServerBinary.installationAdvice(), e);
     }
 
     command =
@@ -65,12 +85,11 @@ public class TestingServer implements AutoCloseable {
             "--initial-advertise-peer-urls=" + peer,
             "--initial-cluster=default=" + peer,
             "--initial-cluster-token=" + UUID.randomUUID());
-    command.command().addAll(List.of(flags));
+    command.command().addAll(flags);
     command.environment().keySet().removeIf(name -> name.matches("(TENURED?|ETCD)_.*"));
     command.redirectErrorStream(true).redirectOutput(folder.resolve("log").toFile());
 
     operator = connect();
-    Runtime.getRuntime().addShutdownHook(exitHook);
     try {
       start();
     } catch (RuntimeException e) {
@@ -114,10 +133,33 @@ public class TestingServer implements AutoCloseable {
               .with("owner_id", holder.text("owner_id"))
               .with("reason", "broken by a test")
               .with("skip_delay", true);
-      List<Acquisition> grants = localGrants(holder);
+      List<Acquisition> grants =
+          localGrants(holder.number("session_id"), holder.number("token"))
+              .filter(grant -> grant.ticket.owner().equals(holder.text("owner_id")))
+              .toList();
       operator.cluster.send(new Call("/v1/locks/break", request));
       grants.forEach(TestingServer::awaitLoss);
     }
+  }
+
+  /**
+   * Ends the current term of an election, as {@link #breakLock} ends a grant.
+   *
+   * @throws IllegalStateException if there is no leader
+   */
+  public final void depose(String name) {
+    Json state = operator.cluster.send(new Call("/v1/elections/leader", Json.of("name", name)));
+    if (state.flag("vacant")) {
+      throw new IllegalStateException("cannot depose the leader of " + name + ": there is none");
+    }
+
+    Json term = state.object("term");
+    long token = term.number("token");
+    List<Acquisition> grants = localGrants(term.object("leader").number("session_id"), token).toList();
+    Json request =
+        Json.of("name", name).with("token", token).with("note", "deposed by a test").with("skip_delay", true);
+    operator.cluster.send(new Call("/v1/elections/depose", request));
+    grants.forEach(TestingServer::awaitLoss);
   }
 
   /** Begins an outage by killing the server. Holders lose their grants after their TTL. */
@@ -125,6 +167,7 @@ public class TestingServer implements AutoCloseable {
     if (process != null) {
       process.destroyForcibly().onExit().join();
       process = null;
+      tellJanitor("");
     }
   }
 
@@ -138,6 +181,7 @@ public class TestingServer implements AutoCloseable {
     try {
       Process started = command.start();
       process = started;
+      tellJanitor(Long.toString(started.pid()));
       if (!await(WAIT_SECONDS_MAX, () -> !started.isAlive() || serves()) || !started.isAlive()) {
         stop();
         throw new IllegalStateException(
@@ -145,10 +189,7 @@ public class TestingServer implements AutoCloseable {
       }
     } catch (IOException e) {
       throw new UncheckedIOException(
-          "cannot run "
-              + command.command().get(0)
-              + "; install Tenure, or set TENURED to the server's binary",
-          e);
+          "cannot run " + command.command().get(0) + "; " + ServerBinary.installationAdvice(), e);
     }
   }
 
@@ -156,11 +197,22 @@ public class TestingServer implements AutoCloseable {
   @Override
   public final synchronized void close() {
     clients.forEach(Tenure::close);
-    remove();
+    isClosed = true;
+    stop();
+
     try {
-      Runtime.getRuntime().removeShutdownHook(exitHook);
-    } catch (IllegalStateException e) {
-      // The JVM is already exiting, and the hook finds nothing left to do.
+      janitor.outputWriter().close();
+      janitor.onExit().join();
+    } catch (IOException e) {
+      Log.warning("cannot delete " + folder + ": " + e);
+    }
+  }
+
+  private void tellJanitor(String pid) {
+    try {
+      janitor.outputWriter().append(pid).append('\n').flush();
+    } catch (IOException e) {
+      Log.warning("the server in " + folder + " may outlive the tests: " + e);
     }
   }
 
@@ -182,20 +234,18 @@ public class TestingServer implements AutoCloseable {
     }
   }
 
-  private List<Acquisition> localGrants(Json holder) {
+  private Stream<Acquisition> localGrants(long sessionId, long token) {
     return Session.LIVE.stream()
         .filter(session -> session.timeline.id == operator.cluster.timeline().id)
-        .filter(session -> session.id == holder.number("session_id"))
+        .filter(session -> session.id == sessionId)
         .flatMap(session -> session.acquisitions().stream())
-        .filter(grant -> grant.ticket.owner().equals(holder.text("owner_id")))
-        .filter(grant -> grant.hasToken(holder.number("token")))
-        .toList();
+        .filter(grant -> grant.hasToken(token));
   }
 
   private static void awaitLoss(Acquisition grant) {
     if (!await(WAIT_SECONDS_MAX, () -> grant.remaining() == 0)) {
       throw new IllegalStateException(
-          "the holder of " + grant.claim.subject() + " was not told of the break");
+          "the holder of " + grant.claim.subject() + " was not told of its loss");
     }
     await(LISTENER_SECONDS_MAX, () -> !grant.isSignalling());
   }
@@ -209,21 +259,5 @@ public class TestingServer implements AutoCloseable {
       limit.atMost(POLL_SECONDS).sleep();
     }
     return true;
-  }
-
-  private synchronized void remove() {
-    if (isClosed) {
-      return;
-    }
-    isClosed = true;
-    stop();
-
-    try (Stream<Path> paths = Files.walk(folder)) {
-      for (Path path : paths.sorted(Comparator.reverseOrder()).toList()) {
-        Files.delete(path);
-      }
-    } catch (IOException e) {
-      Log.warning("cannot delete " + folder + ": " + e);
-    }
   }
 }

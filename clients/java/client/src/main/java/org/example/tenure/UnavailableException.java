@@ -4,7 +4,7 @@ package org.example.tenure;
 public class UnavailableException extends TenureException {
   private static final long serialVersionUID = 1;
 
-  UnavailableException(String message) {
+  public UnavailableException(String message) {
     super(message);
   }
 }

@@ -4,7 +4,7 @@ package org.example.tenure;
 public final class UntrustedException extends UnavailableException {
   private static final long serialVersionUID = 1;
 
-  UntrustedException(String message) {
+  public UntrustedException(String message) {
     super(message);
   }
 }

@@ -17,6 +17,7 @@ import org.junit.jupiter.api.RepeatedTest;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.api.io.TempDir;
 
 /** The server that applications use in their tests. */
 @Timeout(120)
@@ -74,6 +75,55 @@ final class TestingServerTest {
       server.start();
       assertEquals("kept", db.kv().get("key").orElseThrow().value());
       assertFalse(held.release());
+    }
+  }
+
+  @Test
+  void deposedLeaderKnowsItWhenTheCallReturns() throws Exception {
+    Election election = server.connect().election("scheduler");
+    Held first = election.lead("a");
+    server.depose("scheduler");
+    assertFalse(first.isValid());
+
+    try (Held second = server.connect().election("scheduler").lead("b")) {
+      assertTrue(second.token() > first.token());
+    }
+    assertFalse(first.release());
+    assertThrows(IllegalStateException.class, () -> server.depose("scheduler"));
+  }
+
+  @Test
+  void serverOutlastsShutdownHooksButNotTheJvm(@TempDir Path temporary) throws Exception {
+    Process jvm =
+        new ProcessBuilder(
+                ProcessHandle.current().info().command().orElseThrow(),
+                "-XX:TieredStopAtLevel=1",
+                "-Djava.io.tmpdir=" + temporary,
+                "-classpath",
+                System.getProperty("java.class.path"),
+                ForgetfulTest.class.getName(),
+                BINARY.toString())
+            .redirectError(ProcessBuilder.Redirect.INHERIT)
+            .start();
+
+    assertEquals("released true", jvm.inputReader().readLine());
+    assertEquals(0, jvm.waitFor());
+    eventually(() -> temporary.toFile().list().length == 0);
+  }
+
+  /** Leaves its server running, and uses it in a shutdown hook as Spring's cached contexts do. */
+  static final class ForgetfulTest {
+    public static void main(String[] arguments) throws Exception {
+      Tenure db = new TestingServer(Path.of(arguments[0])).connect();
+      Held held = db.lock("report").acquire();
+      Runnable finish =
+          () -> {
+            for (int write = 0; write < 20; write++) {
+              held.kv().put("step", "" + write);
+            }
+            System.out.println("released " + held.release());
+          };
+      Runtime.getRuntime().addShutdownHook(new Thread(finish));
     }
   }
 
