@@ -16,6 +16,7 @@ status=0
 # apidiff must be built with the Go release whose export data it reads, so only Go caches it.
 GOBIN="$work" go install "golang.org/x/exp/cmd/apidiff@$apidiff_version"
 git archive "$latest_release" clients/go | tar --extract --directory="$work"
+server/packages/rename --tree "$work"
 # Examples are programs, which no one can import.
 rm -r "$work/clients/go/examples"
 module="$(go list -C clients/go -m)"

@@ -3,19 +3,16 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 import zipfile
 from pathlib import Path
 
 
 def main() -> None:
-    """Write the files that git knows."""
     folder, prefix, target = sys.argv[1:]
-    listed = subprocess.run(["git", "ls-files", "-z", folder], capture_output=True, check=True, text=True)
     with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED) as archive:
-        for name in sorted(filter(None, listed.stdout.split("\0"))):
-            archive.write(name, f"{prefix}/{Path(name).relative_to(folder)}")
+        for path in sorted(filter(Path.is_file, Path(folder).rglob("*"))):
+            archive.write(path, f"{prefix}/{path.relative_to(folder)}")
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@
   </parent>
   <artifactId>tenure-spring</artifactId>
   <name>Tenure for Spring</name>
+  <description>Tenure for Spring Boot, ShedLock, Spring Integration and Spring Cloud</description>
 
   <properties>
     <boot.version>4.2.0</boot.version>

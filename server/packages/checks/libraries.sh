@@ -70,7 +70,33 @@ check_go() {
   run_example 'under token [1-9]' ./lock
 }
 
-for language in node java python go; do
+check_rust() {
+  local crate patches=
+  for crate in "${published_crates[@]}"; do
+    tar --extract --file="$dist/$crate-$version.crate"
+    patches+="$crate = { path = \"$crate-$version\" }"$'\n'
+  done
+
+  install -D "$clients/rust/examples/readme.rs" src/main.rs
+  cp "$clients/../rust-toolchain.toml" .
+  cat > Cargo.toml << END
+[package]
+name = "application"
+edition = "2024"
+[dependencies]
+tenure-client = "$version"
+tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+[profile.dev]
+debug = false
+[patch.crates-io]
+$patches
+END
+  cargo build --quiet --target-dir "$cache/packaged-crates"
+
+  run_example 'under token [1-9]' "$cache/packaged-crates/debug/application"
+}
+
+for language in node java python go rust; do
   echo "libraries.sh: $language"
   mkdir "$language"
   (

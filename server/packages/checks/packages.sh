@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Installs the packages as users do: in a fresh Debian, an upgrade from the former version with its
 # data, purge; name lookups with the libraries of another distribution; the image unpacked and run;
-# the chart rendered and checked, and its backup and restore run as processes; the libraries for
-# Node, Java, Python and Go with their examples.
+# the chart rendered and checked, and its backup and restore run as processes; the libraries with their
+# examples and their test servers; the licences; and the registries' own checks.
 #
 #   packages.sh          packs debug binaries, which it links statically like those for users
 #   packages.sh FOLDER   packs the static binaries in that folder
@@ -11,12 +11,12 @@ set -euo pipefail
 cd "$(dirname "$0")/../../.."
 source .ci/lib.sh
 
-version="$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml | head -n 1)"
+version="$(workspace_version)"
 port=23890
 
 say() { echo "packages.sh: $*"; }
 
-.ci/fetch/install.sh debootstrap rpm systemd umoci
+.ci/fetch/install.sh buildah debootstrap gnupg rpm systemd umoci
 .ci/fetch/java.sh
 if [ "${1:-}" != dist ]; then
   programs="${1:-$(server/packages/link-static.sh debug)}"
@@ -145,5 +145,11 @@ git show "$latest_release:examples/deploy/chart/values.yaml" | "$helm" template 
 python3 server/packages/checks/chart.py "$helm" "dist/tenure-$version.tgz"
 "$python" server/packages/checks/chart-restore.py "$helm" "dist/tenure-$version.tgz" "$home/current/usr/bin"
 
-say "the libraries for Node, Java, Python and Go"
+say "the libraries"
 server/packages/checks/libraries.sh dist "$version" "$server"
+server/packages/checks/test-servers.py dist
+
+say "the licences, and the registries' checks"
+server/packages/checks/licences.py dist
+server/packages/publish --dry-run
+server/packages/checks/rename.sh
