@@ -1,0 +1,31 @@
+#!/usr/bin/env bash
+# Runs a job of the workflows in .github, in a fresh Debian 12 with Rust, Go and Node.js.
+#
+#   hosted.sh step NAME    one step of .ci/run, after the build whose binaries it uses
+#   hosted.sh release      makes the release, and checks its packages
+set -euo pipefail
+cd "$(dirname "$0")/.."
+source .ci/lib.sh
+
+# The runner's user has made the checkout.
+if [ -n "${GITHUB_ACTIONS:-}" ]; then git config --global --add safe.directory "$PWD"; fi
+
+case "$*" in
+  "step test") .ci/run test ;;
+  "step "*)
+    # With the settings of .ci/run, so that the step does not compile again.
+    CARGO_INCREMENTAL=0 RUSTFLAGS="--cfg tokio_unstable" cargo test --locked --workspace --no-run
+    .ci/run "$2"
+    ;;
+  release)
+    .ci/fetch/install.sh buildah chromium gcc-aarch64-linux-gnu libc6-dev-arm64-cross python3-venv
+    .ci/fetch/java.sh
+    rustup component add llvm-tools
+    rustup target add aarch64-unknown-linux-gnu
+
+    server/packages/release
+    server/packages/checks/packages.sh dist
+    server/packages/checks/arm64.sh
+    ;;
+  *) die "expected 'step NAME' or 'release', got '$*'" ;;
+esac

@@ -1,0 +1,46 @@
+# Runs each step of `.ci/run` in a job of its own, and the README's tests on macOS.
+name: CI
+on:
+  push:
+    branches: [main]
+  pull_request:
+permissions:
+  contents: read
+
+jobs:
+  list:
+    runs-on: ubuntu-latest
+    outputs:
+      steps: ${{ steps.list.outputs.steps }}
+    steps:
+      - uses: actions/checkout@v5
+      - id: list
+        run: echo "steps=$(.ci/run --list | jq --raw-input --null-input --compact-output '[inputs]')" >> "$GITHUB_OUTPUT"
+
+  linux:
+    needs: list
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    # The tests create network namespaces and mount file systems.
+    container: {image: "rust:1.95.0-bookworm", options: --privileged --init}
+    strategy:
+      fail-fast: false
+      matrix:
+        step: ${{ fromJSON(needs.list.outputs.steps) }}
+    steps:
+      - uses: actions/checkout@v5
+        with: {fetch-depth: 0}
+      - uses: actions/setup-go@v6
+        with: {go-version-file: clients/go/go.mod}
+      - uses: actions/setup-node@v5
+        with: {node-version: 20}
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/hosted.sh step ${{ matrix.step }}
+
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - run: cargo build --workspace --bin tenured --bin tenure
+      - run: cargo test --workspace --no-fail-fast
