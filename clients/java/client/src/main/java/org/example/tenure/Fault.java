@@ -40,7 +40,7 @@ final class Fault extends RuntimeException {
   final String reason;
 
   /** The member's cluster, if it has refused the attempt because that was meant for another. */
-  final transient @Nullable OtherCluster otherCluster;
+  transient @Nullable OtherCluster otherCluster;
 
   private boolean isDenial;
 
@@ -49,26 +49,15 @@ final class Fault extends RuntimeException {
   }
 
   Fault(Kind kind, boolean mayBeExecuted, String text, String reason) {
-    this(kind, mayBeExecuted, text, reason, null);
-  }
-
-  Fault(
-      Kind kind,
-      boolean mayBeExecuted,
-      String text,
-      String reason,
-      @Nullable OtherCluster otherCluster) {
     super(text, null, false, false);
     this.kind = kind;
     this.mayBeExecuted = mayBeExecuted;
     this.text = text;
     this.reason = reason;
-    this.otherCluster = otherCluster;
   }
 
   static Fault ofError(Json error, Json headers) {
-    return classify(error, headers)
-        .deniedIf(codeOf(error) == PERMISSION_DENIED || codeOf(error) == UNAUTHENTICATED);
+    return classify(error, headers).deniedIf(codeOf(error) == PERMISSION_DENIED);
   }
 
   /** Classifies a gRPC status by its hints, or else by the fallback for Tenure 0.2.0. */
@@ -116,7 +105,7 @@ final class Fault extends RuntimeException {
     return kind == Kind.UNTRUSTED || kind == Kind.FOREIGN;
   }
 
-  /** Marks a refused login or a missing permission, and returns this fault. */
+  /** Sets {@link RefusedException#isDenial}, and returns this fault. */
   Fault deniedIf(boolean condition) {
     isDenial = condition;
     return this;

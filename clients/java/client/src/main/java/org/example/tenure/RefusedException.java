@@ -6,7 +6,7 @@ public class RefusedException extends TenureException {
 
   private final String reason;
 
-  /** The login was refused, or a permission is missing. */
+  /** A permission is missing, or a login was refused although an earlier one has succeeded. */
   final boolean isDenial;
 
   public RefusedException(String message, String reason) {

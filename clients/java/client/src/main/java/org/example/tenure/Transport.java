@@ -26,6 +26,7 @@ final class Transport {
   private final Supplier<SSLContext> tls;
   private final @Nullable Json credentials;
   private final Map<Login, CompletableFuture<String>> logins = new HashMap<>();
+  private volatile boolean hasLoggedIn;
 
   Transport(Supplier<SSLContext> tls, @Nullable Json credentials) {
     this.tls = tls;
@@ -47,8 +48,7 @@ final class Transport {
     } catch (Fault fault) {
       if (fault.kind == Fault.Kind.LOGIN) {
         if (credentials == null) {
-          throw new Fault(Fault.Kind.NEVER, false, fault.text + "; set a user", fault.reason)
-              .deniedIf(true);
+          throw new Fault(Fault.Kind.NEVER, false, fault.text + "; set a user", fault.reason);
         }
         timeline.token.compareAndSet(token, "");
       }
@@ -103,16 +103,14 @@ final class Transport {
                   limit,
                   limit)
               .text("token");
+      hasLoggedIn = true;
     } catch (Fault fault) {
       if (!fault.text.contains("authentication is not enabled")) {
         // The calls that wait for this login have not been sent.
-        throw new Fault(
-                fault.kind == Fault.Kind.LOGIN ? Fault.Kind.NEVER : fault.kind,
-                false,
-                fault.text,
-                fault.reason,
-                fault.otherCluster)
-            .deniedIf(true);
+        Fault.Kind kind = fault.kind == Fault.Kind.LOGIN ? Fault.Kind.NEVER : fault.kind;
+        Fault unsent = new Fault(kind, false, fault.text, fault.reason).deniedIf(hasLoggedIn);
+        unsent.otherCluster = fault.otherCluster;
+        throw unsent;
       }
       // This is refused once authentication is enabled, which leads to a login.
       token = "authentication-disabled";
@@ -215,8 +213,9 @@ final class Transport {
     Json error = Fault.codeOf(message) > 0 ? message : message.object("error");
     String reason = error.first("details").text("reason");
     if (reason.equals("CLUSTER_CHANGED")) {
-      throw new Fault(
-          Fault.Kind.HERE, false, error.text("message"), reason, OtherCluster.of(error));
+      Fault fault = new Fault(Fault.Kind.HERE, false, error.text("message"), reason);
+      fault.otherCluster = OtherCluster.of(error);
+      throw fault;
     }
     throw Fault.codeOf(error) > 0
         ? Fault.ofError(error, response.headers)

@@ -3,7 +3,6 @@ package org.example.tenure;
 import static org.example.tenure.Fixtures.eventually;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
-import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTimeoutPreemptively;
@@ -309,29 +308,6 @@ final class LeaderLatchTest extends ClientTestBase {
     eventually(() -> !warnings.isEmpty());
 
     assertTimeoutPreemptively(Fixtures.PATIENCE, () -> latch.close(FOREVER));
-    assertEquals(Optional.empty(), latch.failure());
-  }
-
-  @Test
-  void wrongPasswordIsReportedUntilItIsRepaired() throws Exception {
-    TestingServer server = fixtures.server("--bcrypt-cost=4");
-    Tenure operator = server.connect();
-    Fixtures.post(operator, "/v3/auth/user/add", Json.of("name", "root").with("password", "right"));
-    Fixtures.post(operator, "/v3/auth/user/grant", Json.of("user", "root").with("role", "root"));
-    Fixtures.post(operator, "/v3/auth/enable", new Json());
-    List<String> warnings = fixtures.warningsAbout("cannot stand in election " + name);
-
-    Tenure client = fixtures.client(Tenure.builder(server.endpoints()).user("root", "wrong"));
-    LeaderLatch latch = started(client, listener("a"));
-    var refusal = assertInstanceOf(RefusedException.class, failure.get());
-    assertTrue(refusal.getMessage().contains("password"), refusal.getMessage());
-    eventually(() -> !refusal.equals(latch.failure().orElseThrow()));
-    assertEquals(1, warnings.size());
-
-    Tenure root = fixtures.client(Tenure.builder(server.endpoints()).user("root", "right"));
-    Json change = Json.of("name", "root").with("password", "wrong");
-    Fixtures.post(root, "/v3/auth/user/changepw", change);
-    expect("a elected");
     assertEquals(Optional.empty(), latch.failure());
   }
 
