@@ -7,6 +7,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
 import org.example.tenure.ClusterChangedException;
@@ -14,9 +15,11 @@ import org.example.tenure.RefusedException;
 import org.example.tenure.Tenure;
 import org.example.tenure.UntrustedException;
 import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.context.SmartLifecycle;
+import org.springframework.scheduling.support.TaskUtils;
 
 /** Checks the connection from the application's start on, so that health checks never wait. */
-final class ClusterMonitor extends Periodic {
+final class ClusterMonitor implements SmartLifecycle {
   private static final Log LOG = LogFactory.getLog(ClusterMonitor.class);
   private static final long START_SECONDS_MAX = 2;
   private static final List<String> WORST_FIRST = List.of("DOWN", "UNKNOWN", "UP");
@@ -37,12 +40,18 @@ final class ClusterMonitor extends Periodic {
     }
   }
 
+  /** A bean that the monitor calls after each successful check. */
+  interface Listener extends Runnable {}
+
   private final Tenure tenure;
+  private final List<Listener> listeners;
   private final Duration interval;
   private final CountDownLatch firstCheck = new CountDownLatch(1);
+  private volatile AtomicBoolean stopped = new AtomicBoolean(true);
   private volatile State state = new State("UNKNOWN", "the cluster has not responded yet");
 
-  ClusterMonitor(Tenure tenure, Duration interval) {
+  ClusterMonitor(Tenure tenure, Duration interval, List<Listener> listeners) {
+    this.listeners = listeners;
     this.tenure = tenure;
     this.interval = interval;
   }
@@ -79,7 +88,9 @@ final class ClusterMonitor extends Periodic {
   /** Waits briefly for the first check, so that a wrong login appears in the log of the start. */
   @Override
   public void start() {
-    super.start();
+    stopped = new AtomicBoolean();
+    checkAfter(Duration.ZERO, stopped);
+
     try {
       if (!firstCheck.await(START_SECONDS_MAX, TimeUnit.SECONDS)) {
         LOG.info("starting without a response from Tenure");
@@ -89,14 +100,31 @@ final class ClusterMonitor extends Periodic {
     }
   }
 
+  @Override
+  public void stop() {
+    stopped.set(true);
+  }
+
+  @Override
+  public boolean isRunning() {
+    return !stopped.get();
+  }
+
   /** Starts before the web server, which serves the health. */
   @Override
   public int getPhase() {
     return 0;
   }
 
-  @Override
-  Duration step() {
+  /** Repeats the check until the flag of its own start is set. */
+  private void checkAfter(Duration pause, AtomicBoolean isStopped) {
+    if (!isStopped.get()) {
+      var unused = Background.after(pause, () -> checkAfter(step(), isStopped));
+    }
+  }
+
+  /** Checks once, and returns the pause until the next time. */
+  private Duration step() {
     State found = check();
     boolean isNews = firstCheck.getCount() > 0 || !found.status.equals(state.status);
     if (isNews && isRunning()) {
@@ -105,6 +133,10 @@ final class ClusterMonitor extends Periodic {
 
     state = found;
     firstCheck.countDown();
+    if (found.isUp()) {
+      listeners.forEach(
+          listener -> TaskUtils.decorateTaskWithErrorHandler(listener, null, true).run());
+    }
     return found.status.equals("DOWN") ? interval.multipliedBy(INTERVALS_AFTER_REFUSAL) : interval;
   }
 

@@ -1,10 +1,12 @@
 package org.example.tenure.spring;
 
 import java.time.Duration;
-import java.util.HashMap;
+import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.Consumer;
 import org.example.tenure.Health;
 import org.example.tenure.Registration;
@@ -22,16 +24,15 @@ final class Registrar {
       int port,
       boolean secure,
       Map<String, String> metadata) {
-    private Key key() {
-      return new Key(service, id);
+    private List<String> key() {
+      return List.of(service, id);
     }
   }
 
-  private record Key(String service, String id) {}
-
   private final Tenure tenure;
   private final Duration ttl;
-  private final Map<Key, Registration> registered = new HashMap<>();
+  private final Map<List<String>, Registration> registered = new ConcurrentHashMap<>();
+  private final ReentrantLock registering = new ReentrantLock();
 
   Registrar(Tenure tenure, Duration ttl) {
     this.tenure = Objects.requireNonNull(tenure, "tenure");
@@ -39,7 +40,7 @@ final class Registrar {
   }
 
   /** Registers an instance, and replaces any instance of the service with its ID. */
-  synchronized void register(Description instance, Consumer<Service> options) {
+  void register(Description instance, Consumer<Service> options) {
     Service service =
         tenure
             .service(instance.service)
@@ -56,18 +57,23 @@ final class Registrar {
     instance.metadata.forEach((name, value) -> describe(service, name, value));
     options.accept(service);
 
-    deregister(instance);
-    registered.put(instance.key(), service.register());
+    registering.lock();
+    try {
+      deregister(instance);
+      registered.put(instance.key(), service.register());
+    } finally {
+      registering.unlock();
+    }
   }
 
-  synchronized void deregister(Description instance) {
+  void deregister(Description instance) {
     Registration registration = registered.remove(instance.key());
     if (registration != null) {
       registration.close();
     }
   }
 
-  synchronized void setStatus(Description instance, String status) {
+  void setStatus(Description instance, String status) {
     Health health =
         switch (status.toUpperCase(Locale.ROOT)) {
           case "UP" -> Health.PASSING;
@@ -85,12 +91,12 @@ final class Registrar {
     registration.health(health, "the application's status is " + status);
   }
 
-  synchronized boolean isUp(Description instance) {
+  boolean isUp(Description instance) {
     Registration registration = registered.get(instance.key());
     return registration != null && registration.health() == Health.PASSING;
   }
 
-  synchronized void close() {
+  void close() {
     registered.values().forEach(Registration::close);
     registered.clear();
   }

@@ -33,6 +33,12 @@ class RegistrationLifecycle
 
   private static final State UNREGISTERED = new State("UNKNOWN", "the instance is not registered");
 
+  /** A failure that is not an outage fails the application's start. */
+  boolean isRequired;
+
+  /** Runs after each registration. */
+  Runnable announcement = () -> {};
+
   private final Registrar registrar;
   private final Supplier<Registrar.Description> instance;
   private final Duration shutdownDelay;
@@ -59,66 +65,50 @@ class RegistrationLifecycle
     return state;
   }
 
-  /** Returns whether a failure that is not an outage fails the application's start. */
-  boolean isRequired() {
-    return false;
-  }
-
-  /** Runs after each registration. */
-  void announce() {}
-
   @Override
-  public synchronized void start() {
-    try {
-      if (instance.get().port() <= 0) {
-        LOG.info("not registering: there is no web server and no tenure.discovery.port");
-        state = State.UP;
-        return;
-      }
-      registrar.register(instance.get(), this::addHealth);
-    } catch (RuntimeException e) {
-      if (isRequired() && !isOutage(e)) {
-        throw e;
-      }
-      running = true;
-      onFailure(e);
-      return;
-    }
-
+  public void start() {
     running = true;
-    state = State.UP;
-    announce();
+    state = UNREGISTERED;
+    register(isRequired);
   }
 
-  /** Registers outside the monitor, so that an outage delays neither events nor the shutdown. */
-  private void retry() {
+  /** Registers the instance. Events and the shutdown do not wait for that, so it catches up. */
+  private void register(boolean mustSucceed) {
     if (!running || state.isUp()) {
       return;
     }
 
+    boolean wasReady = ready;
     try {
-      registrar.register(instance.get(), this::addHealth);
+      if (instance.get().port() <= 0) {
+        LOG.info("not registering: there is no web server and no tenure.discovery.port");
+        running = false;
+        state = State.UP;
+        return;
+      }
+      registrar.register(instance.get(), service -> addHealth(service, wasReady));
     } catch (RuntimeException e) {
+      if (mustSucceed && !isOutage(e)) {
+        throw e;
+      }
       onFailure(e);
       return;
     }
-    onLateSuccess();
-  }
 
-  private synchronized void onLateSuccess() {
+    LOG.info("the application is registered");
+    state = State.UP;
     if (!running) {
       registrar.deregister(instance.get());
       return;
     }
-
-    LOG.info("the application is now registered");
-    state = State.UP;
-    reportReadiness();
-    announce();
+    if (ready != wasReady) {
+      reportReadiness();
+    }
+    announcement.run();
   }
 
   @SuppressWarnings("FutureReturnValueIgnored") // The retries end by themselves.
-  private synchronized void onFailure(RuntimeException error) {
+  private void onFailure(RuntimeException error) {
     if (!running) {
       return;
     }
@@ -131,7 +121,7 @@ class RegistrationLifecycle
     }
 
     state = failure;
-    Background.after(isOutage ? PAUSE_IN_OUTAGE : PAUSE_AFTER_REFUSAL, this::retry);
+    Background.after(isOutage ? PAUSE_IN_OUTAGE : PAUSE_AFTER_REFUSAL, () -> register(false));
   }
 
   private static boolean isOutage(RuntimeException error) {
@@ -139,8 +129,8 @@ class RegistrationLifecycle
         && !(error instanceof RefusedException || error instanceof UntrustedException);
   }
 
-  private void addHealth(Service service) {
-    service.health(ready ? Health.PASSING : Health.STARTING);
+  private void addHealth(Service service, boolean isReady) {
+    service.health(isReady ? Health.PASSING : Health.STARTING);
 
     Readiness group = readiness.getIfAvailable();
     if (!readinessInterval.isZero() && group != null && group.exists()) {
@@ -149,7 +139,7 @@ class RegistrationLifecycle
   }
 
   @Override
-  public synchronized void onApplicationEvent(AvailabilityChangeEvent<ReadinessState> event) {
+  public void onApplicationEvent(AvailabilityChangeEvent<ReadinessState> event) {
     ready = event.getState() == ReadinessState.ACCEPTING_TRAFFIC;
     if (running && state.isUp()) {
       reportReadiness();
@@ -157,19 +147,25 @@ class RegistrationLifecycle
   }
 
   private void reportReadiness() {
+    boolean isReady = ready;
     try {
-      registrar.setStatus(instance.get(), ready ? "UP" : "DOWN");
+      registrar.setStatus(instance.get(), isReady ? "UP" : "DOWN");
     } catch (TenureException | IllegalStateException e) {
       // An exception here would abort the application's shutdown. Heartbeats repeat the status.
       LOG.warn("cannot report the readiness: %s".formatted(e.getMessage()));
+    }
+
+    // This report may have overtaken a later one.
+    if (isReady != ready) {
+      reportReadiness();
     }
   }
 
   /** Deregisters, and then gives clients time to notice before the port closes. */
   @Override
-  public synchronized void stop() {
-    boolean wasRegistered = running && state.isUp();
+  public void stop() {
     running = false;
+    boolean wasRegistered = state.isUp();
     state = UNREGISTERED;
     if (!wasRegistered) {
       return;

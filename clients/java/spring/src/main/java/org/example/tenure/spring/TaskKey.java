@@ -21,7 +21,7 @@ import org.example.tenure.TenureException;
  *
  * <p>The value is nothing but a time, which version 0.3.0 also obeys. Its digits below the
  * millisecond come from the fencing token, so a run recognizes its value after it has lost its
- * lock.
+ * lock. One thread uses it at a time.
  */
 final class TaskKey {
   private static final Log LOG = LogFactory.getLog(TenureLockProvider.class);
@@ -51,12 +51,12 @@ final class TaskKey {
   }
 
   /** Writes the key if it is unchanged since {@code revision}. */
-  synchronized boolean take(long revision, Instant until) {
+  boolean take(long revision, Instant until) {
     return held.kv().replace(held.name(), revision, remember(until).toString());
   }
 
   /** Moves the time. Throws if this run has lost both the key and the lock. */
-  synchronized void extend(Instant until) {
+  void extend(Instant until) {
     Instant value = remember(until);
     if (!replaceOwn(value)) {
       TenureLock.checkNotLost(held);
@@ -67,7 +67,7 @@ final class TaskKey {
 
   /** Moves the time back, unless a later run has the key. Outlasts an outage in the background. */
   @SuppressWarnings("FutureReturnValueIgnored") // The retries end by themselves.
-  synchronized void shorten(Instant until) {
+  void shorten(Instant until) {
     Instant latest = written.last().truncatedTo(ChronoUnit.MILLIS);
     if (!latest.isAfter(until) || !latest.isAfter(ClockProvider.now())) {
       return;

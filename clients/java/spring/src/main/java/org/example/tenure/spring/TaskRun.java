@@ -5,6 +5,7 @@ import java.time.Instant;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
+import java.util.concurrent.locks.ReentrantLock;
 import net.javacrumbs.shedlock.core.ClockProvider;
 import net.javacrumbs.shedlock.core.LockConfiguration;
 import org.apache.commons.logging.Log;
@@ -20,9 +21,13 @@ final class TaskRun {
   private final TaskKey key;
   private final boolean isQuick;
   private final boolean isLimited;
-  private final TaskThread thread = TaskThread.current();
-  private LockConfiguration task;
-  private Future<?> timer = new CompletableFuture<>();
+  private final TaskThread runner = TaskThread.current();
+
+  /** Held during requests, for which a monitor would pin a virtual thread. */
+  private final ReentrantLock lock = new ReentrantLock();
+
+  private volatile LockConfiguration task;
+  private volatile Future<?> timer = new CompletableFuture<>();
   private volatile boolean hasEnded;
 
   TaskRun(LockConfiguration task, Held held, TaskKey key, Set<Option> options) {
@@ -34,7 +39,7 @@ final class TaskRun {
   }
 
   /** Records the run, unless another has started since {@code revision}, or releases the lock. */
-  synchronized boolean start(long revision) {
+  boolean start(long revision) {
     try {
       if (!key.take(revision, lockedUntil(task))) {
         held.release();
@@ -57,59 +62,80 @@ final class TaskRun {
    * Returns false after an enforced limit. Other failures throw, because ShedLock refuses the final
    * unlock after an empty result.
    */
-  synchronized boolean extend(LockConfiguration extended) {
-    if (expireIfDue()) {
-      return false;
-    }
-    if (isQuick || isOverdue()) {
-      TenureLock.checkNotLost(held);
-    }
+  boolean extend(LockConfiguration extended) {
+    lock.lock();
+    try {
+      if (expireIfDue()) {
+        return false;
+      }
+      if (isQuick || isOverdue()) {
+        TenureLock.checkNotLost(held);
+      }
 
-    key.extend(lockedUntil(extended));
-    task = extended;
-    startTimer();
-    return true;
+      key.extend(lockedUntil(extended));
+      task = extended;
+      startTimer();
+      return true;
+    } finally {
+      lock.unlock();
+    }
   }
 
   /** Never throws: ShedLock unlocks in a finally block, where that would hide the task's error. */
-  synchronized void finish() {
-    timer.cancel(false);
-    if (hasEnded) {
-      return;
-    }
-    hasEnded = true;
+  void finish() {
+    lock.lock();
+    try {
+      timer.cancel(false);
+      if (hasEnded) {
+        return;
+      }
+      hasEnded = true;
 
-    if (held.remaining().isZero() && (isQuick || isOverdue())) {
-      LOG.error("lock %s was lost while its task was running".formatted(held.name()));
+      if (held.remaining().isZero() && (isQuick || isOverdue())) {
+        LOG.error("lock %s was lost while its task was running".formatted(held.name()));
+      }
+      // The key comes first, because a closing client serves calls only until the release.
+      key.shorten(task.getLockAtLeastUntil());
+      held.release();
+    } finally {
+      lock.unlock();
     }
-    // The key comes first, because a closing client serves calls only until the release.
-    key.shorten(task.getLockAtLeastUntil());
-    held.release();
   }
 
   /** Enforces {@code lockAtMostFor} if that is configured. Returns whether the run has ended. */
-  synchronized boolean expireIfDue() {
-    if (!hasEnded && isLimited && isOverdue()) {
-      hasEnded = true;
-      held.release();
-      warnOverdue("its lock is released");
+  boolean expireIfDue() {
+    lock.lock();
+    try {
+      if (!hasEnded && isLimited && isOverdue()) {
+        hasEnded = true;
+        held.release();
+        warnOverdue("its lock is released");
+      }
+      return hasEnded;
+    } finally {
+      lock.unlock();
     }
-    return hasEnded;
   }
 
   boolean isOnThisThread() {
-    return thread.isCurrent();
+    return runner.equals(TaskThread.current());
   }
 
   /** Returns whether the run has expired, and its thread has died or now takes its lock again. */
   boolean isAbandoned(String nextLock) {
-    return hasEnded && (!thread.isAlive() || (isOnThisThread() && held.name().equals(nextLock)));
+    return hasEnded
+        && (!runner.thread.isAlive() || (isOnThisThread() && held.name().equals(nextLock)));
   }
 
   /** Leaves a task whose lock is really lost alone, because its key still protects it. */
-  private synchronized void interruptAtShutdown() {
-    if (!hasEnded && !held.remaining().isZero()) {
-      thread.interrupt(held);
+  private void interruptAtShutdown() {
+    lock.lock();
+    try {
+      if (!hasEnded && !held.remaining().isZero()) {
+        runner.interrupt(held);
+      }
+    } finally {
+      lock.unlock();
     }
   }
 
@@ -128,7 +154,7 @@ final class TaskRun {
             Duration.between(ClockProvider.now(), task.getLockAtMostUntil()), this::onTimer);
   }
 
-  private synchronized void onTimer() {
+  private void onTimer() {
     boolean isDue = isOverdue();
     if (expireIfDue()) {
       return;

@@ -10,7 +10,7 @@ import org.jspecify.annotations.Nullable;
 final class TaskThread {
   private static final ThreadLocal<TaskThread> CURRENT = ThreadLocal.withInitial(TaskThread::new);
 
-  private final Thread thread = Thread.currentThread();
+  final Thread thread = Thread.currentThread();
 
   /** The grant of the task that was interrupted. */
   private @Nullable Held stopped;
@@ -19,14 +19,6 @@ final class TaskThread {
 
   static TaskThread current() {
     return CURRENT.get();
-  }
-
-  boolean isCurrent() {
-    return thread.equals(Thread.currentThread());
-  }
-
-  boolean isAlive() {
-    return thread.isAlive();
   }
 
   synchronized void interrupt(Held held) {

@@ -4,17 +4,18 @@ import java.util.Objects;
 import org.example.tenure.Tenure;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
-import org.springframework.boot.autoconfigure.condition.ConditionalOnBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.cloud.client.ConditionalOnReactiveDiscoveryEnabled;
 import org.springframework.cloud.client.discovery.DiscoveryClient;
+import org.springframework.cloud.client.discovery.event.HeartbeatEvent;
 import org.springframework.cloud.client.discovery.event.InstanceRegisteredEvent;
 import org.springframework.cloud.client.serviceregistry.AutoServiceRegistration;
 import org.springframework.cloud.client.serviceregistry.Registration;
 import org.springframework.cloud.client.serviceregistry.ServiceRegistry;
 import org.springframework.context.ApplicationEventPublisher;
+import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Conditional;
 import org.springframework.context.annotation.Configuration;
@@ -45,11 +46,17 @@ public final class TenureDiscoveryAutoConfiguration {
     return new TenureDiscoveryClient(tenure);
   }
 
+  /**
+   * Makes Spring Cloud Gateway read the services again. Watching their names would not suffice,
+   * because a route also needs an instance that is ready.
+   */
   @Bean
-  @ConditionalOnBean(ClusterMonitor.class)
-  DiscoveryHeartbeat tenureDiscoveryHeartbeat(
-      ClusterMonitor monitor, ApplicationEventPublisher events, TenureProperties properties) {
-    return new DiscoveryHeartbeat(monitor, events, properties.parsedCheckInterval());
+  ClusterMonitor.Listener tenureDiscoveryHeartbeat(ConfigurableApplicationContext context) {
+    return () -> {
+      if (context.isRunning() && !context.isClosed()) {
+        context.publishEvent(new HeartbeatEvent(this, System.nanoTime()));
+      }
+    };
   }
 
   @Configuration(proxyBeanMethods = false)
@@ -108,8 +115,6 @@ public final class TenureDiscoveryAutoConfiguration {
 
   static final class CloudLifecycle extends RegistrationLifecycle
       implements AutoServiceRegistration {
-    private final Runnable announce;
-
     CloudLifecycle(
         TenureServiceRegistry registry,
         Registration instance,
@@ -121,17 +126,8 @@ public final class TenureDiscoveryAutoConfiguration {
           () -> TenureServiceRegistry.describe(instance),
           properties.discovery(),
           readiness);
-      announce = () -> events.publishEvent(new InstanceRegisteredEvent<>(this, instance));
-    }
-
-    @Override
-    boolean isRequired() {
-      return true;
-    }
-
-    @Override
-    void announce() {
-      announce.run();
+      isRequired = true;
+      announcement = () -> events.publishEvent(new InstanceRegisteredEvent<>(this, instance));
     }
   }
 }

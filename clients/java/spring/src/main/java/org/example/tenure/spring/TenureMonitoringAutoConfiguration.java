@@ -3,6 +3,7 @@ package org.example.tenure.spring;
 import io.micrometer.core.instrument.FunctionCounter;
 import io.micrometer.core.instrument.Gauge;
 import io.micrometer.core.instrument.binder.MeterBinder;
+import java.util.List;
 import org.example.tenure.Statistics;
 import org.example.tenure.Tenure;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
@@ -20,8 +21,9 @@ import org.springframework.context.annotation.Import;
 @Import({Boot3Health.class, Boot4Health.class})
 public final class TenureMonitoringAutoConfiguration {
   @Bean
-  ClusterMonitor tenureClusterMonitor(Tenure tenure, TenureProperties properties) {
-    return new ClusterMonitor(tenure, properties.parsedCheckInterval());
+  ClusterMonitor tenureClusterMonitor(
+      Tenure tenure, TenureProperties properties, List<ClusterMonitor.Listener> listeners) {
+    return new ClusterMonitor(tenure, properties.parsedCheckInterval(), listeners);
   }
 
   @Configuration(proxyBeanMethods = false)
