@@ -33,7 +33,12 @@ final class Acquisition {
   /** It is for a term, or for work inside one, which the end of that term interrupts too. */
   final boolean isLeading;
 
-  volatile boolean isLifelong;
+  /** The application has kept it since its start, and may release it as late as at the close. */
+  volatile boolean isKept;
+
+  /** It is lifelong, or has outlasted one grace period. */
+  volatile boolean hasNoGrace;
+
   volatile boolean isFinished;
 
   /** Has a permit when a waiter should repeat its request. */
@@ -53,16 +58,17 @@ final class Acquisition {
   /** The revision from which reports must list this acquisition. */
   private long listedFrom = Long.MAX_VALUE;
 
-  private long token;
+  private volatile long token;
   private String loss = "";
-  private @Nullable String releaseRequest;
+  private volatile @Nullable String releaseRequest;
 
   /** The type of the error with which a leader's work has failed. Its text may contain secrets. */
-  private String failure = "";
+  private volatile String failure = "";
 
   private Stop stop = Stop.NONE;
   private volatile boolean isRunning;
-  private @Nullable Thread runner;
+  private volatile @Nullable Thread runner;
+  private volatile boolean wasAttached;
   private volatile boolean hasInterrupted;
 
   Acquisition(Session session, Claim claim, Session.Ticket ticket) {
@@ -203,9 +209,7 @@ final class Acquisition {
   }
 
   boolean hasFailed() {
-    synchronized (session) {
-      return !failure.isEmpty();
-    }
+    return !failure.isEmpty();
   }
 
   /** Declares the work complete. Throws if its handle has told it to stop. */
@@ -218,26 +222,23 @@ final class Acquisition {
     }
   }
 
-  /** Returns whether code runs under the grant, and has no reason to stop. */
+  /** Returns whether work runs under the grant, and has no reason to stop. */
   boolean isUndisturbed() {
-    synchronized (session) {
-      return isRunning && !mustStop();
-    }
+    return isRunning && !hasNoGrace && !mustStop();
   }
 
-  /** Returns whether code runs under the grant, and has lost neither it nor an enclosing one. */
+  /** Returns whether work runs under the grant, and has lost neither it nor an enclosing one. */
   boolean hasGrace() {
     return isRunning()
+        && !hasNoGrace
         && remaining() > 0
-        && enclosing.stream().allMatch(outer -> !outer.isRunning() || outer.remaining() > 0);
+        && enclosing.stream().allMatch(outer -> !outer.isRunning() || outer.remaining() > 0)
+        && !isExiting();
   }
 
-  /** Returns whether another thread works under the grant, and can be expected to release it. */
-  boolean isBusy() {
-    return isRunning()
-        && !isLifelong
-        && requester.isAlive()
-        && !requester.equals(Thread.currentThread());
+  /** Returns whether the code that the library runs under the grant will never return. */
+  boolean isExiting() {
+    return wasAttached && Threads.isExiting(requester);
   }
 
   /** Returns whether a request to stop may have cut the work short. */
@@ -269,9 +270,7 @@ final class Acquisition {
   }
 
   boolean hasToken(long wanted) {
-    synchronized (session) {
-      return token == wanted;
-    }
+    return token == wanted;
   }
 
   /** Returns whether a listener runs or an interrupt is on its way. */
@@ -321,16 +320,13 @@ final class Acquisition {
   }
 
   boolean isReleaseRequested() {
-    synchronized (session) {
-      return releaseRequest != null;
-    }
+    return releaseRequest != null;
   }
 
   /** Lets a loss or a request to stop interrupt the current thread, until {@link #detach}. */
   synchronized void attach() {
-    synchronized (session) {
-      runner = Thread.currentThread();
-    }
+    runner = Thread.currentThread();
+    wasAttached = true;
   }
 
   /**
@@ -338,9 +334,7 @@ final class Acquisition {
    * there was one.
    */
   synchronized boolean detach() {
-    synchronized (session) {
-      runner = null;
-    }
+    runner = null;
     if (hasInterrupted) {
       Thread.interrupted();
     }

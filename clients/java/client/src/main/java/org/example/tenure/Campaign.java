@@ -38,10 +38,10 @@ final class Campaign {
   }
 
   boolean isStopped() {
-    return isStopped || holder.hasLeftElections();
+    return isStopped || holder.hasLeftElections;
   }
 
-  /** Runs the task in each term. Throws its exception, or an error that no operator can repair. */
+  /** Runs the task in each term. Throws its exception, or an error that will not pass. */
   <E extends Exception> void run(Task<E> task) throws E, InterruptedException {
     Backoff backoff = new Backoff();
     while (!isStopped()) {
@@ -100,9 +100,17 @@ final class Campaign {
   private <E extends Exception> void serve(Held term, Task<E> task) throws E, InterruptedException {
     try {
       holder.runTask(term, task);
-    } catch (LostException | StaleException e) {
+    } catch (Exception | Error e) {
       // A guard can fail before the news of the loss has arrived.
-      if (!holder.hasLeftElections()) {
+      boolean isLoss = term.wasLost || e instanceof LostException || e instanceof StaleException;
+      if (e instanceof InterruptedException || !(isLoss || term.isReleaseRequested())) {
+        throw e;
+      }
+
+      Throwable error = e instanceof LostException ? e.getCause() : e;
+      if (error != null && !(error instanceof InterruptedException)) {
+        Log.warning("the work of " + term + " had to stop, and threw " + error);
+      } else if (!holder.hasLeftElections) {
         Log.warning("campaigning again: " + e.getMessage());
       }
     }

@@ -54,10 +54,6 @@ final class Cluster {
     }
   }
 
-  void close() {
-    members.close();
-  }
-
   Json send(Call call) {
     return send(call, Limit.after(timeout));
   }
@@ -182,7 +178,7 @@ final class Cluster {
       }
 
       Fault rejection = rejections.get(left.endpoint);
-      if (rejection != null && rejections.size() == members.endpointCount()) {
+      if (rejection != null && rejections.size() == members.endpoints.size()) {
         if (rejection.kind == Fault.Kind.FOREIGN) {
           throw new ClusterChangedException(rejection.text);
         }

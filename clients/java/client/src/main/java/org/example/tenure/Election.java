@@ -23,11 +23,7 @@ public final class Election {
   private final @Nullable RankFunction rankFunction;
   private final @Nullable FinalRank finalRank;
 
-  Election(Holder holder, Json request) {
-    this(holder, request, null, null);
-  }
-
-  private Election(
+  Election(
       Holder holder,
       Json request,
       @Nullable RankFunction rankFunction,
@@ -111,19 +107,25 @@ public final class Election {
   /**
    * Runs a task in term after term, on this thread, through outages and {@linkplain
    * Tenure#electionFailures refusals}. The loss of a term interrupts the task. Ends when the client
-   * is closed, the application interrupts the thread, or the task throws during a valid term, which
-   * is then recorded as failed.
+   * is closed, the application interrupts the thread, or the task throws although nothing has asked
+   * it to stop. Its term is then recorded as failed.
    */
   public <E extends Exception> void run(String value, Task<E> task) throws E, InterruptedException {
     Objects.requireNonNull(task, "task");
     Claim claim = claim(value);
-    if (holder.hasLeftElections()) {
+    if (holder.hasLeftElections) {
       throw new IllegalStateException(Cluster.CLOSED);
     }
 
     Campaign campaign = new Campaign(holder, this, claim, refusal -> {});
     try {
       campaign.run(task);
+    } catch (Exception | Error e) {
+      // The thread may belong to an executor whose futures nobody reads.
+      if (!(e instanceof InterruptedException)) {
+        Log.error("no longer campaigning in " + claim.subject() + ": " + e.getMessage(), e);
+      }
+      throw e;
     } finally {
       campaign.stop();
     }

@@ -11,10 +11,10 @@ import java.util.function.Consumer;
  */
 public final class Held implements AutoCloseable {
   final Acquisition acquisition;
+  volatile boolean wasLost;
   private final long token;
   private final String guard;
   private final AtomicBoolean isReleased = new AtomicBoolean();
-  private volatile boolean wasLost;
 
   Held(Acquisition acquisition, long token, String guard) {
     this.acquisition = acquisition;
@@ -153,9 +153,5 @@ public final class Held implements AutoCloseable {
   @Override
   public String toString() {
     return acquisition.claim.subject() + " with token " + token;
-  }
-
-  boolean wasLost() {
-    return wasLost;
   }
 }

@@ -26,8 +26,11 @@ final class Holder {
   private final List<Session> sessions = new CopyOnWriteArrayList<>();
 
   private volatile @Nullable Session session;
-  private volatile boolean isClosed;
-  private volatile boolean hasLeftElections;
+
+  // The steps of the shutdown set these.
+  volatile boolean hasLeftElections;
+  volatile @Nullable Allowance allowance;
+  volatile boolean isClosed;
 
   Holder(Cluster cluster, long ttl) {
     this.cluster = cluster;
@@ -39,20 +42,16 @@ final class Holder {
     return List.copyOf(ENCLOSING.get());
   }
 
-  boolean isClosed() {
-    return isClosed;
-  }
+  /** Returns whether a thread may make a request, which after the close only running work may. */
+  boolean admits(Claim claim, Thread thread, double askedAt) {
+    if (claim.isTerm()) {
+      return !hasLeftElections;
+    }
 
-  boolean hasLeftElections() {
-    return hasLeftElections || isClosed;
-  }
-
-  /** Returns whether a thread may make a request, which during a shutdown only running work may. */
-  boolean admits(Claim claim, Thread thread) {
+    Allowance limits = allowance;
     Session current = session;
-    return claim.isTerm()
-        ? !hasLeftElections()
-        : !isClosed || (current != null && current.hasWorkOn(thread));
+    return (!isClosed && (limits == null || limits.covers(claim, thread, askedAt)))
+        || (current != null && current.hasWorkOn(thread));
   }
 
   /** Returns the session, and opens one if there is none or it is lost. */
@@ -117,7 +116,7 @@ final class Holder {
       }
     } catch (Exception e) {
       boolean isCancelled = e instanceof InterruptedException && !isInterruptedByLoss;
-      if (!(held.wasLost() || isInterruptedByLoss) || isCancelled || e instanceof LostException) {
+      if (!(held.wasLost || isInterruptedByLoss) || isCancelled || e instanceof LostException) {
         throw e;
       }
       LostException lost = held.acquisition.lost();
@@ -125,7 +124,7 @@ final class Holder {
       throw lost;
     }
 
-    if (held.wasLost()) {
+    if (held.wasLost) {
       throw held.acquisition.lost();
     }
     return result;
@@ -142,17 +141,6 @@ final class Holder {
 
   List<Acquisition> acquisitions(Predicate<Acquisition> selection) {
     return sessions.stream().flatMap(one -> one.acquisitions().stream()).filter(selection).toList();
-  }
-
-  void refuseNewWork() {
-    isClosed = true;
-    leaveElections();
-    stop(one -> !one.isRunning() && !one.session.hasWorkOn(one.requester));
-  }
-
-  void leaveElections() {
-    hasLeftElections = true;
-    stop(one -> one.isLeading);
   }
 
   void stop(Predicate<Acquisition> selection) {

@@ -88,7 +88,7 @@ public final class LeaderLatch implements AutoCloseable {
    * one at the start. A latch that was closed or has given up can be started again.
    */
   public synchronized void start() {
-    if (holder.hasLeftElections()) {
+    if (holder.hasLeftElections) {
       throw new IllegalStateException(Cluster.CLOSED);
     }
     if (isStarted) {
@@ -122,13 +122,13 @@ public final class LeaderLatch implements AutoCloseable {
 
   /** Returns the term, with its token and guard, while this candidate {@link #isLeader leads}. */
   public Optional<Held> term() {
-    return Optional.ofNullable(term).filter(held -> !holder.hasLeftElections() && held.isValid());
+    return Optional.ofNullable(term).filter(held -> !holder.hasLeftElections && held.isValid());
   }
 
   /**
-   * Returns the error that keeps the latch from standing, other than an outage. After a refused
-   * login, a missing permission or a full quota or queue, the latch keeps trying, and the error
-   * clears when it stands. It gives up at an invalid request, or TLS settings that have never
+   * Returns the error that keeps the latch from standing, other than an outage. After a missing
+   * permission or a full quota or queue, the latch keeps trying, and the error clears when it
+   * stands. It gives up at an invalid request, or at a login or TLS settings that have never
    * worked.
    */
   public synchronized Optional<RuntimeException> failure() {
@@ -143,7 +143,8 @@ public final class LeaderLatch implements AutoCloseable {
 
   /**
    * Withdraws the candidate, or tells the listeners and then resigns. After this time, at an
-   * interrupt, or if a listener calls it, it returns and continues in the background.
+   * interrupt, or if a listener calls it or exits the JVM, it returns and continues in the
+   * background.
    */
   public void close(Duration wait) {
     double seconds = Arguments.seconds("the wait limit", wait);
@@ -158,11 +159,16 @@ public final class LeaderLatch implements AutoCloseable {
     }
     news.release();
 
-    // A listener's call would wait for itself.
-    boolean waits = seconds > 0 && !Thread.currentThread().equals(listenerThread);
-    if (waits && !Limit.after(seconds).interruptibly().awaitDone(ending)) {
+    Limit limit = Limit.after(seconds).interruptibly().or(this::isCalledByListener);
+    if (seconds > 0 && !limit.awaitDone(ending) && !isCalledByListener()) {
       Log.warning("the latch of " + claim.subject() + " continues to close in the background");
     }
+  }
+
+  /** Returns whether a listener waits for the caller, directly or in System.exit. */
+  private boolean isCalledByListener() {
+    Thread thread = listenerThread;
+    return thread != null && (thread.equals(Thread.currentThread()) || Threads.isExiting(thread));
   }
 
   private void run(Campaign current) {

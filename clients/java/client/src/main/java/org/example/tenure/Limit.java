@@ -15,6 +15,8 @@ record Limit(double time, BooleanSupplier cancellation) {
   /** Longest time in seconds before the clock and the condition are read again. */
   private static final double TICK = 0.25;
 
+  private static final double POLL = 0.005;
+
   /** A timed wait of {@code java.util.concurrent}. */
   interface Wait {
     boolean succeeds(long timeout, TimeUnit unit) throws InterruptedException;
@@ -83,6 +85,17 @@ record Limit(double time, BooleanSupplier cancellation) {
             return future.isDone();
           }
         });
+  }
+
+  /** Returns whether a condition that nothing signals came true before the limit. */
+  boolean poll(BooleanSupplier condition) {
+    while (!condition.getAsBoolean()) {
+      if (isReached()) {
+        return false;
+      }
+      atMost(POLL).sleep();
+    }
+    return true;
   }
 
   void sleep() {

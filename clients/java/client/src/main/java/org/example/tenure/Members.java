@@ -11,7 +11,6 @@ import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
-import java.util.concurrent.TimeUnit;
 import org.jspecify.annotations.Nullable;
 
 /** All addresses of all endpoints, and the one in use. Names are resolved in the background. */
@@ -24,7 +23,7 @@ final class Members {
   /** While a hung leader is replaced, the errors of the others must not lead back to it. */
   private static final double SKIP_SILENT_SECONDS = 2;
 
-  private final List<Endpoint> endpoints;
+  final List<Endpoint> endpoints;
   private final Lookup lookup;
   private final Map<Endpoint, List<Member>> resolved = new HashMap<>();
   private final Set<Endpoint> resolving = new HashSet<>();
@@ -44,10 +43,8 @@ final class Members {
 
     // The first endpoint is preferred, unless its lookup is slow.
     resolveAll();
-    limit
-        .atMost(0.2)
-        .await((timeout, unit) -> awaitAddresses(endpoints.subList(0, 1), timeout, unit));
-    limit.await((timeout, unit) -> awaitAddresses(endpoints, timeout, unit));
+    limit.atMost(0.2).poll(() -> !isResolving(endpoints.subList(0, 1)));
+    limit.poll(() -> !isResolving(endpoints));
     return chooseFirst();
   }
 
@@ -99,10 +96,6 @@ final class Members {
         .toList();
   }
 
-  int endpointCount() {
-    return endpoints.size();
-  }
-
   boolean isClosed() {
     return isClosed;
   }
@@ -112,14 +105,9 @@ final class Members {
     all().forEach(Member::retire);
   }
 
-  private synchronized boolean awaitAddresses(List<Endpoint> wanted, long timeout, TimeUnit unit)
-      throws InterruptedException {
-    if (Collections.disjoint(resolving, wanted)
-        || !Collections.disjoint(resolved.keySet(), wanted)) {
-      return true;
-    }
-    unit.timedWait(this, timeout);
-    return false;
+  private synchronized boolean isResolving(List<Endpoint> wanted) {
+    return !Collections.disjoint(resolving, wanted)
+        && Collections.disjoint(resolved.keySet(), wanted);
   }
 
   private synchronized Member chooseFirst() {
@@ -154,7 +142,6 @@ final class Members {
 
   private synchronized void update(Endpoint endpoint, Set<InetAddress> addresses) {
     resolving.remove(endpoint);
-    notifyAll();
     if (addresses.isEmpty() || isClosed) {
       return;
     }

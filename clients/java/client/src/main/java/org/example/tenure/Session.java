@@ -62,7 +62,7 @@ final class Session {
   private volatile Deadline deadline;
   private volatile String loss = "";
   private volatile String lastFailure = "";
-  private volatile boolean isKilled;
+  volatile boolean isKilled;
 
   private Session(Cluster cluster, Call call, Json session) {
     this.cluster = cluster;
@@ -107,10 +107,6 @@ final class Session {
 
   boolean isLost() {
     return remaining() == 0;
-  }
-
-  boolean isKilled() {
-    return isKilled;
   }
 
   /**

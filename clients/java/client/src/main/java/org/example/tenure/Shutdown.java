@@ -2,6 +2,7 @@ package org.example.tenure;
 
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.BooleanSupplier;
 import java.util.function.Predicate;
 
 /**
@@ -10,7 +11,7 @@ import java.util.function.Predicate;
  */
 final class Shutdown {
   /** Seconds that a caller waits for code that has been asked to stop. */
-  private static final double STOP_SECONDS = 2;
+  static final double STOP_SECONDS = 2;
 
   private final Holder holder;
   private final Registry registry;
@@ -24,13 +25,25 @@ final class Shutdown {
     this.registry = registry;
   }
 
-  /** Takes the steps that refuse no lock. Later work is not waited for, as it may never pause. */
-  void stopWork(double graceSeconds) {
-    holder.leaveElections();
-    registry.drain(graceSeconds);
+  /** Takes the steps before the close. Later work is not waited for, as it may never pause. */
+  void stopWork(double graceSeconds, BooleanSupplier isAwaitingThreads) {
+    leave(graceSeconds);
 
-    List<Acquisition> work = holder.acquisitions(Acquisition::isBusy);
+    List<Acquisition> waiters = holder.acquisitions(one -> !one.isRunning());
+    stopAfter(graceSeconds, holder.acquisitions(one -> !one.isKept && one.hasGrace()));
+    holder.allowance = new Allowance(graceSeconds, isAwaitingThreads);
+
+    // A standby that still gets its lock would keep it for good.
+    Threads.start(
+        () -> {
+          waiters.forEach(one -> Limit.until(one::isRunning).await(one.ended::await));
+          stopAfter(graceSeconds, waiters);
+        });
+  }
+
+  private void stopAfter(double graceSeconds, List<Acquisition> work) {
     awaitReturn(work::contains, Limit.after(graceSeconds).interruptibly());
+    work.forEach(one -> one.hasNoGrace = true);
     holder.stop(work::contains);
     awaitRelease(work::contains, Limit.after(STOP_SECONDS));
   }
@@ -41,7 +54,8 @@ final class Shutdown {
 
     // The caller's own code cannot return before this call does, and its interrupt may be ours.
     List<Acquisition> own = Holder.enclosing();
-    if (own.isEmpty() && !awaitReturn(any -> true, grace().interruptibly())) {
+    if (own.isEmpty()) {
+      awaitReturn(any -> true, grace().interruptibly());
       shortenGrace(0);
     }
     stopAfterGrace(own);
@@ -55,11 +69,18 @@ final class Shutdown {
 
   private synchronized void begin(double graceSeconds) {
     shortenGrace(graceSeconds);
-    if (!holder.isClosed()) {
-      holder.refuseNewWork();
-      registry.drain(graceSeconds);
+    if (!holder.isClosed) {
+      holder.isClosed = true;
+      leave(graceSeconds);
+      holder.stop(one -> !one.isRunning() && !one.session.hasWorkOn(one.requester));
       Threads.start(this::closeAfterWork);
     }
+  }
+
+  private void leave(double graceSeconds) {
+    holder.hasLeftElections = true;
+    holder.stop(one -> one.isLeading);
+    registry.drain(graceSeconds);
   }
 
   private synchronized void shortenGrace(double seconds) {
@@ -76,7 +97,7 @@ final class Shutdown {
       registry.close();
       holder.closeSession();
     } finally {
-      holder.cluster.close();
+      holder.cluster.members.close();
       closed.complete(null);
     }
   }
@@ -92,21 +113,17 @@ final class Shutdown {
   }
 
   private void awaitRelease(Predicate<Acquisition> selection, Limit limit) {
-    holder.acquisitions(selection).forEach(one -> limit.await(one.ended::await));
+    holder.acquisitions(selection).forEach(one -> limit.or(one::isExiting).await(one.ended::await));
   }
 
-  /** Returns whether the work, which may take further locks, returned or was lost in time. */
-  private boolean awaitReturn(Predicate<Acquisition> selection, Limit limit) {
-    while (true) {
-      List<Acquisition> next = holder.acquisitions(selection.and(Acquisition::hasGrace));
-      if (next.isEmpty() || limit.isReached()) {
-        return next.isEmpty();
-      }
-
+  /** Waits until the work, which may take further locks, has returned or is lost. */
+  private void awaitReturn(Predicate<Acquisition> selection, Limit limit) {
+    List<Acquisition> work;
+    do {
       // During an outage, the confirmation of the release comes long after the return.
-      Acquisition work = next.get(0);
-      limit.or(() -> !work.hasGrace()).await(work.ended::await);
-    }
+      work = holder.acquisitions(selection.and(Acquisition::hasGrace));
+      work.forEach(one -> limit.or(() -> !one.hasGrace()).await(one.ended::await));
+    } while (!work.isEmpty() && !limit.isReached());
   }
 
   private Limit grace() {

@@ -6,7 +6,8 @@ import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import org.jspecify.annotations.Nullable;
+import java.util.concurrent.Future;
+import java.util.function.Predicate;
 
 /**
  * Deals with endpoints that lead to another cluster, where other processes can get the same locks.
@@ -122,35 +123,20 @@ final class SplitCheck {
   private boolean serves(List<Member> addresses) {
     Limit limit = Limit.after(UNREADY_SECONDS_MAX).or(members::isClosed);
     do {
-      Probe best = probeAll(addresses);
-      if (best == null || best.isReady()) {
-        return best != null;
+      List<CompletableFuture<Probe>> probes =
+          addresses.stream().map(member -> Threads.supply(() -> sendProbe(member))).toList();
+      Limit.after(Clock.NEVER)
+          .poll(() -> any(probes, Probe::isReady) || probes.stream().allMatch(Future::isDone));
+      if (any(probes, Probe::isReady) || !any(probes, Probe::isAccepted)) {
+        return any(probes, Probe::isReady);
       }
       limit.atMost(PROBE_INTERVAL_SECONDS).sleep();
     } while (!limit.isReached());
     return false;
   }
 
-  /** Returns the first ready response of the pinned cluster, or else any of it, or else null. */
-  private @Nullable Probe probeAll(List<Member> addresses) {
-    var ready = new CompletableFuture<Probe>();
-    List<CompletableFuture<Probe>> probes =
-        addresses.stream().map(member -> Threads.supply(() -> sendProbe(member, ready))).toList();
-    var all = CompletableFuture.allOf(probes.toArray(CompletableFuture<?>[]::new));
-    CompletableFuture.anyOf(ready, all).join();
-
-    if (ready.isDone()) {
-      return ready.join();
-    }
-    return probes.stream().map(Threads::result).filter(Probe::isAccepted).findAny().orElse(null);
-  }
-
-  private Probe sendProbe(Member member, CompletableFuture<Probe> ready) {
-    Probe probe = sendProbe(member);
-    if (probe.isReady()) {
-      ready.complete(probe);
-    }
-    return probe;
+  private static boolean any(List<CompletableFuture<Probe>> probes, Predicate<Probe> test) {
+    return probes.stream().map(probe -> probe.getNow(Probe.UNANSWERED)).anyMatch(test);
   }
 
   private Probe sendProbe(Member member) {

@@ -7,6 +7,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.TreeMap;
+import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 import org.jspecify.annotations.Nullable;
@@ -53,9 +54,8 @@ public final class Tenure implements AutoCloseable {
   }
 
   public Election election(String name) {
-    return new Election(
-        holder,
-        Json.of("name", Arguments.name("an election's name", name)).with("labels", Host.LABELS));
+    Json request = Json.of("name", Arguments.name("an election's name", name));
+    return new Election(holder, request.with("labels", Host.LABELS), null, null);
   }
 
   /** Returns the keys without a guard. Under a grant, use {@link Held#kv}. */
@@ -138,16 +138,39 @@ public final class Tenure implements AutoCloseable {
   /**
    * Drains the instances and leaves the elections for good. Work that other threads are doing now
    * gets the grace period, and is then asked to stop. Locks and calls are served until the client
-   * is closed. This is for frameworks that stop work before they destroy any component.
+   * is closed, but a wait ends if its lock is not granted for a further grace period. This is for
+   * frameworks that stop work before they destroy any component.
    */
   public void stopWork(Duration grace) {
-    shutdown.stopWork(Arguments.seconds("the grace period", grace));
+    stopWork(grace, () -> false);
   }
 
-  /** Exempts this thread's present locks from {@link #stopWork}, as they last until the close. */
+  /**
+   * Does the same as {@link #stopWork(Duration)}. While the framework waits for its threads, a
+   * thread that goes on taking locks is refused 2 s after a further grace period.
+   */
+  public void stopWork(Duration grace, BooleanSupplier isAwaitingThreads) {
+    markKept();
+    shutdown.stopWork(Arguments.seconds("the grace period", grace), isAwaitingThreads);
+  }
+
+  /** Exempts this thread's present locks, if any, from {@link #stopWork}. For frameworks. */
+  public void markKept() {
+    ownAcquisitions().forEach(one -> one.isKept = true);
+  }
+
+  /** Declares that this thread's present locks last until the close, and need no grace period. */
   public void markLifelong() {
-    Thread thread = Thread.currentThread();
-    holder.acquisitions(one -> one.requester.equals(thread)).forEach(one -> one.isLifelong = true);
+    List<Acquisition> own = ownAcquisitions();
+    own.forEach(one -> one.hasNoGrace = true);
+    if (own.isEmpty()) {
+      Log.warning("markLifelong has no effect: call it on the thread that has acquired the lock");
+    }
+  }
+
+  private List<Acquisition> ownAcquisitions() {
+    return holder.acquisitions(
+        one -> one.isRunning() && one.requester.equals(Thread.currentThread()));
   }
 
   /** The options of a client. With any TLS option, all endpoints use TLS. */

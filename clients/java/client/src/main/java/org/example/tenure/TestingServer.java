@@ -8,10 +8,9 @@ import java.net.ServerSocket;
 import java.net.Socket;
 import java.nio.file.Files;
 import java.nio.file.Path;
-import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
-import java.util.function.BooleanSupplier;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.stream.Stream;
 import org.jspecify.annotations.Nullable;
 
@@ -24,7 +23,6 @@ public class TestingServer implements AutoCloseable {
   private static final String HOST = "127.0.0.1";
   private static final double WAIT_SECONDS_MAX = 60;
   private static final double LISTENER_SECONDS_MAX = 2;
-  private static final double POLL_SECONDS = 0.01;
 
   /**
    * Reads the server's current process ID, and cleans up when its input ends. A shutdown hook would
@@ -38,10 +36,10 @@ public class TestingServer implements AutoCloseable {
   private final int port;
   private final ProcessBuilder command;
   private final Tenure operator;
-  private final List<Tenure> clients = new ArrayList<>();
+  private final List<Tenure> clients = new CopyOnWriteArrayList<>();
   private final Process janitor;
   private @Nullable Process process;
-  private boolean isClosed;
+  private volatile boolean isClosed;
 
   /**
    * Starts the binary that the variable {@code TENURED} names, or else that of the artifact {@code
@@ -172,17 +170,11 @@ public class TestingServer implements AutoCloseable {
   }
 
   /** Ends an outage, if there is one. The server returns with its port and its data. */
-  public final synchronized void start() {
-    checkOpen();
-    if (process != null) {
-      return;
-    }
-
+  public final void start() {
     try {
-      Process started = command.start();
-      process = started;
-      tellJanitor(Long.toString(started.pid()));
-      if (!await(WAIT_SECONDS_MAX, () -> !started.isAlive() || serves()) || !started.isAlive()) {
+      Process started = launch();
+      if (!Limit.after(WAIT_SECONDS_MAX).poll(() -> !started.isAlive() || serves())
+          || !started.isAlive()) {
         stop();
         throw new IllegalStateException(
             "the server did not start:\n" + Files.readString(folder.resolve("log")));
@@ -195,7 +187,7 @@ public class TestingServer implements AutoCloseable {
 
   /** Closes the clients of {@link #connect}, kills the server and deletes its data. */
   @Override
-  public final synchronized void close() {
+  public final void close() {
     clients.forEach(Tenure::close);
     isClosed = true;
     stop();
@@ -214,6 +206,15 @@ public class TestingServer implements AutoCloseable {
     } catch (IOException e) {
       Log.warning("the server in " + folder + " may outlive the tests: " + e);
     }
+  }
+
+  private synchronized Process launch() throws IOException {
+    checkOpen();
+    if (process == null) {
+      process = command.start();
+      tellJanitor(Long.toString(process.pid()));
+    }
+    return process;
   }
 
   private void checkOpen() {
@@ -243,21 +244,10 @@ public class TestingServer implements AutoCloseable {
   }
 
   private static void awaitLoss(Acquisition grant) {
-    if (!await(WAIT_SECONDS_MAX, () -> grant.remaining() == 0)) {
+    if (!Limit.after(WAIT_SECONDS_MAX).poll(() -> grant.remaining() == 0)) {
       throw new IllegalStateException(
           "the holder of " + grant.claim.subject() + " was not told of its loss");
     }
-    await(LISTENER_SECONDS_MAX, () -> !grant.isSignalling());
-  }
-
-  private static boolean await(double seconds, BooleanSupplier condition) {
-    Limit limit = Limit.after(seconds);
-    while (!condition.getAsBoolean()) {
-      if (limit.isReached()) {
-        return false;
-      }
-      limit.atMost(POLL_SECONDS).sleep();
-    }
-    return true;
+    Limit.after(LISTENER_SECONDS_MAX).poll(() -> !grant.isSignalling());
   }
 }

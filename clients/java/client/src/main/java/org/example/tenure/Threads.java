@@ -7,6 +7,7 @@ import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.function.Supplier;
+import java.util.stream.Stream;
 
 /** The library's daemon threads. No task queues, so none can delay a renewal. */
 final class Threads {
@@ -41,6 +42,12 @@ final class Threads {
     if (Thread.interrupted()) {
       throw new InterruptedException();
     }
+  }
+
+  /** Returns whether a thread has called System.exit, and so waits for the shutdown hooks. */
+  static boolean isExiting(Thread thread) {
+    return Stream.of(thread.getStackTrace())
+        .anyMatch(frame -> frame.toString().contains("java.lang.Runtime.exit("));
   }
 
   private static Thread create(Runnable task) {

@@ -20,6 +20,7 @@ final class Waiter {
   private final double waitSeconds;
   private final Backoff backoff = new Backoff();
   private final Thread thread = Thread.currentThread();
+  private final double askedAt = Clock.now();
 
   /** The end of the application's wait, from which a busy lock gives an empty result. */
   private final double giveUpAt;
@@ -41,7 +42,7 @@ final class Waiter {
     this.claim = claim;
     this.waitSeconds = waitSeconds;
     cluster = holder.cluster;
-    giveUpAt = Clock.now() + waitSeconds;
+    giveUpAt = askedAt + waitSeconds;
     limit =
         Limit.until(this::isRefused)
             .atMost(
@@ -108,7 +109,7 @@ final class Waiter {
   }
 
   private boolean isRefused() {
-    return !holder.admits(claim, thread);
+    return !holder.admits(claim, thread, askedAt);
   }
 
   private Acquisition begin(Session current) {
@@ -141,6 +142,10 @@ final class Waiter {
     Held held = null;
     try {
       held = queue(acquisition);
+      Allowance allowance = holder.allowance;
+      if (held != null && allowance != null) {
+        allowance.onGranted(claim);
+      }
       return held;
     } catch (TenureException e) {
       if (e instanceof RefusedException refusal && refusal.reason().equals("SESSION_GONE")) {
@@ -151,7 +156,7 @@ final class Waiter {
     } finally {
       if (held == null) {
         // After a cancellation the session stays open, so only this removes the request.
-        boolean mustConfirm = campaign != null && campaign.isStopped() && !holder.isClosed();
+        boolean mustConfirm = campaign != null && campaign.isStopped() && !holder.isClosed;
         acquisition.end(mustConfirm ? Limit.after(OVERRUN_SECONDS) : limit.atMost(OVERRUN_SECONDS));
       }
     }
@@ -204,7 +209,7 @@ final class Waiter {
     if (error instanceof LostException
         || error instanceof BusyException
         || reason.equals("ACQUISITION_ENDED")) {
-      return session == null || !session.isKilled();
+      return session == null || !session.isKilled;
     }
 
     // Without a limit, wrong endpoints must not lead to an endless wait.

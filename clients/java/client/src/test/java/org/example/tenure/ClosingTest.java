@@ -159,6 +159,18 @@ final class ClosingTest extends ClientTestBase {
   }
 
   @Test
+  void markLifelongWarnsUnlessItsThreadHoldsALock() throws Exception {
+    List<String> warnings = fixtures.warningsAbout("markLifelong has no effect");
+    Held held = client.lock(name).acquire();
+    client.markLifelong();
+    assertEquals(List.of(), warnings);
+
+    Threads.run(client::markLifelong).get();
+    assertEquals(1, warnings.size());
+    held.close();
+  }
+
+  @Test
   void lostGrantGetsNoGrace() throws Exception {
     Held held = client.lock(name).acquire();
     post("/v1/sessions/close", Json.of("session", held.acquisition.session.id));

@@ -48,7 +48,7 @@ final class PitfallsTest extends ClientTestBase {
 
     Held first = terms.take();
     member.stop();
-    eventually(first::wasLost);
+    eventually(() -> first.wasLost);
     member.start();
 
     assertTrue(terms.take().token() > first.token());
