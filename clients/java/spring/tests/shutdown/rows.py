@@ -16,7 +16,8 @@ class Conflict(NamedTuple):
     #: The time to exit that replaces the best of the releases.
     seconds: float
     threads: tuple[str, ...] = THREADS
-    loses_work: bool = False
+    #: The kinds of thread with which work is lost.
+    loses_work: tuple[str, ...] = ()
 
 
 class Row(NamedTuple):
@@ -61,23 +62,24 @@ ROWS = [
     Row("async", "polls", conflict=Conflict("async batch", 13, POOLED)),
     Row("async", "promoted", conflict=Conflict("async waits", 14, POOLED)),
     Row("async", "handed-over", "connections"),
-    Row("async", "for-life"),
+    Row("async", "for-life", conflict=Conflict("async holds", 11, ("virtual",))),
     Row("awaited", "waits"),
     Row("awaited", "standby", conflict=Conflict("awaited waits", 11)),
-    Row("awaited", "endless", conflict=Conflict("queued backlog", 29)),
+    # At the end of its period, Spring interrupts virtual threads.
+    Row("awaited", "endless", conflict=Conflict("a long batch or queue", 29, loses_work=("virtual",))),
     Row("queued", "batch"),
     Row("queued", "backlog"),
     Row("queued", "batch", "long-task"),
     Row("shedlock", "holds", "connections"),
-    Row("shedlock", "for-life"),
+    Row("shedlock", "for-life", conflict=Conflict("shedlock holds", 11, ("virtual",))),
     Row("shedlock-other", "holds", "connections"),
-    Row("shedlock-other", "for-life"),
+    Row("shedlock-other", "for-life", conflict=Conflict("shedlock-other holds", 11)),
     Row("thread", "holds", "connections"),
     Row("thread", "standby"),
     Row("thread", "endless"),
-    Row("thread", "endless", "connections", Conflict("pool batch", 3, loses_work=True)),
+    Row("thread", "endless", "connections", Conflict("pool batch", 3, loses_work=THREADS)),
     Row("thread", "handed-over", "connections"),
-    Row("thread", "for-life"),
+    Row("thread", "for-life", conflict=Conflict("thread holds", 11)),
     Row("thread", "marked"),
     Row("thread", "abandoned", conflict=Conflict("thread handed-over", 15)),
     Row("thread", "lost"),

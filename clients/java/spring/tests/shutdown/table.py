@@ -23,7 +23,7 @@ sys.path.insert(0, str(HERE.parents[3] / "conformance"))
 
 from cell import Cell, Outcome  # noqa: E402
 from launcher import Members  # noqa: E402
-from rows import ROWS, SHORT, THREADS, Conflict, Row  # noqa: E402
+from rows import ROWS, SHORT, THREADS, Row  # noqa: E402
 
 RELEASED = HERE / "released.json"
 JVM_FLAGS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
@@ -71,9 +71,10 @@ def measure(
             return list(pool.map(lambda cell: run(*cell, f"-XX:SharedArchiveFile={archive}"), cells))
 
 
-def is_good(row: Row, conflict: Conflict | None, outcome: Outcome, released: list[Outcome]) -> bool:
+def is_good(row: Row, threads: str, outcome: Outcome, released: list[Outcome]) -> bool:
     best = min(released)
-    loses_work = best.loses_work or bool(conflict and conflict.loses_work)
+    conflict = row.conflict_with(threads)
+    loses_work = best.loses_work or bool(conflict and threads in conflict.loses_work)
     seconds = conflict.seconds if conflict else row.seconds or best.seconds
     if outcome.overlaps or outcome.loses_work > loses_work:
         return False
@@ -92,7 +93,7 @@ def report(cells: list[tuple[Row, str]], outcomes: list[Outcome], table: dict[st
         name = f"{row.name}, {threads}"
         conflict = row.conflict_with(threads)
         remark = f"  yields to: {conflict.other}" if conflict else ""
-        if not is_good(row, conflict, outcome, list(map(Outcome.parse, table[name].values()))):
+        if not is_good(row, threads, outcome, list(map(Outcome.parse, table[name].values()))):
             remark = "  FAILED"
             failures += 1
 
@@ -106,7 +107,7 @@ def main() -> None:
     parser.add_argument("binaries", type=Path, help="the folder of tenured and tenure")
     parser.add_argument("jdk", type=Path, help="the folder of a JDK 21 or later")
     parser.add_argument("--short", action="store_true", help="run only a few cells")
-    parser.add_argument("--rows", default="", help="run only the rows whose name contains this text")
+    parser.add_argument("--rows", default="", help="run only the rows whose name matches this pattern")
     parser.add_argument("--record", type=Path, metavar="JARS", help="record the release in this folder")
     options = parser.parse_args()
 
@@ -117,7 +118,7 @@ def main() -> None:
     classpath = build(options.jdk, jars, home)
 
     cells = [(row, threads) for row in ROWS for threads in THREADS]
-    cells = [(row, threads) for row, threads in cells if options.rows in row.name]
+    cells = [(row, threads) for row, threads in cells if re.search(options.rows, row.name)]
     if options.short:
         cells = [(row, threads) for row, threads in cells if (row.name, threads) in SHORT]
     if options.record:
