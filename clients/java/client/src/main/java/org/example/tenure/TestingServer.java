@@ -70,7 +70,8 @@ public class TestingServer implements AutoCloseable {
       binary = given != null ? given : ServerBinary.find(folder);
     } catch (IOException e) {
       throw new UncheckedIOException(
-          "cannot prepare a server: " + e.getMessage() + "; " + ServerBinary.installationAdvice(), e);
+          "cannot prepare a server: " + e.getMessage() + "; " + ServerBinary.installationAdvice(),
+          e);
     }
 
     command =
@@ -153,9 +154,13 @@ public class TestingServer implements AutoCloseable {
 
     Json term = state.object("term");
     long token = term.number("token");
-    List<Acquisition> grants = localGrants(term.object("leader").number("session_id"), token).toList();
+    List<Acquisition> grants =
+        localGrants(term.object("leader").number("session_id"), token).toList();
     Json request =
-        Json.of("name", name).with("token", token).with("note", "deposed by a test").with("skip_delay", true);
+        Json.of("name", name)
+            .with("token", token)
+            .with("note", "deposed by a test")
+            .with("skip_delay", true);
     operator.cluster.send(new Call("/v1/elections/depose", request));
     grants.forEach(TestingServer::awaitLoss);
   }
