@@ -23,6 +23,7 @@ if [ ! -e "$released/complete" ]; then
   require_commit "$latest_release"
   mkdir -p "$released"
   git archive "$latest_release" clients/java | tar --extract --directory="$released"
+  server/packages/rename --tree "$released"
   "$released/clients/java/package" "$released/jars"
   for jar in "$released"/jars/*.jar; do cp "$jar" "$released/$(basename "${jar%-*}").jar"; done
   touch "$released/complete"
