@@ -1,6 +1,7 @@
 //! Entry point of the server: reads the configuration, runs the member and returns the exit code.
 
-use std::io::Write;
+use std::error::Error;
+use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -23,7 +24,8 @@ fn main() -> ExitCode {
         tenure_nss::use_builtin_sources();
     }
 
-    let read = |path: &Path| std::fs::read(path);
+    let read =
+        |path: &Path| std::fs::read(path).map_err(|error| io::Error::new(error.kind(), describe(&error)));
     match config::read_with_files(std::env::args_os().skip(1), std::env::vars_os(), &read) {
         Ok(Invocation::Print(text)) => {
             print(&text);
@@ -50,8 +52,8 @@ fn main() -> ExitCode {
 /// Starts logging, runs the member until it stops, and returns the exit code of the process.
 fn run(config: Config, warnings: &[String]) -> ExitCode {
     let fatal_logger = FatalLogger::new(&config.log);
-    let fail = |error: &dyn std::fmt::Display| {
-        fatal_logger.log(&error.to_string());
+    let fail = |error: &(dyn Error + 'static)| {
+        fatal_logger.log(&describe(error));
         ExitCode::FAILURE
     };
 
@@ -82,6 +84,19 @@ fn run(config: Config, warnings: &[String]) -> ExitCode {
             ExitCode::from(EXIT_REMOVED)
         }
         Err(error) => fail(&error),
+    }
+}
+
+/// Returns an error's message. A denied access also names the user, which is not obvious in a container.
+fn describe(error: &(dyn Error + 'static)) -> String {
+    let is_denied = std::iter::successors(Some(error), |error| (*error).source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::PermissionDenied);
+
+    if is_denied {
+        format!("{error} (this process runs as user {})", rustix::process::geteuid().as_raw())
+    } else {
+        error.to_string()
     }
 }
 

@@ -35,11 +35,12 @@ TAGS = ["tenure:latest", f"tenure:{VERSION}", "tenure-app:latest", CI_IMAGE]
 #: Arguments of `docker run` with which the server must become healthy, and text that its log must have.
 SETTINGS = [
     ("--read-only --cap-drop ALL tenure", "anyone who can reach http://0.0.0.0:2379 has full access"),
+    ("--user root tenure", "/var/lib/tenure/data"),
     ("--user 1000 tenure", "/var/lib/tenure/data"),
     ("--env ETCD_DATA_DIR=/tmp/mine tenure --listen-client-urls http://0.0.0.0:4001", "/tmp/mine"),
     ("--env TENURE_AUTO_TLS=true tenure", "https://0.0.0.0:2379"),
     ("--tmpfs /a.etcd:mode=1777 tenure --name a", '"data_dir":"a.etcd"'),
-    ("--tmpfs /bitnami/etcd tenure", "the volume at /bitnami is not used"),
+    ("--tmpfs /bitnami/etcd tenure", "the volume at /bitnami/etcd is not used"),
     ("--entrypoint tenured tenure --data-dir /tmp/mine", "http://localhost:2379"),
     (
         "tenure --initial-advertise-peer-urls http://a:2380 --initial-cluster default=http://a:2380,b=http://b:2380",
@@ -168,6 +169,12 @@ def check_settings() -> None:
         remove_own_objects()
 
 
+def check_unwritable_volume() -> None:
+    command = ["docker", "run", "--rm", "--tmpfs", "/data:mode=755", "tenure", "--data-dir", "/data"]
+    log = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S).stderr
+    require("runs as user 65532" in log, f"the error does not name the user: {log}")
+
+
 def main() -> None:
     archive = Path(sys.argv[1]) if sys.argv[1:] else ROOT / f"dist/tenure-{VERSION}-image.tar"
     require(archive.is_file(), f"{archive} does not exist; run 'just release' first")
@@ -182,6 +189,7 @@ def main() -> None:
         check_data_survives()
         check_fragments()
         check_settings()
+        check_unwritable_volume()
     print("containers.py: passed")
 
 

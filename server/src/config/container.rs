@@ -14,7 +14,7 @@ pub(super) const SUBCOMMAND: &str = "container";
 const DATA_DIR: &str = "/var/lib/tenure/data";
 
 /// The usual mount points of other images' volumes. None exists in this image.
-const ETCD_VOLUMES: [&str; 3] = ["/bitnami", "/etcd-data", "/var/lib/etcd"];
+const ETCD_VOLUMES: [&str; 3] = ["/bitnami/etcd", "/etcd-data", "/var/lib/etcd"];
 
 /// Adds the image's default for each setting that the user has not given.
 pub(super) fn add_defaults(settings: &mut BTreeMap<String, RawSetting>, warnings: &mut Vec<String>) {

@@ -443,8 +443,8 @@ fn convert_syntax_error(error: SyntaxError) -> Error {
                     "remove {word:?} from the command: the server is already being started, and takes only flags"
                 )
             }
-            Some("tenure" | "etcdctl") => format!(
-                "{word:?} is a client, but this is the server; use 'docker exec CONTAINER tenure ...' or \
+            Some("tenure" | "etcdctl" | "lock" | "elect" | "register") => format!(
+                "{word:?} belongs to a client, but this is the server; use 'docker exec CONTAINER tenure ...' or \
                  'docker run --entrypoint tenure IMAGE ...'"
             ),
             _ => format!("{word:?} is not a valid flag; the subcommands are 'config check' and 'container'"),

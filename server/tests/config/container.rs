@@ -99,6 +99,7 @@ fn name_of_a_binary_as_the_first_argument_gets_a_hint() {
     for (line, hint) in [
         ("container etcd --name a", "remove \"etcd\" from the command"),
         ("container /usr/local/bin/etcd", "remove \"/usr/local/bin/etcd\" from the command"),
+        ("container lock hello", "--entrypoint tenure"),
         ("container tenure ls", "--entrypoint tenure"),
     ] {
         let (code, text) = error_of(line);
