@@ -43,7 +43,14 @@ final class Shutdown {
 
   private void stopAfter(double graceSeconds, List<Acquisition> work) {
     awaitReturn(work::contains, Limit.after(graceSeconds).interruptibly());
-    work.forEach(one -> one.hasNoGrace = true);
+    for (Acquisition one : work) {
+      if (one.hasGrace()) {
+        Log.warning(
+            "stopping the work under %s after the grace period; in Spring, raise tenure.shutdown-grace"
+                .formatted(one.claim.subject()));
+      }
+      one.hasNoGrace = true;
+    }
     holder.stop(work::contains);
     awaitRelease(work::contains, Limit.after(STOP_SECONDS));
   }

@@ -72,6 +72,16 @@ final class ClosingTest extends ClientTestBase {
   }
 
   @Test
+  void workThatOutlastsTheGracePeriodIsReported() throws Exception {
+    List<String> warnings = fixtures.warningsAbout("raise tenure.shutdown-grace");
+    Held held = background(() -> client.lock(name).acquire()).get();
+    held.onLost(reason -> held.release());
+
+    client.stopWork(Duration.ofMillis(10));
+    assertEquals(1, warnings.stream().filter(warning -> warning.contains(name)).count());
+  }
+
+  @Test
   void codeIsAskedToStopThroughEverySignal() throws Exception {
     var heard = new CompletableFuture<String>();
     Task<RuntimeException> task =
