@@ -107,7 +107,7 @@ impl Log {
 
         let count = loaded.len();
         for ((entry, _), loaded) in incomplete.iter_mut().zip(loaded) {
-            debug_assert_eq!(entry.log_id.index, loaded.log_id.index);
+            assert_eq!(entry.log_id.index, loaded.log_id.index, "a command is loaded from its own entry");
             *entry = loaded;
         }
         Ok(complete + count)

@@ -65,7 +65,7 @@ impl Map {
         if entries.positions.is_empty() {
             entries.first = index;
         }
-        debug_assert_eq!(entries.end(), index, "entries are added in order");
+        assert_eq!(entries.end(), index, "entries are added in order");
         entries.positions.push(position);
         entries.end_position = position + (ENTRY_HEAD + length) as u32;
     }
@@ -206,5 +206,36 @@ impl Span {
     fn entry_header(&self, stream: &[u8], offset: usize, position: u32) -> io::Result<(LogId, usize)> {
         let head = stream.get(offset..offset + ENTRY_HEAD).and_then(decode_entry_head);
         head.ok_or_else(|| self.segment.corruption_error(u64::from(position) / DATA as u64))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::super::segment::Preparation;
+    use super::*;
+    use crate::{Disk, FakeDisk};
+
+    #[test]
+    #[should_panic(expected = "entries are added in order")]
+    fn gap_in_the_positions_stops_the_log() {
+        let disk = FakeDisk::default();
+        let path = Path::new("/wal/segment");
+        disk.create_dir(Path::new("/wal")).expect("the disk is empty");
+        let file = disk.create(path).expect("the directory is empty");
+        let preparation = Preparation { bytes: 0, active: 0 };
+        let mut map = Map::default();
+        map.push_segment(Arc::new(Segment {
+            number: 1,
+            generation: 0,
+            preparation,
+            path: path.into(),
+            file,
+        }));
+
+        for index in [1, 3] {
+            map.apply(Change::Appended { index, position: 0, length: 0 }, 0);
+        }
     }
 }

@@ -198,7 +198,7 @@ impl Writer {
                 self.commit(shared)?;
             }
 
-            debug_assert!(self.metadata.last.is_none_or(|last| last.index + 1 == id.index));
+            assert!(self.metadata.last.is_none_or(|last| last.index + 1 == id.index), "the log has no gap");
             let position = self.batch.push_entry(*id, payload);
             self.changes.push(Change::Appended { index: id.index, position, length: payload.len() });
             self.metadata.last = Some(*id);
@@ -234,7 +234,7 @@ impl Writer {
 
     /// Seals, writes and syncs the batch, in a new segment if it does not fit into the active one.
     fn write_batch(&mut self) -> io::Result<Written> {
-        debug_assert!(self.failed.is_none(), "nothing is written after an error");
+        assert!(self.failed.is_none(), "nothing is written after an error");
         let started = Instant::now();
         let sectors = self.batch.sectors();
         let stays_in_segment = match &self.active {
@@ -247,7 +247,7 @@ impl Writer {
         let new_segment = if stays_in_segment { None } else { Some(self.begin_segment()?) };
 
         let active = self.active.as_mut().expect("there is an active segment");
-        debug_assert!(!active.torn, "a torn batch is never overwritten");
+        assert!(!active.torn, "a torn batch is never overwritten");
         let Segment { number, generation, .. } = &*active.segment;
         let bytes = self.batch.finish();
         let last_crc = sector::seal(bytes, *number, *generation, active.end, self.next_batch, self.last_crc);
@@ -287,7 +287,7 @@ impl Writer {
         let sectors = segment.sector_count()?;
 
         let previous = self.active.as_ref().map(|active| (active.segment.number, active.end));
-        debug_assert!(previous.is_none_or(|(number, _)| number < segment.number));
+        assert!(previous.is_none_or(|(number, _)| number < segment.number), "segments are used in order");
         self.batch.set_checkpoint(&Checkpoint { metadata: self.durable_metadata, previous });
         // Sector 0 is the segment's header.
         self.active = Some(Active::new(segment.clone(), 1, sectors));

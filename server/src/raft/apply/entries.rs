@@ -120,7 +120,10 @@ impl StateMachine {
         batch: &mut Batch<'_>,
         (entry, responder): EntryResponder<TypeConfig>,
     ) -> io::Result<Progress> {
-        debug_assert!(self.applied.is_none_or(|applied| applied.index < entry.log_id.index));
+        assert!(
+            self.applied.is_none_or(|applied| applied.index < entry.log_id.index),
+            "entries are applied in order"
+        );
         let mut origin = Origin { log_id: entry.log_id, proposal: None, responder };
         let proposal = match entry.payload {
             EntryPayload::Normal(proposal) => proposal,

@@ -54,7 +54,7 @@ impl Machine {
     /// drop, because dropping a lease with many keys is slow.
     pub fn commit(&mut self, commit: Commit) -> Vec<Lease> {
         if let Some(revision) = commit.revision {
-            debug_assert_eq!(revision, self.revision().next(), "another command was applied in between");
+            assert_eq!(revision, self.revision().next(), "another command was applied in between");
             self.set_revision(revision);
         }
         for (key, from, to, acquisition_id) in commit.moves {
@@ -307,5 +307,18 @@ fn state_before_revision(
     match before.record.get() {
         Some(cached) => Previous::Record(cached.clone()),
         None => Previous::At(before.record_id()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "another command was applied in between")]
+    fn commit_that_skips_a_revision_stops_the_machine() {
+        let mut machine = Machine::new(0);
+        let revision = Some(machine.revision().next().next());
+        machine.commit(Commit { revision, ..Commit::default() });
     }
 }
