@@ -136,12 +136,12 @@ mod tests {
             slices: &[IoSlice<'_>],
         ) -> Poll<io::Result<usize>> {
             let this = self.get_mut();
-            let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
+            let bytes: Vec<u8> =
+                slices.iter().flat_map(|slice| slice.iter().copied()).take(this.bytes_max).collect();
 
-            let accepted = bytes.len().min(this.bytes_max);
-            this.written.extend_from_slice(&bytes[..accepted]);
+            this.written.extend_from_slice(&bytes);
             this.calls += 1;
-            Poll::Ready(Ok(accepted))
+            Poll::Ready(Ok(bytes.len()))
         }
 
         fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -170,7 +170,7 @@ impl Sectors<'_> {
 
         let buffered = self.buffer_offset..self.buffer_offset + self.buffer.len() as u64;
         if !buffered.contains(&from) {
-            self.buffer.resize(BUFFER_BYTES.min(self.size - from) as usize, 0);
+            self.buffer = vec![0; BUFFER_BYTES.min(self.size - from) as usize];
             self.buffer_offset = from;
             let result = self.segment.file.read_full_at(&mut self.buffer, from);
             let bytes_read = result.map_err(|source| read_error(self.segment, source))?;

@@ -123,6 +123,12 @@ impl Launch {
         let mut words = self.wrapper.iter().map(OsStr::new).chain([self.program.as_os_str()]);
         let mut command = Command::new(words.next().expect("there is at least the program"));
         command.args(words).args(self.arguments());
+
+        // A new member fills its next segment with zeros. As a variable, the setting does not disturb
+        // etcd. It must be at least twice the size of a request.
+        if !self.extra_flags.iter().any(|flag| flag.starts_with("--max-request-bytes")) {
+            command.env("TENURE_LOG_SEGMENT_BYTES", "3MiB");
+        }
         command
     }
 }
