@@ -127,9 +127,8 @@ impl Cluster {
 
             for member in &mut self.members {
                 member.step(self.now_ms);
-                let Some(handles) = member.handles() else { continue };
-                let leadership = *handles.consensus.leadership().borrow();
-                if leadership.leader.is_some() {
+                let leadership = member.with_handles(|handles| *handles.consensus.leadership().borrow());
+                if let Some(leadership) = leadership.filter(|leadership| leadership.leader.is_some()) {
                     self.observations.lock().terms.insert(leadership.term);
                 }
             }

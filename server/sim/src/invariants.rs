@@ -12,6 +12,7 @@ mod no_late_end;
 pub mod recipes;
 mod replicas_agree;
 
+use bytes::Bytes;
 use prost::Message;
 use tenure_disk::wal::Wal;
 
@@ -47,6 +48,10 @@ pub struct MemberProbe {
     pub wal: Wal,
     pub serving: bool,
     pub paused: bool,
+    /// The member's applied log index.
+    pub applied: u64,
+    /// The record from which `applied` was decoded. It rarely changes between two steps.
+    applied_record: Bytes,
 }
 
 impl MemberProbe {
@@ -71,16 +76,24 @@ impl MemberProbe {
                     wal,
                     serving: false,
                     paused: false,
+                    applied: 0,
+                    applied_record: Bytes::new(),
                 });
             }
         }
+
+        if let Some(probe) = probe {
+            probe.read_applied();
+        }
     }
 
-    /// Returns the member's applied log index.
-    pub fn applied(&self) -> u64 {
-        let bytes = self.handles.view.store().applied().unwrap_or_default();
-        let applied = tenure_proto::internal::Applied::decode(bytes).unwrap_or_default();
-        applied.position.map_or(0, |position| position.index)
+    fn read_applied(&mut self) {
+        let record = self.handles.view.store().applied().unwrap_or_default();
+        if record != self.applied_record {
+            let applied = tenure_proto::internal::Applied::decode(&*record).unwrap_or_default();
+            self.applied = applied.position.map_or(0, |position| position.index);
+            self.applied_record = record;
+        }
     }
 }
 

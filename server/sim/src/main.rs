@@ -10,6 +10,9 @@ use std::time::Instant;
 use clap::Parser;
 use tenure_sim::{Plan, RunReport, Violation, simulate};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Simulates one cluster per seed, and checks the invariants.
 #[derive(Parser)]
 #[command(bin_name = "cargo sim")]
@@ -23,9 +26,10 @@ struct Options {
     /// Members per cluster [default: 1, 3 or 5, depending on the seed].
     #[arg(long)]
     members: Option<usize>,
-    /// Duration of fault injection, in simulated seconds.
-    #[arg(long, default_value_t = 20)]
-    trouble: u64,
+    /// Duration of fault injection, in simulated seconds [default: 20 for a quarter of the seeds, and
+    /// 4 without lasting faults for the others].
+    #[arg(long)]
+    trouble: Option<u64>,
     /// Run only the clients of keys and leases, without applications.
     #[arg(long)]
     keys_only: bool,
@@ -92,14 +96,19 @@ fn run_seeds(options: &Options, next: &AtomicU64, results: &Results, started: In
 fn plan(options: &Options, seed: u64) -> Plan {
     // By default, half of the seeds run three members, and a quarter each run one and five.
     let members = options.members.unwrap_or([3, 1, 3, 5][(seed % 4) as usize]);
+
+    // Most bugs need only a few faults, and short seeds try more of the first ones in the same time.
+    let is_short = options.trouble.is_none() && !(seed / 4).is_multiple_of(4);
+    let trouble_s = options.trouble.unwrap_or(if is_short { 4 } else { 20 });
+
     let print_event: fn(u64, &str) = |ms, event| print_line(&format!("{ms:>7} ms  {event}"));
     let on_event = options.tell.then_some(print_event);
     Plan {
         seed,
         members,
-        faults_ms: options.trouble * 1_000,
+        faults_ms: trouble_s * 1_000,
         has_applications: !options.keys_only,
-        has_lasting_faults: !options.brief_faults_only,
+        has_lasting_faults: !options.brief_faults_only && !is_short,
         planted: None,
         on_event,
     }

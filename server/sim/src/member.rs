@@ -259,7 +259,7 @@ impl Member {
 
     /// Returns true if the member is running and considers itself the leader.
     pub fn is_leader(&self) -> bool {
-        self.handles().is_some_and(|handles| handles.consensus.leadership().borrow().is_leader)
+        self.with_handles(|handles| handles.consensus.leadership().borrow().is_leader) == Some(true)
     }
 
     pub fn serving(&self) -> bool {
@@ -274,7 +274,12 @@ impl Member {
     /// Returns the member's handles, or `None` until its node has started. The member may not be
     /// serving clients yet.
     pub fn handles(&self) -> Option<MemberHandles> {
-        self.process.as_ref()?.published.lock().handles.clone()
+        self.with_handles(MemberHandles::clone)
+    }
+
+    /// Like [`Member::handles`], but without the cost of cloning them, for use in every step.
+    pub fn with_handles<T>(&self, read: impl FnOnce(&MemberHandles) -> T) -> Option<T> {
+        self.process.as_ref()?.published.lock().handles.as_ref().map(read)
     }
 
     pub fn wal(&self) -> Option<Wal> {

@@ -463,7 +463,7 @@ impl World {
             }
         }
 
-        let applied: Vec<u64> = self.probes.iter().flatten().map(MemberProbe::applied).collect();
+        let applied: Vec<u64> = self.probes.iter().flatten().map(|probe| probe.applied).collect();
         if applied.len() != self.members.len() || applied.iter().any(|index| *index != applied[0]) {
             return Err(format!("members applied up to {applied:?}"));
         }

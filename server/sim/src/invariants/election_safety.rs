@@ -30,7 +30,7 @@ impl Invariant for ElectionSafety {
                 self.leaders.insert((leadership.term, probe.member));
             }
 
-            let last = probe.applied();
+            let last = probe.applied;
             let checked = self.checked.entry((probe.member, probe.run)).or_insert(0);
             let from = *checked + 1;
             *checked = last.max(*checked);

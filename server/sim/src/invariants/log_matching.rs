@@ -49,7 +49,7 @@ impl Invariant for LogMatching {
 impl LogMatching {
     /// Checks a member's newly applied entries against those applied at the same indexes before.
     fn compare_applied(&mut self, probe: &MemberProbe) -> Result<(), String> {
-        let last = probe.applied();
+        let last = probe.applied;
         let checked = self.checked.entry((probe.member, probe.run)).or_insert(0);
         let from = *checked + 1;
         *checked = last.max(*checked);

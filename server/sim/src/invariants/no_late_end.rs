@@ -74,7 +74,7 @@ impl Invariant for NoLateEnd {
                 self.leaders.push(SeenLeader { term, member, first_seen_ms: context.now_ms });
             }
 
-            let index = probe.applied();
+            let index = probe.applied;
             let steps = self.progress.entry(member).or_default();
             if steps.last().is_none_or(|(_, last)| *last != index) {
                 steps.push((context.now_ms, index));

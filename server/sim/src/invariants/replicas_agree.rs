@@ -10,8 +10,9 @@ use tenured::node::hash;
 use super::{CheckContext, Invariant, MemberProbe};
 use crate::journal::Hash;
 
-/// Interval between two comparisons, in milliseconds.
-const INTERVAL_MS: u64 = 50;
+/// Interval between two comparisons, in milliseconds. Each hashes the whole history, and a difference
+/// lasts until a compaction or a snapshot removes it.
+const INTERVAL_MS: u64 = 250;
 
 #[derive(Default)]
 pub struct ReplicasAgree {
@@ -38,7 +39,7 @@ impl ReplicasAgree {
     /// Compares each member's state with the first one that was recorded at the same applied index.
     fn compare(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for probe in context.running() {
-            let index = probe.applied();
+            let index = probe.applied;
             let process = (probe.member, probe.run);
             // Skips members that have applied nothing since the last comparison.
             if index == 0 || self.checked.get(&process) == Some(&index) {

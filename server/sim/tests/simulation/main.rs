@@ -5,5 +5,7 @@
 mod applications;
 mod distance;
 mod former_leader;
+#[cfg(tokio_unstable)]
+mod repetition;
 mod replacement;
 mod seeds;

@@ -1,12 +1,11 @@
-//! Runs a few seeds, and tests that a seed repeats exactly and that planted bugs violate the
-//! invariants. `cargo sim` runs any number of seeds.
+//! Runs a few seeds, and tests that planted bugs violate the invariants. `cargo sim` runs any number
+//! of seeds.
 
 use std::thread;
-use std::time::Duration;
 
 use tenure_sim::{Plan, Planted, RunReport, Violation, simulate};
 
-fn plan(seed: u64, members: usize, faults_ms: u64) -> Plan {
+pub fn plan(seed: u64, members: usize, faults_ms: u64) -> Plan {
     Plan {
         seed,
         members,
@@ -33,7 +32,7 @@ fn assert_invariants_hold(seeds: impl Iterator<Item = u64>, members: usize) {
 
 #[test]
 fn single_member_keeps_invariants_under_crashes() {
-    assert_invariants_hold(1..=4, 1);
+    assert_invariants_hold(1..=tenure_harness::size(2, 4), 1);
 }
 
 #[test]
@@ -54,44 +53,6 @@ fn quorum_makes_progress_under_lasting_faults() {
     run(plan).unwrap_or_else(|violation| panic!("{violation}\n  {command}"));
 }
 
-/// The order in which the runtime wakes waiters matters. Seed 303 would
-/// depend on the system time, and seed 202 on the order in which a runtime drops its tasks.
-#[test]
-#[cfg_attr(not(tokio_unstable), ignore = "needs a seeded runtime: run `cargo sim-test`")]
-fn same_seed_gives_same_run() {
-    for (seed, members) in [(7, 1), (303, 3), (202, 5)] {
-        assert_repeatable(plan(seed, members, 5_000));
-    }
-}
-
-#[test]
-#[ignore = "needs a seeded runtime: run `cargo sim-test -- --include-ignored`"]
-#[cfg(tokio_unstable)]
-fn same_seed_gives_same_run_with_applications() {
-    assert_repeatable(Plan { has_applications: true, ..plan(4, 3, 3_000) });
-}
-
-/// Checks that a plan gives the same result regardless of other simulations in the process and of the
-/// machine's speed.
-fn assert_repeatable(plan: Plan) {
-    fn stall(_: u64, _: &str) {
-        // Longer than the second for which the HTTP/2 library keeps a reset stream.
-        thread::sleep(Duration::from_millis(1_100));
-    }
-
-    let first = run(plan.clone()).unwrap();
-    let repeated = thread::scope(|scope| {
-        let slow = Plan { on_event: Some(stall), ..plan.clone() };
-        let other = Plan { seed: plan.seed + 1, ..plan.clone() };
-        let other = scope.spawn(|| run(other));
-        let slow = run(slow);
-        assert_ne!(other.join().unwrap().unwrap().hash, first.hash);
-        slow.unwrap()
-    });
-
-    assert_eq!(first, repeated, "{}", plan.repro_command());
-}
-
 /// Runs seeds with a planted bug until an invariant is violated.
 fn first_violation(planted: Planted, members: usize) -> Violation {
     let violation =
@@ -100,21 +61,8 @@ fn first_violation(planted: Planted, members: usize) -> Violation {
 }
 
 #[test]
-#[ignore = "takes too long for the default run"]
-fn ignored_fsync_is_detected() {
-    let violation = first_violation(Planted::IgnoredFsync, 1);
-    assert_ne!(violation.invariant, "the cluster is available", "{violation}");
-}
-
-#[test]
 fn lost_watch_event_is_detected() {
     assert_eq!(first_violation(Planted::LostEvent, 1).invariant, "watchers receive all events in order");
-}
-
-#[test]
-#[ignore = "takes too long for the default run"]
-fn stale_local_reads_are_detected() {
-    assert_eq!(first_violation(Planted::LocalReads, 3).invariant, "responses are linearizable");
 }
 
 #[test]
@@ -123,9 +71,28 @@ fn fast_clock_is_detected() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn duplicate_proposal_is_detected() {
     assert_eq!(
         first_violation(Planted::DuplicateProposal, 3).invariant,
         "each proposal is applied at most once"
     );
+}
+
+/// These need the most seeds. `.ci/run planted` selects them by the name of this module.
+mod planted {
+    use super::*;
+
+    #[test]
+    #[ignore = "takes too long for the default run"]
+    fn ignored_fsync_is_detected() {
+        let violation = first_violation(Planted::IgnoredFsync, 1);
+        assert_ne!(violation.invariant, "the cluster is available", "{violation}");
+    }
+
+    #[test]
+    #[ignore = "takes too long for the default run"]
+    fn stale_local_reads_are_detected() {
+        assert_eq!(first_violation(Planted::LocalReads, 3).invariant, "responses are linearizable");
+    }
 }

@@ -38,6 +38,12 @@ pub fn seed() -> u64 {
     }
 }
 
+/// Returns the size of a test, such as its number of cases: `quick` for everyday runs, and `full` if
+/// `TENURE_FULL` is set, as in CI, or `TENURE_LONG`.
+pub fn size<T>(quick: T, full: T) -> T {
+    if long() || std::env::var_os("TENURE_FULL").is_some() { full } else { quick }
+}
+
 /// Returns true if `TENURE_LONG` requests the long form of a test.
 pub fn long() -> bool {
     std::env::var_os("TENURE_LONG").is_some()
