@@ -11,11 +11,9 @@ check: static test
 # Runs the checks other than tests.
 static: format lint scripts documents licences spelling
 
-# Checks one crate: format, lints, its unit tests and the workspace's own rules.
-quick crate="tenured": format
-    cargo clippy --package {{ crate }} --all-targets --locked -- -D warnings
-    cargo test --package {{ crate }} --locked --lib --bins
-    cargo test --package tenured --locked --test tidy
+# Checks one crate: format, lints, all its tests or those whose names contain a filter, and the workspace's own rules.
+quick crate="tenured" *filters: format
+    .ci/quick.py {{ crate }} {{ filters }}
 
 # Formats the code and applies lint suggestions.
 fix:

@@ -192,26 +192,30 @@ fn readme_lists_every_page() {
     violations.assert_none();
 }
 
-#[test]
-fn tests_reuse_the_dependencies_of_the_first_build() {
-    let packages_with_features = |edges: &str| -> BTreeSet<String> {
-        let mut cargo = std::process::Command::new(env!("CARGO"));
-        cargo.args([
-            "tree",
-            "--frozen",
-            "--workspace",
-            "--prefix=none",
-            "--format={p} {f}",
-            "--edges",
-            edges,
-        ]);
-        let output = cargo.current_dir(root()).output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap().lines().map(|line| line.replace(" (*)", "")).collect()
-    };
+/// Returns each package that Cargo resolves for this selection, with its features.
+fn packages_with_features(selection: &[&str], edges: &str) -> BTreeSet<String> {
+    let mut cargo = std::process::Command::new(env!("CARGO"));
+    cargo.args(["tree", "--frozen", "--prefix=none", "--format={p} {f}", "--edges", edges]).args(selection);
+    let output = cargo.current_dir(root()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().lines().map(|line| line.replace(" (*)", "")).collect()
+}
 
-    let rebuilt = &packages_with_features("normal,build") - &packages_with_features("normal,build,dev");
+#[test]
+fn tests_and_quick_checks_reuse_the_dependencies_of_the_first_build() {
+    let tested = packages_with_features(&["--workspace"], "normal,build,dev");
+    let rebuilt = &packages_with_features(&["--workspace"], "normal,build") - &tested;
     assert!(rebuilt.is_empty(), "dev-dependencies add features to {rebuilt:?}; enable them in the harness");
+
+    let script = read(".ci/quick.py");
+    let companions = script.lines().find(|line| line.starts_with("COMPANIONS = ")).unwrap();
+    let selection: Vec<&str> =
+        companions.split('"').skip(1).step_by(2).flat_map(|name| ["-p", name]).collect();
+    let rebuilt = &packages_with_features(&selection, "normal,build,dev") - &tested;
+    assert!(
+        rebuilt.is_empty(),
+        "`just quick` would build {rebuilt:?} again; add a companion in .ci/quick.py"
+    );
 }
 
 #[test]
