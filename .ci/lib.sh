@@ -31,14 +31,16 @@ require_commit() {
   git cat-file -e "$1^{commit}" 2> /dev/null || die "this checkout lacks commit $1; run 'git fetch --unshallow'"
 }
 
-# Starts a new target directory with a copy of the debug build, if there is one, so that Cargo does not
-# compile the same dependencies again.
+# Starts a new target directory with the dependencies of the debug build, if there is one, so that Cargo
+# does not compile them again. Programs and the workspace's own crates would be four times as much.
 seed_target() {
   if [ -d "$1" ] || [ ! -d "$binaries" ]; then return; fi
 
   rm -rf "$1.new"
-  mkdir -p "$1.new"
-  cp --archive --reflink=auto "$binaries" "$binaries/../CACHEDIR.TAG" "$1.new"
+  mkdir -p "$1.new/debug"
+  cp "$binaries/../CACHEDIR.TAG" "$1.new"
+  (cd "$binaries" && tar --create --format=posix --exclude='*tenure*' .fingerprint build deps/lib* deps/*.d) |
+    tar --extract --directory="$1.new/debug"
   mv "$1.new" "$1"
 }
 

@@ -16,6 +16,14 @@ fi
 work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT
 
+# Several steps may ask for a release at once.
+mkdir -p "$cache"
+exec 9> "$cache/.releases.lock"
+flock 9
+
+# With this checkout's settings for the dependencies, which are then not compiled again.
+sed --quiet '/^\[profile\.dev\]/,/^\[profile\.release\]/p' Cargo.toml | sed '$d' > "$work/profile.toml"
+
 # Builds the server and the command line of a commit into $prefix-COMMIT, unless they exist.
 build_release() {
   local commit="$1"
@@ -28,7 +36,8 @@ build_release() {
   mkdir "$work/$commit"
   git archive "$commit" | tar --extract --touch --directory="$work/$commit"
   cargo build --locked --manifest-path "$work/$commit/Cargo.toml" --target-dir "$work/target" \
-    --config 'profile.dev.debug=false' --config 'profile.dev.package."*".opt-level=0' \
+    --config "$work/profile.toml" --config 'profile.dev.package."*".opt-level=0' \
+    --config 'profile.dev.package.tenure-recipes.opt-level=0' \
     --profile "$profile" --workspace --bin tenured --bin tenure
 
   # A folder that an interrupted run has half filled must not count as complete.

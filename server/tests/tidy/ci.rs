@@ -9,14 +9,16 @@ use tenure_harness::write_script;
 use crate::workspace::{read, root, sources};
 
 /// The programs that `.ci/run` calls, besides those in `.ci/steps`.
-const PROGRAMS: [&str; 7] = [
+const PROGRAMS: [&str; 9] = [
     "bin/cargo",
     "bin/git",
     "bin/go",
     ".ci/fetch/install.sh",
+    ".ci/fetch/earlier-releases.sh",
     ".ci/fetch/etcd-newest.sh",
     "server/packages/checks/packages.sh",
     "server/tests/interop/resolvers/run",
+    "target/debug/tenure-sim",
 ];
 const RECORDER: &str = r#"#!/bin/sh
 echo "${0##*/} $*" >> calls
@@ -42,7 +44,6 @@ impl Run {
         [".ci/run", ".ci/lib.sh"].into_iter().for_each(|path| write(path, &read(path)));
         PROGRAMS.into_iter().for_each(|path| write(path, RECORDER));
         step_scripts().iter().for_each(|name| write(&format!(".ci/steps/{name}"), RECORDER));
-        fs::create_dir(home.path().join("target")).unwrap();
 
         let path = format!("{}/bin:{}", home.path().display(), std::env::var("PATH").unwrap());
         let mut command = Command::new(home.path().join(".ci/run"));
@@ -76,6 +77,7 @@ fn step_scripts() -> Vec<String> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn ci_starts_with_the_commands_of_the_readme() {
     let readme = read("README.md");
     let (first_screen, _) = readme.split_once("\n![").expect("the README has a picture");
@@ -90,6 +92,7 @@ fn ci_starts_with_the_commands_of_the_readme() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn short_form_names_the_steps_that_it_leaves_out() {
     let short = Run::new(&[], "");
     let all = Run::new(&["--all"], "");
@@ -101,11 +104,12 @@ fn short_form_names_the_steps_that_it_leaves_out() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn failure_of_a_queued_step_fails_the_run_after_all_other_steps() {
     let steps = Run::new(&["--all"], "").steps().len();
 
-    // The second program is not the last command of its step.
-    for (program, step) in [("node.sh", "node"), ("etcd-newest.sh", "etcd")] {
+    // The first step runs in the background. The second program is not the last command of its step.
+    for (program, step) in [("static.sh", "static"), ("etcd-newest.sh", "etcd")] {
         let run = Run::new(&["--all"], program);
         assert!(!run.passed && run.output.ends_with(&format!("== failed: {step}\n")), "{}", run.output);
         assert_eq!(run.steps().len(), steps);
@@ -113,6 +117,7 @@ fn failure_of_a_queued_step_fails_the_run_after_all_other_steps() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn failure_of_the_first_build_ends_the_run() {
     let run = Run::new(&[], "cargo");
 
@@ -121,6 +126,7 @@ fn failure_of_the_first_build_ends_the_run() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn release_form_runs_every_step_and_every_ignored_test() {
     let run = Run::new(&["--all"], "");
     for script in step_scripts() {
