@@ -344,7 +344,7 @@ fn check_queue_matches_keys(steps: Vec<Step>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: tenure_harness::size(200, 2_000), ..ProptestConfig::default() })]
 
     #[test]
     #[ignore = "takes too long for the default run"]

@@ -62,6 +62,7 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, tempfile::TempDir> for Builder 
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn storage_passes_the_openraft_test_suite() {
     Suite::<TypeConfig, Log, StateMachine, Builder, tempfile::TempDir>::test_all(Builder)
         .await

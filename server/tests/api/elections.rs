@@ -344,7 +344,7 @@ async fn withdraw_on_disconnect_resigns_when_stream_closes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_transfers_elect_only_the_target_without_vacancy() {
-    let transfers = if tenure_harness::long() { 1_000 } else { 100 };
+    let transfers = if tenure_harness::long() { 1_000 } else { tenure_harness::size(20, 100) };
     let server = Server::start();
     let members = Members::new(vec![server.endpoint()], 0);
     let sessions = join_all((0..3).map(|_| members.open_session())).await;

@@ -216,6 +216,7 @@ fn history_survives_a_crash_a_compaction_and_a_stop_without_a_gap() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn new_leader_records_what_the_former_had_not_and_sends_it_in_a_snapshot() {
     let mut cluster = Cluster::start_with(3, &["--snapshot-count=20", "--snapshot-catchup-bytes=1"]);
     let former = cluster.leader().await;

@@ -259,7 +259,7 @@ async fn queue_order_survives_leader_failure() {
 /// The long form has 10,000 waiters. The time per step is printed.
 #[tokio::test]
 async fn each_release_grants_exactly_one_of_many_waiters() {
-    let count = if tenure_harness::long() { 10_000 } else { 300 };
+    let count = if tenure_harness::long() { 10_000 } else { tenure_harness::size(100, 300) };
     let server = Server::start();
     let mut clients = Vec::new();
     // The number of concurrent calls per connection is limited, so each one carries 100.

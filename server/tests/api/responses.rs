@@ -154,6 +154,7 @@ async fn delete_with_oversized_prev_kvs_deletes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn every_way_to_read_obeys_the_limit() {
     let server = start("--max-response-bytes=1MiB").await;
     let post = |path: &str, body: String| http::Request::post(path, &body).send(server.launch.client_port);

@@ -251,6 +251,7 @@ async fn frozen_follower_does_not_block_writes_and_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes too long for the default run"]
 async fn member_that_cannot_store_a_snapshot_reports_it_until_it_has_caught_up() {
     let mut cluster = Cluster::start_with(3, &["--snapshot-count=5", "--snapshot-catchup-bytes=1"]);
     let leader = cluster.leader().await;

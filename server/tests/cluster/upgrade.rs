@@ -11,8 +11,6 @@ use tenure_state::level::LATEST;
 use super::mixed_versions::known_level;
 use super::support::{TIMEOUT, channel};
 
-/// Number of puts through each member in each phase.
-const PUTS: usize = 100;
 /// Logged by the leader when it raises the level.
 const RAISED: &str = "feature level of the cluster; members of earlier versions can no longer join it";
 
@@ -21,7 +19,7 @@ async fn write_through_all(cluster: &Cluster, phase: &str) {
     let writers = (0..cluster.members.len()).map(|member| {
         let mut client = KvClient::new(channel(cluster, member));
         async move {
-            for number in 0..PUTS {
+            for number in 0..tenure_harness::size(10, 100) {
                 let key = format!("{phase}/{member}/{number}").into();
                 client.put(PutRequest { key, value: "value".into(), ..Default::default() }).await.unwrap();
             }

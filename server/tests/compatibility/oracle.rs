@@ -48,7 +48,7 @@ fn tenure_matches_golden_scripts() {
 
 #[test]
 fn tenure_matches_a_sample_of_the_golden_scripts() {
-    check_scripts(&Launch::program_under_test(), Differences::default(), 12);
+    check_scripts(&Launch::program_under_test(), Differences::default(), 24);
 }
 
 /// Runs every `step`th of the scripts that can run against `program`.

@@ -34,7 +34,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_a_few_kills() {
-    check_kills(5).await;
+    check_kills(tenure_harness::size(2, 5)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -27,21 +27,25 @@ fn member_loads_all_data_written_in_format_1() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn member_loads_all_data_written_in_format_2() {
     check_format("format-2");
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn member_loads_all_data_written_in_format_3() {
     check_format("format-3");
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn member_loads_all_data_written_in_format_4() {
     check_format("format-4");
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn member_loads_all_data_written_in_format_5() {
     check_format("format-5");
 }

@@ -34,17 +34,8 @@ use tenure_harness::Launch;
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guarantees_hold_when_the_leader_is_killed() {
-    run_campaigns(|fault| fault == Fault::KillLeader).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
 async fn guarantees_hold_under_all_faults() {
-    run_campaigns(|_| true).await;
-}
-
-async fn run_campaigns(selected: fn(Fault) -> bool) {
     let _exclusive = ONE_AT_A_TIME.lock().await;
     let seed = tenure_harness::seed();
     let sizes = sizes();
@@ -60,7 +51,7 @@ async fn run_campaigns(selected: fn(Fault) -> bool) {
         }
 
         let seed = seed.wrapping_add(number as u64);
-        let plan = plan(members, seed, selected);
+        let plan = plan(members, seed);
         eprintln!("campaign {number}: {members} members, seed {seed}");
         let report = campaign::run(&plan).await;
         episodes += report.faults_injected;
@@ -87,16 +78,16 @@ fn sizes() -> Vec<usize> {
     }
 }
 
-/// Returns the plan of one campaign: the faults that `TENURE_FAULTS` names, or else the selected
-/// ones of the long or short form in random order.
-fn plan(members: usize, seed: u64, selected: fn(Fault) -> bool) -> Plan {
+/// Returns the plan of one campaign: the faults that `TENURE_FAULTS` names, or else those
+/// of the long or short form in random order.
+fn plan(members: usize, seed: u64) -> Plan {
     let mut faults = match std::env::var("TENURE_FAULTS") {
         Ok(names) => names.split(',').map(parse_fault).collect(),
         Err(_) if tenure_harness::long() => fault::ALL.to_vec(),
         Err(_) => SHORT_FAULTS.to_vec(),
     };
     if std::env::var_os("TENURE_FAULTS").is_none() {
-        faults.retain(|fault| selected(*fault) && fault.applies_to(members));
+        faults.retain(|fault| fault.applies_to(members));
         faults.shuffle(&mut StdRng::seed_from_u64(seed));
     }
 

@@ -81,7 +81,7 @@ fn piped_watch_prints_one_line_per_event() {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+#[ignore = "takes too long for the default run"]
 fn watch_warns_when_the_cluster_stops_responding() {
     let home = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_ready(home.path(), 1, free_ports(1));

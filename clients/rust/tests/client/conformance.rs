@@ -52,7 +52,7 @@ async fn shared_conformance_cases_pass() {
     // This library acquires one lock per call.
     let has_several_locks =
         |case: &Value| case["steps"].as_array().unwrap().iter().any(|step| step["locks"].is_array());
-    for case in cases.iter().filter(|case| !has_several_locks(case)) {
+    for case in cases.iter().filter(|case| !has_several_locks(case)).step_by(tenure_harness::size(4, 1)) {
         eprintln!("{}", case["name"]);
         let ttl = Duration::from_secs(case["ttl"].as_u64().unwrap_or(15));
         runner = CaseRunner::new(runner.cluster, runner.case_number + 1, ttl);

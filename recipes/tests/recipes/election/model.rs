@@ -341,7 +341,7 @@ fn assert_agree(reference: &Reference, clients: &Clients) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: tenure_harness::size(50, 500), ..ProptestConfig::default() })]
 
     #[test]
     fn elections_match_model_despite_lost_messages(

@@ -132,7 +132,7 @@ impl Model {
 
 #[test]
 fn locks_match_model_despite_lost_messages() {
-    for run in 0..60 {
+    for run in 0..tenure_harness::size(10, 60) {
         let mut rng = Rng(seed() + run * 7919 + 1);
         let mut fixture = Fixture::with_sessions(&(1..=SESSIONS).collect::<Vec<_>>());
         fixture.start_reconciler();

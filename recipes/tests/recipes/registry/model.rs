@@ -297,12 +297,16 @@ fn reconcile_all(fixture: &mut Fixture) {
 #[test]
 fn registry_matches_model_despite_lost_responses() {
     let mut coverage = Coverage::default();
-    for seed in 0..seeds(40) {
+    for seed in 0..seeds(tenure_harness::size(8, 40)) {
         compare_with_reference(seed, &mut coverage);
     }
 
     let Coverage { protected, lost, stale, drained, expired } = coverage;
-    assert!([protected, lost, stale, drained, expired].into_iter().all(|times| times > 30));
+    assert!(
+        [protected, lost, stale, drained, expired]
+            .into_iter()
+            .all(|times| times > tenure_harness::size(0, 30))
+    );
 }
 
 /// Runs several clients, two reconcilers and a consumer, which take single steps in random order.

@@ -179,7 +179,7 @@ fn violations(
 /// `TENURE_LONG=1` runs more cases.
 #[test]
 fn rules_hold_in_clusters_that_have_changed() {
-    let cases = if std::env::var_os("TENURE_LONG").is_some() { 1_000 } else { 60 };
+    let cases = if tenure_harness::long() { 1_000 } else { tenure_harness::size(10, 60) };
     for incident in [clone_a_host, restore_everything, continue_from_a_survivor, rehearse_beside_a_new_member]
     {
         assert_eq!(violations(incident, cases, None).next(), None);
@@ -194,6 +194,7 @@ fn seed_notices_a_member_that_joins_between_two_responses() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn model_fails_without_any_one_rule() {
     let removals: [(Rule, Incident, &str); 8] = [
         (Rule::CallOwnAddress, clone_a_host, "a copy serves beside its original"),

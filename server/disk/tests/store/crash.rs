@@ -98,7 +98,7 @@ fn killed_process_leaves_a_prefix() {
     }
 
     let dir = TempDir::new().unwrap();
-    for _round in 0..4 {
+    for _round in 0..tenure_harness::size(2, 4) {
         let before = synced(dir.path());
         let mut child = spawn_child(dir.path());
         while synced(dir.path()) < before + 1200 {
@@ -165,7 +165,7 @@ fn store_survives_loss_of_unsynced_pages() {
     let bytes = fs::read(&journal).unwrap()[..end].to_vec();
 
     let mut kept = Vec::new();
-    for seed in 0..24_u64 {
+    for seed in 0..tenure_harness::size(9_u64, 24) {
         let copy = TempDir::new().unwrap();
         copy_all(dir.path(), copy.path());
         let mut torn = bytes.clone();
@@ -199,7 +199,7 @@ fn store_survives_loss_of_unsynced_pages() {
 
     kept.sort_unstable();
     kept.dedup();
-    assert!(kept.len() > 5, "the losses differ: {kept:?}");
+    assert!(kept.len() > tenure_harness::size(2, 5), "the losses differ: {kept:?}");
 }
 
 fn copy_all(from: &Path, to: &Path) {

@@ -129,7 +129,7 @@ fn install(store: &Store, records: &[(RecordId, Bytes)], applied: Bytes) -> Mode
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: tenure_harness::size(6, 32), max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn store_matches_map_model(

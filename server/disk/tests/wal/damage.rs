@@ -91,9 +91,10 @@ fn torn_batch_keeps_acknowledged_prefix() {
         });
 
         let bytes = interrupted.disk.unsynced_bytes();
-        let whole: Vec<u64> = (0..=bytes).filter(|cut| interrupted.check(Loss::After(*cut))).collect();
+        let cuts = (0..=bytes).rev().step_by(tenure_harness::size(11, 1));
+        let whole: Vec<u64> = cuts.filter(|cut| interrupted.check(Loss::After(*cut))).collect();
         assert_eq!(whole, [bytes], "only the complete batch is recovered");
-        for seed in 0..100 {
+        for seed in 0..tenure_harness::size(10, 100) {
             interrupted.check(Loss::Sectors(seed));
         }
 
@@ -221,10 +222,11 @@ fn any_flipped_bit_is_harmless_or_refused() {
     let (disk, before) = log_with_all_record_kinds();
     let mut refused = 0;
     let mut harmless = 0;
+    let step = tenure_harness::size(11, 1);
 
     for path in segment_files(&disk) {
         // This includes 40 bytes that have not been written yet.
-        for bit in 0..(written_bytes(&disk, &path) + 40) * 8 {
+        for bit in (0..(written_bytes(&disk, &path) + 40) * 8).step_by(step) {
             disk.flip(&path, bit);
             let copy = disk.fork();
             match try_open(&copy) {
@@ -242,7 +244,7 @@ fn any_flipped_bit_is_harmless_or_refused() {
         }
     }
 
-    assert!(refused > 40_000 && harmless > 80, "{refused} refused, {harmless} harmless");
+    assert!(refused > 40_000 / step && harmless > 80 / step, "{refused} refused, {harmless} harmless");
 }
 
 /// Bits are flipped in recycled files, in new sectors as well as in remains of earlier generations.

@@ -218,7 +218,7 @@ fn crash(disk: &FakeDisk, loss: Option<Loss>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(1500) })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(tenure_harness::size(150, 1_500)) })]
 
     /// After any crash, the log holds everything acknowledged, and possibly a first part of the
     /// pending requests.

@@ -222,7 +222,7 @@ fn leader_terms() -> impl Strategy<Value = Vec<LeaderTerm>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
+    #![proptest_config(ProptestConfig::with_cases(tenure_harness::size(30, 300)))]
 
     #[test]
     fn abandoned_lease_expires_within_one_election_timeout(

@@ -662,7 +662,7 @@ fn compare_with_model(steps: Vec<Step>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
+    #![proptest_config(ProptestConfig::with_cases(tenure_harness::size(200, 2_000)))]
 
     #[test]
     fn lessor_matches_model_under_single_leader(steps in prop::collection::vec(step(), 1..150)) {

@@ -421,7 +421,7 @@ impl Expectation {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1_500))]
+    #![proptest_config(ProptestConfig::with_cases(tenure_harness::size(150, 1_500)))]
 
     #[test]
     fn watchers_receive_exactly_the_expected_events(

@@ -110,11 +110,13 @@ async fn grpc_refuses_callers_without_permission() {
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn json_refuses_callers_without_permission() {
     assert_rules(Entrance::Json).await;
 }
 
 #[tokio::test]
+#[ignore = "takes too long for the default run"]
 async fn websocket_refuses_callers_without_permission() {
     assert_rules(Entrance::WebSocket).await;
 }

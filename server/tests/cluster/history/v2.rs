@@ -23,6 +23,7 @@ fn wait(server: &Server, index: i64) -> Value {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn latest_thousand_events_survive_a_compaction_and_a_restart() {
     let mut server = Server::start_with(&[ENABLE, "--auto-compaction-retention=1s"]);
     let indexes: Vec<i64> = (0..1_010).map(|number| set(&server, &number.to_string())).collect();

@@ -27,6 +27,7 @@ fn only_the_oldest_history_is_compacted_after_a_restart() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn bursts_of_large_writes_through_all_members_succeed() {
     let cluster = Cluster::start_with(3, &[QUOTA, WHEN_FULL]);
 

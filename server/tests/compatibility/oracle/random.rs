@@ -52,7 +52,7 @@ fn tenure_matches_state_machine_on_one_random_sequence() {
 fn compare_with(program: &Path, servers: u64) {
     let seed = seed();
     let seeds: Vec<u64> = (0..servers).map(|n| seed.wrapping_add(n)).collect();
-    let commands = if long() { 3_000 } else { 400 };
+    let commands = if long() { 3_000 } else { tenure_harness::size(150, 400) };
     let differences = map_parallel(&seeds, |runtime, seed| {
         let server = start(program);
         let remote = runtime.block_on(Remote::connect(server.endpoint(), RESPONSE_TIMEOUT));

@@ -7,12 +7,12 @@ use tenure_harness::{Cluster, eventually};
 
 use super::{Client, ENABLE, TIMEOUT};
 
-/// Runs `work` ten times on each of six threads, two per member.
-fn concurrently(cluster: &Cluster, work: impl Fn(Client) + Sync) {
+/// Runs `work` for `rounds` on each of six threads, two per member.
+fn concurrently(cluster: &Cluster, rounds: usize, work: impl Fn(Client) + Sync) {
     std::thread::scope(|scope| {
         for client in cluster.members.iter().map(Client::of).cycle().take(6) {
             let work = &work;
-            scope.spawn(move || (0..10).for_each(|_| work(client)));
+            scope.spawn(move || (0..rounds).for_each(|_| work(client)));
         }
     });
 }
@@ -24,7 +24,8 @@ fn concurrent_writes_are_atomic_and_leave_no_leases() {
     let reader = Client::of(&cluster.members[0]);
     reader.ok("PUT /count value=0");
 
-    concurrently(&cluster, |client| {
+    let rounds = tenure_harness::size(3, 10);
+    concurrently(&cluster, rounds, |client| {
         client.ok("POST /queue value=job");
         client.ok(&format!("PUT /hot value=1&ttl={}", client.port));
         client.ok("PUT /tree/a/b value=1&ttl=1000");
@@ -36,9 +37,9 @@ fn concurrent_writes_are_atomic_and_leave_no_leases() {
         });
     });
 
-    assert_eq!(reader.ok("GET /count")["node"]["value"], "60");
+    assert_eq!(reader.ok("GET /count")["node"]["value"], (6 * rounds).to_string());
     let queue = reader.ok("GET /queue")["node"]["nodes"].as_array().unwrap().clone();
-    assert_eq!(queue.len(), 60);
+    assert_eq!(queue.len(), 6 * rounds);
     assert!(queue.is_sorted_by_key(|node| node["createdIndex"].as_u64()));
     assert!(!reader.ok("GET /?recursive=true").to_string().contains("tree"));
     assert_eq!(reader.v3("lease/leases", &json!({}))["leases"].as_array().unwrap().len(), 1);

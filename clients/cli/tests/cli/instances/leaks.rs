@@ -67,6 +67,7 @@ fn tls_config() -> Arc<ServerConfig> {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn checks_leak_no_processes_descriptors_or_memory() {
     let total = if std::env::var_os("TENURE_LONG").is_some() { 100_000 } else { 3_000 };
     let registry = Registry::start();

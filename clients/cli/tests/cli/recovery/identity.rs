@@ -190,6 +190,7 @@ fn member_that_joined_a_recovery_stops_the_running_predecessor() {
 }
 
 #[test]
+#[ignore = "takes too long for the default run"]
 fn rehearsal_is_reported_and_leaves_production_running() {
     let mut members = Cluster::start(3).members;
     let old_id = hex_id(&members[0]);

@@ -174,7 +174,7 @@ impl Simulation {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::with_cases(tenure_harness::size(32, 256)) })]
 
     #[test]
     fn holders_never_overlap_and_everything_is_released(

@@ -225,6 +225,8 @@ fn commands() -> impl Strategy<Value = Command> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(tenure_harness::size(32, 256)))]
+
     #[test]
     fn store_matches_model(
         steps in prop::collection::vec((commands(), prop::option::weighted(0.3, 1..4usize)), 1..60),

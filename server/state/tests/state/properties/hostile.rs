@@ -74,6 +74,8 @@ fn server(record_bytes_max: usize) -> Solo {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(tenure_harness::size(32, 256)))]
+
     #[test]
     fn malformed_commands_do_not_panic(commands in prop::collection::vec(commands::hostile(), 1..40), budget in 0..400usize) {
         let mut solo = server(budget);

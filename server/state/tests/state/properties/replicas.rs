@@ -89,6 +89,8 @@ impl Replica {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(tenure_harness::size(32, 256)))]
+
     #[test]
     fn replicas_agree_despite_caches_sweeps_and_restarts(
         entries in prop::collection::vec(

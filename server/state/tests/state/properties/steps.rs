@@ -126,6 +126,8 @@ fn delete(from: usize, to: usize) -> Operation {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(tenure_harness::size(32, 256)))]
+
     #[test]
     fn results_do_not_depend_on_step_size(
         entries in prop::collection::vec(
@@ -177,8 +179,9 @@ fn page_through(count: usize, order: SortOrder) -> usize {
 #[test]
 fn paging_takes_linear_effort_and_counts_exactly() {
     for order in [SortOrder::None, SortOrder::Ascend, SortOrder::Descend] {
-        let small = page_through(4_000, order);
-        let large = page_through(40_000, order);
+        let keys = tenure_harness::size(1_000, 4_000);
+        let small = page_through(keys, order);
+        let large = page_through(10 * keys, order);
         assert!(large < 15 * small, "{order:?}: {small}, then {large}");
     }
 }
