@@ -105,7 +105,7 @@ fn build() -> PathBuf {
     // them on would recompile all of its dependents, now and again in the next ordinary build.
     let environment = std::env::vars_os().filter(|(name, _)| {
         let name = name.to_string_lossy();
-        !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_")
+        !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_") && name != "OUT_DIR"
     });
 
     let status = Command::new(cargo)
