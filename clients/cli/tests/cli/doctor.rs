@@ -272,7 +272,9 @@ fn doctor_reports_checks_that_it_could_not_run() {
 fn doctor_finds_a_member_of_an_earlier_release() {
     let mut cluster = Cluster::prepared(3, &[]);
     cluster.members[0].launch.program = earlier_program();
-    cluster.members.iter_mut().for_each(Server::spawn);
+    // A quorum without the earlier member would raise the feature level, and so exclude it.
+    cluster.start_members(&[0, 1]);
+    cluster.start_members(&[2]);
     let endpoint = cluster.members[1].endpoint();
 
     // Until the version number or the level is raised after a release, the two builds look alike.
