@@ -77,6 +77,10 @@ check-release: advisories
     server/packages/checks/macos.sh
     server/packages/checks/arm64.sh
 
+# Runs docs/kubernetes.md on the real cluster that `--context` names; `--help` lists what else it needs.
+check-pods *flags:
+    server/packages/checks/pods.py {{ flags }}
+
 # Runs Kubernetes' API server on three members through a leader failure. Needs micromamba and openssl.
 check-kubernetes *tenured:
     server/packages/checks/kubernetes-storage.sh {{ tenured }}

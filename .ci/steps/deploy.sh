@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Validates the examples in examples/deploy/: the unit with systemd-analyze, and the manifests against
-# the types of the Kubernetes API. Also checks that the server knows the flags that they pass.
+# Validates the examples in examples/deploy/: the unit with systemd-analyze, and the manifests and the
+# rendered chart against the types of the Kubernetes API. Also checks that the server knows the flags
+# that they pass.
 #
-#   deploy.sh [TENURED]    uses this server instead of the debug build
+#   deploy.sh [TENURED [CHART]]    uses these instead of the debug build and the chart's source
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/lib.sh
@@ -34,4 +35,26 @@ if grep -E '^(After|Requires|BindsTo)=.*tenured' examples/deploy/tenure-backup.s
   die "the backup must not wait for tenured.service, whose start has no time limit"
 fi
 
-"$tools/python" .ci/steps/deploy.py "$server" examples/deploy/kubernetes.yaml
+helm="$(packaging_tools)/helm"
+chart="${2:-examples/deploy/chart}"
+"$helm" lint --strict --quiet "$chart"
+python3 server/packages/checks/chart.py "$helm" "$chart"
+git show "$latest_release:examples/deploy/chart/values.yaml" | "$helm" template "$chart" --values - > /dev/null
+
+# Renders the chart into $unit/NAME.yaml, and validates that: render NAME HELM_FLAG...
+render() {
+  "$helm" template tenure "$chart" --namespace default "${@:2}" > "$unit/$1.yaml"
+  "$tools/python" .ci/steps/deploy.py "$server" "$unit/$1.yaml"
+}
+
+render backups --set members=5,oneMemberPerNode=true,storage.class=fast,backup.schedule=@hourly,backup.claim=backups
+render init --set init=true
+render restore --set storage.class=fast,backup.schedule=@hourly,backup.claim=backups,restore.file=backup.db \
+  --set 'imagePullSecrets[0].name=given,tolerations[0].key=given,nodeSelector.a=given,podAnnotations.a=given'
+[ "$(grep -c ': given$' "$unit/restore.yaml")" = 12 ] || die "the three kinds of pods do not have all four values"
+
+# The plain manifests are forms of the chart.
+render plain --set "updateStrategy=OnDelete,tag=$(workspace_version)"
+"$tools/python" server/packages/checks/same.py "$unit/plain.yaml" examples/deploy/kubernetes.yaml
+"$helm" template tenure "$chart" --set "init=true,tag=$(workspace_version)" --show-only templates/restore.yaml > "$unit/job.yaml"
+"$tools/python" server/packages/checks/same.py "$unit/job.yaml" examples/deploy/kubernetes-init.yaml

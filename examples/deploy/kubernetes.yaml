@@ -1,25 +1,13 @@
-# Runs a cluster of three members on Kubernetes, with TLS and logins. Clients connect to
-# https://tenure:2379 with a certificate. Set the image, the size of the volumes and the cluster token
-# before the first start: a member stores its cluster's configuration, and ignores the flags that
-# created the cluster from then on. Never change `replicas` alone; docs/installing.md describes how
-# to add, remove and replace members, and docs/recovery.md how to restore a backup.
+# Runs a cluster of three members on Kubernetes, with TLS and authentication. docs/kubernetes.md says
+# how to make the certificates, and how to restart, add and replace members. Set the image and the size
+# of the volumes here and in kubernetes-init.yaml. Then create the cluster, once:
 #
-# Make the certificates first, here for the namespace `default`:
-#
-#   of() { echo "$1=$1.tenure-members.default.svc"; }
-#   tenure secure --hosts $(of tenure-0),$(of tenure-1),$(of tenure-2) --names tenure,tenure.default.svc
-#   cd tenure-secure
-#   for member in tenure-0 tenure-1 tenure-2; do
-#     cp $member/server.crt $member.crt; cp $member/server.key $member.key
-#   done
-#   kubectl create secret generic tenure-certificates --from-file=ca.crt \
-#     $(printf -- '--from-file=%s ' tenure-?.crt tenure-?.key)
+#   kubectl create -f kubernetes-init.yaml
+#   kubectl wait --for=condition=complete --timeout=5m job/tenure-init
+#   kubectl delete job tenure-init
 #   kubectl apply -f kubernetes.yaml
 #
-# root.crt and root.key belong to the administrator.
-#
-# Applying a change restarts no member. Evict the pods afterwards, as docs/installing.md describes
-# under "Restart the members".
+# Applying a change restarts no member. Never change `replicas` alone.
 apiVersion: v1
 kind: Service
 metadata:
@@ -132,7 +120,7 @@ spec:
             - --initial-advertise-peer-urls=https://$(POD_NAME).tenure-members.$(POD_NAMESPACE).svc:2380
             - --initial-cluster=tenure-0=https://tenure-0.tenure-members.$(POD_NAMESPACE).svc:2380,tenure-1=https://tenure-1.tenure-members.$(POD_NAMESPACE).svc:2380,tenure-2=https://tenure-2.tenure-members.$(POD_NAMESPACE).svc:2380
             - --initial-cluster-token=$(POD_NAMESPACE)-tenure
-            - --initial-cluster-state=new
+            - --initial-cluster-state=wait
             - --initial-auth=root-certificate
             - --cert-file=/etc/tenure/$(POD_NAME).crt
             - --key-file=/etc/tenure/$(POD_NAME).key

@@ -1,10 +1,14 @@
-# Number of members, normally 1, 3 or 5. To change it later, follow docs/installing.md.
+# Number of members, normally 1, 3 or 5. To change it later, follow docs/kubernetes.md.
 members: 3
-# With `new`, members without data may found a cluster. With `existing`, they only join one.
-clusterState: new
+# With `wait`, members without data wait for their cluster, which `helm install` creates once. With
+# `existing`, they exit instead. With `new`, they may found one, until the first `helm upgrade`.
+clusterState: wait
+# Creates the cluster under `helm template`, as docs/kubernetes.md describes. No member runs while
+# this is set.
+init: false
 
 # With `RollingUpdate`, an upgrade restarts the members, and is refused while one is not ready.
-# With `OnDelete`, you restart them as docs/installing.md describes. Choose that for Argo CD and
+# With `OnDelete`, you restart them as docs/kubernetes.md describes. Choose that for Argo CD and
 # other users of `helm template`, under which the chart cannot see the members.
 updateStrategy: RollingUpdate
 # Allows one upgrade although a member is not ready. The refusal names the number to set.
@@ -25,13 +29,16 @@ history: 24h
 compactWhenFull: true
 
 image: registry.example.org/tenure
-# The version of the chart if it is empty.
+# A tag or a digest (sha256:...); the version of the chart if it is empty. Quote a tag such as 1.10.
 tag: ""
 # Secrets for a private registry, such as [{name: registry-login}].
 imagePullSecrets: []
 
 # Secret with the files of `tenure secure`; NOTES.txt says how to make it.
 certificates: tenure-certificates
+# With `kubernetes`, that secret and `backup.certificates` instead have tls.crt, tls.key and ca.crt, as
+# cert-manager writes them.
+certificateFormat: tenure
 
 storage:
   size: 16Gi
@@ -77,3 +84,5 @@ restore:
   # A backup on `backup.claim` to restore onto the first member's volume. No member runs while this
   # is set. Follow docs/recovery.md.
   file: ""
+  # The ID of a lost cluster, whose members must stop if they return. Quote it.
+  replaces: ""

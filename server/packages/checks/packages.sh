@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the packages as users do: in a fresh Debian, an upgrade from the former version with its
 # data, purge; name lookups with the libraries of another distribution; the image unpacked and run;
-# the chart rendered and checked, and its backup and restore run as processes; the libraries with their
+# the chart rendered and checked; the libraries with their
 # examples and their test servers; the licences; and the registries' own checks.
 #
 #   packages.sh          packs debug binaries, which it links statically like those for users
@@ -126,24 +126,7 @@ grep -q '/usr/local/bin/tenured' "$home/bundle/config.json"
 say "the chart"
 dpkg-deb --extract "dist/tenure_${version}_amd64.deb" "$home/current"
 server="$home/current/usr/bin/tenured"
-.ci/steps/deploy.sh "$server" > /dev/null
-helm="$(packaging_tools)/helm"
-python="$(kubernetes_tools)/python"
-"$helm" template tenure "dist/tenure-$version.tgz" --set updateStrategy=OnDelete > "$home/chart.yaml"
-"$python" .ci/steps/deploy.py "$server" "$home/chart.yaml"
-"$python" server/packages/checks/same.py "$home/chart.yaml" examples/deploy/kubernetes.yaml
-"$helm" template other examples/deploy/chart --set members=5,oneMemberPerNode=true --set storage.class=fast \
-  --set backup.schedule=@hourly --set backup.claim=backups > "$home/other.yaml"
-"$python" .ci/steps/deploy.py "$server" "$home/other.yaml"
-"$helm" template other examples/deploy/chart --set storage.class=fast,clusterState=existing \
-  --set backup.schedule=@hourly,backup.claim=backups,restore.file=backup.db \
-  --set 'imagePullSecrets[0].name=given,tolerations[0].key=given,nodeSelector.a=given,podAnnotations.a=given' \
-  > "$home/restore.yaml"
-[ "$(grep -c ': given$' "$home/restore.yaml")" = 12 ] || die "the three kinds of pods do not have all four values"
-"$python" .ci/steps/deploy.py "$server" "$home/restore.yaml"
-git show "$latest_release:examples/deploy/chart/values.yaml" | "$helm" template examples/deploy/chart --values - > /dev/null
-python3 server/packages/checks/chart.py "$helm" "dist/tenure-$version.tgz"
-"$python" server/packages/checks/chart-restore.py "$helm" "dist/tenure-$version.tgz" "$home/current/usr/bin"
+.ci/steps/deploy.sh "$server" "dist/tenure-$version.tgz" > /dev/null
 
 say "the libraries"
 server/packages/checks/libraries.sh dist "$version" "$server"

@@ -52,14 +52,14 @@ spec:
               type: RuntimeDefault
           containers:
             - name: backup
-              image: {{ .Values.image }}:{{ .Values.tag | default .Chart.AppVersion }}
+              image: {{ include "tenure.image" . }}
               command: ["/usr/local/bin/tenure", "snapshot", "save", "/backups"]
               args:
                 - --keep={{ $keep }}
                 - --endpoints={{ join "," $endpoints }}
                 - --cacert=/etc/tenure/ca.crt
-                - --cert=/etc/tenure/root.crt
-                - --key=/etc/tenure/root.key
+                - --cert={{ include "tenure.keyPair" (list . "root") }}.crt
+                - --key={{ include "tenure.keyPair" (list . "root") }}.key
               resources:
                 requests:
                   cpu: 100m

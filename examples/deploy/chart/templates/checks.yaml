@@ -5,9 +5,13 @@
 {{- end }}
 {{- $members := int .Values.members }}
 
-{{- $state := .Values.clusterState | default "new" }}
-{{- if not (has $state (list "new" "existing")) }}
-{{- fail (printf "clusterState must be new or existing, got %v" $state) }}
+{{- $state := include "tenure.clusterState" . }}
+{{- if not (has $state (list "wait" "new" "existing")) }}
+{{- fail (printf "clusterState must be wait, new or existing, got %v" $state) }}
+{{- end }}
+
+{{- if and .Values.init (.Values.restore).file }}
+{{- fail "init creates an empty cluster, so it cannot be combined with restore.file" }}
 {{- end }}
 
 {{- $strategy := .Values.updateStrategy | default "RollingUpdate" }}
@@ -16,7 +20,7 @@
 {{- end }}
 
 {{- /*
-New pods with another --initial-cluster could found a second cluster behind the same service. The
+The cluster changes by one member at a time, and new pods must not found one of their own. The
 installed size is read from that flag, because `kubectl scale` may have changed the replicas.
 `lookup` finds nothing under `helm template`.
 */}}
@@ -35,8 +39,8 @@ installed size is read from that flag, because `kubectl scale` may have changed 
 {{- end }}
 
 {{- $step := sub $members $installed }}
-{{- if and (ne $step 0) (or (ne $state "existing") (gt $step 1) (lt $step -1)) }}
-{{- fail (printf "cannot change members from %d to %d: run `tenure member add` or `tenure member remove` for one member, then change members by one and set clusterState=existing; see docs/installing.md" $installed $members) }}
+{{- if and (ne $step 0) (or (eq $state "new") (gt $step 1) (lt $step -1)) }}
+{{- fail (printf "cannot change members from %d to %d: run `tenure member add` or `tenure member remove` for one member, then change members by one; see docs/kubernetes.md" $installed $members) }}
 {{- end }}
 
 {{- /*
@@ -48,7 +52,11 @@ quorum to lose. The override names one revision, so that --reuse-values does not
 {{- $staying := min $members (int $statefulSet.spec.replicas) }}
 {{- $isRepair := eq (int .Values.repairRevision) .Release.Revision }}
 {{- if and (eq $strategy "RollingUpdate") (gt $ready 0) (lt $ready $staying) (not $isRepair) }}
-{{- fail (printf "only %d of %d members are ready, and an upgrade would stop another one: repair the member first, or if this upgrade is the repair, add --set repairRevision=%d; see docs/installing.md" $ready $staying .Release.Revision) }}
+{{- fail (printf "only %d of %d members are ready, and an upgrade would stop another one: repair the member first, or if this upgrade is the repair, add --set repairRevision=%d and afterwards run `kubectl delete pod %s`; see docs/kubernetes.md" $ready $staying .Release.Revision (include "tenure.unreadyPods" .)) }}
+{{- end }}
+
+{{- if and .Values.init (gt $ready 0) }}
+{{- fail "init would stop the members of a cluster that already serves; unset it" }}
 {{- end }}
 {{- end }}
 
@@ -59,19 +67,14 @@ quorum to lose. The override names one revision, so that --reuse-values does not
 {{- $job = lookup "batch/v1" "Job" .Release.Namespace $jobName }}
 {{- end }}
 
-{{- if and (or $restoring $job) (ne $state "existing") }}
-{{- fail "a restore needs clusterState=existing, or the members without data could found an empty cluster; see docs/recovery.md" }}
+{{- if and $restoring (eq $state "new") }}
+{{- fail "a restore needs clusterState=wait, or the members without data could found an empty cluster; see docs/recovery.md" }}
 {{- end }}
 
 {{- if $restoring }}
 {{- /* Members with their old data would continue the old cluster. This also protects one that runs. */}}
-{{- $claims := list }}
-{{- range $number := untilStep (ternary 0 1 (empty $job)) 9 1 }}
-{{- $claim := printf "data-%s-%d" $.Release.Name $number }}
-{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}
-{{- $claims = append $claims $claim }}
-{{- end }}
-{{- end }}
+{{- $claims := include "tenure.claims" . | splitList " " | compact }}
+{{- if $job }}{{ $claims = without $claims (printf "data-%s-0" .Release.Name) }}{{ end }}
 {{- if $claims }}
 {{- fail (printf "cannot restore while members have volumes (%s): to replace the whole cluster, stop it and delete these claims as docs/recovery.md describes; otherwise unset restore.file" (join " " $claims)) }}
 {{- end }}

@@ -6,6 +6,7 @@
 {{- end }}
 {{- join "," $members }}
 {{- end -}}
+{{- $keyPair := include "tenure.keyPair" (list . "$(POD_NAME)") -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -70,8 +71,8 @@ metadata:
     app.kubernetes.io/name: {{ .Chart.Name }}
     app.kubernetes.io/instance: {{ .Release.Name }}
 spec:
-  {{- /* No member runs during a restore, so the value cannot stay set in a cluster that serves. */}}
-  replicas: {{ if (.Values.restore).file }}0{{ else }}{{ .Values.members }}{{ end }}
+  {{- /* No member runs during a restore or with `init`, so neither can stay set in a cluster that serves. */}}
+  replicas: {{ if include "tenure.isSeeding" . }}0{{ else }}{{ .Values.members }}{{ end }}
   serviceName: {{ .Release.Name }}-members
   # Starts all members at once. The first one would otherwise wait for the others forever.
   podManagementPolicy: Parallel
@@ -126,7 +127,7 @@ spec:
             matchLabels: *labels
       containers:
         - name: tenured
-          image: {{ .Values.image }}:{{ .Values.tag | default .Chart.AppVersion }}
+          image: {{ include "tenure.image" . }}
           command: ["/usr/local/bin/tenured"]
           args:
             - --name=$(POD_NAME)
@@ -138,14 +139,14 @@ spec:
             - --initial-advertise-peer-urls=https://$(POD_NAME).{{ .Release.Name }}-members.$(POD_NAMESPACE).svc:2380
             - --initial-cluster={{ include "tenure.members" . }}
             - --initial-cluster-token=$(POD_NAMESPACE)-{{ .Release.Name }}
-            - --initial-cluster-state={{ .Values.clusterState | default "new" }}
+            - --initial-cluster-state={{ include "tenure.clusterState" . }}
             - --initial-auth=root-certificate
-            - --cert-file=/etc/tenure/$(POD_NAME).crt
-            - --key-file=/etc/tenure/$(POD_NAME).key
+            - --cert-file={{ $keyPair }}.crt
+            - --key-file={{ $keyPair }}.key
             - --trusted-ca-file=/etc/tenure/ca.crt
             - --client-cert-auth=true
-            - --peer-cert-file=/etc/tenure/$(POD_NAME).crt
-            - --peer-key-file=/etc/tenure/$(POD_NAME).key
+            - --peer-cert-file={{ $keyPair }}.crt
+            - --peer-key-file={{ $keyPair }}.key
             - --peer-trusted-ca-file=/etc/tenure/ca.crt
             - --peer-client-cert-auth=true
             # Clients' certificates come from the same authority.

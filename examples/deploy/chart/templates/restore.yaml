@@ -1,6 +1,13 @@
-{{- /* `restore` is missing after `helm upgrade --reuse-values` from an older chart. */ -}}
-{{- if (.Values.restore).file -}}
-# The first member's claim, which the StatefulSet finds by its name. It must outlive the restore.
+{{- /*
+Writes the data from which the first member creates the cluster: a backup, or an empty store.
+`restore` is missing after `helm upgrade --reuse-values` from an older chart.
+*/ -}}
+{{- $file := (.Values.restore).file }}
+{{- $isHook := include "tenure.needsHook" . }}
+{{- $action := ternary "init" "restore" (empty $file) }}
+{{- if or $isHook (include "tenure.isSeeding" .) -}}
+{{- if or $file (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" .Release.Name))) -}}
+# The first member's claim, which the StatefulSet finds by its name. It must outlive the Job.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -11,6 +18,10 @@ metadata:
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    {{- if $isHook }}
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
+    {{- end }}
 spec:
   accessModes: ["ReadWriteOnce"]
   resources:
@@ -19,15 +30,21 @@ spec:
   {{- with .Values.storage.class }}
   storageClassName: {{ . }}
   {{- end }}
+{{- end }}
 ---
-# Restores a backup once. It fails without a change if the volume has a member's data.
+# Runs once. It fails without a change if the volume has a member's data.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ .Release.Name }}-restore
+  name: {{ .Release.Name }}-{{ $action }}
+  {{- if $isHook }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- end }}
   # Not the members' labels, by which the services and the disruption budget select pods.
   labels: &labels
-    app.kubernetes.io/name: {{ .Chart.Name }}-restore
+    app.kubernetes.io/name: {{ .Chart.Name }}-{{ $action }}
     app.kubernetes.io/instance: {{ .Release.Name }}
 spec:
   # A second attempt would find the files of the first, and its error would hide the cause.
@@ -55,13 +72,21 @@ spec:
         seccompProfile:
           type: RuntimeDefault
       containers:
-        - name: restore
-          image: {{ .Values.image }}:{{ .Values.tag | default .Chart.AppVersion }}
+        - name: {{ $action }}
+          image: {{ include "tenure.image" . }}
+          {{- if $file }}
           command: ["/usr/local/bin/tenure", "snapshot", "restore"]
           args:
             {{- /* The log of a backup names the file with its directory. */}}
-            - {{ toString .Values.restore.file | trimPrefix "/backups/" | printf "/backups/%s" | quote }}
+            - {{ toString $file | trimPrefix "/backups/" | printf "/backups/%s" | quote }}
             - --data-dir=/var/lib/tenure/data
+            {{- with .Values.restore.replaces }}
+            - --replaces={{ . }}
+            {{- end }}
+          {{- else }}
+          command: ["/usr/local/bin/tenure", "init"]
+          args: ["--auth", "--data-dir=/var/lib/tenure/data"]
+          {{- end }}
           # Like a member, the restore holds all keys in memory.
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
@@ -73,14 +98,18 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/tenure
+            {{- if $file }}
             - name: backups
               mountPath: /backups
               readOnly: true
+            {{- end }}
       volumes:
         - name: data
           persistentVolumeClaim:
             claimName: data-{{ .Release.Name }}-0
+        {{- if $file }}
         - name: backups
           persistentVolumeClaim:
             claimName: {{ required "backup.claim must name the PersistentVolumeClaim that holds restore.file" (.Values.backup).claim | quote }}
+        {{- end }}
 {{- end }}

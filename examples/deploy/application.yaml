@@ -1,0 +1,74 @@
+# An application with one leader and one standby; see docs/kubernetes.md.
+apiVersion: v1
+kind: Service
+metadata:
+  name: app
+spec:
+  selector: {app: app}
+  ports:
+    - {port: 80, targetPort: http}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: app
+spec:
+  replicas: 2
+  # A new pod becomes ready only after the old leader has gone, so a rollout must not wait for that.
+  strategy:
+    rollingUpdate: {maxUnavailable: 100%, maxSurge: 100%}
+  # This value disables the deadline, which the standby would always miss.
+  progressDeadlineSeconds: 2147483647
+  selector:
+    matchLabels: {app: app}
+  template:
+    metadata:
+      labels: {app: app}
+    spec:
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        fsGroup: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: app
+          image: registry.example.org/app
+          command: ["tenure", "elect", "app", "--"]
+          # Your program goes here. This one serves the name of its pod.
+          args: ["sh", "-c", "hostname > /tmp/index.html; exec httpd -f -p 8080 -h /tmp"]
+          env:
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+            - {name: TENURE_ENDPOINTS, value: "https://tenure-members.$(POD_NAMESPACE).svc:2379"}
+            - {name: TENURE_CACERT, value: /etc/tenure/ca.crt}
+            - {name: TENURE_CERT, value: /etc/tenure/app.crt}
+            - {name: TENURE_KEY, value: /etc/tenure/app.key}
+          ports:
+            - {name: http, containerPort: 8080}
+          # Only the leader runs the program, so only the leader is ready.
+          readinessProbe:
+            tcpSocket: {port: http}
+            periodSeconds: 1
+            failureThreshold: 2
+          # The old leader keeps serving while the new pods start.
+          lifecycle:
+            preStop:
+              sleep: {seconds: 5}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: ["ALL"]
+          volumeMounts:
+            - {name: certificates, mountPath: /etc/tenure, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - name: certificates
+          secret:
+            secretName: app-certificates
+            defaultMode: 0440
+        - name: tmp
+          emptyDir: {}

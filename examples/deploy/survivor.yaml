@@ -1,0 +1,44 @@
+# Saves the data of the stopped member tenure-0 as survivor.db on the claim `backups`, and describes
+# the file; see docs/recovery.md.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: tenure-survivor
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 65532
+    runAsGroup: 65532
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile:
+      type: RuntimeDefault
+  initContainers:
+    - name: save
+      image: registry.example.org/tenure
+      command: ["/usr/local/bin/tenure", "snapshot", "save", "/backups/survivor.db"]
+      args: ["--data-dir=/var/lib/tenure/data"]
+      securityContext: &restricted
+        allowPrivilegeEscalation: false
+        capabilities:
+          drop: ["ALL"]
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/tenure}
+        - {name: backups, mountPath: /backups}
+  containers:
+    - name: status
+      image: registry.example.org/tenure
+      command: ["/usr/local/bin/tenure", "snapshot", "status", "/backups/survivor.db"]
+      securityContext: *restricted
+      volumeMounts:
+        - {name: backups, mountPath: /backups, readOnly: true}
+  volumes:
+    - name: data
+      persistentVolumeClaim:
+        claimName: data-tenure-0
+    - name: backups
+      persistentVolumeClaim:
+        claimName: backups

@@ -1,0 +1,291 @@
+#!/usr/bin/env python3
+"""Runs docs/kubernetes.md, and the chart's part of docs/recovery.md, on a real cluster.
+
+It works in new namespaces of the given context, and deletes them. It needs kubectl, helm and tenure
+on the PATH, volumes for about ten claims, and half an hour.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import os
+import re
+import secrets
+import shutil
+import subprocess
+import tempfile
+import textwrap
+import time
+from collections.abc import Iterator
+from datetime import datetime
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("kubernetes.md", "recovery.md"))
+BLOCKS = [textwrap.dedent(block) for block in re.findall(r"```sh\n(.*?) *```", PAGES, re.DOTALL)]
+TIMEOUT_SECONDS = 600
+HOLDERS = 10
+
+#: So that a small machine has room for all pods.
+SMALL = "--set resources.requests.cpu=100m"
+ADMIN = next(line for line in PAGES.splitlines() if line.startswith("admin() "))
+#: Runs a shell command in the application's image, with its certificate: pod NAME COMMAND.
+POD = """pod() {
+  sed -n '/^    spec:/,$p' application.yaml | sed -e "s/^    //; s|image: .*|image: $APP_IMAGE|" \\
+    -e "s|command: .*|command: [sh, -c, '$2']|; /args: /d; /readinessProbe:/,/sleep: /d" \\
+    -e "1i apiVersion: v1\\nkind: Pod\\nmetadata: {name: $1}" | kubectl create -f -
+  kubectl wait --for=condition=Ready --timeout=2m "pod/$1"
+}"""
+BACKUP_CLAIM = """kubectl create -f - <<< '{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backups},
+  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}'""".replace("'{", "'---\n{")
+
+
+def page(text: str) -> str:
+    """Return the first block of commands that contains `text`."""
+    return next(block for block in BLOCKS if text in block)
+
+
+class Namespace:
+    """A shell whose kubectl and helm can reach only one context, and default to one namespace."""
+
+    def __init__(self, arguments: argparse.Namespace, home: Path) -> None:
+        self.home = home
+        self.environment = os.environ | {
+            "KUBECONFIG": str(home / "kubeconfig"),
+            "NS": f"tenure-check-{secrets.token_hex(3)}",
+            "CHART": str(arguments.chart.resolve()),
+            "IMAGE": arguments.image,
+            "TAG": arguments.tag,
+            "APP_IMAGE": arguments.app_image,
+        }
+
+        view = ["kubectl", "config", "view", "--minify", "--flatten", f"--context={arguments.context}"]
+        (home / "kubeconfig").touch(0o600)
+        (home / "kubeconfig").write_bytes(subprocess.check_output(view))
+        for manifest in (ROOT / "examples/deploy").glob("*.yaml"):
+            shutil.copy(manifest, home)
+
+    def run(self, script: str, succeeds: bool = True) -> str:
+        """Run a script, check its exit code, and return its output."""
+        command = ["bash", "-euc", f"{ADMIN}\n{POD}\n{script}"]
+        result = subprocess.run(
+            command,
+            cwd=self.home,
+            env=self.environment,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
+            check=False,
+        )
+        assert (result.returncode == 0) == succeeds, f"{script}\nexit code {result.returncode}:\n{result.stdout}"
+        return result.stdout
+
+    def wait(self, condition: str) -> str:
+        """Repeat a command until it succeeds."""
+        return self.run(f"until {condition}; do sleep 1; done")
+
+    def upgrade(self, values: str) -> str:
+        """Change values of the release, and return the notes."""
+        return self.run(f'helm upgrade tenure "$CHART" --reuse-values --set {values}')
+
+    def refuses(self, values: str, reason: str) -> None:
+        """Check that the chart refuses an upgrade."""
+        output = self.run(f'helm upgrade tenure "$CHART" --reuse-values --set {values}', succeeds=False)
+        assert reason in output, output
+
+    def wait_for_members(self, count: int = 3) -> None:
+        """Wait until this many voters work, and all pods are up to date and ready."""
+        self.run("kubectl rollout status statefulset tenure")
+        self.wait(f"admin doctor | grep '{count} of {count} voters work'")
+
+
+@contextlib.contextmanager
+def namespace(arguments: argparse.Namespace) -> Iterator[Namespace]:
+    """Create a namespace, and delete it afterwards."""
+    with tempfile.TemporaryDirectory() as home:
+        shell = Namespace(arguments, Path(home))
+        shell.run('kubectl create namespace "$NS"; kubectl config set-context --current --namespace="$NS"')
+        try:
+            yield shell
+        except Exception:
+            print(shell.run("kubectl get pods; kubectl logs --tail=5 --prefix -l app.kubernetes.io/name || true"))
+            raise
+        finally:
+            shell.run('kubectl delete namespace "$NS" --wait=false')
+
+
+def step(name: str) -> None:
+    """Print the progress."""
+    print(time.strftime("%H:%M:%S"), name, flush=True)
+
+
+def set_up_clients(shell: Namespace) -> None:
+    """Create the certificates, the administrator's pod and the application."""
+    shell.run(page("tenure secure --hosts"))
+    shell.run(page("admin.yaml"))
+    shell.run(page("admin user add app"))
+    shell.run("admin put precious yes")
+
+
+def check_application(shell: Namespace, rollouts: int) -> None:
+    """Roll the application out, while its leaders report their epochs to another pod."""
+    step("rollouts of the application")
+    shell.run("pod witness 'exec httpd -f -vv -p 8080 -h /tmp'")
+    witness = shell.run("kubectl get pod witness -o jsonpath='{.status.podIP}'")
+    report = f"while :; do wget -qO- http://{witness}:8080/$TENURE_EPOCH 2> /dev/null; sleep 0.1; done \\& exec httpd"
+    shell.run(f"sed 's|exec httpd|{report}|' application.yaml | sed \"s|image: .*|image: $APP_IMAGE|\" | kubectl apply -f -")
+
+    for _ in range(rollouts):
+        shell.run(page("rollout restart deployment"))
+        shell.wait("[ $(kubectl get pods -l app=app --no-headers | wc -l) = 2 ]")
+        shell.wait("kubectl get pods -l app=app --no-headers | grep ' 1/1 '")
+
+    leader = shell.run("kubectl get pods -l app=app --no-headers | awk '$2 == \"1/1\" {print $1}'")
+    responses = shell.run("kubectl exec witness -- sh -c 'for n in $(seq 20); do wget -qO- http://app; done'")
+    assert responses == 20 * leader, responses
+
+    lines = re.findall(r"^(\S{26})\S*Z .*url:/(\d+)$", shell.run("kubectl logs --timestamps witness"), re.MULTILINE)
+    reports = [(datetime.fromisoformat(when), int(epoch)) for when, epoch in lines]
+    epochs = [epoch for _, epoch in reports]
+    assert epochs == sorted(epochs), "two leaders worked at once"
+    assert len(set(epochs)) > rollouts, epochs
+    longest = max(later - earlier for (earlier, _), (later, _) in itertools.pairwise(reports))
+    step(f"{len(set(epochs))} terms without overlap; at most {longest.total_seconds():.1f} s without a leader")
+    shell.run("kubectl delete --wait=false deployment/app pod/witness")
+
+
+@contextlib.contextmanager
+def holding_locks(shell: Namespace) -> Iterator[None]:
+    """Check that holders keep their locks meanwhile."""
+    hold = f"for n in $(seq {HOLDERS}); do (tenure lock jobs/$n -- sleep 9999; echo ended) \\& done; wait"
+    shell.run(f"admin grant app lock jobs/; pod holders '{hold}'")
+    count = f"[ $(admin ls locks | grep -c jobs/) = {HOLDERS} ]"
+    shell.wait(count)
+    yield
+
+    shell.run(f"{count}; ! kubectl logs holders | grep ended")
+    shell.run("kubectl delete pod holders --grace-period=1")
+
+
+def check_maintenance(shell: Namespace) -> None:
+    """Restart all members and replace one."""
+    step("a rolling restart and a replaced volume")
+    shell.run(page("eviction="))
+    shell.wait_for_members()
+    shell.run(page("member replace tenure-2"))
+    shell.wait_for_members()
+
+
+def check_refusals_and_repair(shell: Namespace) -> None:
+    """Break one member and then all, and repair them as the chart says."""
+    step("refused upgrades, and the repair of a cluster that is down")
+    shell.refuses("members=5", "cannot change members from 3 to 5")
+    shell.refuses("init=true", "already serves")
+    shell.refuses("restore.file=a.db,backup.claim=b", "have volumes (data-tenure-0 data-tenure-1 data-tenure-2)")
+
+    shell.upgrade("'flags={--unknown}'")
+    ready = "[ $(kubectl get statefulset tenure -o jsonpath='{.status.readyReplicas}')x = %sx ]"
+    shell.wait(ready % 2)
+    shell.refuses("flags=null", "kubectl delete pod tenure-2")
+
+    shell.run("kubectl delete pod tenure-0 tenure-1 --wait=false; kubectl scale statefulset tenure --replicas=0")
+    shell.run("kubectl wait --for=delete --timeout=2m pod/tenure-{0,1,2}")
+    shell.run("kubectl scale statefulset tenure --replicas=3")
+    shell.wait("kubectl get pod tenure-{0,1,2}")
+    (remedy,) = re.findall(r"kubectl .* delete pod .*", shell.upgrade("flags=null"))
+    shell.run(remedy)
+    shell.wait_for_members()
+
+
+def check_lost_volumes_and_survivor(shell: Namespace) -> None:
+    """Lose two volumes, and continue from the third."""
+    step("lost volumes, and the recovery from a survivor")
+    shell.run("kubectl scale statefulset tenure --replicas=0; kubectl delete pvc data-tenure-{1,2}")
+    shell.run(BACKUP_CLAIM)
+    shell.environment["cluster"] = shell.run(page("survivor.yaml") + 'echo "$cluster"').split()[-1]
+
+    # Even three empty members found no cluster.
+    shell.run(page("persistentVolumeReclaimPolicy").replace("Retain", "Delete") + "true")
+    shell.run("kubectl scale statefulset tenure --replicas=3")
+    for number in range(3):
+        shell.wait(f"kubectl logs tenure-{number} | grep -c 'is waiting for its cluster' | grep -v '^[01]$'")
+    shell.run("kubectl scale statefulset tenure --replicas=0; kubectl delete pvc data-tenure-{0,1,2}")
+
+    values = '--set-string "restore.replaces=$cluster" --set backup.claim=backups,clusterState'
+    shell.run(page("restore.file=FILE").replace("FILE", "survivor.db").replace("--set clusterState", values))
+    shell.run(page("restore.file=,"))
+    shell.wait_for_members()
+    assert shell.run("admin get precious").strip() == "yes"
+
+
+def check_fresh_release(arguments: argparse.Namespace) -> None:
+    """Follow the page from an installation on."""
+    with namespace(arguments) as shell:
+        step("installation")
+        shell.run(f'{page("helm install tenure").strip()} {SMALL}')
+        set_up_clients(shell)
+        check_application(shell, arguments.rollouts)
+        check_refusals_and_repair(shell)
+        check_lost_volumes_and_survivor(shell)
+
+
+def check_upgrade(arguments: argparse.Namespace) -> None:
+    """Upgrade a release of the earlier chart and image with its values, and maintain it."""
+    with namespace(arguments) as shell:
+        step("upgrade from the earlier release")
+        earlier = f'"{arguments.earlier_chart.resolve()}" --set "image=$IMAGE,tag={arguments.earlier_tag}"'
+        shell.run(f"helm install tenure {earlier} {SMALL}")
+        set_up_clients(shell)
+
+        with holding_locks(shell):
+            shell.run(page('--reuse-values --set-string "tag='))
+            shell.run("kubectl get pod tenure-0 -o yaml | grep cluster-state=wait")
+            check_maintenance(shell)
+        assert shell.run("admin get precious").strip() == "yes"
+
+
+def check_template(arguments: argparse.Namespace) -> None:
+    """Install with `helm template`, and with one certificate as cert-manager would write it."""
+    with namespace(arguments) as shell:
+        step("helm template with one shared certificate")
+        names = ",".join(f"tenure-{number}.tenure-members.$NS.svc" for number in range(3))
+        shell.run(f'tenure secure --hosts "m=tenure-members.$NS.svc" --names "{names}"')
+        files = "ca.crt=tenure-secure/ca.crt", "tls.crt=tenure-secure/m/server.crt", "tls.key=tenure-secure/m/server.key"
+        shell.run("kubectl create secret generic tenure-certificates --from-file=" + ",".join(files))
+
+        values = f'--set "image=$IMAGE,certificateFormat=kubernetes" --set-string "tag=$TAG" {SMALL}'
+        template = f'helm template tenure "$CHART" {values}'
+        shell.run(f"{template} --set init=true | kubectl apply -f -")
+        shell.run("kubectl wait --for=condition=complete --timeout=5m job/tenure-init")
+        shell.run(f"{template} | kubectl apply -f -; kubectl rollout status statefulset tenure")
+        shell.run(page("admin.yaml"))
+        shell.wait_for_members()
+
+
+CHECKS = {"fresh": check_fresh_release, "upgrade": check_upgrade, "template": check_template}
+
+
+def main() -> None:
+    """Run the checks."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--context", required=True, help="the cluster, by its name in the kubeconfig")
+    parser.add_argument("--chart", required=True, type=Path)
+    parser.add_argument("--image", required=True, help="without a tag")
+    parser.add_argument("--tag", required=True)
+    parser.add_argument("--app-image", required=True, help="busybox with tenure, as on the page")
+    parser.add_argument("--earlier-chart", required=True, type=Path, help="that of the latest release")
+    parser.add_argument("--earlier-tag", required=True)
+    parser.add_argument("--rollouts", type=int, default=10)
+    parser.add_argument("--only", nargs="+", choices=CHECKS, default=list(CHECKS))
+    arguments = parser.parse_args()
+
+    for name in arguments.only:
+        CHECKS[name](arguments)
+    step("all checks passed")
+
+
+if __name__ == "__main__":
+    main()
