@@ -1,5 +1,5 @@
-# Alertmanager for the alerts of rules.yml: one notification for each incident. Complete the receiver,
-# or add the inner route and the inhibitions to your own configuration.
+# Alertmanager for the alerts of rules.yml. Complete the receiver, or add the inner route and the
+# inhibitions to your own configuration.
 receivers:
   # Nothing is sent until this has an integration, such as email_configs or pagerduty_configs.
   - name: tenure
@@ -7,21 +7,13 @@ receivers:
 route:
   receiver: tenure
   routes:
-    # A dead host raises the alerts of its elections and jobs a minute before its own and those of its
-    # services, and that of its member a minute after. They are grouped and not inhibited, because
-    # a service may also be down for another reason.
+    # PagerDuty and Opsgenie notify once for each group, and only append its later alerts. So every
+    # kind of problem has its own group, although one cause may then page twice.
     - matchers: ['alertname =~ "Tenure.*"']
-      group_by: [job]
-      group_wait: 90s
-      group_interval: 5m
-      routes:
-        # An outage waits only until all members have been scraped.
-        - matchers: ['alertname =~ "Tenure(NoLeader|LeaderUnreachable|InsufficientMembers|ClusterVanished|DiskStalled)"']
-          group_wait: 45s
-        - matchers: ['alertname =~ "Tenure(ForeignCluster|MultipleLeaders|MultipleClusterIDs)"']
-        # These can last for days, and must not keep the group of an incident open.
-        - matchers: ['alertname =~ "Tenure(CertificateExpiresSoon|BackupOverdue|ChangeUnfinished|HistoryOutweighsData|DiskNotReclaimed)"']
-          group_by: [job, alertname]
+      group_by: [job, alertname, code, severity]
+      # Long enough for all members to be scraped, and for the causes below to arrive.
+      group_wait: 45s
+      group_interval: 1m
 
 inhibit_rules:
   - source_matchers: ['alertname = TenureInsufficientMembers']
@@ -35,7 +27,7 @@ inhibit_rules:
     target_matchers: ['alertname = TenureProblem', 'code = member-unhealthy']
     equal: [job]
   - source_matchers: ['alertname = TenureDiskStalled']
-    target_matchers: ['alertname =~ "Tenure.*"', 'code =~ "member-(unhealthy|lagging)"']
+    target_matchers: ['alertname =~ "Tenure.*"', 'code =~ "member-(unhealthy|lagging)|slow-disk"']
     equal: [job, name]
   - source_matchers: ['alertname = TenureHighNumberOfLeaderChanges']
     target_matchers: ['alertname = TenureProblem', 'code = member-unstable']

@@ -23,9 +23,7 @@ groups:
         expr: '(job:etcd_network_known_peers:members > count by (job) (up{job=~".*(tenure|etcd).*"}) or count by (job) (up{job=~".*(tenure|etcd).*"})) - sum by (job) (up{job=~".*(tenure|etcd).*"}) > 0'
         for: 3m
         labels:
-          severity: warning
-          # Adds no label, but promtool would take the generated rule of this name for a duplicate.
-          code: ''
+          severity: critical
         annotations:
           summary: '{{ $value }} members of {{ $labels.job }} are down.'
           runbook_url: 'docs/troubleshooting.md#a-member-is-down'
@@ -97,8 +95,9 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot connect to the leader: check firewalls, DNS and peer URLs.'
           runbook_url: 'docs/troubleshooting.md#there-is-no-leader'
+      # Orderly transfers, as in a rolling restart, do not count. etcd and versions before 0.7.0 cannot tell them apart.
       - alert: TenureHighNumberOfLeaderChanges
-        expr: 'max by (job) (increase(etcd_server_leader_changes_seen_total{job=~".*(tenure|etcd).*"}[15m])) >= 4'
+        expr: '(sum by (job) (increase(tenure_leader_failovers_total{job=~".*(tenure|etcd).*"}[15m]) + increase(tenure_leader_handovers_total[15m])) or max by (job) (increase(etcd_server_leader_changes_seen_total{job=~".*(tenure|etcd).*"}[15m]))) >= 4'
         for: 0m
         labels:
           severity: warning

@@ -41,6 +41,10 @@ FAILING: Cause = {
 #: Causes that consist of events, and so must also alert if they occur only once a minute.
 EVENTS: list[tuple[str, Cause]] = [
     ("HighNumberOfLeaderChanges", {"etcd_server_leader_changes_seen_total": (0, 0.2)}),
+    (
+        "HighNumberOfLeaderChanges",
+        {"tenure_leader_failovers_total": (0, 0.2), "tenure_leader_handovers_total": (0, 0)},
+    ),
     ("HighNumberOfFailedGRPCRequests", FAILING),
     ("HighNumberOfFailedProposals", {"etcd_server_proposals_failed_total": (0, 1)}),
     ("GRPCRequestsSlow", slow("grpc_server_handling", PUT)),
@@ -158,6 +162,24 @@ def check_lasting(rules: Path, causes: list[tuple[str, Cause]], times_s: range, 
     expect_nothing(rules, times_s, series, queries)
 
 
+def check_alternating_severity(rules: Path) -> None:
+    """A disk whose syncs take seconds is stalled at some scrapes, and only slow at the others."""
+    times_s = range(0, 720, 15)
+    series = input_series("tenure", problem("slow-disk"), times_s, range(0, 720, 30))
+    series += input_series("tenure", problem("slow-disk", "error"), times_s, range(15, 720, 30))[len(HEALTHY) :]
+    expect_nothing(rules, times_s, series, ['absent(ALERTS{alertstate="firing",code="slow-disk"})'])
+
+
+def check_orderly_transfers(rules: Path) -> None:
+    times_s = range(0, 600, 15)
+    transfers: Cause = {
+        "etcd_server_leader_changes_seen_total": (0, 0.2),
+        "tenure_leader_failovers_total": (0, 0),
+        "tenure_leader_handovers_total": (0, 0),
+    }
+    expect_nothing(rules, times_s, input_series("tenure", transfers, times_s, times_s), [FIRING])
+
+
 def main() -> None:
     rules = Path(sys.argv[1]).resolve()
     untested = set(re.findall(r"alert: Tenure(\w+)", rules.read_text())) - {alert for alert, _ in CAUSES}
@@ -168,6 +190,9 @@ def main() -> None:
         check_lasting(rules, EVENTS, range(0, 1_200, 15), period_s=60)
     else:
         check_bursts(rules, (105,))
+
+    check_alternating_severity(rules)
+    check_orderly_transfers(rules)
 
     # Prometheus scrapes once a minute by default.
     check_lasting(rules, EVENTS + STATES, range(0, 1_200, 60))

@@ -1,5 +1,5 @@
 """Stages the incidents of the day, each on a cluster with its own Prometheus and Alertmanager. Each must
-page once and name its cause, and no alert may start after the repair.
+page with its cause, and no alert may start after the repair.
 
     incidents.py BIN          blocked peer ports, until their page and a minute after the repair
     incidents.py BIN --all    all incidents, for longer than the delays and windows of the rules
@@ -20,7 +20,7 @@ from pathlib import Path
 from pager import Pager
 from stage import MINUTE_S, Stage, wait_for
 
-#: Causes a fault, yields words that its page must contain, and repairs it.
+#: Causes a fault, yields words that its pages must contain, and repairs it.
 Incident = Callable[[Stage], Iterator[list[str]]]
 
 
@@ -112,15 +112,8 @@ def lost_quorum(stage: Stage) -> Iterator[list[str]]:
         stage.start_member(number)
 
 
-def watch(pager: Pager, minutes: float) -> None:
-    """Fail if a second page is sent during this time, or is about to be."""
-    paged = [alert["labels"] for alert in pager.pages[0]]
-    deadline = time.monotonic() + minutes * MINUTE_S
-    while time.monotonic() < deadline:
-        time.sleep(0.5)
-        further = [alert["labels"] for alert in pager.uninhibited() if alert["labels"] not in paged]
-        assert not further, f"{further} follows the page {paged}"
-        assert len(pager.pages) == 1, pager.pages
+def summaries(pager: Pager) -> str:
+    return "\n".join(alert["annotations"]["summary"] for page in pager.pages for alert in page)
 
 
 def run(incident: Incident, binaries: Path, is_long: bool) -> None:
@@ -131,22 +124,26 @@ def run(incident: Incident, binaries: Path, is_long: bool) -> None:
         wait_for(3, lambda: len(stage.query("etcd_server_has_leader == 1")))
 
         with contextlib.contextmanager(incident)(stage) as words:
-            wait_for(True, lambda: bool(pager.pages))
-            text = "\n".join(alert["annotations"]["summary"] for alert in pager.pages[0])
-            assert all(word in text for word in words), f"{incident.__name__} pages with: {text}"
-            watch(pager, 6 if is_long else 0)
+            wait_for([], lambda: [word for word in words if word not in summaries(pager)])
+            # These pauses observe that nothing further happens.
+            time.sleep(6 * MINUTE_S if is_long else 0)
 
         # The members do not run faster, so the repair counts from when they serve.
         stage.members.wait()
         fired = 'count_over_time(ALERTS{alertstate="firing"}[1h])'
         before = stage.query(fired)
-        watch(pager, 16 if is_long else 1)
+        time.sleep((16 if is_long else 1) * MINUTE_S)
         late = [labels for labels in stage.query(fired) if labels not in before]
         assert not late, f"{late} started after the repair of {incident.__name__}"
 
         # Members list a crash loop for 15 real minutes.
         wait_for([], lambda: stage.query('ALERTS{alertstate="firing", code!="election-unstable"}'))
-        print(f"{incident.__name__}: one page with {len(pager.pages[0])} alerts: {min(text.splitlines())}")
+
+        # A page with several kinds of alerts would append an unrelated incident to an open one.
+        for page in pager.pages:
+            kinds = {(alert["labels"]["alertname"], alert["labels"].get("code")) for alert in page}
+            assert len(kinds) == 1, kinds
+        print(f"{incident.__name__}: {len(pager.pages)} pages: {min(summaries(pager).splitlines())}")
 
 
 def main() -> None:

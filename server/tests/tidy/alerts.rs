@@ -47,13 +47,13 @@ const GENERAL: Alert = Alert {
     runbook: "check-a-cluster",
 };
 
-const fn warning(
+const fn named(
     name: &'static str,
     codes: &'static [Code],
     delay: &'static str,
     runbook: &'static str,
 ) -> Alert<'static> {
-    Alert { name, codes, delay, runbook, severity: "warning", ..GENERAL }
+    Alert { name, codes, delay, runbook, ..GENERAL }
 }
 
 const fn resource(name: &'static str, codes: &'static [Code], runbook: &'static str) -> Alert<'static> {
@@ -70,12 +70,12 @@ const SPECIFIC: [Alert; 12] = [
         needs_leader: false,
         ..GENERAL
     },
-    warning("MembersDown", &[Code::MemberUnreachable], "3m", "a-member-is-down"),
-    warning("ApplyBehind", &[Code::MemberLagging], "5m", "requests-are-slow"),
-    warning("ElectionsWithoutLeader", &[Code::ElectionVacant], "1m", "an-election-has-no-leader"),
-    warning("ServicesProtected", &[Code::ServiceProtected], "1m", "instances-are-lost"),
+    named("MembersDown", &[Code::MemberUnreachable], "3m", "a-member-is-down"),
+    named("ApplyBehind", &[Code::MemberLagging], "5m", "requests-are-slow"),
+    named("ElectionsWithoutLeader", &[Code::ElectionVacant], "1m", "an-election-has-no-leader"),
+    named("ServicesProtected", &[Code::ServiceProtected], "1m", "instances-are-lost"),
     // Every upgrade and every change of the members passes through these states.
-    warning(
+    named(
         "ChangeUnfinished",
         &[
             Code::MemberUnstarted,
@@ -87,9 +87,11 @@ const SPECIFIC: [Alert; 12] = [
         "24h",
         "check-a-cluster",
     ),
+    // A very slow disk alternates between both severities, which must not restart the delay.
     Alert {
-        only: r#", severity="warning""#,
-        ..warning("Problem", &[Code::SlowDisk], "10m", "requests-are-slow")
+        delay: "10m",
+        severity: "warning",
+        ..resource("Problem", &[Code::SlowDisk], "requests-are-slow")
     },
     Alert {
         only: r#", severity="error""#,
@@ -126,11 +128,12 @@ fn rule(alert: &Alert, operator: &str) -> String {
     let codes: BTreeSet<&str> = alert.codes.iter().map(|code| code.as_str()).collect();
     let codes = Vec::from_iter(codes).join("|");
     let gate = if alert.needs_leader { " and on (job, instance) etcd_server_has_leader == 1" } else { "" };
+    let labels = if severity.contains("$labels") { "job, code, severity" } else { "job, code" };
     let selected = format!(r#"{{{JOBS}, code{operator}"{codes}"{only}}}{gate}"#);
 
     format!(
         "      - alert: Tenure{name}
-        expr: 'max by (job, code, severity, name) (tenure_problem{selected}) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{selected}) > 0'
+        expr: 'max by ({labels}, name) (tenure_problem{selected}) > 0 or on (job, code) max by ({labels}) (tenure_problems{selected}) > 0'
         for: {delay}
         labels:
           severity: '{severity}'
