@@ -80,8 +80,8 @@ fn password_warning(auth: &Auth, password: Option<&str>) -> Option<String> {
     let Some(password) = password else {
         return Some(format!("--recover-root has no effect: the password file {path} does not exist"));
     };
-    (password.trim() != password)
-        .then(|| format!("the password in {path} starts or ends with whitespace, which is part of it"))
+    (password.trim_start() != password)
+        .then(|| format!("the password in {path} starts with whitespace, which is part of it"))
 }
 
 /// Reads and validates the new password of `root`. Returns `None` if there is no such file.
@@ -107,6 +107,12 @@ fn read_root_password(auth: &Auth) -> Result<Option<String>, Error> {
     let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         return Err(file_error("the file is empty; write the new root password into it".to_owned()));
+    }
+    if password.contains(['\r', '\n']) {
+        return Err(file_error("the file has more than one line; leave only the password in it".to_owned()));
+    }
+    if password.trim_end() != password {
+        return Err(file_error("the password ends with whitespace; remove that".to_owned()));
     }
     if password.len() > PASSWORD_BYTES_MAX {
         return Err(file_error(format!("the password is longer than {PASSWORD_BYTES_MAX} bytes")));

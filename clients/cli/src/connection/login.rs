@@ -34,6 +34,10 @@ impl Login {
         Login { user, password: None, prompted_password: OnceLock::new() }
     }
 
+    pub fn has_user(&self) -> bool {
+        self.user.as_ref().is_some_and(|user| !user.is_empty())
+    }
+
     /// Makes the client authenticate as the configured user, if there is one.
     pub fn apply_to(&self, client: Client) -> Result<Client, Failure> {
         Ok(match self.user()? {
@@ -45,7 +49,7 @@ impl Login {
     /// Returns the user name and password, if a user is set. Prompts for a missing password.
     pub fn user(&self) -> Result<Option<(String, String)>, Failure> {
         let Some(user) = self.user.as_ref().filter(|user| !user.is_empty()) else { return Ok(None) };
-        if let Some(password) = &self.password {
+        if let Some(password) = self.separate_password() {
             return Ok(Some((user.clone(), password.clone())));
         }
         if let Some((name, password)) = user.split_once(':') {
@@ -64,11 +68,32 @@ impl Login {
         Ok(Some((user.clone(), password.clone())))
     }
 
+    /// Returns `--password` or its variable. The variable belongs to another user if `--user` has a
+    /// password of its own.
+    fn separate_password(&self) -> Option<&String> {
+        let is_inherited = |value: &Option<String>, name| *value == std::env::var(name).ok();
+        let has_own_password = self.user.as_ref().is_some_and(|user| user.contains(':'))
+            && !is_inherited(&self.user, "TENURE_USER");
+        self.password
+            .as_ref()
+            .filter(|_| !(has_own_password && is_inherited(&self.password, "TENURE_PASSWORD")))
+    }
+
     /// Returns the environment variables that pass these credentials on to a child process.
     pub fn environment(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let password = self.password.as_ref().or(self.prompted_password.get());
-        let values = [("TENURE_USER", self.user.as_ref()), ("TENURE_PASSWORD", password)];
-        values.into_iter().filter_map(|(name, value)| Some((name, value?.clone())))
+        let mut user = self.user.as_deref();
+        let mut password = self.separate_password().or(self.prompted_password.get()).map(String::as_str);
+
+        // The child would otherwise inherit the password of another user.
+        if self.password.is_some()
+            && password.is_none()
+            && let Some((name, own_password)) = user.and_then(|user| user.split_once(':'))
+        {
+            (user, password) = (Some(name), Some(own_password));
+        }
+
+        let values = [("TENURE_USER", user), ("TENURE_PASSWORD", password)];
+        values.into_iter().filter_map(|(name, value)| Some((name, value?.to_owned())))
     }
 
     /// Authenticates with a member and returns the token for later calls. The token is empty if no

@@ -116,3 +116,27 @@ fn doctor_does_not_take_a_member_that_is_cut_off_for_a_stopped_one() {
         report.contains("is running but has no connection to a leader") && !report.contains("is paused")
     });
 }
+
+#[test]
+fn password_in_the_user_flag_wins_over_the_variable_also_for_a_child() {
+    let server = tenure_harness::Server::start();
+    let endpoint = server.endpoint();
+    for line in ["user add root:password-of-root --role root", "auth enable"] {
+        crate::fixture::run_ok(
+            &[&line.split(' ').collect::<Vec<_>>()[..], &["--endpoints", &endpoint]].concat(),
+        );
+    }
+
+    let program = env!("CARGO_BIN_EXE_tenure");
+    let mut command = std::process::Command::new(program);
+    command.envs([
+        ("TENURE_USER", "app"),
+        ("TENURE_PASSWORD", "password-of-app"),
+        ("TENURE_ENDPOINTS", &endpoint),
+    ]);
+    let output = command
+        .args(["lock", "a", "--user=root:password-of-root", "--", program, "whoami"])
+        .output()
+        .unwrap();
+    assert!(output.status.success() && output.stdout.starts_with(b"root"), "{output:?}");
+}

@@ -125,6 +125,25 @@ async fn basic_authentication_is_recorded_in_the_audit_log() {
 }
 
 #[tokio::test]
+async fn name_of_an_unknown_user_is_withheld_if_it_could_contain_a_password() {
+    let (server, log) = start_audited().await;
+    let channel = User::login(&server, "app").await.channel;
+
+    for (name, logged) in [("root:hush", "(unknown user)"), ("mallory", "mallory")] {
+        let login =
+            tenure_proto::etcdserverpb::AuthenticateRequest { name: name.into(), password: "x".into() };
+        AuthClient::new(channel.clone()).authenticate(login).await.unwrap_err();
+        log.wait_for("Auth/Authenticate", json!({ "request": { "name": logged } }));
+    }
+
+    let headers = &basic_auth("hush-4711", "root");
+    let get = http::Request { host: "127.0.0.1", headers, ..http::Request::get("/v1/keys//app/a") };
+    get.send(server.launch.client_port);
+    log.wait_for("KV/Range", json!({ "claimed_user": "(unknown user)" }));
+    assert!(!std::fs::read_to_string(&log.path).unwrap().contains("hush"));
+}
+
+#[tokio::test]
 async fn only_changes_to_locks_of_other_users_are_logged() {
     let (server, log) = start_audited().await;
     let root = User::login(&server, "root").await;

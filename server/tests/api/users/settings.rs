@@ -42,6 +42,8 @@ fn unusable_settings_fail_the_check_and_the_start() {
     );
     write("empty", "\n", 0o600);
     write("shared", "a password", 0o644);
+    write("spaces", "a password \n", 0o600);
+    write("lines", "a password\nanother line\n", 0o600);
     write("long", &"x".repeat(73), 0o600);
 
     for (flag, expected) in [
@@ -54,6 +56,8 @@ fn unusable_settings_fail_the_check_and_the_start() {
         ("--audit-log=DIR", "--audit-log: cannot open"),
         ("--recover-root=DIR/empty", "the file is empty"),
         ("--recover-root=DIR/shared", "chmod 600"),
+        ("--recover-root=DIR/spaces", "ends with whitespace"),
+        ("--recover-root=DIR/lines", "more than one line"),
         ("--recover-root=DIR/long", "longer than 72 bytes"),
         ("--initial-auth=root-certificate", "would lock out all clients"),
     ] {
@@ -73,7 +77,7 @@ fn settings_without_effect_cause_warnings() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("secret"), "a shared secret").unwrap();
     let password = dir.path().join("password");
-    fs::write(&password, "a password \n").unwrap();
+    fs::write(&password, " a password\n").unwrap();
     fs::set_permissions(&password, fs::Permissions::from_mode(0o600)).unwrap();
 
     for (line, expected) in [
@@ -85,7 +89,7 @@ fn settings_without_effect_cause_warnings() {
             "pub-key in --auth-token has no",
         ),
         ("--recover-root=missing", "--recover-root has no effect"),
-        ("--recover-root=password", "ends with whitespace"),
+        ("--recover-root=password", "starts with whitespace"),
     ] {
         let (is_valid, _, warnings) = check(dir.path(), &line.split(' ').collect::<Vec<_>>());
         assert!(is_valid && warnings.contains(expected), "{line}: {warnings}");

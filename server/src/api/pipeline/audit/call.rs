@@ -20,6 +20,10 @@ use crate::transport::Caller;
 
 /// Maximum length of a claimed user name in an entry, in characters.
 const NAME_LENGTH_MAX: usize = 256;
+/// Maximum length of the name of an unknown user that is logged.
+const PLAIN_NAME_LENGTH_MAX: usize = 16;
+/// Replaces a name that could contain a password.
+const WITHHELD_NAME: &str = "(unknown user)";
 
 /// One call on a member with an audit log. A client stream has it in its extensions.
 pub struct AuditedCall {
@@ -171,8 +175,23 @@ impl AuditedCall {
         self.write(self.method.rpc, request, status);
     }
 
+    /// Returns the name of a login as it may be logged. Clients send `NAME:PASSWORD`, or the password
+    /// alone, as the name by mistake.
+    fn loggable_name(&self, name: &str) -> Json {
+        let is_plain =
+            name.len() <= PLAIN_NAME_LENGTH_MAX && name.bytes().all(|byte| byte.is_ascii_lowercase());
+        let is_known = self.audit.view.machine().auth().user(name).is_some();
+        json!(if is_known || is_plain { name } else { WITHHELD_NAME })
+    }
+
     /// Appends one entry to the audit log.
-    fn write(&self, rpc: Rpc, request: Rendered, status: &Status) {
+    fn write(&self, rpc: Rpc, mut request: Rendered, status: &Status) {
+        if rpc == Rpc::Authenticate
+            && let Some(name) = request.json.get_mut("name")
+        {
+            *name = self.loggable_name(name.as_str().unwrap_or_default());
+        }
+
         let state = self.state.lock();
         let (user, known_by) = match &state.caller {
             Caller::User(author) if author.auth_revision == BY_CERTIFICATE => {
@@ -193,7 +212,7 @@ impl AuditedCall {
             "code": format!("{:?}", status.code()),
         });
         if let Some(name) = &state.claimed_user {
-            entry["claimed_user"] = json!(name);
+            entry["claimed_user"] = self.loggable_name(name);
         }
         if request.is_truncated {
             entry["request_truncated"] = json!(true);
