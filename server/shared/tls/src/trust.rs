@@ -59,6 +59,14 @@ impl TrustStore {
         self.certificates.iter().filter_map(|der| Certificate::parse(der).ok())
     }
 
+    /// Returns the trusted CAs that have signed `certificate`.
+    pub(crate) fn issuers_of(&self, certificate: &Certificate<'_>) -> Vec<Certificate<'_>> {
+        let trusted = self.certificates.iter().zip(&self.subjects);
+        let named = trusted.filter(|(_, subject)| subject.as_ref() == certificate.0.issuer().as_raw());
+        let cas = named.filter_map(|(der, _)| Certificate::parse(der).ok());
+        cas.filter(|ca| signatures::verify_certificate(certificate, ca).is_ok()).collect()
+    }
+
     /// Returns the certificates, without those that a later one with the same name and key replaces.
     pub fn current_certificates(&self) -> Vec<Certificate<'_>> {
         let mut certificates: Vec<_> = self.certificates().collect();

@@ -66,7 +66,32 @@ impl Verifier {
         {
             return Err(CertificateError::Revoked.into());
         }
+
+        // The verified path ends at its first trusted certificate, but the CA file may continue it.
+        let top = issuers.last().unwrap_or(&presented[0]);
+        if self.has_only_revoked_issuers(&[top], &issuers, revocations) {
+            return Err(CertificateError::Revoked.into());
+        }
         Ok(())
+    }
+
+    /// Returns whether the CA file has issuers of the last certificate in `path`, and each of them is
+    /// revoked or below a revoked one. A CA has several certificates if it was renewed or cross-signed.
+    fn has_only_revoked_issuers(
+        &self,
+        path: &[&Certificate<'_>],
+        verified: &[Certificate<'_>],
+        revocations: &Revocations,
+    ) -> bool {
+        let Some(last) = path.last().filter(|last| !last.is_self_issued()) else { return false };
+        let mut issuers = self.trust.issuers_of(last);
+        issuers.retain(|ca| path.iter().all(|below| below.0.as_raw() != ca.0.as_raw()));
+
+        let is_revoked = |ca: &Certificate<'_>| {
+            (!ca.is_self_issued() && revocations.contains(ca, verified, &self.trust))
+                || self.has_only_revoked_issuers(&[path, &[ca]].concat(), verified, revocations)
+        };
+        !issuers.is_empty() && issuers.iter().all(is_revoked)
     }
 }
 

@@ -126,6 +126,25 @@ async fn revoked_certificate_is_rejected() {
 }
 
 #[tokio::test]
+async fn revoked_ca_in_the_ca_file_revokes_everything_below_it() {
+    let dir = TempDir::new().unwrap();
+    let root = CertificateAuthority::new(dir.path(), "root");
+    let policy = root.delegate("policy", 7);
+    let issuing = policy.delegate("issuing", 8);
+    let sibling = root.delegate("sibling", 9);
+
+    let chain = dir.path().join("chain.pem");
+    let pems = [&root, &policy, &issuing, &sibling].map(|ca| fs::read_to_string(&ca.file).unwrap());
+    fs::write(&chain, pems.concat()).unwrap();
+    let mut tls = settings(pair(&root, "member", 1), Trust::CaFile(chain));
+    tls.crl_file = Some(root.revoke(&[7]));
+    let acceptor = acceptor(&tls);
+
+    assert!(call(&acceptor, &connector(pair(&sibling, "caller", 2), &root)).await.is_ok());
+    assert_refused(&acceptor, &connector(pair(&issuing, "caller", 3), &root), "CertificateRevoked").await;
+}
+
+#[tokio::test]
 async fn only_allowed_certificate_names_are_accepted() {
     let dir = TempDir::new().unwrap();
     let ca = CertificateAuthority::new(dir.path(), "ca");
@@ -157,10 +176,15 @@ async fn peer_address_must_match_its_certificate() {
 
     for (serial, (host, address, expected)) in (1..).zip(cases) {
         let certificate = files::read_cert_chain(&pair(&ca, host, serial).certificate).unwrap().remove(0);
-        let may_call = callers::allows_address(&certificate, address.parse().unwrap()).await;
+        let may_call =
+            callers::Callers::default().allows_address(&certificate, address.parse().unwrap()).await;
         assert_eq!(may_call, expected, "{host} from {address}");
     }
-    assert!(!callers::allows_address(&b"no certificate".to_vec().into(), [127, 0, 0, 1].into()).await);
+    assert!(
+        !callers::Callers::default()
+            .allows_address(&b"no certificate".to_vec().into(), [127, 0, 0, 1].into())
+            .await
+    );
 }
 
 #[test]

@@ -17,14 +17,28 @@ pub struct CertificateAuthority {
 impl CertificateAuthority {
     /// Creates a CA. All its files are in `dir` and begin with `name`.
     pub fn new(dir: &Path, name: &str) -> CertificateAuthority {
+        CertificateAuthority::create(dir, name, None)
+    }
+
+    /// Creates an intermediate CA below this one, in the same directory.
+    pub fn delegate(&self, name: &str, serial: u64) -> CertificateAuthority {
+        CertificateAuthority::create(self.file.parent().unwrap(), name, Some((self, serial)))
+    }
+
+    fn create(dir: &Path, name: &str, parent: Option<(&CertificateAuthority, u64)>) -> CertificateAuthority {
         let mut parameters = CertificateParams::default();
+        parameters.serial_number = parent.map(|(_, serial)| serial.into());
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         parameters.distinguished_name.push(DnType::CommonName, name);
 
         let key = KeyPair::generate().unwrap();
         let file = dir.join(format!("{name}.pem"));
-        fs::write(&file, parameters.self_signed(&key).unwrap().pem()).unwrap();
+        let certificate = match parent {
+            Some((parent, _)) => parameters.signed_by(&key, &parent.issuer),
+            None => parameters.self_signed(&key),
+        };
+        fs::write(&file, certificate.unwrap().pem()).unwrap();
         CertificateAuthority { issuer: Issuer::new(parameters, key), file }
     }
 
