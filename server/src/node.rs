@@ -26,6 +26,7 @@
 //! | `members`, removal check | | timer | notice of this member's removal | one call per member | |
 //! | `members/incarnations` | | new incarnations | calls to all members | one call per member | retries |
 //! | `members/priority` | voters' progress | leadership, timer | leadership transfers | one at a time | waits longer |
+//! | `peers/standby`, not in `node/` | | closed connections, new addresses | connections to all members | five per member | retries |
 //! | `publish` in this file | | leadership | this member's name and URLs | once | retries |
 
 mod authorizer;
@@ -375,6 +376,7 @@ impl Node {
         self.tasks.spawn(self.recorder.clone().run(self.writer.clone(), self.consensus.leadership()));
 
         let Node { consensus, view, writer, leases, watches, quota, members, peers, tasks, .. } = self;
+        tasks.spawn(peers.clone().keep_connected());
         tasks.spawn(leases.clone().broadcast());
         tasks.spawn(leases.clone().revoke_unused());
         tasks.spawn(leases::run_expiry(leases.clone(), consensus.clone(), peers.clone()));

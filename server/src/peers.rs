@@ -3,37 +3,36 @@
 //! target, so that a call meant for another member is refused. This module is independent of the
 //! services that use the connections.
 
+mod dialer;
 mod foreign;
 pub mod incarnations;
 mod port;
+mod silence;
+mod standby;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::io;
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::recovery::replaces;
 use tenure_data::urls::Url;
-use tenure_grpc::coalesced::CoalescedWrites;
 use tenure_proto::internal::Timeline;
-use tokio::sync::watch;
-use tonic::codegen::Service;
-use tonic::codegen::http::Uri;
+use tokio::sync::{Notify, watch};
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::transport::net::{Net, PeerStream, first_connected};
-use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};
+use crate::transport::net::Net;
+use crate::transport::traffic::Traffic;
+use dialer::Dialer;
 pub use foreign::ForeignCalls;
 use incarnations::Incarnations;
 pub use port::Port;
+pub use silence::Accepted;
+use standby::LaneState;
 
 const CLUSTER: &str = "tenure-cluster";
 const FROM: &str = "tenure-from";
@@ -67,6 +66,13 @@ pub enum Lane {
 }
 
 impl Lane {
+    const ALL: [Lane; 5] = [Lane::Control, Lane::Entries, Lane::Forwarding, Lane::Bulk, Lane::Snapshot];
+
+    /// Returns the number of election timeouts after which a caller gives up a silent connection.
+    fn silent_timeouts_max(self) -> u32 {
+        1 + self.ping_timeouts()
+    }
+
     /// Returns the number of election timeouts that a ping may take. On a slow link, it waits behind
     /// the data in flight, and a timeout restarts the transfer.
     fn ping_timeouts(self) -> u32 {
@@ -93,6 +99,8 @@ struct PeerTable {
     /// Time after which a silent peer is pinged. Also the timeout of a call.
     timeout: Duration,
     entries: Mutex<BTreeMap<u64, Entry>>,
+    /// Notified when a connection to a member may have to be opened.
+    missing: Arc<Notify>,
     /// Traffic exchanged with each member, former ones included.
     traffic: Mutex<BTreeMap<u64, Arc<Traffic>>>,
     /// Former members. Their calls are refused, and the refusal says why.
@@ -112,7 +120,8 @@ struct PeerTable {
 #[derive(Debug, Default)]
 struct Entry {
     peer_urls: Vec<String>,
-    channels: BTreeMap<Lane, Channel>,
+    lanes: BTreeMap<Lane, (Channel, Arc<LaneState>)>,
+    connection_error: Option<String>,
     /// Notified when the URLs change.
     moved: watch::Sender<()>,
 }
@@ -127,6 +136,7 @@ impl Peers {
                 net,
                 timeout,
                 entries: Mutex::default(),
+                missing: Arc::default(),
                 traffic: Mutex::default(),
                 removed: Mutex::default(),
                 self_removed: watch::Sender::new(false),
@@ -182,8 +192,9 @@ impl Peers {
         let entry = entries.entry(member).or_default();
         if entry.peer_urls != peer_urls {
             entry.peer_urls = peer_urls.to_vec();
-            entry.channels.clear();
+            entry.lanes.clear();
             entry.moved.send_replace(());
+            self.table.missing.notify_one();
         }
     }
 
@@ -216,11 +227,11 @@ impl Peers {
     /// Attributes the traffic of a request's connection to the calling member. Ignores misdirected
     /// requests and unknown callers, so that an arbitrary id in a header cannot create counters.
     fn assign_connection(&self, call: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(counters) = call.extensions().get::<Arc<ConnectionTraffic>>()
+        if let Some(accepted) = call.extensions().get::<Accepted>()
             && let Ok(caller) = self.caller_or_removed(call.metadata())
             && self.table.entries.lock().contains_key(&caller.0)
         {
-            counters.assign_to(&self.traffic_with(caller.0));
+            accepted.traffic.assign_to(&self.traffic_with(caller.0));
         }
         Ok(call)
     }
@@ -272,21 +283,24 @@ impl Peers {
         self.table.self_removed.subscribe()
     }
 
-    /// Returns the connection to a member. It is established at first use, and again after a
-    /// failure. Returns `None` if the member's address is not known.
+    /// Returns the connection to a member, which a call opens unless `standby.rs` already has. Returns
+    /// `None` if the member's address is not known.
     pub fn channel(&self, member: u64, lane: Lane) -> Option<Channel> {
-        let mut entries = self.table.entries.lock();
-        let entry = entries.get_mut(&member)?;
-        if let Some(channel) = entry.channels.get(&lane) {
-            return Some(channel.clone());
-        }
+        self.lane(member, lane).map(|(channel, _)| channel)
+    }
 
-        let PeerTable { net, timeout, .. } = &*self.table;
-        let urls = Arc::new(entry.peer_urls.clone());
-        let traffic = Some(self.traffic_with(member));
-        let channel = connect(Dialer { net: net.clone(), urls, timeout: *timeout, traffic }, lane);
-        entry.channels.insert(lane, channel.clone());
-        Some(channel)
+    fn lane(&self, member: u64, lane: Lane) -> Option<(Channel, Arc<LaneState>)> {
+        let mut entries = self.table.entries.lock();
+        let Entry { peer_urls, lanes, .. } = entries.get_mut(&member)?;
+
+        let create = || {
+            let PeerTable { net, timeout, missing, .. } = &*self.table;
+            let state = Arc::new(LaneState::new(missing.clone()));
+            let urls = Arc::new(peer_urls.clone());
+            let member = Some((self.traffic_with(member), state.clone()));
+            (Dialer { net: net.clone(), urls, timeout: *timeout, member }.into_channel(lane), state)
+        };
+        Some(lanes.entry(lane).or_insert_with(create).clone())
     }
 
     /// Returns true if all of a member's peer URLs refuse connections, which means that the
@@ -296,7 +310,8 @@ impl Peers {
         let urls: Vec<Url> = urls.iter().flatten().filter_map(|url| Url::parse_peer(url).ok()).collect();
 
         for url in &urls {
-            let connected = self.table.net.dial(url.clone()).await;
+            // Longer than the callers' own limit, which tells them that the host is silent.
+            let connected = self.table.net.dial(url.clone(), 2 * self.table.timeout).await;
             let is_refused = connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
             if !is_refused {
                 return false;
@@ -402,60 +417,7 @@ fn encode_id(id: u64) -> MetadataValue<Ascii> {
 
 /// Creates a lazy channel to `peer_urls`, for use before the cluster's members are known.
 pub fn connect_to_urls(net: Arc<dyn Net>, peer_urls: &[String], timeout: Duration) -> Channel {
-    connect(Dialer { net, urls: Arc::new(peer_urls.to_vec()), timeout, traffic: None }, Lane::Control)
-}
-
-fn connect(dialer: Dialer, lane: Lane) -> Channel {
-    let window = if lane == Lane::Entries { ENTRIES_WINDOW } else { WINDOW };
-
-    // The URI only sets the requests' authority. The dialer knows the addresses.
-    Endpoint::from_static("http://peer.tenure")
-        .connect_timeout(dialer.timeout)
-        .http2_keep_alive_interval(dialer.timeout)
-        .keep_alive_timeout(dialer.timeout * lane.ping_timeouts())
-        .keep_alive_while_idle(true)
-        .initial_connection_window_size(window)
-        .initial_stream_window_size(window)
-        .connect_with_connector_lazy(dialer)
-}
-
-/// Connects to a member at any of its addresses. Earlier addresses are preferred.
-#[derive(Clone)]
-struct Dialer {
-    net: Arc<dyn Net>,
-    urls: Arc<Vec<String>>,
-    timeout: Duration,
-    /// `None` for an unknown member, whose traffic is not counted.
-    traffic: Option<Arc<Traffic>>,
-}
-
-impl Service<Uri> for Dialer {
-    type Response = TokioIo<CoalescedWrites<Counted<Box<dyn PeerStream>>>>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, io::Error>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), io::Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        Box::pin(self.clone().dial())
-    }
-}
-
-impl Dialer {
-    /// Connects to the first peer URL that accepts. The endpoint enforces the connect timeout.
-    async fn dial(self) -> io::Result<TokioIo<CoalescedWrites<Counted<Box<dyn PeerStream>>>>> {
-        let attempt = async |url: &String| {
-            let url =
-                Url::parse_peer(url).map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
-            self.net.dial(url).await
-        };
-        let stream = first_connected(self.urls.iter().map(attempt)).await?;
-
-        let counters = self.traffic.map_or_else(ConnectionTraffic::default, ConnectionTraffic::for_peer);
-        Ok(TokioIo::new(CoalescedWrites::new(Counted::new(stream, counters))))
-    }
+    Dialer { net, urls: Arc::new(peer_urls.to_vec()), timeout, member: None }.into_channel(Lane::Control)
 }
 
 #[cfg(test)]

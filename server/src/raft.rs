@@ -245,7 +245,8 @@ impl Consensus {
 
         let view = Arc::downgrade(&snapshot_receiver.view);
         let health = monitor::start(parts, wal, view.clone());
-        let leadership = leadership::track(raft.clone(), peers.clone(), view, health.clone(), meters);
+        let leadership =
+            leadership::track(raft.clone(), peers.clone(), view, health.clone(), contacts.clone(), meters);
         let inbound =
             network::Inbound::start(raft.clone(), guard.clone(), contacts.clone(), peers.response_timeout());
         let detector = FailureDetector::start(raft.clone(), peers.clone(), inbound.clone(), own_vote);

@@ -194,7 +194,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let dns_server = dns::serve(&config, &clock, &registry, &stopping, &mut servers)?;
     tokio::spawn(readiness.clone().supervise(config.raft.election_timeout));
 
-    let net = Arc::new(Tcp { ports_shared: config.listen.reuse_port, tls: tls.peers.clone() });
+    let net = Arc::new(Tcp::new(config.listen.reuse_port, tls.peers.clone()));
     let port = Port::new(clock.clone(), config.raft.election_timeout);
     let mut startup =
         Startup { config: &config, data_dir, clock, net, readiness, port, peer_servers: Servers::new() };

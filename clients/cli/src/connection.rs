@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use self::certificates::Certificates;
 use self::login::{Login, Token};
 use self::probe::Probe;
-pub use self::probe::{lacks_leader, root_cause};
+pub use self::probe::{lacks_leader, root_cause, waiting_error};
 use crate::failure::{Failure, waiting_reason};
 use crate::output::warn;
 
@@ -164,6 +164,10 @@ impl Endpoints {
         handshake::diagnose(address, self.certificates.files_for(address).ok()?.as_ref()).await
     }
 
+    pub fn has_user(&self) -> bool {
+        self.login.has_user()
+    }
+
     /// Logs in as `--user`, if that flag is set, and adds the token to all calls.
     pub async fn authenticate(&self, channel: Channel) -> Result<MemberChannel, Failure> {
         let token = self.login.token(channel.clone()).await?;
@@ -222,23 +226,26 @@ impl Endpoints {
     }
 }
 
-/// Fetches the status of each member. A login without a leader only times out, so this replaces its
-/// error with [`NO_LEADER_FOR_LOGIN`].
+/// Fetches the status of each member. A login only times out if the member is starting or has no
+/// leader, so this replaces its error with the member's reason or with [`NO_LEADER_FOR_LOGIN`].
 pub async fn fetch_statuses(client: &Client) -> Vec<MemberStatus> {
     let limit = Options::default().attempt_timeout;
     let check = async |address: &str| {
         let (_, files) = TARGET.get()?;
         let channel = probe::dial(endpoint_with(address, files.as_ref()).ok()?, limit).await.ok()?;
-        Some(lacks_leader(channel).await)
+        match waiting_error(channel.clone()).await {
+            Some(error) => Some(error),
+            None => lacks_leader(channel).await.then(|| NO_LEADER_FOR_LOGIN.to_owned()),
+        }
     };
     let probes = client.endpoints().into_iter().map(|address| tokio::time::timeout(limit, check(address)));
     let (mut statuses, probes) = tokio::join!(client.status(), futures::future::join_all(probes));
 
-    for (member, lacks_leader) in statuses.iter_mut().zip(probes) {
+    for (member, cause) in statuses.iter_mut().zip(probes) {
         let has_timed_out =
             matches!(member.status, Err(Error::Unavailable(_))) && waiting_reason_of(member).is_none();
-        if has_timed_out && lacks_leader == Ok(Some(true)) {
-            member.status = Err(Error::Unavailable(NO_LEADER_FOR_LOGIN.into()));
+        if has_timed_out && let Ok(Some(cause)) = cause {
+            member.status = Err(Error::Unavailable(cause));
         }
     }
     statuses

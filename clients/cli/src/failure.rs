@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use tenure_data::backup;
 
 /// The text that precedes a waiting member's reason, in its status and in its refusals.
-const NOT_SERVING: &str = "this member is not serving clients yet: ";
+pub const NOT_SERVING: &str = "this member is not serving clients yet: ";
 
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]

@@ -5,10 +5,12 @@
 //! For example, service `KV` of package `etcdserverpb` is `etcdserverpb::kv_server::{Kv, KvServer}`
 //! and `etcdserverpb::kv_client::KvClient`.
 //!
-//! [`coalesced`] is for the connections below them, of servers and clients.
+//! [`dial`] and [`coalesced`] are for the connections below them, of servers and clients.
 
 pub mod coalesced;
 mod codec;
+#[doc(hidden)]
+pub mod dial;
 mod rpc;
 
 pub use rpc::{Rpc, Signature};

@@ -1,5 +1,7 @@
 //! The facts that a member reports. They travel as [`Metrics`], and only this file knows their names.
 
+use std::collections::BTreeMap;
+
 use super::Metrics;
 
 /// Minimum number of fsyncs for a meaningful average.
@@ -24,6 +26,8 @@ pub struct Facts {
     /// Number of entries that it knows to be committed, but has not applied.
     pub unapplied: Option<u64>,
     pub is_leader_unreachable: Option<bool>,
+    /// Whether it has all its connections to another member, by ID. Empty before version 0.7.0.
+    pub connections: BTreeMap<u64, bool>,
     pub has_stale_peer_urls: Option<bool>,
     pub has_stale_initial_cluster: Option<bool>,
     pub is_called_by_predecessor: Option<bool>,
@@ -86,6 +90,7 @@ impl Facts {
 
             unapplied: reader.number("tenure_apply_behind_entries").map(|entries| entries as u64),
             is_leader_unreachable: reader.flag("tenure_leader_unreachable"),
+            connections: connections(metrics),
             has_stale_peer_urls: reader.flag("tenure_peer_urls_stale"),
             has_stale_initial_cluster: reader.flag("tenure_initial_cluster_stale"),
             is_called_by_predecessor: reader.flag(r#"tenure_foreign_cluster_calling{caller="predecessor"}"#),
@@ -169,6 +174,11 @@ fn overall_fsync_s(metrics: &Metrics) -> Option<f64> {
     let count = metrics.value("etcd_disk_wal_fsync_duration_seconds_count")?;
     let total_s = metrics.value("etcd_disk_wal_fsync_duration_seconds_sum")?;
     Some(if count < FSYNCS_MIN { 0.0 } else { total_s / count })
+}
+
+fn connections(metrics: &Metrics) -> BTreeMap<u64, bool> {
+    let series = metrics.by_label("tenure_peer_connected", "Remote");
+    series.filter_map(|(id, value)| Some((u64::from_str_radix(id, 16).ok()?, value > 0.0))).collect()
 }
 
 fn certificates(metrics: &Metrics) -> Vec<Certificate> {

@@ -25,6 +25,9 @@ const VALIDITY_ERROR_S: f64 = 3.0 * 86_400.0;
 const ROTATE_CA: &str = "replace the CA, in a bundle with `tenure secure --rotate-ca trust`, then `issue` and \
     `retire`; see \"Rotate the CA\" in docs/production.md";
 
+const WAIT_FOR_COPY: &str =
+    "let it copy the data, which a restart would begin anew; its log and its /readyz say what it waits for";
+
 /// The limits that flags of `tenure doctor` can change. A minimum or an age of 0 disables its rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
@@ -89,7 +92,8 @@ pub fn examine(members: &[Member], alarms: &[AlarmMember], limits: &Thresholds, 
 
     let applied_max = members.iter().filter_map(|member| member.applied).max().unwrap_or(0);
     for member in members {
-        problems.extend(member.progress(applied_max, limits.lag_max));
+        let is_called = members.iter().any(|other| other.facts.connections.get(&member.id) == Some(&true));
+        problems.extend(member.progress(is_called, applied_max, limits.lag_max));
         problems.extend(member.stale_peer_urls());
         problems.extend(member.foreign_cluster());
         problems.extend(member.slow_disk(limits.fsync_max));
@@ -212,7 +216,13 @@ impl Member {
         Problem::new(code, &self.label(), predicate)
     }
 
-    fn progress(&self, applied_max: u64, lag_max: u64) -> Option<Problem> {
+    /// `is_called` says that another member is connected to this one.
+    fn progress(&self, is_called: bool, applied_max: u64, lag_max: u64) -> Option<Problem> {
+        // A member publishes its name only once it has copied the data.
+        if self.name.is_empty() && (is_called || self.applied.is_some()) {
+            let problem = self.problem(Code::MemberUnstarted, "is running, but has not caught up yet");
+            return Some(problem.with_remedy(WAIT_FOR_COPY));
+        }
         if self.name.is_empty() {
             return Some(self.problem(Code::MemberUnstarted, "was added but has never started"));
         }
@@ -399,6 +409,19 @@ mod tests {
         };
         assert_eq!(codes(["a", "b", "c", ""]), [Code::MemberUnstarted]);
         assert_eq!(codes(["a", "b", "c", "d"]), [Code::EvenVoters]);
+    }
+
+    #[test]
+    fn member_that_copies_the_data_is_not_to_be_emptied() {
+        let advises_emptying = |applied: Option<u64>, is_connected: u8| {
+            let members = [
+                member(&format!("tenure_peer_connected{{Remote=\"b\"}} {is_connected}")),
+                Member { id: 0xb, applied, ..Member::default() },
+            ];
+            examine(&members, &[], &Thresholds::DEFAULT, 0.0)[0].remedy.contains("empty data directory")
+        };
+        assert!(advises_emptying(None, 0));
+        assert!(!advises_emptying(Some(0), 0) && !advises_emptying(None, 1));
     }
 
     #[test]

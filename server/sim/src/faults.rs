@@ -5,7 +5,7 @@ use std::fmt;
 use tenured::runtime::ids::Rng;
 
 use crate::member::{CrashKind, DISK_MS, HUNG, Member};
-use crate::network::{Block, HEALTHY_DELAY_MS, Network};
+use crate::network::{Block, HEALTHY_DELAY_MS, NameServer, Network};
 
 /// A single fault.
 #[derive(Clone, Debug)]
@@ -76,6 +76,16 @@ pub enum Fault {
     SlowSyncs {
         member: usize,
         sync_ms: u64,
+    },
+    /// Impairs a member's name lookups, until all faults are repaired.
+    Lookups {
+        member: usize,
+        name_server: NameServer,
+    },
+    /// Keeps the other members from opening new connections to one, until all faults are repaired.
+    Firewall {
+        member: usize,
+        block: Block,
     },
 }
 
@@ -278,6 +288,10 @@ impl Faults {
                 self.active.push((now_ms + ms, ActiveFault::SlowDisk { member: *member }));
             }
             Fault::SlowSyncs { member, sync_ms } => members[*member].set_sync_time(*sync_ms),
+            Fault::Lookups { member, name_server } => network.impair_lookups(*member, *name_server),
+            Fault::Firewall { member, block } => {
+                (0..members.len()).for_each(|from| network.block_new(from, *member, *block));
+            }
         }
     }
 

@@ -2,6 +2,7 @@
 //! simulated.
 
 mod false_alarms;
+mod new_connections;
 mod slow_apply;
 mod slow_syncs;
 

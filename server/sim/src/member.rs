@@ -119,6 +119,7 @@ pub struct MemberHandles {
     pub members: tenured::node::Members,
     pub watches: Watches,
     pub consensus: Consensus,
+    pub peers: tenured::peers::Peers,
 }
 
 /// An abrupt end of a member's process.

@@ -14,13 +14,15 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_data::urls::Url;
+use tenure_grpc::dial::Lookup;
 use tenured::runtime::ids::Rng;
-use tenured::transport::net::{Net, PeerListener, PeerStream};
+use tenured::transport::net::{Hosts, Net, PeerListener, PeerStream};
 use tenured::transport::tls::Schemes;
 
 /// Maximum number of unread bytes in one direction of a connection, before its writer waits.
@@ -38,6 +40,8 @@ struct NetworkState {
     hosts: Vec<Host>,
     /// Links, indexed by sender and then by receiver.
     links: Vec<Vec<Link>>,
+    /// By the host that looks a name up.
+    name_servers: BTreeMap<usize, NameServer>,
     pipes: BTreeMap<u64, Pipe>,
     dials: BTreeMap<u64, Dial>,
     last_id: u64,
@@ -62,7 +66,19 @@ struct Link {
     cut: bool,
     delay_ms: (u64, u64),
     block: Option<Block>,
+    /// Affects only new connections.
+    firewall: Option<Block>,
 }
+
+/// A failure of a host's name lookups.
+#[derive(Clone, Copy, Debug)]
+pub enum NameServer {
+    /// The first of two servers is down, so each lookup takes [`SLOW_LOOKUP`].
+    Slow,
+    Failing,
+}
+
+const SLOW_LOOKUP: Duration = Duration::from_secs(5);
 
 /// A failure of the connections that one member opens to another. Those that the other opens work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,7 +128,7 @@ struct Dial {
 
 /// Minimum and maximum delay of a healthy link.
 pub const HEALTHY_DELAY_MS: (u64, u64) = (0, 2);
-const HEALTHY_LINK: Link = Link { cut: false, delay_ms: HEALTHY_DELAY_MS, block: None };
+const HEALTHY_LINK: Link = Link { cut: false, delay_ms: HEALTHY_DELAY_MS, block: None, firewall: None };
 
 impl Network {
     pub fn new(hosts: usize, rng: Rng) -> Network {
@@ -121,6 +137,7 @@ impl Network {
             rng,
             hosts: (0..hosts).map(|_| Host::default()).collect(),
             links: vec![vec![HEALTHY_LINK; hosts]; hosts],
+            name_servers: BTreeMap::new(),
             pipes: BTreeMap::new(),
             dials: BTreeMap::new(),
             last_id: 0,
@@ -130,7 +147,7 @@ impl Network {
 
     /// Returns the network as seen by one member.
     pub fn endpoint(&self, member: usize) -> Endpoint {
-        Endpoint { network: self.clone(), member }
+        Endpoint { network: self.clone(), member, hosts: Hosts::default() }
     }
 
     /// Returns a member's peer address.
@@ -220,12 +237,23 @@ impl Network {
         }
     }
 
+    /// Blocks new connections from `from` to `to`, until the network is healed.
+    pub fn block_new(&self, from: usize, to: usize, block: Block) {
+        self.state.lock().links[from][to].firewall = Some(block);
+    }
+
+    /// Impairs a host's lookups, until the network is healed.
+    pub fn impair_lookups(&self, host: usize, name_server: NameServer) {
+        self.state.lock().name_servers.insert(host, name_server);
+    }
+
     pub fn delay(&self, from: usize, to: usize, delay_ms: (u64, u64)) {
         self.state.lock().links[from][to].delay_ms = delay_ms;
     }
 
-    /// Repairs all links and resets their delays.
+    /// Repairs all links and name servers, and resets the delays.
     pub fn heal(&self) {
+        self.state.lock().name_servers.clear();
         for link in self.state.lock().links.iter_mut().flatten() {
             *link = HEALTHY_LINK;
         }
@@ -289,7 +317,8 @@ impl NetworkState {
     fn can_complete(&self, dial: &Dial) -> bool {
         let outbound = self.links[dial.from][dial.to];
         let inbound = self.links[dial.to][dial.from];
-        let is_link_intact = !outbound.cut && !inbound.cut && outbound.block != Some(Block::Drop);
+        let is_dropped = outbound.block.or(outbound.firewall) == Some(Block::Drop);
+        let is_link_intact = !outbound.cut && !inbound.cut && !is_dropped;
 
         let is_due = dial.outcome.is_none() && dial.due_ms <= self.now_ms;
         is_due && is_link_intact && self.hosts[dial.to].up
@@ -305,7 +334,7 @@ impl NetworkState {
         port: u16,
         wakers: &mut Vec<Waker>,
     ) -> io::Result<Socket> {
-        let block = self.links[from][to].block;
+        let block = self.links[from][to].block.or(self.links[from][to].firewall);
         if block == Some(Block::UnknownName) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -440,6 +469,23 @@ impl Pipe {
 pub struct Endpoint {
     network: Network,
     member: usize,
+    hosts: Hosts,
+}
+
+impl Endpoint {
+    /// Looks up a host, whose name is its IP address.
+    fn look_up(&self, url: &Url) -> Lookup<SocketAddr> {
+        let name_server = self.network.state.lock().name_servers.get(&self.member).copied();
+        let address = url.host().parse().map(|ip| SocketAddr::new(ip, url.port()));
+        Box::pin(async move {
+            match name_server {
+                Some(NameServer::Slow) => tokio::time::sleep(SLOW_LOOKUP).await,
+                Some(NameServer::Failing) => return Err(io::Error::other("SERVFAIL")),
+                None => {}
+            }
+            Ok(vec![address.map_err(|_| io::ErrorKind::NotFound)?])
+        })
+    }
 }
 
 impl fmt::Debug for Endpoint {
@@ -449,9 +495,14 @@ impl fmt::Debug for Endpoint {
 }
 
 impl Net for Endpoint {
-    fn dial(&self, url: Url) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>> {
-        let pending = self.network.dial(self.member, url.host(), url.port());
-        Box::pin(async move { pending.await.map(|socket| Box::new(socket) as Box<dyn PeerStream>) })
+    fn dial(&self, url: Url, timeout: Duration) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>> {
+        let this = self.clone();
+        Box::pin(async move {
+            let deadline = tokio::time::Instant::now() + timeout;
+            let connect = |to: SocketAddr| this.network.dial(this.member, &to.ip().to_string(), to.port());
+            let socket = this.hosts.connect(&url, deadline, || this.look_up(&url), connect).await?;
+            Ok(Box::new(socket) as Box<dyn PeerStream>)
+        })
     }
 
     fn listen(

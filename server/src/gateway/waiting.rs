@@ -75,7 +75,12 @@ impl Gate {
 
         let path = request.uri().path();
         if connection.is_held.load(Ordering::Relaxed) {
-            self.readiness.settled().await;
+            if is_diagnostic(path) {
+                self.readiness.settled_or_slow().await;
+                connection.is_held.store(false, Ordering::Relaxed);
+            } else {
+                self.readiness.settled().await;
+            }
         }
         if path == "/health" && self.readiness.is_delayed() && request.uri().query().is_none() {
             // Scripts that start a restored member count on each attempt to take its time.

@@ -11,6 +11,7 @@ pub const BATCH_ENTRIES: &str = "tenure_apply_batch_entries";
 #[derive(Clone)]
 pub struct Leaders {
     pub changes_seen: Counter,
+    pub failovers: Counter,
     pub handovers: Counter,
     pub unreachable: Gauge,
     pub log_wait: Gauge,
@@ -21,6 +22,10 @@ impl Leaders {
     pub fn new(registry: &Registry) -> Leaders {
         let changes_seen = registry
             .counter(("etcd_server_leader_changes_seen_total", "Leader changes seen by this member."), &[]);
+        let failovers = (
+            "tenure_leader_failovers_total",
+            "Elections that this member has won without a transfer from the previous leader.",
+        );
         let handovers = (
             "tenure_leader_handovers_total",
             "Leadership transfers by this member because its disk stalled or a quorum could not connect to it.",
@@ -36,6 +41,7 @@ impl Leaders {
 
         Leaders {
             changes_seen,
+            failovers: registry.counter(failovers, &[]),
             handovers: registry.counter(handovers, &[]),
             unreachable: registry.gauge(unreachable, &[]),
             log_wait: registry.gauge(wait, &[("disk", "wal")]),

@@ -15,7 +15,8 @@ use tonic::service::InterceptorLayer;
 use tonic::{Request, Response, Status};
 use tower_layer::Layer;
 
-use super::{ENTRIES_WINDOW, Peers, cluster_mismatch};
+use super::silence::SilenceLimit;
+use super::{ENTRIES_WINDOW, Lane, Peers, cluster_mismatch};
 use crate::runtime::clock::Clock;
 use crate::transport::net::PeerListener;
 use crate::transport::traffic::{ConnectionTraffic, Counted};
@@ -74,27 +75,30 @@ impl Port {
     /// Serves peer requests on `listener` until `stopping` completes.
     pub async fn serve(self, listener: Box<dyn PeerListener>, stopping: impl Future<Output = ()> + Send) {
         let failures = AcceptFailures::new("a peer's");
+        let timeout = self.timeout;
         let connections =
-            futures::stream::unfold((listener, failures), |(mut listener, mut failures)| async move {
+            futures::stream::unfold((listener, failures), move |(mut listener, mut failures)| async move {
                 let stream = loop {
                     match listener.accept().await {
                         Ok(stream) => break stream,
                         Err(error) => failures.back_off(&error).await,
                     }
                 };
-                let open =
-                    move || Ok(CoalescedWrites::new(Counted::new(stream, ConnectionTraffic::default())));
+                let counted = Counted::new(stream, ConnectionTraffic::default());
+                let open = move || Ok(CoalescedWrites::new(SilenceLimit::new(counted, timeout)));
                 Some((open, (listener, failures)))
             });
 
+        // These pings find only a caller that has died while this member keeps sending to it.
+        let ping_limit = timeout * Lane::Snapshot.silent_timeouts_max();
         let limits = HttpLimits {
             http1: false,
             connection_window: ENTRIES_WINDOW,
             stream_window: ENTRIES_WINDOW,
             frame_bytes_max: FRAME_BYTES_MAX,
             streams_max: u32::MAX,
-            ping_interval: Some(self.timeout),
-            ping_timeout: Some(self.timeout),
+            ping_interval: Some(ping_limit),
+            ping_timeout: Some(ping_limit),
             request_budget: None,
         };
 

@@ -15,6 +15,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of election timeouts after which a member that waits for others counts as blocked. An
 /// ordinary start, even with an election, is faster.
 const BLOCKED_AFTER: u32 = 3;
+/// Time after which a start counts as slow, whatever it waits for.
+const SLOW_AFTER: Duration = Duration::from_secs(3);
 
 /// Clones share their state.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +27,7 @@ struct Shared {
     /// A copy of the phase for the path of every request.
     is_serving: AtomicBool,
     state: watch::Sender<State>,
+    is_slow: watch::Sender<bool>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -93,6 +96,16 @@ impl Readiness {
         self.wait_for(|phase| matches!(phase, Phase::Blocked | Phase::Delayed | Phase::Serving)).await;
     }
 
+    /// Like [`Readiness::settled`], but waits no longer than an ordinary start takes.
+    pub async fn settled_or_slow(&self) {
+        let mut is_slow = self.0.is_slow.subscribe();
+        tokio::select! {
+            biased;
+            () = self.settled() => {}
+            _ = is_slow.wait_for(|is_slow| *is_slow) => {}
+        }
+    }
+
     /// Waits until this member serves clients, or needs help to do so.
     pub async fn serving_or_blocked(&self) {
         self.wait_for(|phase| matches!(phase, Phase::Blocked | Phase::Serving)).await;
@@ -118,6 +131,7 @@ impl Readiness {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let State { phase, reason } = self.0.state.borrow().clone();
             elapsed += CHECK_INTERVAL;
+            self.0.is_slow.send_replace(elapsed >= SLOW_AFTER);
             waited = match phase {
                 Phase::Serving => return,
                 Phase::Working | Phase::Delayed => Duration::ZERO,
@@ -155,6 +169,8 @@ mod tests {
         tokio::spawn(readiness.clone().supervise(ELECTION));
 
         readiness.set_working("loading");
+        assert!(timeout(2 * ELECTION, readiness.settled_or_slow()).await.is_err());
+        assert!(timeout(2 * ELECTION, readiness.settled_or_slow()).await.is_ok());
         assert!(timeout(60 * ELECTION, readiness.settled()).await.is_err());
 
         readiness.set_waiting("no leader");

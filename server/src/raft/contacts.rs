@@ -34,6 +34,8 @@ pub struct ContactTable {
     pub silent_ms: u64,
     /// The last term in which this member asked another one to lead.
     pub transferred_term: u64,
+    /// The last term that the previous leader has asked this member to lead.
+    pub offered_term: u64,
     /// This member is about to stop, and must not be elected.
     pub is_leaving: bool,
     /// The term whose heartbeats are suspended, so that the followers can elect another leader.

@@ -12,6 +12,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use tenure_data::ids::MemberId;
 use tokio::sync::watch;
 
+use super::contacts::Contacts;
 use super::types::{LeaderTerm, TypeConfig};
 use super::{Health, Raft, View};
 use crate::metrics::Leaders;
@@ -62,6 +63,7 @@ pub fn track(
     peers: Peers,
     view: Weak<View>,
     mut health: watch::Receiver<Health>,
+    contacts: Contacts,
     leaders: Leaders,
 ) -> watch::Receiver<Leadership> {
     let (sender, leadership) = watch::channel(Leadership::default());
@@ -93,6 +95,9 @@ pub fn track(
             if current.leader.is_some() && current.leader_term() != last_counted_leader {
                 last_counted_leader = current.leader_term();
                 leaders.changes_seen.increment(1);
+                if current.leader == Some(metrics.id) && contacts.lock().offered_term != term {
+                    leaders.failovers.increment(1);
+                }
             }
             sender.send_if_modified(|previous| std::mem::replace(previous, current) != current);
             if !lost {

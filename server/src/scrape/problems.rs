@@ -8,6 +8,7 @@ mod observer;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tenure_grpc::internal::facts_server::FactsServer;
 use tenure_proto::internal::RefusedCandidate;
 use tenure_recipes::Root;
@@ -43,7 +44,9 @@ pub struct Problems {
     members: Arc<MemberChecks>,
     cluster_id: u64,
     job_names_max: usize,
-    latest: Arc<Mutex<(Pace, Arc<Scan>)>>,
+    /// Locked during a scan.
+    pace: Arc<Mutex<Pace>>,
+    latest: parking_lot::Mutex<Arc<Scan>>,
 }
 
 #[derive(Default)]
@@ -78,7 +81,8 @@ impl Problems {
             members: Arc::new(MemberChecks::new(node, Observer::new(node, &config.name, registry, metrics))),
             cluster_id: node.peers.cluster().0,
             job_names_max: config.job_metrics.metrics_max_jobs,
-            latest: Arc::default(),
+            pace: Arc::default(),
+            latest: parking_lot::Mutex::default(),
         }
     }
 
@@ -117,15 +121,26 @@ impl Problems {
             clock_correction_ms,
         } = self.members.examine(patience).await?;
 
-        // An owned guard, because the blocking task keeps running if the request is cancelled.
-        let mut latest = self.latest.clone().lock_owned().await;
         let this = self.clone();
-        let refresh = move || {
-            let (pace, scan) = &mut *latest;
-            pace.run(|| *scan = Arc::new(this.scan(refused_candidates, clock_correction_ms)));
-            scan.clone()
+        let refresh = async {
+            // An owned guard, because the blocking task keeps running if the request is cancelled.
+            let mut pace = self.pace.clone().lock_owned().await;
+            let scan = move || {
+                let scan = Arc::new(this.scan(refused_candidates, clock_correction_ms));
+                *this.latest.lock() = scan;
+            };
+            simulation::blocking(move || pace.run(scan)).await.ok()
         };
-        let scan = simulation::blocking(refresh).await.ok()?;
+
+        // A scan reads values, so it can hang with the disk. The previous one then counts.
+        let mut health = self.consensus.health();
+        let is_hung = health.wait_for(|health| health.hung_disk.is_some()).map(|result| result.is_ok());
+        tokio::select! {
+            biased;
+            refreshed = refresh => refreshed?,
+            true = is_hung => {}
+        }
+        let scan = self.latest.lock().clone();
 
         let health = *self.consensus.health().borrow();
         let is_current =

@@ -1,7 +1,8 @@
 //! Delays the HTTP/2 handshake of a connection. gRPC clients send calls to every member that has
 //! completed it, so a member that is only loading or catching up must not.
 //!
-//! Requests are still read meanwhile, and one that is not gRPC releases its connection.
+//! Requests are still read meanwhile, and one that is not gRPC, or that asks for the status,
+//! releases its connection.
 
 use std::io;
 use std::pin::Pin;

@@ -8,21 +8,19 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tenure_data::urls::{Scheme, Url};
+use tenure_grpc::dial::{Lookup, Resolver, first_connected};
 use tenure_nss::lookups;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::time::{Instant, timeout_at};
 
 use super::tls::{Acceptor, Connector, Schemes};
 
 /// Maximum number of connections that wait to be accepted. The kernel has a limit of its own.
 const BACKLOG: u32 = 1024;
-/// Time after which the next address is tried in parallel.
-const ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 
 /// A connection, made by either side.
 pub trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -30,8 +28,9 @@ pub trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for T {}
 
 pub trait Net: fmt::Debug + Send + Sync + 'static {
-    /// Connects to a peer, with TLS if its URL is `https`.
-    fn dial(&self, url: Url) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>>;
+    /// Connects to a peer within `timeout`, with TLS if its URL is `https`. An error names the step that
+    /// failed.
+    fn dial(&self, url: Url, timeout: Duration) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>>;
 
     fn listen(
         &self,
@@ -50,9 +49,67 @@ pub trait PeerListener: Send {
 #[derive(Debug, Default)]
 pub struct Tcp {
     /// Allows other processes to listen on the same ports.
-    pub ports_shared: bool,
+    ports_shared: bool,
     /// `None` if this member has no certificate for other members.
-    pub tls: Option<PeerTls>,
+    tls: Option<PeerTls>,
+    hosts: Hosts,
+}
+
+impl Tcp {
+    pub fn new(ports_shared: bool, tls: Option<PeerTls>) -> Tcp {
+        Tcp { ports_shared, tls, hosts: Hosts::default() }
+    }
+}
+
+/// The last known addresses of the other members' hosts. Clones share them.
+#[derive(Clone, Default)]
+pub struct Hosts(Arc<Resolver<(String, u16), SocketAddr>>);
+
+impl fmt::Debug for Hosts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Hosts")
+    }
+}
+
+impl Hosts {
+    /// Looks up the host of `url`, and connects to the first of its addresses that accepts.
+    pub async fn connect<S, F: Future<Output = io::Result<S>>>(
+        &self,
+        url: &Url,
+        deadline: Instant,
+        lookup: impl FnOnce() -> Lookup<SocketAddr>,
+        connect: impl Fn(SocketAddr) -> F,
+    ) -> io::Result<S> {
+        let host = url.host();
+        let resolving = self.0.resolve((host.to_owned(), url.port()), lookup);
+        let addresses = step(deadline, resolving, || format!("the lookup of {host}")).await?;
+
+        let connecting = first_connected(addresses.clone().into_iter().map(connect));
+        step(deadline, connecting, || {
+            let hosts: Vec<String> = addresses.iter().map(|address| address.ip().to_string()).collect();
+            format!("the connection to port {} of {}", url.port(), hosts.join(" or "))
+        })
+        .await
+    }
+}
+
+/// Runs one step of a connection, and adds its name to an error.
+async fn step<T>(
+    deadline: Instant,
+    work: impl Future<Output = io::Result<T>>,
+    name: impl FnOnce() -> String,
+) -> io::Result<T> {
+    match timeout_at(deadline, work).await {
+        Ok(Ok(result)) => Ok(result),
+        Ok(Err(error)) => Err(io::Error::new(error.kind(), format!("{} failed: {error}", name()))),
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{} timed out", name()))),
+    }
+}
+
+/// Starts a lookup with the system's resolver.
+fn look_up(host: &str, port: u16) -> Lookup<SocketAddr> {
+    let host = host.to_owned();
+    Box::pin(async move { lookups::resolve(&host, port).await })
 }
 
 /// TLS for both directions between members.
@@ -69,11 +126,13 @@ impl fmt::Debug for PeerTls {
 }
 
 impl Net for Tcp {
-    fn dial(&self, url: Url) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>> {
+    fn dial(&self, url: Url, timeout: Duration) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>> {
         let tls = self.tls.clone();
+        let hosts = self.hosts.clone();
         Box::pin(async move {
-            let addresses = lookups::resolve(url.host(), url.port()).await?;
-            let connection = first_connected(addresses.into_iter().map(TcpStream::connect)).await?;
+            let deadline = Instant::now() + timeout;
+            let lookup = || look_up(url.host(), url.port());
+            let connection = hosts.connect(&url, deadline, lookup, TcpStream::connect).await?;
             minimize_delay(&connection)?;
             if url.scheme() != Scheme::Https {
                 return Ok(Box::new(connection) as Box<dyn PeerStream>);
@@ -83,7 +142,9 @@ impl Net for Tcp {
                 let text = format!("{url} needs TLS: set --peer-cert-file and --peer-key-file");
                 return Err(io::Error::new(io::ErrorKind::Unsupported, text));
             };
-            Ok(Box::new(connector.connect(url.host(), connection).await?) as Box<dyn PeerStream>)
+            let handshake = connector.connect(url.host(), connection);
+            let secured = step(deadline, handshake, || "the TLS handshake".to_owned()).await?;
+            Ok(Box::new(secured) as Box<dyn PeerStream>)
         })
     }
 
@@ -110,40 +171,6 @@ fn minimize_delay(connection: &TcpStream) -> io::Result<()> {
     let _ = SockRef::from(connection).set_tcp_notsent_lowat(32 << 10);
 
     connection.set_nodelay(true)
-}
-
-/// Races connection attempts with staggered starts ("Happy Eyeballs"), and returns the first
-/// success. The next attempt starts after a failure or after [`ATTEMPT_DELAY`].
-///
-/// # Errors
-/// Returns the last error if all attempts fail.
-pub async fn first_connected<T>(
-    attempts: impl IntoIterator<Item = impl Future<Output = io::Result<T>>>,
-) -> io::Result<T> {
-    let mut attempts = attempts.into_iter();
-    let mut in_flight = FuturesUnordered::new();
-    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "no address to connect to");
-
-    loop {
-        let next = attempts.next();
-        let all_started = next.is_none();
-        in_flight.extend(next);
-
-        let outcome = if all_started {
-            in_flight.next().await
-        } else {
-            match tokio::time::timeout(ATTEMPT_DELAY, in_flight.next()).await {
-                Ok(outcome) => outcome,
-                Err(_) => continue,
-            }
-        };
-
-        match outcome {
-            Some(Ok(connection)) => return Ok(connection),
-            Some(Err(error)) => last_error = error,
-            None => return Err(last_error),
-        }
-    }
 }
 
 /// Binds a TCP listener. `ports_shared` sets `SO_REUSEPORT`.
@@ -247,16 +274,7 @@ impl PeerListener for TcpPeerListener {
 
 #[cfg(test)]
 mod tests {
-    use std::future::{pending, ready};
-
-    use futures::future::Either;
-    use tokio::time::Instant;
-
     use super::*;
-
-    fn refused() -> io::Error {
-        io::ErrorKind::ConnectionRefused.into()
-    }
 
     #[test]
     fn wildcards_fall_back_to_ipv4_without_ipv6() {
@@ -269,37 +287,5 @@ mod tests {
         assert_eq!(bound("0.0.0.0:1").as_deref(), Some("0.0.0.0:1"));
         assert_eq!(bound("[::]:1").as_deref(), Some("0.0.0.0:1"));
         assert_eq!(bound("[::1]:1"), None);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn unresponsive_address_delays_the_next_attempt_briefly() {
-        let started = Instant::now();
-        let attempts = [Either::Left(pending()), Either::Left(pending()), Either::Right(ready(Ok(3)))];
-        assert_eq!(first_connected(attempts).await.ok(), Some(3));
-        assert_eq!(started.elapsed(), 2 * ATTEMPT_DELAY);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn refused_address_does_not_delay_the_next_attempt() {
-        let started = Instant::now();
-        assert_eq!(first_connected([ready(Err(refused())), ready(Ok(2))]).await.ok(), Some(2));
-
-        let all_refused: Result<(), _> =
-            first_connected([ready(Err(refused())), ready(Err(refused()))]).await;
-        assert_eq!(all_refused.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionRefused));
-
-        let no_attempts: [std::future::Ready<io::Result<u8>>; 0] = [];
-        assert!(first_connected(no_attempts).await.is_err());
-        assert!(started.elapsed().is_zero());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn slow_attempt_succeeds_after_later_ones_fail() {
-        let slow = async {
-            tokio::time::sleep(3 * ATTEMPT_DELAY).await;
-            Ok(1)
-        };
-        let attempts = [Either::Left(slow), Either::Right(ready(Err(refused())))];
-        assert_eq!(first_connected(attempts).await.ok(), Some(1));
     }
 }

@@ -87,11 +87,17 @@ impl Drop for ConnectionTraffic {
 pub struct Counted<S> {
     connection: S,
     counters: Arc<ConnectionTraffic>,
+    _guard: Option<Box<dyn Send>>,
 }
 
 impl<S> Counted<S> {
     pub fn new(connection: S, counters: ConnectionTraffic) -> Counted<S> {
-        Counted { connection, counters: Arc::new(counters) }
+        Counted { connection, counters: Arc::new(counters), _guard: None }
+    }
+
+    /// Drops `guard` together with the connection.
+    pub fn holding(self, guard: impl Send + 'static) -> Counted<S> {
+        Counted { _guard: Some(Box::new(guard)), ..self }
     }
 
     fn count_written(&self, outcome: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {

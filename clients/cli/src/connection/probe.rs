@@ -1,9 +1,12 @@
 //! Connections to single members, for the subcommands that do not use the library's failover.
 
+use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use tenure_client::connect_to_address;
+use tenure_grpc::dial::{Lookup, OnFailure, Resolver};
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::health::health_client::HealthClient;
 use tenure_grpc::tenure_v1::members_client::MembersClient;
@@ -13,12 +16,19 @@ use tenure_proto::health::health_check_response::ServingStatus;
 use tenure_proto::tenure::v1::ProbeRequest;
 use tokio::time::timeout;
 use tonic::Request;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
 use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::failure::waiting_reason;
+use crate::failure::{NOT_SERVING, waiting_reason};
 
 const LEARNER_REFUSAL: &str = "etcdserver: rpc not supported for learner";
+/// Minimum time for a lookup. The system's resolver tries its second name server only after 5 s.
+const LOOKUP_TIME_MIN: Duration = Duration::from_secs(7);
+
+/// A subcommand may connect to a member several times, but should wait for a slow name server once.
+static HOSTS: Resolver<String, SocketAddr> = Resolver::new(OnFailure::Keep);
 
 /// The reaction of a member that has accepted a connection, from the best to the worst.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -34,9 +44,11 @@ pub enum Probe {
 /// Allows the time `limit` for TCP and again for TLS.
 pub async fn dial(endpoint: Endpoint, limit: Duration) -> Result<Channel, String> {
     let authority = endpoint.uri().authority().map(ToString::to_string).unwrap_or_default();
-    let found = timeout(2 * limit, tokio::net::lookup_host(authority)).await;
-    let found = found.map_err(|_| "the name lookup timed out")?.map_err(|error| error.to_string())?;
-    let addresses: Vec<_> = found.collect();
+    let name = authority.clone();
+    let lookup =
+        || -> Lookup<SocketAddr> { Box::pin(async { Ok(tokio::net::lookup_host(name).await?.collect()) }) };
+    let found = timeout(LOOKUP_TIME_MIN.max(2 * limit), HOSTS.resolve(authority, lookup)).await;
+    let addresses = found.map_err(|_| "the name lookup timed out")?.map_err(|error| error.to_string())?;
 
     let attempt = async |address| {
         let connected = timeout(2 * limit, connect_to_address(&endpoint, address, limit)).await.map_err(|_| {
@@ -81,6 +93,17 @@ pub async fn probe(channel: Channel, limit: Duration) -> Probe {
         if is_learner { Probe::Learner } else { Probe::Responds }
     };
     timeout(limit, probe).await.unwrap_or(Probe::Silent)
+}
+
+/// Returns the error that stands for the reason why a member does not serve yet, if it does not. This
+/// needs no login, which such a member would delay.
+pub async fn waiting_error(mut channel: Channel) -> Option<String> {
+    let request = http::Request::get("/version").body(Body::empty()).ok()?;
+    poll_fn(|context| channel.poll_ready(context)).await.ok()?;
+    let response = channel.call(request).await.ok()?;
+
+    let reason = response.headers().get("tenure-waiting")?.to_str().ok()?;
+    Some(format!("{NOT_SERVING}{reason}"))
 }
 
 /// Returns whether a member responds, but has no leader. This needs no login.

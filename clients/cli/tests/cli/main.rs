@@ -21,6 +21,7 @@ mod holding;
 mod incidents;
 mod instances;
 mod limited_user;
+mod links;
 mod log_dump;
 mod members;
 mod migrate;

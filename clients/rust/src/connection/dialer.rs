@@ -9,11 +9,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt};
 use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use socket2::{SockRef, TcpKeepalive};
+use tenure_grpc::dial::{LOOKUP_WAIT, Lookup, OnFailure, Resolved, first_connected};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::codegen::Service;
@@ -22,22 +21,19 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use super::options::Options;
 use super::simulation::{self, Socket};
 
-/// Time after which the next address is tried beside one that has not responded (RFC 8305).
-const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Time that a connection waits for a lookup if the addresses of an earlier one are known.
-const LOOKUP_WAIT: Duration = Duration::from_millis(100);
+/// Number of staggered attempts to connect to a name's only address. It may be that of a load balancer,
+/// which picks a member for each attempt.
+const SOLE_ADDRESS_ATTEMPTS: usize = 4;
 /// Number of unanswered TCP keepalive probes after which an idle connection counts as broken.
 const TCP_PROBES: u32 = 2;
 
-type Lookup = dyn Fn() -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync;
+type StartLookup = dyn Fn() -> Lookup<SocketAddr> + Send + Sync;
 
 #[derive(Clone)]
 pub(crate) struct Dialer {
-    lookup: Arc<Lookup>,
-    /// Held during a lookup, so that a name server that hangs occupies only one thread.
-    looking_up: Arc<tokio::sync::Mutex<()>>,
+    lookup: Arc<StartLookup>,
     /// The result of the last successful lookup. The address that failed last is at the end.
-    addresses: Arc<Mutex<Vec<SocketAddr>>>,
+    addresses: Resolved<SocketAddr>,
     connect_timeout: Duration,
     keepalive: TcpKeepalive,
 }
@@ -58,7 +54,7 @@ impl Dialer {
         let authority = url.authority().map(ToString::to_string).unwrap_or_default();
         let lookup = move || -> BoxFuture<'static, _> {
             let authority = authority.clone();
-            Box::pin(async move { Ok(tokio::net::lookup_host(authority).await?.collect()) })
+            Box::pin(async move { Ok(shuffled(tokio::net::lookup_host(authority).await?.collect())) })
         };
         Dialer::with_lookup(Arc::new(lookup), options)
     }
@@ -67,23 +63,23 @@ impl Dialer {
         Dialer::with_lookup(Arc::new(move || Box::pin(async move { Ok(vec![address]) })), options)
     }
 
-    fn with_lookup(lookup: Arc<Lookup>, options: &Options) -> Dialer {
+    fn with_lookup(lookup: Arc<StartLookup>, options: &Options) -> Dialer {
         let keepalive = TcpKeepalive::new()
             .with_time(options.ping_interval)
             .with_interval(options.ping_timeout)
             .with_retries(TCP_PROBES);
         let connect_timeout = options.connect_timeout;
-        Dialer { lookup, looking_up: Arc::default(), addresses: Arc::default(), connect_timeout, keepalive }
+        Dialer { lookup, addresses: Resolved::new(OnFailure::Keep), connect_timeout, keepalive }
     }
 
     /// Returns the number of known addresses, or 1 before the first lookup.
     pub fn address_count(&self) -> usize {
-        self.addresses.lock().len().max(1)
+        self.addresses.known().len().max(1)
     }
 
     /// Makes new connections go to the next address.
     pub fn advance(&self) {
-        let mut addresses = self.addresses.lock();
+        let mut addresses = self.addresses.known();
         if !addresses.is_empty() {
             addresses.rotate_left(1);
         }
@@ -91,23 +87,23 @@ impl Dialer {
 
     /// Returns the address that new connections try first.
     pub fn current(&self) -> Option<SocketAddr> {
-        self.addresses.lock().first().copied()
+        self.addresses.known().first().copied()
     }
 
     /// Makes new connections go to `preferred`.
     pub fn select(&self, preferred: SocketAddr) {
-        self.addresses.lock().sort_by_key(|address| *address != preferred);
+        self.addresses.known().sort_by_key(|address| *address != preferred);
     }
 
     /// Returns the addresses in order, without waiting long for a name server.
     pub async fn known_addresses(&self) -> Vec<SocketAddr> {
         let _ = timeout(LOOKUP_WAIT, self.resolve()).await;
-        self.addresses.lock().clone()
+        self.addresses.known().clone()
     }
 
     /// Resolves the name if that has never succeeded, so that a later connection needs no name server.
     pub async fn resolve_ahead(self) {
-        if self.addresses.lock().is_empty() {
+        if self.addresses.known().is_empty() {
             // A connection repeats a failed lookup, and reports its error.
             let _ = self.resolve().await;
         }
@@ -122,12 +118,15 @@ impl Dialer {
     /// Resolves the name again, and connects to the first address that accepts.
     async fn connect(self) -> io::Result<TcpStream> {
         let addresses = self.resolve().await?;
-        let connected = timeout(self.connect_timeout, connect_first(&addresses)).await;
+        let attempt = async |index: usize| Ok((index, TcpStream::connect(addresses[index]).await?));
+        let count = if addresses.len() == 1 { SOLE_ADDRESS_ATTEMPTS } else { addresses.len() };
+        let attempts = (0..addresses.len()).cycle().take(count).map(attempt);
+        let connected = timeout(self.connect_timeout, first_connected(attempts)).await;
         let (index, socket) =
             connected.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))??;
 
         // The stable sort moves the addresses that failed to the end.
-        self.addresses.lock().sort_by_key(|address| addresses[..index].contains(address));
+        self.addresses.known().sort_by_key(|address| addresses[..index].contains(address));
 
         // The connection works without these options.
         let _ = socket.set_nodelay(true);
@@ -137,61 +136,17 @@ impl Dialer {
 
     /// Returns the addresses in order. Falls back to the known ones if the lookup fails or is slow.
     async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
-        let is_first = self.addresses.lock().is_empty();
-        let turn = self.looking_up.clone();
-        let turn = if is_first { Some(turn.lock_owned().await) } else { turn.try_lock_owned().ok() };
-
-        if let Some(turn) = turn {
-            // A task, so that a late result still serves the next connection.
-            let dialer = self.clone();
-            let lookup = tokio::spawn(async move {
-                let _turn = turn;
-                (dialer.lookup)().await.map(|found| dialer.update(found))
-            });
-            if self.addresses.lock().is_empty() {
-                lookup.await??;
-            } else {
-                let _ = timeout(LOOKUP_WAIT, lookup).await;
-            }
-        }
-        Ok(self.addresses.lock().clone())
-    }
-
-    /// Stores the result of a lookup. Known addresses keep their order. New ones follow in a random
-    /// order, so that clients spread over the members.
-    fn update(&self, mut found: Vec<SocketAddr>) {
-        let prefers_ipv6 = found.first().is_some_and(SocketAddr::is_ipv6);
-        found.shuffle(&mut rand::rng());
-        found.sort_by_key(|address| address.is_ipv6() != prefers_ipv6);
-
-        let mut addresses = self.addresses.lock();
-        addresses.retain(|address| found.contains(address));
-        for address in found {
-            if !addresses.contains(&address) {
-                addresses.push(address);
-            }
-        }
+        self.addresses.refresh(&*self.lookup).await
     }
 }
 
-/// Returns the first connection that succeeds, with the index of its address. Tries the next address
-/// when one fails or is slow.
-async fn connect_first(addresses: &[SocketAddr]) -> io::Result<(usize, TcpStream)> {
-    let mut untried = addresses.iter().enumerate();
-    let mut attempts = FuturesUnordered::new();
-    let mut last_error = io::Error::other("the host name has no address");
-
-    loop {
-        if let Some((index, address)) = untried.next() {
-            attempts.push(async move { TcpStream::connect(address).await.map(|socket| (index, socket)) });
-        }
-        match timeout(ATTEMPT_DELAY, attempts.next()).await {
-            Ok(Some(Ok(connected))) => return Ok(connected),
-            Ok(Some(Err(error))) => last_error = error,
-            Ok(None) => return Err(last_error),
-            Err(_slow) => {}
-        }
-    }
+/// Orders the addresses of the preferred IP version first, each version at random, so that clients
+/// spread over the members.
+fn shuffled(mut found: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    let prefers_ipv6 = found.first().is_some_and(SocketAddr::is_ipv6);
+    found.shuffle(&mut rand::rng());
+    found.sort_by_key(|address| address.is_ipv6() != prefers_ipv6);
+    found
 }
 
 impl Service<Uri> for Dialer {
@@ -213,6 +168,8 @@ impl Service<Uri> for Dialer {
 mod tests {
     use std::collections::BTreeSet;
     use std::net::TcpListener;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -261,7 +218,7 @@ mod tests {
         let dialer = dialer(vec![Ok(vec![address]), Err(io::Error::other("SERVFAIL"))]);
 
         dialer.clone().resolve_ahead().await;
-        assert_eq!(*dialer.addresses.lock(), [address]);
+        assert_eq!(*dialer.addresses.known(), [address]);
         assert_eq!(peer(&dialer).await, address);
     }
 

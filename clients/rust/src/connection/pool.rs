@@ -452,6 +452,13 @@ impl Pool {
         self.evict(route);
     }
 
+    /// Like [`Pool::abandon`], for a caller whose attempts stay in flight, and so keep a slow connection
+    /// open themselves. Behind a load balancer, each new connection is a chance to reach another member.
+    pub fn hedge(&self, route: Route) {
+        self.fail_over(route);
+        self.evict(route);
+    }
+
     /// Moves the streams of `route`, but only once for several failures.
     fn evict(&self, route: Route) {
         self.member(route).evictions.send_if_modified(|evictions| {

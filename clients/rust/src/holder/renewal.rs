@@ -91,7 +91,7 @@ async fn renew_once(session: &SessionCore) {
             }
         };
 
-        pool.abandon(route);
+        pool.hedge(route);
         if !suspended {
             suspended = true;
             tracing::warn!(session = format_args!("{:x}", session.id), error, "renewal failed; retrying");

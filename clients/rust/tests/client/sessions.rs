@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tenure_client::{Client, Error, Loss, Session, State};
+use tenure_client::{Client, Error, Loss, Options, Session, State};
 
 use crate::fixture::proxy::{Mode, Proxy};
 use crate::fixture::{Cluster, TIMEOUT, wait_until};
@@ -71,6 +71,21 @@ async fn doubtful_session_recovers_after_reconnecting() {
 
     proxy.set(Mode::Pass);
     wait_until("the session is held again", || async { session.state() == State::Held }).await;
+}
+
+#[tokio::test]
+#[ignore = "takes too long for the default run"]
+async fn each_renewal_attempt_behind_one_address_gets_a_new_connection() {
+    let cluster = Cluster::single();
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    // No connection would be replaced for its age within the TTL.
+    let options = Options { connect_timeout: TIMEOUT, ..Options::default() };
+    let session = Client::with_options(&proxy.endpoint, options).unwrap().session(TTL * 4).await.unwrap();
+
+    proxy.set(Mode::Unlucky(2));
+    wait_until("the session is doubtful", || async { session.state() == State::Doubtful }).await;
+    wait_until("the renewal is decided", || async { session.state() != State::Doubtful }).await;
+    assert_eq!(session.state(), State::Held);
 }
 
 #[tokio::test]

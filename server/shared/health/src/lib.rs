@@ -11,6 +11,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use tenure_grpc::dial::{Lookup, OnFailure, Resolver};
 use tenure_grpc::health::health_client::HealthClient;
 use tenure_nss::lookups;
 use tenure_proto::health::HealthCheckRequest;
@@ -97,7 +98,7 @@ async fn resolve<'a>(
     allows: impl Fn(IpAddr) -> bool,
 ) -> Result<Target<'a>, BoxError> {
     let port = u16::try_from(check.port).ok().filter(|port| *port != 0).unwrap_or(port);
-    let mut addresses = lookups::resolve(host, port).await?;
+    let mut addresses = look_up(host, port).await?;
     let first = addresses.first().ok_or("the host has no IP address")?.ip();
 
     addresses.retain(|address| allows(address.ip()));
@@ -107,6 +108,20 @@ async fn resolve<'a>(
 
     let name = if check.server_name.is_empty() { host } else { &check.server_name };
     Ok(Target { name, port, addresses })
+}
+
+/// Returns the addresses of `host`. A slow name server must not fail the checks of all instances, so the
+/// last result serves until its answer arrives.
+async fn look_up(host: &str, port: u16) -> std::io::Result<Vec<SocketAddr>> {
+    static HOSTS: Resolver<(String, u16), SocketAddr> = Resolver::new(OnFailure::Forget);
+    if let Ok(address) = host.parse() {
+        return Ok(vec![SocketAddr::new(address, port)]);
+    }
+
+    let name = host.to_owned();
+    let lookup =
+        move || -> Lookup<SocketAddr> { Box::pin(async move { lookups::resolve(&name, port).await }) };
+    HOSTS.resolve((host.to_owned(), port), lookup).await
 }
 
 /// Returns the innermost error message, such as "Connection refused", without the OS error code.

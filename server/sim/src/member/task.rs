@@ -231,6 +231,7 @@ fn handles(node: &Node) -> MemberHandles {
         members: node.members.clone(),
         watches: node.watches.clone(),
         consensus: node.consensus.clone(),
+        peers: node.peers.clone(),
     }
 }
 

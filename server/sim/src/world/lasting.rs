@@ -1,6 +1,7 @@
 //! Checks progress while faults last. A minority stays dead, and the others have slow disks and slow
-//! links. They are a quorum that could work, so they must elect a leader, grant leases and locks,
-//! and renew promptly. A check after the repair would miss a cluster that only waits for it.
+//! links, and may be unable to look up names or to open connections. They are a quorum that could
+//! work, so they must elect a leader, grant leases and locks, and renew promptly. A check after the
+//! repair would miss a cluster that only waits for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use crate::applications::Applications;
 use crate::execute;
 use crate::faults::Fault;
 use crate::member::{CrashKind, ELECTION, HUNG, Member, MemberHandles};
+use crate::network::{Block, NameServer};
 
 /// Longer than any run.
 const FOREVER_MS: u64 = 1 << 40;
@@ -45,6 +47,7 @@ impl World {
         // The minority dies at a random moment of the slow writes.
         let (minority, quorum) = self.choose_minority();
         let (sync_ms, round_trip_ms) = self.slow_down(&quorum);
+        self.hinder_new_connections(&quorum);
         for _ in 0..self.rng.below(2 * SYNC_MS_MAX) {
             self.tick(Load::On)?;
         }
@@ -74,8 +77,8 @@ impl World {
         })
     }
 
-    /// Checks that all members serve, and know each other as voters. A replaced member serves before
-    /// its promotion, and until then the others tolerate fewer failures.
+    /// Checks that all members serve, are connected, and know each other as voters. A replaced member
+    /// serves before its promotion, and until then the others tolerate fewer failures.
     fn check_members_vote(&self) -> Result<(), String> {
         self.check_members_serve()?;
         if self.applications.as_ref().is_some_and(Applications::is_replacing_member) {
@@ -86,6 +89,12 @@ impl World {
             let voters = member.handles().map_or(0, |handles| handles.consensus.roster().voters().count());
             if voters < self.members.len() {
                 return Err(format!("member {} knows only {voters} voters", member.index + 1));
+            }
+
+            let others = self.members.iter().filter(|other| other.index != member.index);
+            let mut ids = others.filter_map(|other| Some(other.identity.as_ref()?.member.0));
+            if member.with_handles(|handles| ids.all(|id| handles.peers.is_connected(id))) != Some(true) {
+                return Err(format!("member {} lacks a connection", member.index + 1));
             }
         }
         Ok(())
@@ -123,6 +132,20 @@ impl World {
             }
         }
         (slowest_ms, 2 * longest_delay_ms)
+    }
+
+    /// In half of the runs, keeps `quorum` from looking up names or from opening connections.
+    fn hinder_new_connections(&mut self, quorum: &[usize]) {
+        let choice = self.rng.below(8);
+        for member in quorum.iter().copied() {
+            self.inject_lasting(&match choice {
+                0 => Fault::Lookups { member, name_server: NameServer::Slow },
+                1 => Fault::Lookups { member, name_server: NameServer::Failing },
+                2 => Fault::Firewall { member, block: Block::Drop },
+                3 => Fault::Firewall { member, block: Block::Reject },
+                _ => return,
+            });
+        }
     }
 
     fn random_death(&mut self, member: usize) -> Fault {

@@ -19,7 +19,7 @@ use crate::api::pipeline::authentication;
 use crate::api::status;
 use crate::api::store::ClientStore;
 use crate::node::{Node, View};
-use crate::runtime::bulk;
+use crate::runtime::simulation;
 use crate::scrape::{Problems, Report};
 
 /// Number of problems in a response.
@@ -58,7 +58,8 @@ impl problems_server::Problems for ProblemsService {
 
         let view = self.view.clone();
         let has_explained = request.get_ref().include_explained;
-        let mut response = bulk::run(move || select(&report, &view, &author, has_explained))
+        // Not `bulk::run`, whose threads may all wait for the disk that this list should report.
+        let mut response = simulation::blocking(move || select(&report, &view, &author, has_explained))
             .await
             .map_err(|_| status::stopped())?;
         response.header = Some(self.headers.at(self.store.revision()));

@@ -23,7 +23,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::chunks::{Assembled, SnapshotAssembler, malformed};
 use super::{HEARTBEATS, Inbound, PRIORITY, message};
-use crate::peers::Peers;
+use crate::peers::{Accepted, Lane, Peers};
 use crate::raft::failure_detector::FailureDetector;
 use crate::raft::snapshot::{self, Data, Meta, ReceivedState, Snapshot, StateLoader};
 use crate::raft::types::{CommittedLeaderId, LeaderTerm, TypeConfig, Vote};
@@ -48,6 +48,8 @@ pub struct Service {
     detector: FailureDetector,
     /// Locked until a received snapshot is installed or discarded.
     receiving: Arc<tokio::sync::Mutex<()>>,
+    /// Notified when a leader begins a snapshot, which ends the wait for the chunks of an earlier one.
+    snapshot_begun: tokio::sync::watch::Sender<()>,
 }
 
 /// Resources for receiving a snapshot.
@@ -65,8 +67,15 @@ impl Service {
         inbound: Inbound,
         detector: FailureDetector,
     ) -> ReplicationServer<Service> {
-        let service =
-            Service { raft, peers, snapshot_receiver, inbound, detector, receiving: Arc::default() };
+        let service = Service {
+            raft,
+            peers,
+            snapshot_receiver,
+            inbound,
+            detector,
+            receiving: Arc::default(),
+            snapshot_begun: tokio::sync::watch::Sender::default(),
+        };
         ReplicationServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
@@ -163,6 +172,9 @@ impl Replication for Service {
         request: Request<Streaming<SnapshotPiece>>,
     ) -> Result<Response<SnapshotReceipt>, Status> {
         let caller = self.peers.caller(request.metadata())?;
+        if let Some(connection) = request.extensions().get::<Accepted>() {
+            connection.set_lane(Lane::Snapshot);
+        }
         let service = self.clone();
         let chunks = request.into_inner();
 
@@ -187,6 +199,10 @@ impl Replication for Service {
             self.detector.resigned(*request.from_leader());
         } else if *request.to_node_id() == self.peers.local_id().0 && self.inbound.is_stalled() {
             return Err(Status::unavailable("tenure: this member cannot lead while its disk is stalled"));
+        }
+
+        if *request.to_node_id() == self.peers.local_id().0 {
+            self.inbound.contacts.lock().offered_term = request.from_leader().leader_id.term + 1;
         }
 
         let response =
@@ -214,6 +230,7 @@ impl Service {
             return Ok(higher_vote);
         }
 
+        self.snapshot_begun.send_replace(());
         // On a slow disk, a snapshot can outlast its sender's term. That is no failure to store it.
         let Ok(_receiving) = self.receiving.try_lock() else {
             return Err(Status::unavailable("tenure: the disk is still busy with an earlier snapshot"));
@@ -279,9 +296,14 @@ impl Service {
         mut assembler: Box<SnapshotAssembler>,
         background: &Background,
     ) -> Result<Box<ReceivedState>, Status> {
+        let mut successor = self.snapshot_begun.subscribe();
         loop {
             let ended_early = || invalid_argument(malformed("the stream ended before the last chunk"));
-            let next_chunk = chunks.message().await.and_then(|chunk| chunk.ok_or_else(ended_early));
+            let next_chunk = tokio::select! {
+                biased;
+                chunk = chunks.message() => chunk.and_then(|chunk| chunk.ok_or_else(ended_early)),
+                _ = successor.changed() => Err(Status::aborted("tenure: a later snapshot has replaced this one")),
+            };
             let chunk = match next_chunk {
                 Ok(chunk) => chunk,
                 Err(status) => {

@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 
 use crate::metrics::Registry;
 use crate::node::{Members, Node, Probed};
+use crate::peers::Peers;
 use crate::raft::Consensus;
 use crate::runtime::clock::Clock;
 use crate::runtime::simulation;
@@ -22,10 +23,14 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of outages of each other member whose times are kept.
 const OUTAGES_KEPT: usize = 8;
 
+const CONNECTED: (&str, &str) =
+    ("tenure_peer_connected", "Whether all connections that a failover would need are open to the peer.");
+
 pub struct Observer {
     name: String,
     consensus: Consensus,
     members: Members,
+    peers: Peers,
     clock: Arc<dyn Clock>,
     registry: Arc<Registry>,
     probes: Cached<Probed>,
@@ -57,10 +62,9 @@ impl Observer {
         metrics: FactMetrics,
     ) -> Observer {
         let members = node.members.clone();
-        let probes = Cached::new(node.clock.clone(), move |id| {
-            let members = members.clone();
-            Box::pin(async move { members.probe(id).await })
-        });
+        let peers = node.peers.clone();
+        let probes =
+            Cached::new(node.clock.clone(), move |id| Box::pin(probe(id, members.clone(), peers.clone())));
         let state = State {
             metrics,
             quota_forecast: Forecast::default(),
@@ -74,6 +78,7 @@ impl Observer {
             name: name.to_owned(),
             consensus: node.consensus.clone(),
             members: node.members.clone(),
+            peers: node.peers.clone(),
             clock: node.clock.clone(),
             registry,
             probes,
@@ -122,6 +127,11 @@ impl Observer {
 
     fn read_metrics(&self, sources: &FactMetrics) -> Metrics {
         sources.update();
+        // These include former members, whose series would otherwise stay at 1.
+        for (id, _) in self.peers.traffic().into_iter().filter(|(id, _)| *id != self.peers.local_id().0) {
+            let gauge = self.registry.gauge(CONNECTED, &[("Remote", &format!("{id:x}"))]);
+            gauge.set(f64::from(self.peers.is_connected(id)));
+        }
         let mut metrics = Metrics(self.registry.gauges());
 
         // This stays out of the registry, because its page needs no login.
@@ -181,8 +191,12 @@ impl Observer {
         for member in started {
             // The member may have joined since the probe.
             let Some(is_up) = responses.get(&member.id).map(Option::is_some) else { continue };
-            if !is_up {
-                let predicate = format!("does not respond to {}", self.name);
+            let cause =
+                self.peers.connection_error(member.id).filter(|_| !self.peers.is_connected(member.id));
+            if !is_up || cause.is_some() {
+                let failure = if is_up { "accepts no new connection from" } else { "does not respond to" };
+                let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
+                let predicate = format!("{failure} {}{cause}", self.name);
                 problems.push(Problem::new(Code::MemberUnreachable, &member.name, predicate));
             }
 
@@ -230,4 +244,14 @@ impl Observer {
         }
         problems
     }
+}
+
+/// Queries a member. Also tries the missing connections, in case the member has just returned.
+async fn probe(id: u64, members: Members, peers: Peers) -> Option<Probed> {
+    let connect = async {
+        if id != peers.local_id().0 {
+            let _ = tokio::time::timeout(peers.response_timeout(), peers.connect(id)).await;
+        }
+    };
+    tokio::join!(members.probe(id), connect).0
 }

@@ -18,10 +18,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 
+use super::callers::Callers;
 use super::material::{Expiry, LiveConfig, Material};
 use super::recent_callers::RecentCallers;
 use super::socket::{FirstByte, Opened, TlsSocket};
-use super::{Error, callers, crypto_provider, protocol_versions, resolve_key_pair};
+use super::{Error, crypto_provider, protocol_versions, resolve_key_pair};
 use crate::config::{Protocol, Tls};
 use crate::metrics::Stopwatch;
 use crate::runtime::bulk;
@@ -52,7 +53,8 @@ pub struct Acceptor {
     config: LiveConfig<ServerConfig>,
     /// Name of the port in log lines: `client` or `peer`.
     port: &'static str,
-    checks_addresses: bool,
+    /// `None` if the addresses of callers are not checked.
+    callers: Option<Callers>,
     /// The common name of a client's certificate is its user.
     common_name_is_user: bool,
     handshakes: Mutex<Handshakes>,
@@ -101,7 +103,7 @@ impl Acceptor {
         Ok(Acceptor {
             config: LiveConfig::new(material, peer_usage, build)?,
             port: if is_peer { "peer" } else { CLIENT_PORT },
-            checks_addresses: tls.checks_addresses,
+            callers: tls.checks_addresses.then(Callers::default),
             common_name_is_user: tls.common_name_is_user,
             handshakes: Mutex::default(),
             warnings: Mutex::default(),
@@ -188,10 +190,10 @@ impl Acceptor {
 
         let (_, session) = stream.get_ref();
         let certificate = session.peer_certificates().and_then(|chain| chain.first());
-        if self.checks_addresses
+        if let Some(callers) = &self.callers
             && let Some(certificate) = certificate
             && let Some(address) = info.address
-            && !callers::allows_address(certificate, address.ip()).await
+            && !callers.allows_address(certificate, address.ip()).await
         {
             return Err(io::Error::other(
                 "the certificate is not valid for the peer's address; --peer-skip-client-san-verification \

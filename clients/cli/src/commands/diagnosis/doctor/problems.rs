@@ -159,7 +159,8 @@ fn refine_broken_link(problem: Problem, survey: &Survey) -> Problem {
         && let Some(predicate) = problem.message.strip_prefix(&subject)
     {
         let urls = member.peer_urls.join(",");
-        let message = format!("{subject}is running, but {predicate} at its peer URL {urls}");
+        let (failure, cause) = predicate.split_at(predicate.find(": ").unwrap_or(predicate.len()));
+        let message = format!("{subject}is running, but {failure} at its peer URL {urls}{cause}");
         return Problem { message, remedy: CHECK_LINKS.to_owned(), ..problem };
     }
     problem

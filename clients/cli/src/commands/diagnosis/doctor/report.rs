@@ -14,7 +14,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 use tonic::transport::Channel;
 
-use crate::connection::{Endpoints, NO_LEADER_FOR_LOGIN, lacks_leader};
+use crate::connection::{Endpoints, NO_LEADER_FOR_LOGIN, lacks_leader, waiting_error};
 use crate::failure::{Failure, waiting_reason};
 
 /// Time limit for each call to a member.
@@ -45,9 +45,19 @@ impl Report {
             ))
         };
         let channel = endpoints.open_channel(address).await?;
+
+        // A member that does not serve yet would delay a login, and the check for a leader.
+        let waiting = tokio::time::timeout(CALL_TIMEOUT, waiting_error(channel.clone())).await;
+        let waiting = waiting.map_err(|_| no_response())?;
+        if let Some(error) = waiting.as_ref().filter(|_| endpoints.has_user()) {
+            return Err(Failure::unreachable(error));
+        }
+
         let (login, lacks_leader) = tokio::join!(
             tokio::time::timeout(CALL_TIMEOUT, endpoints.authenticate(channel.clone())),
-            tokio::time::timeout(CALL_TIMEOUT, lacks_leader(channel.clone())),
+            tokio::time::timeout(CALL_TIMEOUT, async {
+                waiting.is_none() && lacks_leader(channel.clone()).await
+            }),
         );
         let authenticated = match login {
             Ok(Err(failure)) if failure.may_be_caused_by_tls() => {

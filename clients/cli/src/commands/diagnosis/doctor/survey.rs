@@ -250,7 +250,21 @@ impl Survey {
 
     /// Returns how many of the working voters can fail without the loss of the quorum.
     pub fn tolerated_failures(&self) -> usize {
-        self.working_voters().count().saturating_sub(self.quorum())
+        self.tolerated_among(self.working_voters().collect())
+    }
+
+    /// Returns how many of `voters` can fail, so that a quorum remains whose members are all connected to
+    /// each other.
+    pub fn tolerated_among(&self, mut voters: Vec<&Report>) -> usize {
+        let lacks = |from: &Report, to: &Report| from.facts.connections.get(&to.member_id()) == Some(&false);
+        loop {
+            // Leave out the voter that lacks the most connections, until none lacks any.
+            let gaps =
+                |one: &Report| voters.iter().filter(|other| lacks(one, other) || lacks(other, one)).count();
+            let worst = voters.iter().map(|voter| gaps(voter)).enumerate().max_by_key(|(_, gaps)| *gaps);
+            let Some((index, 1..)) = worst else { return voters.len().saturating_sub(self.quorum()) };
+            voters.remove(index);
+        }
     }
 }
 

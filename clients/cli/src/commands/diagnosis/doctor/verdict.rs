@@ -34,11 +34,12 @@ fn state(survey: &Survey) -> String {
         return format!("does not serve: {reason}");
     }
 
-    let stalled = survey.working_voters().filter(|report| report.facts.disk_wait_s >= Some(STALL_S)).count();
-    let working = survey.working_voters().count() - stalled;
+    let (stalled, unstalled): (Vec<_>, Vec<_>) =
+        survey.working_voters().partition(|report| report.facts.disk_wait_s >= Some(STALL_S));
+    let working = unstalled.len();
     let limit = if has_alarm(survey, AlarmType::Nospace) {
         ", but refuses writes that add data"
-    } else if stalled > 0 && working < survey.quorum() && !survey.has_hidden_voters() {
+    } else if !stalled.is_empty() && working < survey.quorum() && !survey.has_hidden_voters() {
         ", but writes wait for stalled disks"
     } else {
         ""
@@ -54,7 +55,7 @@ fn state(survey: &Survey) -> String {
         );
     }
 
-    let tolerated = working.saturating_sub(survey.quorum());
+    let tolerated = survey.tolerated_among(unstalled);
     format!(
         "serves{limit}: {leader}{working} of {} voters work; failures tolerated: {tolerated}",
         survey.voters()
