@@ -212,7 +212,7 @@ groups:
         expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"member-unreachable"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"member-unreachable"} and on (job, instance) etcd_server_has_leader == 1) > 0'
         for: 3m
         labels:
-          severity: 'warning'
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
         annotations:
           summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
           runbook_url: 'docs/troubleshooting.md#a-member-is-down'
@@ -220,7 +220,7 @@ groups:
         expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"member-lagging"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"member-lagging"} and on (job, instance) etcd_server_has_leader == 1) > 0'
         for: 5m
         labels:
-          severity: 'warning'
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
         annotations:
           summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
           runbook_url: 'docs/troubleshooting.md#requests-are-slow'
@@ -228,7 +228,7 @@ groups:
         expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"election-vacant"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"election-vacant"} and on (job, instance) etcd_server_has_leader == 1) > 0'
         for: 1m
         labels:
-          severity: 'warning'
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
         annotations:
           summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
           runbook_url: 'docs/troubleshooting.md#an-election-has-no-leader'
@@ -236,7 +236,7 @@ groups:
         expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"service-protected"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"service-protected"} and on (job, instance) etcd_server_has_leader == 1) > 0'
         for: 1m
         labels:
-          severity: 'warning'
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
         annotations:
           summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
           runbook_url: 'docs/troubleshooting.md#instances-are-lost'
@@ -244,12 +244,12 @@ groups:
         expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"even-voters|member-unstarted|mixed-versions|stale-initial-cluster|stale-peer-urls"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"even-voters|member-unstarted|mixed-versions|stale-initial-cluster|stale-peer-urls"} and on (job, instance) etcd_server_has_leader == 1) > 0'
         for: 24h
         labels:
-          severity: 'warning'
+          severity: '{{ if eq $labels.severity "error" }}critical{{ else }}warning{{ end }}'
         annotations:
           summary: '{{ or $labels.name $labels.job }} has the problem {{ $labels.code }}: see `tenure doctor` for the remedy.'
           runbook_url: 'docs/troubleshooting.md#check-a-cluster'
       - alert: TenureProblem
-        expr: 'max by (job, code, severity, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"slow-disk", severity="warning"} and on (job, instance) etcd_server_has_leader == 1) > 0 or on (job, code) max by (job, code, severity) (tenure_problems{job=~".*(tenure|etcd).*", code=~"slow-disk", severity="warning"} and on (job, instance) etcd_server_has_leader == 1) > 0'
+        expr: 'max by (job, code, name) (tenure_problem{job=~".*(tenure|etcd).*", code=~"slow-disk"}) > 0 or on (job, code) max by (job, code) (tenure_problems{job=~".*(tenure|etcd).*", code=~"slow-disk"}) > 0'
         for: 10m
         labels:
           severity: 'warning'
