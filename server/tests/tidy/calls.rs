@@ -18,6 +18,9 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             "server/src/metrics/",
             "server/disk/src/",
             "server/src/raft/network.rs",
+            // These only set the runtime's timers for connections.
+            "server/src/peers/silence.rs",
+            "server/src/transport/net.rs",
             // The clocks of its threads show the simulated time.
             "server/sim/",
             "clients/rust/src/connection/clock.rs",
