@@ -111,10 +111,11 @@ class Database:
         log.info("PostgreSQL is the primary of term %d", epoch)
         return True
 
-    def has_standby(self, epoch: int) -> bool:
-        """Return whether another node streams or copies from this primary."""
-        names = f"application_name IN ('term{epoch}', 'copy')"
-        return bool(self.server.query(f"SELECT 1 FROM pg_stat_replication WHERE {names}"))
+    def count_standbys(self, epoch: int) -> list[int]:
+        """Return how many nodes stream from this primary, and how many connections copy it."""
+        streams = f"count(*) FILTER (WHERE application_name = 'term{epoch}')"
+        copies = "count(*) FILTER (WHERE application_name = 'copy')"
+        return self.server.query(f"SELECT {streams}, {copies} FROM pg_stat_replication")
 
     def read_fork(self, primary: str, epoch: int) -> list[int]:
         """Return the term that a primary continues, and the LSN at which it does."""

@@ -7,6 +7,7 @@ docs/elect-a-primary.md explains why no acknowledged transaction is lost.
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import logging
 import signal
 import threading
@@ -17,11 +18,12 @@ from pathlib import Path
 import tenure
 from database import Database
 from processes import DatabaseError, Server
-from quorum import ensure_quorum
+from quorum import ensure_replicas
 
 ELECTION = "db/main"
 GUIDE = "docs/elect-a-primary.md"
-QUORUM = 2
+#: Each commit is on two of them, so the quorum is their majority.
+REPLICAS = ["n1", "n2", "n3"]
 TTL_SECONDS = 6
 CHECK_SECONDS = 0.5
 #: Lets the other nodes form a quorum without this one.
@@ -30,6 +32,8 @@ FAILED_TERM_PAUSE_SECONDS = 3
 ALONE_SECONDS_MAX = 15
 #: After this time without replication, a standby copies the database.
 STALLED_SECONDS_MAX = 8
+#: Precedes the published address while no commit can complete, so that DNS does not return it.
+STANDBYS_ONLY = "standbys only: "
 
 log = logging.getLogger("node")
 
@@ -50,6 +54,7 @@ class Node:
         self.promise = int((directory / "promise").read_text()) if (directory / "promise").exists() else 0
         #: The ended epoch and the rank of the latest final reading.
         self.report = (-1, 0)
+        self.is_copying = False
         self.leader: tenure.Leader | None = None
         self.leader_changed = threading.Event()
 
@@ -84,8 +89,12 @@ class Node:
     def campaign(self) -> None:
         # Fails until the cluster is reachable.
         self.election.leader()
-        ensure_quorum(ELECTION, QUORUM)
-        self.election.run(self.lead, id=self.name, rank=self.database.rank, final_rank=self.final_rank)
+        ensure_replicas(ELECTION, REPLICAS)
+        self.election.run(self.lead, id=self.name, rank=self.rank, final_rank=self.final_rank)
+
+    def rank(self) -> int | None:
+        """Return the position. Decline during a copy, so that Tenure reports a missing standby."""
+        return None if self.is_copying else self.database.rank()
 
     def final_rank(self, ended_epoch: int) -> int | None:
         """Leave all terms up to this one for good, and return the position. Without data, decline."""
@@ -125,22 +134,30 @@ class Node:
     def serve(self, term: tenure.Term, stop: threading.Event) -> None:
         """Promote the database. Raise an error when it fails, or no standby reaches it."""
         start = self.database.promote(term.epoch)
-        term.proclaim(self.address)
 
         is_open = False
+        published = ""
         contact = time.monotonic()
         while not stop.wait(CHECK_SECONDS if is_open else 0.05):
-            if self.database.has_standby(term.epoch):
+            streams, copies = self.database.count_standbys(term.epoch)
+            if streams or copies:
                 contact = time.monotonic()
                 is_open = is_open or self.database.allow_commits(term.epoch, start)
             elif time.monotonic() > contact + ALONE_SECONDS_MAX:
                 raise DatabaseError(f"no standby has reached this primary for {ALONE_SECONDS_MAX} s")
+
+            value = self.address if is_open and streams else STANDBYS_ONLY + self.address
+            if value != published:
+                term.proclaim(value)
+                published = value
 
     def observe(self) -> None:
         with self.election.observe() as events:
             for _ in events:
                 # Unlike an event, this read is never older than a promise that was lost with a disk.
                 leader = self.election.leader()
+                if leader is not None:
+                    leader = dataclasses.replace(leader, value=leader.value.removeprefix(STANDBYS_ONLY))
                 if leader != self.leader:
                     self.leader = leader
                     self.leader_changed.set()
@@ -163,9 +180,21 @@ class Node:
         if is_following:
             self.wait_while_streaming(leader)
         if not self.leader_changed.is_set():
+            self.copy(leader)
+
+    def copy(self, leader: tenure.Leader) -> None:
+        """Replace the database. Detach it first, or it could acknowledge commits that the copy lacks."""
+        with self.role:
+            if self.database.role == "following":
+                self.database.detach()
+
+        self.is_copying = True
+        try:
             self.database.copy(leader.value, self.leader_changed)
             with self.role:
                 self.database.use_copy(leader.epoch)
+        finally:
+            self.is_copying = False
 
     def wait_while_streaming(self, leader: tenure.Leader) -> None:
         """Return when the leader changes, or it responds but no longer has the WAL that this node needs."""
@@ -195,7 +224,7 @@ class Node:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Run one of three PostgreSQL nodes.")
-    parser.add_argument("name", help="the candidate's ID")
+    parser.add_argument("name", choices=REPLICAS, help="the candidate's ID")
     parser.add_argument("address", help="HOST:PORT for PostgreSQL, on loopback")
     parser.add_argument("directory", type=Path, help="where to keep the data and PostgreSQL's log")
     options = parser.parse_args()

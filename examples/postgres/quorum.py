@@ -1,4 +1,4 @@
-"""Sets an election's quorum through the HTTP API, for a reader who has not run `tenure policy`."""
+"""Sets an election's replicas through the HTTP API, for a reader who has not run `tenure policy`."""
 
 from __future__ import annotations
 
@@ -11,18 +11,23 @@ from http.client import HTTPException
 from typing import Any
 
 
-def ensure_quorum(election: str, quorum: int) -> None:
-    """Set the quorum unless there is one. With TLS or authentication, only say how to set it."""
+def ensure_replicas(election: str, replicas: list[str]) -> None:
+    """List the replicas unless that is done. With TLS or authentication, only say how to do it."""
+    command = f"tenure policy election {election} --replicas {','.join(replicas)}"
+
     for endpoint in os.environ.get("TENURE_ENDPOINTS", "127.0.0.1:2379").split(","):
         with contextlib.suppress(OSError, HTTPException):
             policy = call_policy(endpoint, name=election)
-            if not int(policy.get("quorum", 0)):
-                policy = call_policy(endpoint, name=election, set={**policy, "quorum": quorum})
-            if int(policy.get("quorum", 0)):
-                return
+            if "replicas" not in policy:
+                policy = call_policy(endpoint, name=election, set={**policy, "replicas": {"ids": replicas}})
 
-    command = f"tenure policy election {election} --quorum {quorum}"
-    logging.warning("cannot verify the quorum; no node is promoted unless you have run `%s`", command)
+            listed = sorted(policy.get("replicas", {}).get("ids", []))
+            if listed == replicas:
+                return
+            if listed:
+                raise SystemExit(f"this example works only with three replicas; run `{command}`")
+
+    logging.warning("cannot verify the replicas; no node is promoted unless you have run `%s`", command)
 
 
 def call_policy(endpoint: str, **request: object) -> dict[str, Any]:

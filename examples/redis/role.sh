@@ -4,7 +4,7 @@ set -euo pipefail
 shopt -s inherit_errexit
 
 die() { echo "$*" >&2; exit 2; }
-query() { REDISCLI_AUTH=none timeout 5 redis-cli -e -s redis.sock --user agent "$@"; }
+query() { REDISCLI_AUTH=none timeout 5 redis-cli -e -s redis.sock --user agent -n 1 "$@"; }
 redis() { query "$@" > /dev/null; }
 info() { query INFO replication | sed -n "s/^$1:\(.*\)\r/\1/p"; }
 
@@ -46,13 +46,13 @@ rank() {
   if [ -n "${TENURE_ENDED_EPOCH:-}" ]; then
     enter $((2 * TENURE_ENDED_EPOCH + 1))
     detach
-    if ((TENURE_ENDED_EPOCH == 0)); then touch founder; fi
+    if ((TENURE_ENDED_EPOCH == 0)); then redis SET tenure:epoch 0 NX; fi
   fi
 
   epoch=$(query GET tenure:epoch)
   offset=$(info master_repl_offset)
-  [ -n "$epoch" ] || [ -e founder ] || die "this node has no data, and needs a primary to copy from"
-  echo $((${epoch:-0} << 46 | offset))
+  [ -n "$epoch" ] || die "this node has no data, and needs a primary to copy from"
+  echo $((epoch << 46 | offset))
 }
 
 # Replicates from the leader. The password is the fence: it is valid only in that term.
@@ -78,7 +78,7 @@ lead() {
   redis REPLICAOF NO ONE
   redis SET tenure:epoch "$TENURE_EPOCH"
   redis ACL SETUSER replica on ">term$TENURE_EPOCH"
-  redis ACL SETUSER default +@write -@admin -flushall -flushdb -swapdb
+  redis ACL SETUSER default +@write -@admin -flushall -flushdb -swapdb -move -copy -migrate
 
   for ((contact = SECONDS; SECONDS < contact + 15; )); do
     sleep 1 9>&-
@@ -99,13 +99,23 @@ check() {
   until [[ $(query ACL LIST) == *"user replica on"* ]]; do sleep 0.1; done
 }
 
+# Lists the replicas unless that is done. Each confirmed write is on two, so the quorum is their majority.
+ensure_replicas() {
+  local policy set=(tenure policy election "$ELECTION" --replicas "n1,n2,n3")
+  policy=$(tenure policy election "$ELECTION" --output json) || return
+  case $policy in
+    *'"replicas":"n1,n2,n3"'*) ;;
+    *'"replicas":""'*) "${set[@]}" > /dev/null ;;
+    *) echo "this example works only with three replicas; run: ${set[*]}" >&2; return 1 ;;
+  esac
+}
+
 # Stands for term after term. The pause lets the other nodes form a quorum without this one.
 campaign() {
   trap 'kill %% 2> /dev/null; wait; exit' TERM
   set +e
   while true; do
-    if policy=$(tenure policy election "$ELECTION" --output json) &&
-      { [[ $policy == *'"quorum":'[1-9]* ]] || tenure policy election "$ELECTION" --quorum 2 > /dev/null; }; then
+    if ensure_replicas; then
       tenure elect "$ELECTION" --id "$1" --value "$2" --ttl 6s --rank-command 'role.sh rank' \
         --check 'exec:role.sh check' --every 2s -- role.sh lead &
       wait

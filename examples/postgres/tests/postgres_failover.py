@@ -86,12 +86,16 @@ class Postgres(Node):
         # PostgreSQL keeps the loaded rules until the term ends.
         rules.write_text(original)
 
-    def stall_copy(self, standby: Node, begin: Callable[[], None]) -> None:
+    def pad(self) -> Path:
+        """Make copies of this database slow, until the returned file is deleted."""
         padding = self.directory / "data/padding"
         with padding.open("w") as sparse:
             sparse.truncate(2**31)
         padding.chmod(0o644)
+        return padding
 
+    def stall_copy(self, standby: Node, begin: Callable[[], None]) -> None:
+        padding = self.pad()
         begin()
         streams = "SELECT pid FROM pg_stat_replication WHERE state = 'streaming'"
         wait_for("the copy's stream of WAL", lambda: len(self.select(streams)) == 2)
@@ -160,7 +164,41 @@ def kill_two_nodes(deployment: Deployment, writers: Writers, primary: Node) -> f
     return row.acknowledged - killed
 
 
+def lose_standbys(deployment: Deployment, writers: Writers, _primary: Postgres) -> float:
+    """Kill both standbys. The primary must withdraw its address while no commit can complete."""
+    standbys = deployment.standbys()
+    epoch = deployment.election.leader().epoch
+    killed = time.monotonic()
+    for standby in standbys:
+        standby.kill()
+
+    wait_for("the name to stop resolving", lambda: deployment.resolve_primary() is None)
+    leader = deployment.election.leader()
+    assert leader is not None and leader.epoch == epoch, "the address lasted as long as the term"
+
+    restarted = time.monotonic()
+    for standby in standbys:
+        standby.start()
+    return writers.wait_for_row("a write", lambda row: row.sent > restarted).acknowledged - killed
+
+
+def stall_replay(deployment: Deployment, writers: Writers, primary: Postgres) -> float:
+    """Make a following standby copy the database. It must have detached before, and then count again."""
+    standby = deployment.standbys()[0]
+    standby.select("SELECT pg_wal_replay_pause()")
+    wait_for("the pause", lambda: standby.select("SELECT pg_get_wal_replay_pause_state()") == ["paused"])
+    padding = primary.pad()
+    standby.select("SELECT pg_terminate_backend(pid) FROM pg_stat_wal_receiver")
+
+    copy = wait_for("the copy", lambda: standby.child("pg_basebackup"))
+    copy.suspend()
+    assert standby.select("SHOW primary_conninfo") == [""], "the standby could acknowledge during its copy"
+    padding.unlink()
+    copy.kill()
+    return scenarios.kill_primary(deployment, writers, deployment.wait_until_complete())
+
+
 if __name__ == "__main__":
     quick = [scenarios.kill_during_copy, scenarios.switch_over]
-    own = [crash_database, kill_two_nodes, kill_agent, outrun_standby]
+    own = [crash_database, kill_two_nodes, kill_agent, outrun_standby, lose_standbys, stall_replay]
     main(Postgres, [*scenarios.SHARED, *own], [*quick, crash_database, kill_two_nodes])

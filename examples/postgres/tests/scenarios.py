@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import subprocess
 import threading
 import time
 from collections.abc import Callable
@@ -54,6 +55,28 @@ def leave_lagging_alone(deployment: Deployment, writers: Writers, primary: Node)
     primary.kill()
 
     deployment.wait_for_lone_report(lagging)
+    send_signal(paused, signal.SIGCONT)
+    row = wait_for_successor(writers, primary, killed)
+    primary.start()
+    return row.acknowledged - killed
+
+
+def add_stray_candidate(deployment: Deployment, writers: Writers, primary: Node) -> float:
+    """Let a candidate without data stand beside the lagging standby. It must not complete the quorum."""
+    lagging, advanced = deployment.standbys()
+    hold_back(writers, primary, lagging)
+    command = ["tenure", "elect", deployment.name, "--id", "n4", "--rank-command", "echo 0", "--", "true"]
+
+    with subprocess.Popen(command, env=deployment.environment, stderr=subprocess.DEVNULL) as stray:
+        try:
+            wait_for("the stray", lambda: any(one.id == "n4" for one in deployment.election.candidates()))
+            killed = time.monotonic()
+            paused = advanced.pause()
+            primary.kill()
+            deployment.wait_for_lone_report(lagging)
+        finally:
+            stray.terminate()
+
     send_signal(paused, signal.SIGCONT)
     row = wait_for_successor(writers, primary, killed)
     primary.start()
@@ -159,8 +182,8 @@ def retire_election(deployment: Deployment, writers: Writers, _primary: Node) ->
     complaint = f"has seen epoch {epoch};"
     wait_for("all nodes to say so", lambda: all(complaint in one.log.read_text() for one in deployment.nodes))
 
-    deployment.set_policy("--quorum", "1", "--required-label", "repair=yes")
-    elect = ["elect", deployment.name, "--label", "repair=yes", "--rank-command", "echo 0"]
+    deployment.set_policy("--replicas", "n1,n2,n3", "--quorum", "1", "--required-label", "repair=yes")
+    elect = ["elect", deployment.name, "--id", "n1", "--label", "repair=yes", "--rank-command", "echo 0"]
     reached = 0
     while reached <= epoch:
         reached = int(deployment.tenure(*elect, "--", "printenv", "TENURE_EPOCH").split()[0])
@@ -190,6 +213,7 @@ SHARED: list[Scenario] = [
     kill_primary,
     kill_during_copy,
     leave_lagging_alone,
+    add_stray_candidate,
     lose_two_nodes,
     pause_primary,
     pause_agent,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import socket
 import time
@@ -42,9 +43,10 @@ class Redis(Node):
         with socket.create_connection((self.host, self.port), timeout=PATIENCE_SECONDS) as connection:
             return connection.makefile("rwb")
 
-    def administer(self, command: str) -> Any:
+    def administer(self, command: str, database: int = 0) -> Any:
         with self.connect() as connection:
             call(connection, "AUTH agent none")
+            call(connection, f"SELECT {database}")
             return call(connection, command)
 
     def prepare(self) -> None:
@@ -52,7 +54,7 @@ class Redis(Node):
 
     def write(self, connection: BinaryIO, row_id: int) -> int | None:
         call(connection, f"SADD written {row_id}")
-        epoch = call(connection, "GET tenure:epoch")
+        epoch = self.administer("GET tenure:epoch", database=1)
         return int(epoch) if int(call(connection, "WAIT 1 1000")) >= 1 else None
 
     def read(self) -> set[int]:
@@ -119,6 +121,19 @@ def restart_replica(deployment: Deployment, writers: Writers, primary: Redis) ->
     return row.acknowledged - began
 
 
+def delete_epoch(deployment: Deployment, writers: Writers, primary: Redis) -> float:
+    """Let a client try to remove the epoch, and then kill the primary."""
+    epoch = primary.administer("GET tenure:epoch", database=1)
+    attempts = ["SET tenure:epoch 0", "COPY tenure:epoch tenure:epoch DB 1 REPLACE", "SWAPDB 0 1", "FLUSHALL"]
+    with primary.connect() as connection:
+        for command in [*attempts, "SELECT 1", "DEL tenure:epoch"]:
+            with contextlib.suppress(ConnectionError):
+                call(connection, command)
+
+    assert primary.administer("GET tenure:epoch", database=1) == epoch, "a client has changed the epoch"
+    return scenarios.kill_primary(deployment, writers, primary)
+
+
 if __name__ == "__main__":
-    own = [crash_database, kill_agent, restart_replica]
+    own = [crash_database, kill_agent, restart_replica, delete_epoch]
     main(Redis, [*scenarios.SHARED, *own], [crash_database, scenarios.switch_over])
