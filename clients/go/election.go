@@ -117,6 +117,9 @@ func (e *Election) win(ctx context.Context, candidate Candidate, rank *liveRank,
 	}
 	if candidate.ID == "" {
 		candidate.ID = fmt.Sprintf("%s-%08x", processLabels()["host"], randomID())
+		if candidate.FinalRank != nil {
+			e.client.log(slog.LevelWarn, "set the candidate's ID, or two processes of one replica count twice for the quorum", "name", e.name)
+		}
 	}
 
 	return obtain(ctx, e.client, giveUp, func(ctx context.Context, session *Session) (*Term, error) {
@@ -207,6 +210,9 @@ func (a *acquisition) stand(ctx context.Context, in *wire.CampaignRequest, giveU
 			term := out.GetTerm()
 			return &wire.CampaignEvent_Elected{Epoch: term.GetEpoch(), Token: term.GetToken(), Guard: out.GetGuard()}, nil
 		default:
+			if reason := out.GetIneligibleReason(); reason != "" {
+				a.session.client.log(slog.LevelWarn, "the candidate cannot be elected: it "+reason, "name", in.GetName(), "id", in.GetCandidateId())
+			}
 			onQueued()
 			if !await(ctx, a.stoppedWaiting, giveUp.until()) {
 				return nil, cmp.Or(context.Cause(ctx), notElected(in.GetName()))

@@ -16,10 +16,12 @@
 mod campaign;
 mod candidacy;
 mod delete;
+mod eligibility;
 pub(crate) mod keys;
 mod lookup;
 mod observe;
 mod ops;
+mod policy;
 pub(crate) mod quorum;
 mod rules;
 pub(crate) mod stability;
@@ -47,9 +49,9 @@ use state::{Candidates, SessionEnd, State};
 use transition::{HandoverChange, Transition};
 
 pub use campaign::Campaign;
+pub use eligibility::{Eligibility, ineligible_reason};
 pub use observe::Observation;
 pub use stability::is_starting;
-pub use state::ineligible_reason;
 pub use transfer::TransferProgress;
 pub use validate::{CANDIDATES_MAX, VALUE_BYTES_MAX};
 

@@ -37,6 +37,8 @@ pub enum Bug {
     PriorityFirst,
     /// Two candidates with one id count twice towards a quorum.
     DoubleReport,
+    /// Candidates outside the list of replicas count, as with a quorum alone.
+    AnyReplica,
 }
 
 thread_local! {

@@ -194,11 +194,12 @@ impl Survey {
         let Survey { census, elections, locks, services, departures, .. } = self;
         match &key {
             InternalKey::Election(name, ElectionKey::Candidate { .. }) => {
-                with(value(), |candidate| elections.named(name).candidates.push(candidate));
+                with(value(), |candidate| elections.add_candidate(name, candidate));
             }
-            InternalKey::ElectionPolicy(name) if elections.has_candidates(name) => {
+            InternalKey::ElectionPolicy(name) if elections.is_in_use(name) => {
                 with(value(), |policy| elections.named(name).policy = policy);
             }
+            InternalKey::Election(name, ElectionKey::Handover) => elections.named(name).has_handover = true,
             InternalKey::Election(name, ElectionKey::LatestTerm) => {
                 with(value(), |term| elections.add_term(name, term))
             }

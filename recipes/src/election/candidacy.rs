@@ -12,6 +12,7 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::Keys;
 use super::state::{Candidates, State};
+use super::term::update_term_txn;
 use super::validate::{self, CANDIDATES_MAX};
 use super::{Attempts, Elections, header, ops};
 use crate::attempt::Attempt;
@@ -139,7 +140,7 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Updates a waiting candidate's data. Changes nothing if the candidate leads, is missing, or
-    /// already has an equal or greater sequence number.
+    /// already has an equal or greater sequence number. A leader can only note that it is stopping.
     pub async fn update_candidate(
         &self,
         request: &UpdateCandidateRequest,
@@ -156,8 +157,13 @@ impl<P: Primitives> Elections<P> {
                 Ok(UpdateCandidateResponse { header: header(revision), outcome: outcome.into() })
             };
 
-            if state.led_by(id, session).is_some() {
-                return respond(UpdateOutcome::Leading, state.revision);
+            if let Some(term) = state.led_by(id, session) {
+                if !request.stopping || term.stopping {
+                    return respond(UpdateOutcome::Leading, state.revision);
+                }
+                let updated = ElectionTerm { stopping: true, ..term.clone() };
+                attempts.record(&keys, self.commit(update_term_txn(&keys, &state, &updated)).await)?;
+                continue;
             }
             let Some(index) = state.position(id, session) else {
                 return respond(UpdateOutcome::NotStanding, state.revision);
@@ -273,11 +279,13 @@ pub(super) fn stand_response(keys: &Keys, state: &State, id: &str, session: i64)
         });
     }
 
-    let ahead = state.position(id, session)?.try_into().ok()?;
+    let position = state.position(id, session)?;
+    let exclusion = state.policy.eligibility.exclusion(&state.candidates[position].value);
     Some(StandResponse {
         outcome: StandOutcome::Queued.into(),
-        ahead,
+        ahead: position.try_into().ok()?,
         term: state.leading().cloned(),
+        ineligible_reason: exclusion.unwrap_or_default(),
         ..response
     })
 }

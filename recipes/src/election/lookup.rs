@@ -1,25 +1,22 @@
-//! Read-only calls, and the election's policy.
+//! Read-only calls.
 
 use std::ops::Range;
 
-use prost::Message;
-use tenure_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::tenure::v1::election_leader_response::Pause;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::list_elections_response::Election;
 use tenure_proto::tenure::v1::{
     ElectionHistoryRequest, ElectionHistoryResponse, ElectionLeaderRequest, ElectionLeaderResponse,
-    ElectionPolicy, ElectionPolicyRequest, ElectionPolicyResponse, ElectionTerm, ListElectionsRequest,
-    ListElectionsResponse,
+    ElectionTerm, ListElectionsRequest, ListElectionsResponse,
 };
 
 use super::keys::{Keys, Timer};
 use super::state::{self, Candidates, State};
 use super::validate;
-use super::{Attempts, Elections, header, ops};
-use crate::attempt::Attempt;
+use super::{Elections, header, ops};
 use crate::guard;
-use crate::primitives::{Failure, NO_LEASE, Primitives};
+use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
 
 /// Maximum number of elections per page. Each takes three ranges of one transaction.
@@ -60,7 +57,7 @@ impl<P: Primitives> Elections<P> {
         if request.detail {
             response.candidates = state.candidates.iter().map(|candidate| candidate.value.clone()).collect();
             for candidate in &mut response.candidates {
-                let reason = state::ineligible_reason(candidate, &state.policy.required_labels);
+                let reason = state.policy.eligibility.reason(candidate);
                 candidate.ineligible_reason = reason.unwrap_or_default();
                 candidate.report_missing = response.awaits_reports && !reports.includes(candidate);
             }
@@ -126,21 +123,6 @@ impl<P: Primitives> Elections<P> {
         Ok((terms, has_older))
     }
 
-    /// Returns the effective policy, after replacing it if the request has a new one.
-    pub async fn policy(&self, request: &ElectionPolicyRequest) -> Result<ElectionPolicyResponse, Error> {
-        validate::name(&request.name)?;
-        let keys = self.keys(&request.name);
-
-        if let Some(policy) = &request.set {
-            validate::policy(policy)?;
-            self.replace_policy(&keys, policy).await?;
-            self.run_due_transitions(&keys).await?;
-        }
-
-        let state = self.read(&keys, Candidates::None).await?;
-        Ok(ElectionPolicyResponse { header: header(state.revision), policy: Some(state.policy.to_message()) })
-    }
-
     /// Lists one page of the elections whose names start with `request.prefix` and follow
     /// `request.after`. A limit that is unset or too large selects the largest page.
     pub async fn list(&self, request: &ListElectionsRequest) -> Result<ListElectionsResponse, Error> {
@@ -203,31 +185,6 @@ impl<P: Primitives> Elections<P> {
             elections.push(Election { name, vacant: leaders.kvs.is_empty(), term, candidates });
         }
         Ok(elections)
-    }
-
-    /// Stores a policy. One that does not mention a quorum keeps the current one.
-    async fn replace_policy(&self, keys: &Keys, policy: &ElectionPolicy) -> Result<(), Failure> {
-        let mut attempts = Attempts::default();
-        loop {
-            let current = self.read(keys, Candidates::None).await?.policy;
-            if !current.is_stored() {
-                self.primitives.check_space(policy.encoded_len()).await?;
-            }
-
-            let quorum = Some(policy.quorum.unwrap_or(current.quorum)).filter(|quorum| *quorum > 0);
-            let txn = TxnRequest {
-                compare: vec![ops::modified_at(keys.policy(), current.mod_revision)],
-                success: vec![ops::put(
-                    keys.policy(),
-                    &ElectionPolicy { quorum, ..policy.clone() },
-                    NO_LEASE,
-                )],
-                failure: Vec::new(),
-            };
-            if let Attempt::Done(_) = attempts.record(keys, self.commit(txn).await)? {
-                return Ok(());
-            }
-        }
     }
 }
 

@@ -5,19 +5,22 @@
 //! complete no further one. This is the view change of Viewstamped Replication. No timer may
 //! therefore replace a report.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use tenure_proto::tenure::v1::{Candidate, RankReport};
+use tenure_proto::tenure::v1::{Candidate, FinalRank, RankReport};
 
-use super::state::ineligible_reason;
+use super::eligibility::Eligibility;
 use crate::planted::{self, Bug};
 
 /// Maximum number of candidates in each list of a description.
 const NAMED_MAX: usize = 5;
+/// Maximum number of final ranks in the record of a term.
+const RECORDED_MAX: usize = 16;
 
 /// The reports for one vacancy.
 pub(crate) struct Reports<'a> {
     quorum: usize,
+    eligibility: &'a Eligibility,
     /// Eligible candidates with a report, in the order in which they were given.
     reported: Vec<&'a Candidate>,
     /// Eligible candidates without one.
@@ -30,14 +33,14 @@ impl<'a> Reports<'a> {
         quorum: i64,
         vacancy: RankReport,
         candidates: impl Iterator<Item = &'a Candidate>,
-        required_labels: &BTreeMap<String, String>,
+        eligibility: &'a Eligibility,
     ) -> Reports<'a> {
         let (eligible, ineligible): (Vec<_>, Vec<_>) =
-            candidates.partition(|candidate| ineligible_reason(candidate, required_labels).is_none());
+            candidates.partition(|candidate| eligibility.reason(candidate).is_none());
         let is_current = |report| report == vacancy || planted::is(Bug::OldReport);
         let (reported, silent) = eligible.into_iter().partition(|one| one.report.is_some_and(is_current));
 
-        Reports { quorum: usize::try_from(quorum).unwrap_or(0), reported, silent, ineligible }
+        Reports { quorum: usize::try_from(quorum).unwrap_or(0), eligibility, reported, silent, ineligible }
     }
 
     /// Returns the first candidate with a report, once there are enough reports.
@@ -52,15 +55,21 @@ impl<'a> Reports<'a> {
         self.reported.iter().any(|one| one.id == candidate.id && one.session_id == candidate.session_id)
     }
 
+    pub fn final_ranks(&self) -> Vec<FinalRank> {
+        let recorded = self.reported.iter().take(RECORDED_MAX);
+        recorded.map(|one| FinalRank { candidate_id: one.id.clone(), rank: one.rank }).collect()
+    }
+
     /// Returns whether the eligible candidates could form the quorum, with a `leader` that stands again.
     pub fn is_attainable(&self, leader: Option<&'a Candidate>) -> bool {
+        let leader = leader.filter(|leader| self.eligibility.accepts_id(&leader.id));
         ids(self.reported.iter().chain(&self.silent).chain(&leader)).len() >= self.quorum
     }
 
     /// Says who has reported and who has not. `last_leader` is named if it no longer stands.
     pub fn describe(&self, last_leader: Option<&Candidate>) -> String {
         let reported = ids(&self.reported);
-        let standing = ids(self.reported.iter().chain(&self.silent).chain(&self.ineligible));
+        let standing = self.standing();
         let (live, fixed): (Vec<&Candidate>, Vec<_>) = self.silent.iter().partition(|one| one.live_rank);
         let absent = last_leader.filter(|leader| !standing.contains(leader.id.as_str()));
 
@@ -72,20 +81,56 @@ impl<'a> Reports<'a> {
             text.push_str(" (candidates with the same ID count once)");
         }
 
-        let missing = [
-            (ids(&live), "still reading, or a client of version 0.5.0"),
-            (ids(&fixed), "no rank function or --rank-command"),
-            (ids(&self.ineligible), "ineligible"),
-            (ids(&absent), "the last leader, not standing"),
-        ];
-        for (ids, cause) in missing.iter().filter(|(ids, _)| !ids.is_empty()) {
-            text.push_str(&format!("; none from {} ({cause})", list(ids)));
-        }
+        text.push_str(&none_from(&ids(&live), "still reading, or a client of version 0.5.0"));
+        text.push_str(&self.describe_unable(&fixed, last_leader));
+        text.push_str(&none_from(&ids(&absent), "the last leader, not standing"));
         if standing.len() < self.quorum {
             text.push_str("; too few candidates stand");
         }
         text
     }
+
+    /// Says who is missing, if the others could not form the quorum after the loss of `leader`.
+    pub fn describe_shortage(&self, leader: &Candidate) -> Option<String> {
+        // The libraries track their candidacies, and report only through a rank function.
+        let others = self.reported.iter().chain(&self.silent).filter(|one| one.id != leader.id);
+        let (able, fixed): (Vec<&Candidate>, Vec<_>) =
+            others.partition(|one| one.live_rank || one.acquisition_id == 0);
+
+        let count = ids(&able).len();
+        (count < self.quorum).then(|| {
+            let unable = self.describe_unable(&fixed, Some(leader));
+            format!(
+                "without {}, {count} of {} required final ranks could be reported{unable}",
+                leader.id, self.quorum
+            )
+        })
+    }
+
+    /// Lists the candidates with a `fixed` rank, the ineligible ones, and the absent replicas but `leader`.
+    fn describe_unable(&self, fixed: &[&Candidate], leader: Option<&Candidate>) -> String {
+        let standing = self.standing();
+        let is_absent = |id: &&str| !standing.contains(id) && leader.is_none_or(|leader| leader.id != *id);
+        let absent = self.eligibility.replicas.iter().map(String::as_str).filter(is_absent).collect();
+        let (listed, unlisted): (Vec<&Candidate>, Vec<_>) =
+            self.ineligible.iter().partition(|one| self.eligibility.accepts_id(&one.id));
+
+        [
+            none_from(&ids(fixed), "no rank function or --rank-command"),
+            none_from(&ids(&listed), "ineligible"),
+            none_from(&ids(&unlisted), "not in the list of replicas"),
+            none_from(&absent, "not standing"),
+        ]
+        .concat()
+    }
+
+    fn standing(&self) -> BTreeSet<&'a str> {
+        ids(self.reported.iter().chain(&self.silent).chain(&self.ineligible))
+    }
+}
+
+fn none_from(ids: &BTreeSet<&str>, cause: &str) -> String {
+    if ids.is_empty() { String::new() } else { format!("; none from {} ({cause})", list(ids)) }
 }
 
 fn ids<'a: 'b, 'b>(candidates: impl IntoIterator<Item = &'b &'a Candidate>) -> BTreeSet<&'a str> {

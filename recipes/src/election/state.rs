@@ -2,17 +2,17 @@
 //! Pure: callers run the transaction that reads the state.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use prost::Message;
 use tenure_proto::etcdserverpb::{TxnRequest, TxnResponse};
 use tenure_proto::mvccpb::KeyValue;
-use tenure_proto::tenure::v1::election_policy::Preemption;
+use tenure_proto::tenure::v1::election_policy::{Preemption, Replicas};
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{
     Candidate, ElectionPolicy, ElectionTerm, EndedTransfer, Handover, RankReport,
 };
 
+use super::eligibility::Eligibility;
 use super::keys::{KeyRole, Keys, Timer};
 use super::ops;
 use super::quorum::Reports;
@@ -97,7 +97,7 @@ pub(super) struct Policy {
     pub preempts: bool,
     pub grace_s: i64,
     pub history_terms: i64,
-    pub required_labels: BTreeMap<String, String>,
+    pub eligibility: Eligibility,
 }
 
 impl State {
@@ -269,7 +269,7 @@ impl State {
     /// Returns who has reported a final rank after the latest term.
     pub(super) fn reports(&self) -> Reports<'_> {
         let candidates = self.candidates.iter().map(|stored| &stored.value);
-        Reports::new(self.policy.quorum, self.vacancy(), candidates, &self.policy.required_labels)
+        Reports::new(self.policy.quorum, self.vacancy(), candidates, &self.policy.eligibility)
     }
 
     /// Returns whether the next quorum needs the leader to stand again, which a full store refuses.
@@ -306,13 +306,14 @@ impl Policy {
             preempts: policy.preemption() == Preemption::Graceful,
             grace_s: or_default(policy.preemption_grace_s, DEADLINE_S),
             history_terms: or_default(policy.history_terms, HISTORY_TERMS),
-            required_labels: policy.required_labels,
+            eligibility: Eligibility::of(&policy),
         }
     }
 
     /// Converts the policy to its API message.
     pub(super) fn to_message(&self) -> ElectionPolicy {
         let preemption = if self.preempts { Preemption::Graceful } else { Preemption::Never };
+        let Eligibility { required_labels, replicas: ids } = self.eligibility.clone();
         ElectionPolicy {
             settle_s: self.settle_s,
             lock_delay_s: self.lock_delay_s,
@@ -320,8 +321,10 @@ impl Policy {
             preemption: preemption.into(),
             preemption_grace_s: self.grace_s,
             history_terms: self.history_terms,
-            required_labels: self.required_labels.clone(),
-            quorum: self.has_quorum().then_some(self.quorum),
+            required_labels,
+            // A client that sent the list back without a quorum would ask for a majority.
+            quorum: (self.has_quorum() || !ids.is_empty()).then_some(self.quorum),
+            replicas: (!ids.is_empty()).then_some(Replicas { ids }),
         }
     }
 
@@ -335,23 +338,7 @@ impl Policy {
 
     /// Returns whether the candidate is eligible.
     pub(super) fn is_eligible(&self, candidate: &Candidate) -> bool {
-        ineligible_reason(candidate, &self.required_labels).is_none()
-    }
-}
-
-/// Returns why a candidate cannot be elected, as the rest of a sentence that starts with it.
-pub fn ineligible_reason<'a>(
-    candidate: &Candidate,
-    required_labels: impl IntoIterator<Item = (&'a String, &'a String)>,
-) -> Option<String> {
-    let mut required_labels = required_labels.into_iter();
-    match required_labels.find(|(name, value)| candidate.labels.get(*name) != Some(*value)) {
-        Some((name, value)) => Some(format!("lacks the required label {name}={value}")),
-        None if !candidate.ineligible => None,
-        None if candidate.live_rank => {
-            Some("has no rank: its application declines, fails or hangs".to_owned())
-        }
-        None => Some("has declared itself ineligible".to_owned()),
+        self.eligibility.reason(candidate).is_none()
     }
 }
 

@@ -13,7 +13,7 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::{Keys, Timer};
 use super::rules::{self, Departure};
-use super::state::Candidates;
+use super::state::{Candidates, State};
 use super::validate;
 use super::{Attempts, Decision, Elections, header, ops, state};
 use crate::attempt::Attempt;
@@ -39,7 +39,7 @@ impl<P: Primitives> Elections<P> {
                 Ok(ElectionProclaimResponse { header: header(revision), outcome: outcome.into() })
             };
 
-            let (Some(term), Some(last)) = (state.current(request.token), &state.last) else {
+            let Some(term) = state.current(request.token) else {
                 return respond(ProclaimOutcome::NotCurrent, state.revision);
             };
             if term.seq >= request.seq {
@@ -53,15 +53,7 @@ impl<P: Primitives> Elections<P> {
             }
 
             let updated = ElectionTerm { value: request.value.clone(), seq: request.seq, ..term.clone() };
-            let txn = TxnRequest {
-                compare: vec![
-                    ops::modified_at(keys.latest_term(), last.mod_revision),
-                    ops::created_at(keys.leader(term.epoch), term.token),
-                ],
-                success: vec![ops::put(keys.latest_term(), &updated, NO_LEASE)],
-                failure: Vec::new(),
-            };
-            let result = self.commit(txn).await;
+            let result = self.commit(update_term_txn(&keys, &state, &updated)).await;
             if let Attempt::Done(revision) = attempts.record(&keys, result)? {
                 return respond(ProclaimOutcome::Proclaimed, revision);
             }
@@ -140,5 +132,18 @@ impl<P: Primitives> Elections<P> {
         let revision = response.header.map_or(0, |header| header.revision);
         let found = response.kvs.first().map(state::decode_past_term).transpose()?;
         Ok((found.filter(|term| term.token == token), revision))
+    }
+}
+
+/// Builds the transaction that replaces the record of the running term of `state`.
+pub(super) fn update_term_txn(keys: &Keys, state: &State, term: &ElectionTerm) -> TxnRequest {
+    let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
+    TxnRequest {
+        compare: vec![
+            ops::modified_at(keys.latest_term(), term_revision),
+            ops::created_at(keys.leader(term.epoch), term.token),
+        ],
+        success: vec![ops::put(keys.latest_term(), term, NO_LEASE)],
+        failure: Vec::new(),
     }
 }

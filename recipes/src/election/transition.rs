@@ -83,6 +83,7 @@ impl Transition {
             start_unix_ms: state.unix_ms,
             failures_unix_ms: previous.failures_unix_ms,
             brief_since_unix_ms: brief_since.unwrap_or(0),
+            final_ranks: if state.policy.has_quorum() { state.reports().final_ranks() } else { Vec::new() },
             ..ElectionTerm::default()
         })
     }

@@ -1,5 +1,7 @@
 //! Validates requests about elections before anything is sent to the store.
 
+use std::collections::BTreeSet;
+
 use tenure_proto::tenure::v1::{
     CampaignRequest, ElectionPolicy, ElectionProclaimRequest, ElectionResignRequest, TransferRequest,
     UpdateCandidateRequest,
@@ -13,6 +15,7 @@ pub const CANDIDATES_MAX: usize = 1_000;
 /// Maximum length of a published value in bytes. The history keeps the last one of each term.
 pub const VALUE_BYTES_MAX: usize = 8 << 10;
 
+const REPLICAS_MAX: usize = 64;
 const PAUSE_S_MAX: i64 = 3_600;
 const TENURE_S_MAX: i64 = 86_400;
 const HISTORY_TERMS_MAX: i64 = 10_000;
@@ -83,7 +86,36 @@ pub(super) fn policy(policy: &ElectionPolicy) -> Result<(), Refusal> {
     check_range("preemption_grace_s", policy.preemption_grace_s, PAUSE_S_MAX)?;
     check_range("history_terms", policy.history_terms, HISTORY_TERMS_MAX)?;
     check_range("quorum", policy.quorum(), CANDIDATES_MAX as i64)?;
+    if let Some(replicas) = &policy.replicas {
+        check_replicas(&replicas.ids)?;
+    }
     check::labels(&policy.required_labels)
+}
+
+pub(super) fn quorum_of_replicas(policy: &ElectionPolicy) -> Result<(), Refusal> {
+    match policy.replicas.as_ref().map(|replicas| replicas.ids.len() as i64) {
+        Some(count) if count < policy.quorum() => {
+            let text = format!("the quorum must not exceed the {count} replicas, got {}", policy.quorum());
+            Err(Refusal::new(Reason::Invalid, text))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_replicas(ids: &[String]) -> Result<(), Refusal> {
+    if ids.len() > REPLICAS_MAX {
+        let text = format!("an election can have at most {REPLICAS_MAX} replicas, got {}", ids.len());
+        return Err(Refusal::new(Reason::Invalid, text));
+    }
+
+    let mut seen = BTreeSet::new();
+    for id in ids {
+        check::id("replica", id)?;
+        if !seen.insert(id) {
+            return Err(Refusal::new(Reason::Invalid, format!("the replica {id:?} is listed twice")));
+        }
+    }
+    Ok(())
 }
 
 fn check_range(field: &str, value: i64, max: i64) -> Result<(), Refusal> {

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use tenure_proto::internal::RefusedCandidate;
+use tenure_proto::tenure::v1::election_policy::Preemption;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, RankReport};
 
 use super::{Code, Problem};
-use crate::election::ineligible_reason;
+use crate::election::Eligibility;
 use crate::election::quorum::Reports;
 use crate::election::stability::{BRIEF_MS, brief_since, is_starting};
 use crate::planted::{self, Bug};
@@ -18,6 +19,11 @@ pub(super) const LEADERLESS_MS: i64 = 45_000;
 
 const LOWER_QUORUM: &str = "start or repair the missing candidates; if they are lost for good, run \
     `tenure policy election {} --quorum N` with a lower N, which loses the commits that only they had";
+const PASS_EPOCHS: &str = "start or repair the missing candidates; if they have seen a later epoch, keep \
+    the quorum and follow \"When epochs go back\" in docs/elect-a-primary.md";
+const END_PREEMPTION: &str = "run `tenure policy election {} --preemption never`, and use `tenure transfer`";
+const END_TERM: &str = "end what keeps its command from exiting, or run `tenure break {} --token TOKEN` \
+    with the token that `tenure why {}` shows; `tenure elect --stop-timeout` prevents this";
 const GRANT_PERMISSION: &str =
     "run `tenure grant USER election {}`, or stop that candidate if it has the wrong election or user";
 const REPLACE_LEADER: &str = "read the leader's log for the result of its health check; to let another \
@@ -31,11 +37,12 @@ pub(super) struct Elections {
 
 #[derive(Default)]
 pub(super) struct Election {
-    /// Kept only during a vacancy.
-    pub candidates: Vec<Candidate>,
+    /// Without their values.
+    candidates: Vec<Candidate>,
     pub policy: ElectionPolicy,
     /// The policy or a revocation delays the next term.
     pub is_pausing: bool,
+    pub has_handover: bool,
     /// The candidate that has been refused for the longest time.
     pub refused: Option<RefusedCandidate>,
     /// The latest term, without its values and labels.
@@ -47,32 +54,38 @@ impl Elections {
         self.by_name.entry(name.to_owned()).or_default()
     }
 
+    pub fn add_candidate(&mut self, name: &str, candidate: Candidate) {
+        self.named(name).candidates.push(Candidate { value: String::new(), ..candidate });
+    }
+
     pub fn add_term(&mut self, name: &str, term: ElectionTerm) {
         let election = self.named(name);
-        if term.end() == End::Running {
-            election.candidates = Vec::new();
-        }
-
         let leader =
             term.leader.map(|leader| Candidate { value: String::new(), labels: BTreeMap::new(), ..leader });
         election.term = Some(ElectionTerm { leader, value: String::new(), ..term });
     }
 
-    pub fn has_candidates(&self, name: &str) -> bool {
-        self.by_name.get(name).is_some_and(|election| !election.candidates.is_empty())
+    pub fn is_in_use(&self, name: &str) -> bool {
+        let election = self.by_name.get(name);
+        election.is_some_and(|election| !election.candidates.is_empty() || election.running_term().is_some())
     }
 
-    /// An election can have both problems, so that short vacancies do not restart the other's alert.
+    /// An election can have several problems, so that short vacancies do not restart another's alert.
     pub fn problems(&self, now_unix_ms: i64) -> impl Iterator<Item = Problem> {
         self.by_name.iter().flat_map(move |(name, election)| {
             let vacant = match election.running_term() {
-                Some(term) => unready_leader(name, term, now_unix_ms),
+                Some(term) => {
+                    unready_leader(name, term, now_unix_ms).or_else(|| election.stopped_leader(name, term))
+                }
                 None => {
                     let vacancy = election.vacancy(name, self.cluster_id, now_unix_ms);
                     election.with_refusal(name, vacancy, now_unix_ms)
                 }
             };
-            vacant.into_iter().chain(election.instability(name, now_unix_ms))
+            vacant
+                .into_iter()
+                .chain(election.instability(name, now_unix_ms))
+                .chain(election.degradation(name))
         })
     }
 }
@@ -114,19 +127,20 @@ impl Election {
         let since_unix_ms = if has_failed { ended_unix_ms } else { ended_unix_ms.max(first_unix_ms) };
         let is_overdue = is_long_ago(since_unix_ms, now_unix_ms);
 
-        let labels = &self.policy.required_labels;
+        let eligibility = Eligibility::of(&self.policy);
         let vacancy = RankReport { ended_epoch, cluster_id };
-        let reports = Reports::new(self.policy.quorum(), vacancy, self.candidates.iter(), labels);
+        let reports = Reports::new(self.policy.quorum(), vacancy, self.candidates.iter(), &eligibility);
         if self.policy.quorum() > 0 && reports.winner().is_none() {
             let predicate = format!("has no leader: {}", reports.describe(self.last_leader()));
             // A leader that has handed over is about to stand again.
             let has_handed_over = self.term.as_ref().is_some_and(|term| term.end() == End::Transferred);
             let returning = self.last_leader().filter(|_| !has_failed);
             let is_stuck = (has_failed || has_handed_over) && !reports.is_attainable(returning);
-            return (is_stuck || is_overdue).then(|| problem(&predicate).with_remedy(LOWER_QUORUM));
+            let remedy = if self.may_have_lost_epochs(cluster_id) { PASS_EPOCHS } else { LOWER_QUORUM };
+            return (is_stuck || is_overdue).then(|| problem(&predicate).with_remedy(remedy));
         }
 
-        if self.candidates.iter().all(|candidate| ineligible_reason(candidate, labels).is_some()) {
+        if self.candidates.iter().all(|candidate| eligibility.reason(candidate).is_some()) {
             return (is_overdue || !self.is_pausing)
                 .then(|| problem("has no leader, because no candidate can be elected"));
         }
@@ -134,6 +148,38 @@ impl Election {
             problem("has no leader, although a candidate waits")
                 .with_remedy("see `tenure why {}` for the delay")
         })
+    }
+
+    /// Returns whether the election has had no term since it was created, retired or restored.
+    fn may_have_lost_epochs(&self, cluster_id: u64) -> bool {
+        self.last_leader().is_none_or(|leader| leader.report.is_some_and(|one| one.cluster_id != cluster_id))
+    }
+
+    fn stopped_leader(&self, name: &str, term: &ElectionTerm) -> Option<Problem> {
+        let id = &term.leader.as_ref().filter(|_| term.stopping && !self.has_handover)?.id;
+        let predicate = format!(
+            "has no working leader: {id} has told its command to stop for a transfer that has \
+             failed, and the command has not exited"
+        );
+        Some(Problem::new(Code::ElectionVacant, name, predicate).with_remedy(END_TERM))
+    }
+
+    /// Reports a working election with a quorum that would not survive the loss of its leader, or whose
+    /// policy predates the refusal of preemption.
+    fn degradation(&self, name: &str) -> Option<Problem> {
+        let leader = self.running_term()?.leader.as_ref().filter(|_| self.policy.quorum() > 0)?;
+        let problem = |predicate: &str| Problem::new(Code::ElectionDegraded, name, predicate);
+
+        let eligibility = Eligibility::of(&self.policy);
+        let reports =
+            Reports::new(self.policy.quorum(), RankReport::default(), self.candidates.iter(), &eligibility);
+        if let Some(shortage) = reports.describe_shortage(leader) {
+            return Some(problem(&format!("cannot fail over: {shortage}")));
+        }
+
+        let predicate = "has both a quorum and preemption, so a lagging replica can end a working term";
+        (self.policy.preemption() == Preemption::Graceful)
+            .then(|| problem(predicate).with_remedy(END_PREEMPTION))
     }
 
     /// Adds a refused candidate to the problem of a vacancy. If no other candidate stands, that one makes

@@ -196,6 +196,8 @@ export function election(context, name) {
           ["Epoch", term?.epoch],
           ["Token", leader && term.token],
           ["Quorum", Number(policy.quorum ?? 0) > 0 && count(Number(policy.quorum), "final rank")],
+          ["Replicas", policy.replicas?.ids?.join(", ")],
+          ["Final ranks", leader && term.final_ranks?.map((/** @type {any} */ one) => `${one.rank ?? 0} from ${one.candidate_id}`).join(", ")],
           ["Lock delay", policy.lock_delay_s && span(Number(policy.lock_delay_s))],
           ["Settle time", policy.settle_s && span(Number(policy.settle_s))],
           ["Labels", chips(labelTexts(leader?.labels))],
@@ -245,7 +247,7 @@ function candidateTable(context, name, told) {
     columns: [
       { title: "Candidate", class: "name", cell: ({ session_id, id }) => link("sessions", hex(session_id), id) },
       { title: "State", class: "bare", cell: candidateState },
-      { title: "Reason", cell: ({ ineligible_reason }) => ineligible_reason },
+      { title: "Reason", cell: (one) => one.ineligible_reason || (one.report_missing && missingRank(one)) },
       { title: "Priority", class: "number", cell: ({ priority = 0 }) => String(priority) },
       { title: "Rank", class: "number", cell: ({ rank = "0" }) => rank },
       { title: "Value", class: "preview", cell: ({ value }) => value && h("code", {}, value) },
@@ -253,6 +255,14 @@ function candidateTable(context, name, told) {
       { title: "Actions", class: "actions", cell: (one) => !one.ineligible_reason && actions.button(key(one), transferring(context, name, one, told())) },
     ],
   });
+}
+
+/**
+ * @param {any} candidate
+ * @returns {string}
+ */
+function missingRank({ live_rank }) {
+  return live_rank ? "is still reading its final rank" : "has no rank function or --rank-command";
 }
 
 /**

@@ -156,6 +156,7 @@ async fn run_application(context: Context) {
     for election in ELECTIONS.iter().filter(|election| election.candidates.contains(&context.index)) {
         tasks.spawn(elections::run(context.clone(), election));
     }
+    tasks.spawn(elections::stray(context.clone()));
     for service in SERVICES.iter().filter(|service| service.hosts.contains(&context.index)) {
         tasks.spawn(instances::register(context.clone(), service.name));
     }

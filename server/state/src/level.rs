@@ -32,7 +32,7 @@ use crate::records::Fatal;
 use crate::stored;
 
 /// The highest level that this version can apply.
-pub const LATEST: u32 = 8;
+pub const LATEST: u32 = 9;
 
 /// Minimum level at which a proposal that reaches the log twice is applied only once: see
 /// [`crate::Machine::deduplicate_proposal`].
@@ -101,6 +101,10 @@ pub const LEASES_END_WITH_KEYS: u32 = 7;
 /// Minimum level at which an election can have a quorum. Earlier versions would start a term
 /// without it.
 pub const ELECTION_QUORUM: u32 = 8;
+
+/// Minimum level at which an election can list its replicas. Earlier versions would count and elect
+/// any candidate.
+pub const ELECTION_REPLICAS: u32 = 9;
 
 /// Prefixes of the keys of tracked acquisitions. Earlier versions ignore revocations, and decide
 /// differently who may revoke a lease that has the other two.

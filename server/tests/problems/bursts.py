@@ -88,6 +88,7 @@ STATES: list[tuple[str, Cause]] = [
     ("MembersDown", problem("member-unreachable", "error")),
     ("ApplyBehind", problem("member-lagging")),
     ("ElectionsWithoutLeader", problem("election-vacant", "error")),
+    ("ElectionsDegraded", problem("election-degraded")),
     ("ServicesProtected", problem("service-protected", "error")),
     ("DiskStalled", problem("slow-disk", "error")),
     ("DatabaseQuotaLowSpace", problem("low-space")),

@@ -60,7 +60,7 @@ const fn resource(name: &'static str, codes: &'static [Code], runbook: &'static 
     Alert { name, codes, runbook, needs_leader: false, ..GENERAL }
 }
 
-const SPECIFIC: [Alert; 12] = [
+const SPECIFIC: [Alert; 13] = [
     // These stay listed after the last failure, so any wait could start the alert after the repair.
     Alert {
         codes: &[Code::ElectionUnstable, Code::ServiceUnstable, Code::MemberUnstable, Code::LegacyLogin],
@@ -73,6 +73,8 @@ const SPECIFIC: [Alert; 12] = [
     named("MembersDown", &[Code::MemberUnreachable], "3m", "a-member-is-down"),
     named("ApplyBehind", &[Code::MemberLagging], "5m", "requests-are-slow"),
     named("ElectionsWithoutLeader", &[Code::ElectionVacant], "1m", "an-election-has-no-leader"),
+    // A replica's restart must not page.
+    named("ElectionsDegraded", &[Code::ElectionDegraded], "10m", "an-election-cannot-fail-over"),
     named("ServicesProtected", &[Code::ServiceProtected], "1m", "instances-are-lost"),
     // Every upgrade and every change of the members passes through these states.
     named(

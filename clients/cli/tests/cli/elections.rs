@@ -130,6 +130,52 @@ fn quorum_waits_for_slow_final_ranks_and_fails_a_transfer_to_a_lagging_replica()
     assert_eq!(election(&member)["term"]["leader"], "second");
 }
 
+#[test]
+fn listed_replicas_alone_count_and_their_shortage_is_a_problem() {
+    let member = Single::start(&[]);
+    let policy = member.ok("policy election db --replicas a,b,c -o json");
+    let policy: Value = serde_json::from_str(&policy).unwrap();
+    assert_eq!((&policy["quorum"], &policy["copiesPerCommit"]), (&json!(2), &json!(2)));
+    assert!(member.err("policy election db --preemption graceful").1.contains("cannot be combined"));
+
+    let stray = member.run("elect db --id stray --wait 2s -- true");
+    assert!(String::from_utf8_lossy(&stray.stderr).contains("not in the list of replicas"), "{stray:?}");
+
+    let _a = stand(&member, "a", &["--rank-command", "echo 2"]);
+    let _b = stand(&member, "b", &["--rank-command", "echo 1"]);
+    wait_for_leader(&member, "a");
+    assert!(member.ok("why db").contains("The final ranks were 2 from a, 1 from b."));
+    let is_degraded = || member.ok("why db").contains("none from c (not standing)");
+    until("the missing replica is named", is_degraded);
+
+    let _c = stand(&member, "c", &["--rank-command", "echo 1"]);
+    until("the problem has ended", || !is_degraded());
+}
+
+#[test]
+fn command_that_outlasts_its_transfer_is_a_problem() {
+    let member = Single::start(&[]);
+    let _hung = Running::start(&[
+        "elect",
+        "db",
+        "--id",
+        "hung",
+        "--endpoints",
+        &member.address(),
+        "--",
+        "sh",
+        "-c",
+        "trap '' TERM; $0 put trapped yes; sleep 60",
+        env!("CARGO_BIN_EXE_tenure"),
+    ]);
+    until("the command ignores SIGTERM", || member.ok("get trapped").contains("yes"));
+    let _next = stand(&member, "next", &[]);
+    until("the target stands", || election(&member)["candidates"][0] == "next");
+
+    assert!(member.err("transfer db --to next --deadline 2s").1.contains("did not hand over"));
+    until("it is reported", || member.ok("why db").contains("hung has told its command to stop"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn full_store_refuses_a_transfer_whose_quorum_needs_the_leader() {
     let member = Single::start(&[]);

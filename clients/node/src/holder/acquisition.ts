@@ -15,6 +15,7 @@ interface Response extends Message {
   outcome?: string;
   grants?: { guard?: Guard }[];
   guard?: Guard;
+  ineligible_reason?: string;
 }
 
 export interface HoldLimit {
@@ -139,6 +140,10 @@ export class Acquisition {
         return this.#accept(guard);
       }
 
+      if (response.ineligible_reason && !this.#queued) {
+        const reason = new Error(`it ${response.ineligible_reason}`);
+        this.session.cluster.settings.warn(`this candidate cannot be elected in ${this.claim.name}`, reason);
+      }
       if (response.outcome === "BUSY") this.#attempts--;
       if (now() >= giveUp) throw new BusyError(`${this.subject} was not granted in time`);
 

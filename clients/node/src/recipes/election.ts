@@ -142,6 +142,10 @@ export class Election {
 
     const read = validate.callback("rank", rank);
     const readFinal = finalRank === undefined ? undefined : validate.callback("finalRank", finalRank);
+    if (readFinal && options.id === undefined) {
+      const reason = new Error("two processes of one replica would count twice for the quorum");
+      this.#holder.cluster.settings.warn(`the candidate in ${this.name} needs an id`, reason);
+    }
     const liveRank = new LiveRank(this.#holder.cluster, this.name, candidate, read, readFinal);
     return { ...claim, fields: { ...fields, live_rank: true }, liveRank };
   }

@@ -484,6 +484,7 @@ impl Candidate {
         let mut min_revision = 0;
         let admin = acquisition.session().restrict(&wait.limit_calls(&self.client))?.admin();
         let mut backoff = Backoff::default();
+        let mut exclusion = String::new();
 
         loop {
             if let Some((epoch, guard)) = acquisition.reported_grant() {
@@ -502,6 +503,12 @@ impl Candidate {
             if response.outcome() == StandOutcome::Leading {
                 let guard = response.guard;
                 return Ok(response.term.map(|term| Elected { epoch: term.epoch, token: term.token, guard }));
+            }
+
+            if !response.ineligible_reason.is_empty() && response.ineligible_reason != exclusion {
+                exclusion = response.ineligible_reason;
+                let CampaignRequest { name, candidate_id, .. } = &request;
+                report(format!("candidate {candidate_id} cannot be elected in {name}: it {exclusion}"));
             }
 
             // Repeat the request once a newer report no longer lists the candidacy as waiting.

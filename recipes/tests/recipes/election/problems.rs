@@ -2,12 +2,13 @@
 
 use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::*;
-use tenure_recipes::problems::Code::{self, ElectionUnstable, ElectionVacant};
+use tenure_recipes::problems::Code::{self, ElectionDegraded, ElectionUnstable, ElectionVacant};
 use tenure_recipes::problems::{Problem, Refusals, Survey};
 use tenure_recipes::{Primitives, Root};
 
 use super::fixture::{Fixture, NAME, campaign};
-use super::quorum::three_replicas;
+use super::quorum::{listing, three_replicas};
+use crate::support::run;
 
 fn election() -> Fixture {
     let fixture = Fixture::with([1, 2]);
@@ -20,7 +21,8 @@ fn problems(fixture: &Fixture) -> Vec<Problem> {
 }
 
 fn problems_with(fixture: &Fixture, refused: Vec<RefusedCandidate>) -> Vec<Problem> {
-    let mut survey = Survey::new(Root::server(), fixture.store.term_unix_ms());
+    let mut survey =
+        Survey::new(Root::server(), fixture.store.term_unix_ms()).in_cluster(fixture.store.cluster_id());
     for kv in fixture.store.keys(b"") {
         survey.add_key(&kv.key, || Some(kv.value));
     }
@@ -204,4 +206,65 @@ fn refusals_are_bounded_and_one_user_does_not_hide_the_others() {
     assert_eq!(kept.len(), 1_000);
     assert_eq!(kept.iter().filter(|one| one.user.starts_with("9 ")).count(), 100);
     assert!(kept.iter().all(|one| one.user.len() == 128));
+}
+
+#[test]
+fn election_that_cannot_fail_over_names_its_missing_replicas() {
+    let fixture = three_replicas();
+    fixture.set_policy(listing(&["a", "b", "c"]));
+    assert_eq!(codes_after(&fixture, 1), []);
+
+    // Neither a stray candidate nor a second process of the leader replaces c.
+    fixture.withdraw("c", 3);
+    fixture.stand("d", 3);
+    fixture.stand("a", 3);
+    assert_eq!(codes_after(&fixture, 1), [ElectionDegraded]);
+    assert_eq!(
+        problems(&fixture)[0].predicate,
+        "cannot fail over: without a, 1 of 2 required final ranks could be reported; none from d (not in the \
+         list of replicas); none from c (not standing)"
+    );
+
+    fixture.stand("c", 3);
+    assert_eq!(codes_after(&fixture, 1), []);
+}
+
+#[test]
+fn quorum_with_preemption_is_a_problem() {
+    let fixture = three_replicas();
+    let preemption = election_policy::Preemption::Graceful.into();
+    fixture.set_policy(ElectionPolicy { preemption, ..Default::default() });
+    assert!(problems(&fixture)[0].remedy.contains("--preemption never"));
+}
+
+#[test]
+fn stopping_leader_is_a_problem_once_its_transfer_has_failed() {
+    for (stopping, expected) in [(false, vec![]), (true, vec![ElectionVacant])] {
+        let fixture = election();
+        fixture.stand("a", 1);
+        fixture.stand("b", 2);
+        fixture.transfer(super::fixture::transfer("t", "b"));
+        let request = UpdateCandidateRequest { stopping, ..super::fixture::report("a", 1, 0, 0) };
+        let elections = fixture.elections();
+        run(async move { elections.update_candidate(&request).await }).unwrap();
+
+        assert_eq!(codes_after(&fixture, 20), []);
+        assert_eq!(codes_after(&fixture, 20), expected);
+        fixture.resign(fixture.token());
+        assert_eq!(codes_after(&fixture, 1), []);
+    }
+}
+
+#[test]
+fn lower_quorum_is_not_advised_after_a_restore() {
+    let fixture = three_replicas();
+    fixture.resign(fixture.token());
+    let advises_it = || {
+        assert_eq!(codes_after(&fixture, 50), [ElectionVacant]);
+        problems(&fixture)[0].remedy.contains("--quorum N")
+    };
+
+    assert!(advises_it());
+    fixture.store.restore();
+    assert!(!advises_it());
 }

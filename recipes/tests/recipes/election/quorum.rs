@@ -5,7 +5,8 @@ use tenure_proto::tenure::v1::election_policy::Preemption;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_proto::tenure::v1::*;
 
-use super::fixture::{Fixture, campaign, transfer};
+use super::fixture::{Fixture, NAME, campaign, transfer};
+use crate::support::run;
 
 const SESSIONS: [i64; 4] = [1, 2, 3, 4];
 
@@ -169,4 +170,89 @@ fn lagging_candidate_preempts_only_once() {
 
     fixture.set_rank("d", 4, fixture.store.revision(), 25);
     assert_eq!((fixture.current_leader(), fixture.leader().handover), (Some((2, "b".into())), None));
+}
+
+pub fn listing(ids: &[&str]) -> ElectionPolicy {
+    let ids = ids.iter().map(|id| (*id).to_owned()).collect();
+    ElectionPolicy { replicas: Some(election_policy::Replicas { ids }), ..Default::default() }
+}
+
+#[test]
+fn unlisted_candidate_neither_counts_nor_leads() {
+    let fixture = three_replicas();
+    fixture.set_policy(listing(&["a", "b", "c"]));
+    assert_eq!(fixture.stand("d", 4).ineligible_reason, "has an ID that is not in the list of replicas");
+    assert_eq!(fixture.stand("b", 2).ineligible_reason, "");
+
+    fixture.resign(fixture.token());
+    fixture.report("d", 4, 1, 30);
+    fixture.report("c", 3, 1, 5);
+    assert!(fixture.leader().reports.contains("none from d (not in the list of replicas)"));
+
+    fixture.report("b", 2, 1, 20);
+    let term = fixture.leader().term.unwrap();
+    let ranks: Vec<_> = term.final_ranks.iter().map(|one| (one.candidate_id.as_str(), one.rank)).collect();
+    assert_eq!((fixture.current_leader(), ranks), (Some((2, "b".into())), vec![("b", 20), ("c", 5)]));
+}
+
+#[test]
+fn unlisted_leader_does_not_count_for_its_transfer() {
+    let fixture = three_replicas();
+    fixture.set_policy(ElectionPolicy { quorum: Some(3), ..listing(&["b", "c", "d"]) });
+    assert_eq!(outcome(&fixture), (Phase::Aborted, Reason::TooFewReports, "a".into()));
+}
+
+#[test]
+fn quorum_follows_the_majority_unless_a_greater_one_was_chosen() {
+    let fixture = Fixture::with(SESSIONS);
+    let first = |count: usize| listing(&["a", "b", "c", "d", "e"][..count]);
+    let with_quorum = |quorum| ElectionPolicy { quorum: Some(quorum), ..Default::default() };
+
+    for (policy, expected) in [
+        (first(3), (2, 3)),
+        (first(5), (3, 5)),
+        (first(3), (2, 3)),
+        // Clients of earlier versions know neither field, or only the quorum.
+        (ElectionPolicy::default(), (2, 3)),
+        (with_quorum(3), (3, 3)),
+        (first(3), (3, 3)),
+        (with_quorum(1), (1, 3)),
+        (first(5), (3, 5)),
+        (first(0), (3, 0)),
+    ] {
+        fixture.set_policy(policy.clone());
+        let stored = fixture.leader().policy.unwrap();
+        assert_eq!((stored.quorum(), stored.replicas.unwrap_or_default().ids.len()), expected, "{policy:?}");
+    }
+}
+
+#[test]
+fn invalid_list_of_replicas_is_refused() {
+    let fixture = Fixture::with(SESSIONS);
+    for (policy, text) in [
+        (listing(&["a", "a"]), "listed twice"),
+        (listing(&["a"; 65]), "at most 64 replicas"),
+        (listing(&[""]), "replica"),
+        (ElectionPolicy { quorum: Some(3), ..listing(&["a", "b"]) }, "must not exceed the 2 replicas"),
+    ] {
+        let request = ElectionPolicyRequest { name: NAME.into(), set: Some(policy) };
+        let elections = fixture.elections();
+        let error = run(async move { elections.policy(&request).await }).unwrap_err();
+        assert!(error.to_string().contains(text), "{error}");
+    }
+}
+
+#[test]
+fn only_an_existing_policy_may_combine_a_quorum_with_preemption() {
+    let fixture = three_replicas();
+    let preempting = ElectionPolicy { preemption: Preemption::Graceful.into(), ..Default::default() };
+    let is_allowed = |policy: &ElectionPolicy| {
+        let (elections, policy) = (fixture.elections(), policy.clone());
+        run(async move { elections.check_preemption(NAME, &policy).await }).is_ok()
+    };
+    let without_quorum = ElectionPolicy { quorum: Some(0), ..preempting.clone() };
+    assert_eq!([&preempting, &without_quorum].map(is_allowed), [false, true]);
+
+    fixture.set_policy(preempting.clone());
+    assert!(is_allowed(&preempting));
 }

@@ -39,6 +39,10 @@ pub static ELECTIONS: [Election; 6] = [
     Election { name: "broken", candidates: 4..6, role: Role::Broken },
 ];
 
+/// Hosts that stand in "three-replicas" under IDs of their own, each with the host whose data it reports: a
+/// stray candidate without data, and a second process of a replica.
+const STRAYS: [(usize, usize); 2] = [(3, 3), (4, 0)];
+
 impl Election {
     pub fn quorum(&self) -> Option<usize> {
         (self.role == Role::Replicated).then(|| self.candidates.len() / 2 + 1)
@@ -57,6 +61,23 @@ pub async fn run(context: Context, election: &'static Election) {
         let result = campaign(&context, election).await;
         context.expect("a campaign", result);
         context.pause(400).await;
+    }
+}
+
+/// Stands until the faults end, if this host is one of [`STRAYS`].
+pub async fn stray(context: Context) {
+    let Some((_, data)) = STRAYS.into_iter().find(|(host, _)| *host == context.index) else { return };
+    let election = &ELECTIONS[2];
+    let candidate = context.client.election(election.name).candidate(instance_id(context.index));
+    let candidate = replicas::with_ranks(candidate.ttl(context.ttl()), &context, election, data);
+
+    while !context.is_calm() {
+        context.pause(400).await;
+        if context.record().has_policies {
+            let lead =
+                |term: Term| std::future::ready(replicas::promote(&context, election, data, term.epoch()));
+            context.expect("a campaign", candidate.run_within(context.up_to(10_000), lead).await);
+        }
     }
 }
 
@@ -79,7 +100,7 @@ async fn configure(context: &Context, election: &'static Election) -> Result<Can
         if context.one_in(2) { candidate } else { candidate.session(&context.shared_session().await?) };
     match election.role {
         Role::Plain | Role::Broken => return Ok(candidate),
-        Role::Replicated => return Ok(replicas::with_ranks(candidate, context, election)),
+        Role::Replicated => return Ok(replicas::with_ranks(candidate, context, election, context.index)),
         Role::Ranked => {}
     }
 
@@ -93,7 +114,7 @@ async fn configure(context: &Context, election: &'static Election) -> Result<Can
 /// Leads until a random time before the faults end, or until a handover that it does not ignore.
 async fn lead(context: &Context, election: &'static Election, term: Term, work: Work) {
     if election.role == Role::Replicated {
-        replicas::promote(context, election, term.epoch());
+        replicas::promote(context, election, context.index, term.epoch());
     }
 
     let is_broken = election.role == Role::Broken;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure_client::Error;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::DefragmentRequest;
-use tenure_proto::tenure::v1::election_policy::Preemption;
+use tenure_proto::tenure::v1::election_policy::{Preemption, Replicas};
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
 use tenure_proto::tenure::v1::{
@@ -44,10 +44,13 @@ pub async fn run(context: Context) {
 async fn set_policies(context: &Context) -> Result<(), Error> {
     let admin = context.client.admin();
     for election in &ELECTIONS {
-        let preemption = if context.one_in(3) { Preemption::Graceful } else { Preemption::Never };
+        let is_replicated = election.role == Role::Replicated;
+        let preempts = context.one_in(3) && !is_replicated;
+        let preemption = if preempts { Preemption::Graceful } else { Preemption::Never };
+        let ids = election.candidates.clone().map(instance_id).collect();
         let policy = ElectionPolicy {
             settle_s: (election.role == Role::Ranked).into(),
-            quorum: election.quorum().map(|quorum| quorum as i64),
+            replicas: is_replicated.then_some(Replicas { ids }),
             lock_delay_s: context.below(2) as i64,
             preemption: preemption.into(),
             min_tenure_s: context.below(2) as i64,

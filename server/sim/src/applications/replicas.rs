@@ -81,14 +81,19 @@ impl Replicas {
     }
 }
 
-pub fn with_ranks(candidate: Candidate, context: &Context, election: &'static Election) -> Candidate {
+/// Makes the candidate report the position of the replica on `host`.
+pub fn with_ranks(
+    candidate: Candidate,
+    context: &Context,
+    election: &'static Election,
+    host: usize,
+) -> Candidate {
     let context = context.clone();
     let read = move |ended_epoch: i64| {
         let context = context.clone();
         async move {
             context.pause(150).await;
-            let rank =
-                context.record().replicas.entry(election.name).or_default().rank(context.index, ended_epoch);
+            let rank = context.record().replicas.entry(election.name).or_default().rank(host, ended_epoch);
             context.pause(150).await;
             Ok::<_, Infallible>(Some(rank))
         }
@@ -96,18 +101,17 @@ pub fn with_ranks(candidate: Candidate, context: &Context, election: &'static El
     candidate.final_rank_with(read.clone()).rank_with(move || read(0))
 }
 
-/// Makes this host the primary of `epoch`, which starts with an entry of its own.
-pub fn promote(context: &Context, election: &Election, epoch: i64) {
+/// Makes the replica on `host` the primary of `epoch`, which starts with an entry of its own.
+pub fn promote(context: &Context, election: &Election, host: usize, epoch: i64) {
     let mut record = context.record();
     let replicas = record.replicas.entry(election.name).or_default();
-    let replica = replicas.replicas.entry(context.index).or_default();
+    let replica = replicas.replicas.entry(host).or_default();
     if epoch <= replica.ended_epoch || replica.log.last() > Some(&epoch) {
         return;
     }
 
     replica.log.push(epoch);
-    let primary =
-        Primary { host: context.index, log: replica.log.clone(), copies: BTreeMap::new(), committed: 0 };
+    let primary = Primary { host, log: replica.log.clone(), copies: BTreeMap::new(), committed: 0 };
     replicas.primaries.insert(epoch, primary);
 }
 

@@ -71,6 +71,7 @@ mod planted {
         forgotten_election_is_detected: ForgottenElection => "every election has a leader",
         forgotten_instance_is_detected: ForgottenInstance => "exactly the live instances are routable",
         leaked_slot_is_detected: LeakedSlot => "nothing of a dead client remains",
+        quorum_without_replicas_is_detected: AnyReplica => "no elected leader lacks an acknowledged commit",
         old_report_is_detected: OldReport => "no elected leader lacks an acknowledged commit",
         priority_before_rank_is_detected: PriorityFirst => "no elected leader lacks an acknowledged commit",
         forgotten_failures_are_detected: ForgottenFailures => "the problems are what is broken",

@@ -207,8 +207,14 @@ impl ElectionsApi for ElectionsService {
             None => claims::to_read(ELECTION, &request.get_ref().name),
         };
         let store = self.store.open(&author, claims).await?;
-        if request.get_ref().set.as_ref().is_some_and(|policy| policy.quorum() > 0) {
-            self.store.require_level(level::ELECTION_QUORUM, "quorums for elections").await?;
+        if let ElectionPolicyRequest { name, set: Some(policy) } = request.get_ref() {
+            if policy.replicas.as_ref().is_some_and(|replicas| !replicas.ids.is_empty()) {
+                self.store.require_level(level::ELECTION_REPLICAS, "lists of replicas").await?;
+            }
+            if policy.quorum() > 0 {
+                self.store.require_level(level::ELECTION_QUORUM, "quorums for elections").await?;
+            }
+            elections(&store).check_preemption(name, policy).await.map_err(reason::from_error)?;
         }
 
         let response = elections(&store).policy(request.get_ref()).await.map_err(reason::from_error)?;

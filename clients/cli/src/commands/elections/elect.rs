@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use tenure_client::proto::tenure::v1::ElectionResignRequest;
+use tenure_client::proto::tenure::v1::{ElectionResignRequest, UpdateCandidateRequest};
 use tenure_client::{Candidate, Client, Error, Held, ReplaceableSession, Term};
 
 use super::leader_check::{CheckFlags, wait_for_failure};
@@ -41,8 +41,8 @@ Among equal priorities, the candidate with the greatest rank wins. --rank-comman
 candidate waits: every third of --ttl, and twice per second during a vacancy. If it fails, prints no
 integer, or takes more than a quarter of --ttl, the candidate is ineligible until it succeeds again.
 
-Replicas need `tenure policy election NAME --quorum N`. After each term, --rank-command then receives
-TENURE_ENDED_EPOCH, and has 55s to stop following that term and print its final rank.
+Replicas need --id and `tenure policy election NAME --replicas ID,...`. After each term, --rank-command
+then receives TENURE_ENDED_EPOCH, and has 55s to stop following that term and print its final rank.
 
 Exit codes: that of the command; 75 --wait expired or a signal arrived before the election; 76 the
 leadership was lost or the check kept failing; 77 the cluster is unreachable, has no leader or rejected
@@ -51,7 +51,7 @@ the request; 124 --timeout expired; 126 the command is not executable; 127 it wa
 
 Examples:
   tenure elect db/main --value 10.0.0.1:5432 --check tcp --kill-mode mixed -- ./serve.sh
-  tenure elect db/main --rank-command ./replayed-position.sh --label zone=eu-1 -- ./serve.sh
+  tenure elect db/main --id n1 --rank-command ./replayed-position.sh --label zone=eu-1 -- ./serve.sh
   tenure elect worker --kill-mode mixed --stop-timeout 20s --ttl 60s -- celery -A tasks worker
   while sleep 1; do tenure elect db/main --id $(hostname) --priority 5 -- ./serve.sh; done";
 
@@ -146,10 +146,9 @@ impl Elect {
             open_session(&client, self.ttl, labels.clone(), &self.name, &mut self.wait, patience).await?;
         labels.extend(self.label.clone());
 
-        let id = self.id.clone().unwrap_or_else(labels::hostname);
         let candidate = client
             .election(&self.name)
-            .candidate(id)
+            .candidate(self.id())
             .replaceable_session(&session)
             .nested_in(outer_sessions());
         let candidate = candidate.priority(self.priority).labels(labels);
@@ -199,6 +198,10 @@ impl Elect {
                 Err(Failure::not_acquired(format!("not elected in {} within --wait", self.name)))
             }
         }
+    }
+
+    fn id(&self) -> String {
+        self.id.clone().unwrap_or_else(labels::hostname)
     }
 
     /// Stands until the candidate has led one term, or `--wait` has passed.
@@ -279,7 +282,10 @@ impl Elect {
 
     /// Returns when the check keeps failing, or later if the command was already asked to stop.
     async fn watch_health(&self, term: &Term, check: Option<&LocalCheck>, progress: &Progress) -> Lost {
-        let Some(check) = check else { return pending().await };
+        let Some(check) = check else {
+            self.announce_stop(term).await;
+            return pending().await;
+        };
         wait_for_failure(check.clone(), term, &self.value).await;
         if progress.is_stopping.get() || progress.is_handing_over.get() {
             // `--stop-timeout` kills the command by itself.
@@ -288,6 +294,29 @@ impl Elect {
 
         progress.is_unhealthy.set(true);
         Lost { reason: UNHEALTHY.to_owned(), grace: UNHEALTHY_GRACE }
+    }
+
+    /// Tells the cluster when a handover stops the command. Without a check, nobody else would notice a
+    /// command that neither serves nor exits.
+    async fn announce_stop(&self, term: &Term) {
+        term.handover().await;
+        let request = UpdateCandidateRequest {
+            name: self.name.clone(),
+            session_id: term.session().id(),
+            candidate_id: self.id(),
+            seq: 1,
+            stopping: true,
+            ..Default::default()
+        };
+
+        let admin = term.session().client().admin();
+        loop {
+            // A command that exits at once needs no announcement.
+            tokio::time::sleep(NOTE_TIMEOUT).await;
+            if admin.update_candidate(request.clone()).await.is_ok() {
+                return;
+            }
+        }
     }
 }
 

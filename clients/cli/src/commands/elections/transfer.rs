@@ -104,7 +104,7 @@ impl Transfer {
 fn abort_message(reason: Reason, to: &str, candidates: &[Candidate]) -> String {
     match reason {
         Reason::Deadline => {
-            "the leader did not hand over before the deadline; use --force to depose it".to_owned()
+            "the leader did not hand over before the deadline, and may have stopped serving; use --force to depose it".to_owned()
         }
         Reason::TargetGone => {
             let target = candidates.iter().find(|one| one.id == to && !one.ineligible_reason.is_empty());

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use tenure_client::proto::tenure::v1::election_policy::Preemption;
+use tenure_client::proto::tenure::v1::election_policy::{Preemption, Replicas};
 use tenure_client::proto::tenure::v1::set_service_policy_response::Outcome;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, whole_seconds};
@@ -16,7 +16,7 @@ use crate::connection::Endpoints;
 use crate::duration;
 use crate::failure::Failure;
 use crate::labels::parse_label;
-use crate::output::{self, Field, Format, Output};
+use crate::output::{self, Field, Format, Output, warn};
 
 const LOCK: &str = "\
 Without flags, prints the current policy.
@@ -31,8 +31,8 @@ Without flags, prints the current policy.
 
 Examples:
   tenure policy election db/main
-  tenure policy election db/main --quorum 2
-  tenure policy election db/main --settle 5s --preemption graceful
+  tenure policy election db/main --replicas n1,n2,n3
+  tenure policy election worker --settle 5s --preemption graceful
   tenure policy election db/main --required-label zone=eu-1    # for `tenure elect --label zone=eu-1`";
 
 const SERVICE: &str = "\
@@ -82,6 +82,13 @@ pub struct Lock {
 pub struct Election {
     /// Name of the election
     name: String,
+    /// Count and elect only the candidates with these IDs; sets the quorum to a majority of them,
+    /// unless a greater one was chosen
+    #[arg(long, value_name = "ID,...", value_delimiter = ',', value_parser = parse_replica)]
+    replicas: Vec<String>,
+    /// Accept any ID again, and keep the quorum
+    #[arg(long, conflicts_with = "replicas")]
+    no_replicas: bool,
     /// Start a term only when N candidates have reported a final rank, and elect the greatest; with
     /// each commit on W of M replicas, N must exceed M - W; 0 means no quorum
     #[arg(long, value_name = "N")]
@@ -95,7 +102,7 @@ pub struct Election {
     /// Minimum term length before a higher-priority candidate can preempt the leader
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     min_tenure: Option<Duration>,
-    /// Preemption of the leader by a candidate with a higher priority
+    /// Preemption of the leader by a candidate with a higher priority; not with a quorum
     #[arg(long, value_enum, value_name = "WHEN")]
     preemption: Option<PreemptionMode>,
     /// Time limit for a preempted leader to hand over; 0 means 30s
@@ -233,6 +240,12 @@ impl Election {
         let before = policy.clone();
         let quorum = self.quorum.map(i64::from);
         policy.quorum = quorum.or(policy.quorum);
+        let replicas = (self.no_replicas || !self.replicas.is_empty()).then_some(self.replicas);
+        if let Some(ids) = replicas.clone() {
+            // Without a quorum in the request, the server chooses it.
+            policy.quorum = quorum;
+            policy.replicas = Some(Replicas { ids });
+        }
         set_if_some(&mut policy.settle_s, self.settle.map(whole_seconds));
         set_if_some(&mut policy.lock_delay_s, self.lock_delay.map(whole_seconds));
         set_if_some(&mut policy.min_tenure_s, self.min_tenure.map(whole_seconds));
@@ -250,14 +263,34 @@ impl Election {
         if policy != before {
             policy = admin.election_policy(request(Some(policy))).await?.policy.unwrap_or_default();
         }
+        if replicas.as_ref().is_some_and(|ids| ids != replica_ids(&policy)) {
+            return Err(Failure::failed(
+                "the replicas were not set: a member runs an earlier version without lists of replicas; upgrade all members first",
+            ));
+        }
         if quorum.is_some_and(|quorum| quorum != policy.quorum()) {
             return Err(Failure::failed(
                 "the quorum was not set: a member runs an earlier version without quorums for elections; upgrade all members first",
             ));
         }
 
+        if replicas.is_some_and(|ids| !ids.is_empty()) {
+            let state = admin.election(ElectionLeaderRequest { name: self.name, detail: false }).await?;
+            let leader = state.term.filter(|_| !state.vacant).and_then(|term| term.leader);
+            if let Some(leader) = leader.filter(|leader| !replica_ids(&policy).contains(&leader.id)) {
+                warn(&format!("the leader {} is not in the list; it leads until its term ends", leader.id));
+            }
+        }
         output::print(self.output.format, election_fields(&policy, self.output.format))
     }
+}
+
+fn parse_replica(text: &str) -> Result<String, &'static str> {
+    Some(text.trim().to_owned()).filter(|id| !id.is_empty()).ok_or("expected IDs separated by commas")
+}
+
+fn replica_ids(policy: &ElectionPolicy) -> &[String] {
+    policy.replicas.as_ref().map_or(&[], |replicas| &replicas.ids)
 }
 
 impl Service {
@@ -329,7 +362,7 @@ fn election_fields(policy: &ElectionPolicy, format: Format) -> Vec<Field> {
     let labels: Vec<String> =
         policy.required_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
 
-    vec![
+    let mut fields = vec![
         Field::new("settleSeconds", "settling period in seconds", policy.settle_s),
         Field::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
         Field::new("minTenureSeconds", "minimum term in seconds", policy.min_tenure_s),
@@ -338,7 +371,13 @@ fn election_fields(policy: &ElectionPolicy, format: Format) -> Vec<Field> {
         with_default(history_terms, default_history_terms, format),
         Field::new("requiredLabels", "required labels", labels.join(",")),
         Field::new("quorum", "quorum", policy.quorum()),
-    ]
+        Field::new("replicas", "replicas", replica_ids(policy).join(",")),
+    ];
+    if !replica_ids(policy).is_empty() && policy.quorum() > 0 {
+        let copies = replica_ids(policy).len() as i64 - policy.quorum() + 1;
+        fields.push(Field::new("copiesPerCommit", "replicas that must have each commit", copies));
+    }
+    fields
 }
 
 /// One numeric setting of a service.

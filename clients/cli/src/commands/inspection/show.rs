@@ -4,7 +4,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use tenure_client::Client;
 use tenure_client::proto::tenure::v1::*;
-use tenure_recipes::election::{ineligible_reason, is_starting};
+use tenure_recipes::election::{Eligibility, is_starting};
 
 use super::denials::Denials;
 use super::why;
@@ -206,9 +206,9 @@ pub async fn inspect_election(client: &Client, name: &str) -> Result<ElectionLea
     let mut state = client.admin().election(request).await?;
 
     // Members up to version 0.4.0 do not give the reasons.
+    let eligibility = state.policy.as_ref().map(Eligibility::of).unwrap_or_default();
     for candidate in &mut state.candidates {
-        let required_labels = state.policy.iter().flat_map(|policy| &policy.required_labels);
-        candidate.ineligible_reason = ineligible_reason(candidate, required_labels).unwrap_or_default();
+        candidate.ineligible_reason = eligibility.reason(candidate).unwrap_or_default();
     }
     Ok(state)
 }

@@ -241,6 +241,10 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
     if !state.vacant && state.term.as_ref().is_some_and(is_starting) {
         text.push_str(" The leader is not ready yet.");
     }
+    if let Some(term) = state.term.as_ref().filter(|term| !state.vacant && !term.final_ranks.is_empty()) {
+        let ranks = term.final_ranks.iter().map(|one| format!("{} from {}", one.rank, one.candidate_id));
+        text.push_str(&format!(" The final ranks were {}.", ranks.collect::<Vec<_>>().join(", ")));
+    }
     if let Some(process) = leader_process(state) {
         text.push_str(&format!(" The leader runs as process {process}."));
     }
@@ -275,7 +279,7 @@ pub fn lacks_settling(state: &ElectionLeaderResponse) -> bool {
 pub fn describe_missing_settling(name: &str) -> String {
     format!(
         "has no settling period, so ranks from before the leader's end decide; run \
-         `tenure policy election {name} --settle 2s`, or for replicas `--quorum N`"
+         `tenure policy election {name} --settle 2s`, or for replicas `--replicas ID,...`"
     )
 }
 

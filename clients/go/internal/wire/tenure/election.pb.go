@@ -141,7 +141,7 @@ func (x CampaignEvent_Ended_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CampaignEvent_Ended_Reason.Descriptor instead.
 func (CampaignEvent_Ended_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 3, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6, 3, 0}
 }
 
 type StandResponse_Outcome int32
@@ -190,7 +190,7 @@ func (x StandResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StandResponse_Outcome.Descriptor instead.
 func (StandResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{7, 0}
 }
 
 type UpdateCandidateResponse_Outcome int32
@@ -247,7 +247,7 @@ func (x UpdateCandidateResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use UpdateCandidateResponse_Outcome.Descriptor instead.
 func (UpdateCandidateResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{8, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{9, 0}
 }
 
 type ElectionProclaimResponse_Outcome int32
@@ -301,7 +301,7 @@ func (x ElectionProclaimResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ElectionProclaimResponse_Outcome.Descriptor instead.
 func (ElectionProclaimResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{10, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{11, 0}
 }
 
 type ElectionResignResponse_Outcome int32
@@ -357,7 +357,7 @@ func (x ElectionResignResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ElectionResignResponse_Outcome.Descriptor instead.
 func (ElectionResignResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{12, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{13, 0}
 }
 
 type WithdrawResponse_Outcome int32
@@ -410,7 +410,7 @@ func (x WithdrawResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WithdrawResponse_Outcome.Descriptor instead.
 func (WithdrawResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{14, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{15, 0}
 }
 
 type TransferEvent_Phase int32
@@ -478,7 +478,7 @@ func (x TransferEvent_Phase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TransferEvent_Phase.Descriptor instead.
 func (TransferEvent_Phase) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{16, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{17, 0}
 }
 
 type TransferEvent_Reason int32
@@ -553,7 +553,7 @@ func (x TransferEvent_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TransferEvent_Reason.Descriptor instead.
 func (TransferEvent_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{16, 1}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{17, 1}
 }
 
 // Reason why no candidate is being elected.
@@ -617,7 +617,7 @@ func (x ElectionLeaderResponse_Pause) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ElectionLeaderResponse_Pause.Descriptor instead.
 func (ElectionLeaderResponse_Pause) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{19, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{20, 0}
 }
 
 type DeposeResponse_Outcome int32
@@ -668,7 +668,7 @@ func (x DeposeResponse_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DeposeResponse_Outcome.Descriptor instead.
 func (DeposeResponse_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{25, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{26, 0}
 }
 
 type ElectionPolicy_Preemption int32
@@ -717,7 +717,7 @@ func (x ElectionPolicy_Preemption) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ElectionPolicy_Preemption.Descriptor instead.
 func (ElectionPolicy_Preemption) EnumDescriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{26, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{27, 0}
 }
 
 // A candidate. Also the stored value of its key.
@@ -988,8 +988,12 @@ type ElectionTerm struct {
 	FailuresUnixMs []int64 `protobuf:"varint,13,rep,packed,name=failures_unix_ms,json=failuresUnixMs,proto3" json:"failures_unix_ms,omitempty"`
 	// Start of the unbroken series of brief terms that this one follows; 0 if there is none.
 	BriefSinceUnixMs int64 `protobuf:"varint,14,opt,name=brief_since_unix_ms,json=briefSinceUnixMs,proto3" json:"brief_since_unix_ms,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// With a quorum: the greatest 16 final ranks that had been reported when the term started.
+	FinalRanks []*FinalRank `protobuf:"bytes,15,rep,name=final_ranks,json=finalRanks,proto3" json:"final_ranks,omitempty"`
+	// The leader has told its work to stop, for a handover.
+	Stopping      bool `protobuf:"varint,16,opt,name=stopping,proto3" json:"stopping,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ElectionTerm) Reset() {
@@ -1120,6 +1124,72 @@ func (x *ElectionTerm) GetBriefSinceUnixMs() int64 {
 	return 0
 }
 
+func (x *ElectionTerm) GetFinalRanks() []*FinalRank {
+	if x != nil {
+		return x.FinalRanks
+	}
+	return nil
+}
+
+func (x *ElectionTerm) GetStopping() bool {
+	if x != nil {
+		return x.Stopping
+	}
+	return false
+}
+
+type FinalRank struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	CandidateId   string                 `protobuf:"bytes,1,opt,name=candidate_id,json=candidateId,proto3" json:"candidate_id,omitempty"`
+	Rank          int64                  `protobuf:"varint,2,opt,name=rank,proto3" json:"rank,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinalRank) Reset() {
+	*x = FinalRank{}
+	mi := &file_tenure_v1_election_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalRank) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalRank) ProtoMessage() {}
+
+func (x *FinalRank) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_election_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalRank.ProtoReflect.Descriptor instead.
+func (*FinalRank) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *FinalRank) GetCandidateId() string {
+	if x != nil {
+		return x.CandidateId
+	}
+	return ""
+}
+
+func (x *FinalRank) GetRank() int64 {
+	if x != nil {
+		return x.Rank
+	}
+	return 0
+}
+
 // A planned switchover in progress. Also the stored value of its key.
 type Handover struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -1142,7 +1212,7 @@ type Handover struct {
 
 func (x *Handover) Reset() {
 	*x = Handover{}
-	mi := &file_tenure_v1_election_proto_msgTypes[3]
+	mi := &file_tenure_v1_election_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1224,7 @@ func (x *Handover) String() string {
 func (*Handover) ProtoMessage() {}
 
 func (x *Handover) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[3]
+	mi := &file_tenure_v1_election_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1237,7 @@ func (x *Handover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Handover.ProtoReflect.Descriptor instead.
 func (*Handover) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{3}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Handover) GetTransferId() string {
@@ -1261,7 +1331,7 @@ type CampaignRequest struct {
 
 func (x *CampaignRequest) Reset() {
 	*x = CampaignRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[4]
+	mi := &file_tenure_v1_election_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1273,7 +1343,7 @@ func (x *CampaignRequest) String() string {
 func (*CampaignRequest) ProtoMessage() {}
 
 func (x *CampaignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[4]
+	mi := &file_tenure_v1_election_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1286,7 +1356,7 @@ func (x *CampaignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignRequest.ProtoReflect.Descriptor instead.
 func (*CampaignRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{4}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *CampaignRequest) GetName() string {
@@ -1391,7 +1461,7 @@ type CampaignEvent struct {
 
 func (x *CampaignEvent) Reset() {
 	*x = CampaignEvent{}
-	mi := &file_tenure_v1_election_proto_msgTypes[5]
+	mi := &file_tenure_v1_election_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1403,7 +1473,7 @@ func (x *CampaignEvent) String() string {
 func (*CampaignEvent) ProtoMessage() {}
 
 func (x *CampaignEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[5]
+	mi := &file_tenure_v1_election_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1416,7 +1486,7 @@ func (x *CampaignEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent.ProtoReflect.Descriptor instead.
 func (*CampaignEvent) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *CampaignEvent) GetHeader() *etcd.ResponseHeader {
@@ -1540,14 +1610,16 @@ type StandResponse struct {
 	// LEADING: proof of leadership.
 	Guard *Guard `protobuf:"bytes,5,opt,name=guard,proto3" json:"guard,omitempty"`
 	// LEADING: a switchover that the leader has been asked for.
-	Handover      *Handover `protobuf:"bytes,6,opt,name=handover,proto3" json:"handover,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Handover *Handover `protobuf:"bytes,6,opt,name=handover,proto3" json:"handover,omitempty"`
+	// QUEUED: why the policy excludes this candidate, as a phrase. Empty if it does not.
+	IneligibleReason string `protobuf:"bytes,7,opt,name=ineligible_reason,json=ineligibleReason,proto3" json:"ineligible_reason,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *StandResponse) Reset() {
 	*x = StandResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[6]
+	mi := &file_tenure_v1_election_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1559,7 +1631,7 @@ func (x *StandResponse) String() string {
 func (*StandResponse) ProtoMessage() {}
 
 func (x *StandResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[6]
+	mi := &file_tenure_v1_election_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1572,7 +1644,7 @@ func (x *StandResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StandResponse.ProtoReflect.Descriptor instead.
 func (*StandResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StandResponse) GetHeader() *etcd.ResponseHeader {
@@ -1617,6 +1689,13 @@ func (x *StandResponse) GetHandover() *Handover {
 	return nil
 }
 
+func (x *StandResponse) GetIneligibleReason() string {
+	if x != nil {
+		return x.IneligibleReason
+	}
+	return ""
+}
+
 type UpdateCandidateRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Name        string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -1636,14 +1715,17 @@ type UpdateCandidateRequest struct {
 	// following all terms up to this epoch, for good. Counts only if the election is vacant after that
 	// term; 0 is the vacancy before the first. A `rank` without this, or `ineligible`, withdraws the
 	// report.
-	EndedEpoch    *int64 `protobuf:"varint,11,opt,name=ended_epoch,json=endedEpoch,proto3,oneof" json:"ended_epoch,omitempty"`
+	EndedEpoch *int64 `protobuf:"varint,11,opt,name=ended_epoch,json=endedEpoch,proto3,oneof" json:"ended_epoch,omitempty"`
+	// Only for the leader: it has told its work to stop for a handover, and cannot take that back. If
+	// its term outlasts the handover, the election has a problem.
+	Stopping      bool `protobuf:"varint,12,opt,name=stopping,proto3" json:"stopping,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateCandidateRequest) Reset() {
 	*x = UpdateCandidateRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[7]
+	mi := &file_tenure_v1_election_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1655,7 +1737,7 @@ func (x *UpdateCandidateRequest) String() string {
 func (*UpdateCandidateRequest) ProtoMessage() {}
 
 func (x *UpdateCandidateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[7]
+	mi := &file_tenure_v1_election_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1668,7 +1750,7 @@ func (x *UpdateCandidateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateCandidateRequest.ProtoReflect.Descriptor instead.
 func (*UpdateCandidateRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{7}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *UpdateCandidateRequest) GetName() string {
@@ -1748,6 +1830,13 @@ func (x *UpdateCandidateRequest) GetEndedEpoch() int64 {
 	return 0
 }
 
+func (x *UpdateCandidateRequest) GetStopping() bool {
+	if x != nil {
+		return x.Stopping
+	}
+	return false
+}
+
 type UpdateCandidateResponse struct {
 	state         protoimpl.MessageState          `protogen:"open.v1"`
 	Header        *etcd.ResponseHeader            `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -1758,7 +1847,7 @@ type UpdateCandidateResponse struct {
 
 func (x *UpdateCandidateResponse) Reset() {
 	*x = UpdateCandidateResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[8]
+	mi := &file_tenure_v1_election_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1770,7 +1859,7 @@ func (x *UpdateCandidateResponse) String() string {
 func (*UpdateCandidateResponse) ProtoMessage() {}
 
 func (x *UpdateCandidateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[8]
+	mi := &file_tenure_v1_election_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1783,7 +1872,7 @@ func (x *UpdateCandidateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateCandidateResponse.ProtoReflect.Descriptor instead.
 func (*UpdateCandidateResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{8}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *UpdateCandidateResponse) GetHeader() *etcd.ResponseHeader {
@@ -1814,7 +1903,7 @@ type ElectionProclaimRequest struct {
 
 func (x *ElectionProclaimRequest) Reset() {
 	*x = ElectionProclaimRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[9]
+	mi := &file_tenure_v1_election_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1826,7 +1915,7 @@ func (x *ElectionProclaimRequest) String() string {
 func (*ElectionProclaimRequest) ProtoMessage() {}
 
 func (x *ElectionProclaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[9]
+	mi := &file_tenure_v1_election_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1839,7 +1928,7 @@ func (x *ElectionProclaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionProclaimRequest.ProtoReflect.Descriptor instead.
 func (*ElectionProclaimRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{9}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ElectionProclaimRequest) GetName() string {
@@ -1880,7 +1969,7 @@ type ElectionProclaimResponse struct {
 
 func (x *ElectionProclaimResponse) Reset() {
 	*x = ElectionProclaimResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[10]
+	mi := &file_tenure_v1_election_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1892,7 +1981,7 @@ func (x *ElectionProclaimResponse) String() string {
 func (*ElectionProclaimResponse) ProtoMessage() {}
 
 func (x *ElectionProclaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[10]
+	mi := &file_tenure_v1_election_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1905,7 +1994,7 @@ func (x *ElectionProclaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionProclaimResponse.ProtoReflect.Descriptor instead.
 func (*ElectionProclaimResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{10}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ElectionProclaimResponse) GetHeader() *etcd.ResponseHeader {
@@ -1944,7 +2033,7 @@ type ElectionResignRequest struct {
 
 func (x *ElectionResignRequest) Reset() {
 	*x = ElectionResignRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[11]
+	mi := &file_tenure_v1_election_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1956,7 +2045,7 @@ func (x *ElectionResignRequest) String() string {
 func (*ElectionResignRequest) ProtoMessage() {}
 
 func (x *ElectionResignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[11]
+	mi := &file_tenure_v1_election_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1969,7 +2058,7 @@ func (x *ElectionResignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionResignRequest.ProtoReflect.Descriptor instead.
 func (*ElectionResignRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{11}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ElectionResignRequest) GetName() string {
@@ -2040,7 +2129,7 @@ type ElectionResignResponse struct {
 
 func (x *ElectionResignResponse) Reset() {
 	*x = ElectionResignResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[12]
+	mi := &file_tenure_v1_election_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2052,7 +2141,7 @@ func (x *ElectionResignResponse) String() string {
 func (*ElectionResignResponse) ProtoMessage() {}
 
 func (x *ElectionResignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[12]
+	mi := &file_tenure_v1_election_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2065,7 +2154,7 @@ func (x *ElectionResignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionResignResponse.ProtoReflect.Descriptor instead.
 func (*ElectionResignResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{12}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ElectionResignResponse) GetHeader() *etcd.ResponseHeader {
@@ -2100,7 +2189,7 @@ type WithdrawRequest struct {
 
 func (x *WithdrawRequest) Reset() {
 	*x = WithdrawRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[13]
+	mi := &file_tenure_v1_election_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2112,7 +2201,7 @@ func (x *WithdrawRequest) String() string {
 func (*WithdrawRequest) ProtoMessage() {}
 
 func (x *WithdrawRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[13]
+	mi := &file_tenure_v1_election_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2125,7 +2214,7 @@ func (x *WithdrawRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WithdrawRequest.ProtoReflect.Descriptor instead.
 func (*WithdrawRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{13}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WithdrawRequest) GetName() string {
@@ -2159,7 +2248,7 @@ type WithdrawResponse struct {
 
 func (x *WithdrawResponse) Reset() {
 	*x = WithdrawResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[14]
+	mi := &file_tenure_v1_election_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2171,7 +2260,7 @@ func (x *WithdrawResponse) String() string {
 func (*WithdrawResponse) ProtoMessage() {}
 
 func (x *WithdrawResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[14]
+	mi := &file_tenure_v1_election_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2184,7 +2273,7 @@ func (x *WithdrawResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WithdrawResponse.ProtoReflect.Descriptor instead.
 func (*WithdrawResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{14}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WithdrawResponse) GetHeader() *etcd.ResponseHeader {
@@ -2225,7 +2314,7 @@ type TransferRequest struct {
 
 func (x *TransferRequest) Reset() {
 	*x = TransferRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[15]
+	mi := &file_tenure_v1_election_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2237,7 +2326,7 @@ func (x *TransferRequest) String() string {
 func (*TransferRequest) ProtoMessage() {}
 
 func (x *TransferRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[15]
+	mi := &file_tenure_v1_election_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2250,7 +2339,7 @@ func (x *TransferRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferRequest.ProtoReflect.Descriptor instead.
 func (*TransferRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{15}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *TransferRequest) GetName() string {
@@ -2324,7 +2413,7 @@ type TransferEvent struct {
 
 func (x *TransferEvent) Reset() {
 	*x = TransferEvent{}
-	mi := &file_tenure_v1_election_proto_msgTypes[16]
+	mi := &file_tenure_v1_election_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2336,7 +2425,7 @@ func (x *TransferEvent) String() string {
 func (*TransferEvent) ProtoMessage() {}
 
 func (x *TransferEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[16]
+	mi := &file_tenure_v1_election_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2349,7 +2438,7 @@ func (x *TransferEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferEvent.ProtoReflect.Descriptor instead.
 func (*TransferEvent) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{16}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TransferEvent) GetHeader() *etcd.ResponseHeader {
@@ -2407,7 +2496,7 @@ type EndedTransfer struct {
 
 func (x *EndedTransfer) Reset() {
 	*x = EndedTransfer{}
-	mi := &file_tenure_v1_election_proto_msgTypes[17]
+	mi := &file_tenure_v1_election_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2419,7 +2508,7 @@ func (x *EndedTransfer) String() string {
 func (*EndedTransfer) ProtoMessage() {}
 
 func (x *EndedTransfer) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[17]
+	mi := &file_tenure_v1_election_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2432,7 +2521,7 @@ func (x *EndedTransfer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndedTransfer.ProtoReflect.Descriptor instead.
 func (*EndedTransfer) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{17}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *EndedTransfer) GetPhase() TransferEvent_Phase {
@@ -2474,7 +2563,7 @@ type ElectionLeaderRequest struct {
 
 func (x *ElectionLeaderRequest) Reset() {
 	*x = ElectionLeaderRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[18]
+	mi := &file_tenure_v1_election_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2486,7 +2575,7 @@ func (x *ElectionLeaderRequest) String() string {
 func (*ElectionLeaderRequest) ProtoMessage() {}
 
 func (x *ElectionLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[18]
+	mi := &file_tenure_v1_election_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2499,7 +2588,7 @@ func (x *ElectionLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionLeaderRequest.ProtoReflect.Descriptor instead.
 func (*ElectionLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{18}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ElectionLeaderRequest) GetName() string {
@@ -2540,7 +2629,7 @@ type ElectionLeaderResponse struct {
 
 func (x *ElectionLeaderResponse) Reset() {
 	*x = ElectionLeaderResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[19]
+	mi := &file_tenure_v1_election_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2552,7 +2641,7 @@ func (x *ElectionLeaderResponse) String() string {
 func (*ElectionLeaderResponse) ProtoMessage() {}
 
 func (x *ElectionLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[19]
+	mi := &file_tenure_v1_election_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2565,7 +2654,7 @@ func (x *ElectionLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionLeaderResponse.ProtoReflect.Descriptor instead.
 func (*ElectionLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{19}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ElectionLeaderResponse) GetHeader() *etcd.ResponseHeader {
@@ -2649,7 +2738,7 @@ type ElectionObserveRequest struct {
 
 func (x *ElectionObserveRequest) Reset() {
 	*x = ElectionObserveRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[20]
+	mi := &file_tenure_v1_election_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2661,7 +2750,7 @@ func (x *ElectionObserveRequest) String() string {
 func (*ElectionObserveRequest) ProtoMessage() {}
 
 func (x *ElectionObserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[20]
+	mi := &file_tenure_v1_election_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2674,7 +2763,7 @@ func (x *ElectionObserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionObserveRequest.ProtoReflect.Descriptor instead.
 func (*ElectionObserveRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{20}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ElectionObserveRequest) GetName() string {
@@ -2709,7 +2798,7 @@ type ElectionEvent struct {
 
 func (x *ElectionEvent) Reset() {
 	*x = ElectionEvent{}
-	mi := &file_tenure_v1_election_proto_msgTypes[21]
+	mi := &file_tenure_v1_election_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2721,7 +2810,7 @@ func (x *ElectionEvent) String() string {
 func (*ElectionEvent) ProtoMessage() {}
 
 func (x *ElectionEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[21]
+	mi := &file_tenure_v1_election_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2734,7 +2823,7 @@ func (x *ElectionEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionEvent.ProtoReflect.Descriptor instead.
 func (*ElectionEvent) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ElectionEvent) GetHeader() *etcd.ResponseHeader {
@@ -2858,7 +2947,7 @@ type ElectionHistoryRequest struct {
 
 func (x *ElectionHistoryRequest) Reset() {
 	*x = ElectionHistoryRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[22]
+	mi := &file_tenure_v1_election_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2870,7 +2959,7 @@ func (x *ElectionHistoryRequest) String() string {
 func (*ElectionHistoryRequest) ProtoMessage() {}
 
 func (x *ElectionHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[22]
+	mi := &file_tenure_v1_election_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2883,7 +2972,7 @@ func (x *ElectionHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionHistoryRequest.ProtoReflect.Descriptor instead.
 func (*ElectionHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{22}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ElectionHistoryRequest) GetName() string {
@@ -2919,7 +3008,7 @@ type ElectionHistoryResponse struct {
 
 func (x *ElectionHistoryResponse) Reset() {
 	*x = ElectionHistoryResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[23]
+	mi := &file_tenure_v1_election_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2931,7 +3020,7 @@ func (x *ElectionHistoryResponse) String() string {
 func (*ElectionHistoryResponse) ProtoMessage() {}
 
 func (x *ElectionHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[23]
+	mi := &file_tenure_v1_election_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2944,7 +3033,7 @@ func (x *ElectionHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionHistoryResponse.ProtoReflect.Descriptor instead.
 func (*ElectionHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{23}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ElectionHistoryResponse) GetHeader() *etcd.ResponseHeader {
@@ -2983,7 +3072,7 @@ type DeposeRequest struct {
 
 func (x *DeposeRequest) Reset() {
 	*x = DeposeRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[24]
+	mi := &file_tenure_v1_election_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2995,7 +3084,7 @@ func (x *DeposeRequest) String() string {
 func (*DeposeRequest) ProtoMessage() {}
 
 func (x *DeposeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[24]
+	mi := &file_tenure_v1_election_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3008,7 +3097,7 @@ func (x *DeposeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeposeRequest.ProtoReflect.Descriptor instead.
 func (*DeposeRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{24}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeposeRequest) GetName() string {
@@ -3054,7 +3143,7 @@ type DeposeResponse struct {
 
 func (x *DeposeResponse) Reset() {
 	*x = DeposeResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[25]
+	mi := &file_tenure_v1_election_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3066,7 +3155,7 @@ func (x *DeposeResponse) String() string {
 func (*DeposeResponse) ProtoMessage() {}
 
 func (x *DeposeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[25]
+	mi := &file_tenure_v1_election_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3079,7 +3168,7 @@ func (x *DeposeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeposeResponse.ProtoReflect.Descriptor instead.
 func (*DeposeResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{25}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeposeResponse) GetHeader() *etcd.ResponseHeader {
@@ -3131,15 +3220,19 @@ type ElectionPolicy struct {
 	// A term starts only when this many eligible candidates with different ids have reported a final
 	// rank, and the greatest rank wins. Priority decides only among equal ranks. 0 to 1,000; 0: no
 	// quorum. A new policy without this field keeps the quorum, so that a client that does not know it
-	// cannot remove it.
-	Quorum        *int64 `protobuf:"varint,8,opt,name=quorum,proto3,oneof" json:"quorum,omitempty"`
+	// cannot remove it. A quorum cannot be newly combined with preemption.
+	Quorum *int64 `protobuf:"varint,8,opt,name=quorum,proto3,oneof" json:"quorum,omitempty"`
+	// Only these candidates can be elected, or count for the quorum. A new policy without this field
+	// keeps the list. One with a list and without `quorum` gets a majority as its quorum, or keeps a
+	// greater quorum that was not the majority of the former list.
+	Replicas      *ElectionPolicy_Replicas `protobuf:"bytes,9,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ElectionPolicy) Reset() {
 	*x = ElectionPolicy{}
-	mi := &file_tenure_v1_election_proto_msgTypes[26]
+	mi := &file_tenure_v1_election_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3151,7 +3244,7 @@ func (x *ElectionPolicy) String() string {
 func (*ElectionPolicy) ProtoMessage() {}
 
 func (x *ElectionPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[26]
+	mi := &file_tenure_v1_election_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3164,7 +3257,7 @@ func (x *ElectionPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionPolicy.ProtoReflect.Descriptor instead.
 func (*ElectionPolicy) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{26}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ElectionPolicy) GetSettleS() int64 {
@@ -3223,6 +3316,13 @@ func (x *ElectionPolicy) GetQuorum() int64 {
 	return 0
 }
 
+func (x *ElectionPolicy) GetReplicas() *ElectionPolicy_Replicas {
+	if x != nil {
+		return x.Replicas
+	}
+	return nil
+}
+
 type ElectionPolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -3234,7 +3334,7 @@ type ElectionPolicyRequest struct {
 
 func (x *ElectionPolicyRequest) Reset() {
 	*x = ElectionPolicyRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[27]
+	mi := &file_tenure_v1_election_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3246,7 +3346,7 @@ func (x *ElectionPolicyRequest) String() string {
 func (*ElectionPolicyRequest) ProtoMessage() {}
 
 func (x *ElectionPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[27]
+	mi := &file_tenure_v1_election_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3259,7 +3359,7 @@ func (x *ElectionPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionPolicyRequest.ProtoReflect.Descriptor instead.
 func (*ElectionPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{27}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ElectionPolicyRequest) GetName() string {
@@ -3286,7 +3386,7 @@ type ElectionPolicyResponse struct {
 
 func (x *ElectionPolicyResponse) Reset() {
 	*x = ElectionPolicyResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[28]
+	mi := &file_tenure_v1_election_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3298,7 +3398,7 @@ func (x *ElectionPolicyResponse) String() string {
 func (*ElectionPolicyResponse) ProtoMessage() {}
 
 func (x *ElectionPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[28]
+	mi := &file_tenure_v1_election_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3311,7 +3411,7 @@ func (x *ElectionPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionPolicyResponse.ProtoReflect.Descriptor instead.
 func (*ElectionPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{28}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ElectionPolicyResponse) GetHeader() *etcd.ResponseHeader {
@@ -3337,7 +3437,7 @@ type DeleteElectionRequest struct {
 
 func (x *DeleteElectionRequest) Reset() {
 	*x = DeleteElectionRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[29]
+	mi := &file_tenure_v1_election_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3349,7 +3449,7 @@ func (x *DeleteElectionRequest) String() string {
 func (*DeleteElectionRequest) ProtoMessage() {}
 
 func (x *DeleteElectionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[29]
+	mi := &file_tenure_v1_election_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3362,7 +3462,7 @@ func (x *DeleteElectionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteElectionRequest.ProtoReflect.Descriptor instead.
 func (*DeleteElectionRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{29}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DeleteElectionRequest) GetName() string {
@@ -3384,7 +3484,7 @@ type DeleteElectionResponse struct {
 
 func (x *DeleteElectionResponse) Reset() {
 	*x = DeleteElectionResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[30]
+	mi := &file_tenure_v1_election_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3396,7 +3496,7 @@ func (x *DeleteElectionResponse) String() string {
 func (*DeleteElectionResponse) ProtoMessage() {}
 
 func (x *DeleteElectionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[30]
+	mi := &file_tenure_v1_election_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3409,7 +3509,7 @@ func (x *DeleteElectionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteElectionResponse.ProtoReflect.Descriptor instead.
 func (*DeleteElectionResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{30}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DeleteElectionResponse) GetHeader() *etcd.ResponseHeader {
@@ -3440,7 +3540,7 @@ type ListElectionsRequest struct {
 
 func (x *ListElectionsRequest) Reset() {
 	*x = ListElectionsRequest{}
-	mi := &file_tenure_v1_election_proto_msgTypes[31]
+	mi := &file_tenure_v1_election_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3452,7 +3552,7 @@ func (x *ListElectionsRequest) String() string {
 func (*ListElectionsRequest) ProtoMessage() {}
 
 func (x *ListElectionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[31]
+	mi := &file_tenure_v1_election_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3465,7 +3565,7 @@ func (x *ListElectionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListElectionsRequest.ProtoReflect.Descriptor instead.
 func (*ListElectionsRequest) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{31}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListElectionsRequest) GetPrefix() string {
@@ -3501,7 +3601,7 @@ type ListElectionsResponse struct {
 
 func (x *ListElectionsResponse) Reset() {
 	*x = ListElectionsResponse{}
-	mi := &file_tenure_v1_election_proto_msgTypes[32]
+	mi := &file_tenure_v1_election_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3513,7 +3613,7 @@ func (x *ListElectionsResponse) String() string {
 func (*ListElectionsResponse) ProtoMessage() {}
 
 func (x *ListElectionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[32]
+	mi := &file_tenure_v1_election_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3526,7 +3626,7 @@ func (x *ListElectionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListElectionsResponse.ProtoReflect.Descriptor instead.
 func (*ListElectionsResponse) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{32}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListElectionsResponse) GetHeader() *etcd.ResponseHeader {
@@ -3562,7 +3662,7 @@ type CampaignEvent_Waiting struct {
 
 func (x *CampaignEvent_Waiting) Reset() {
 	*x = CampaignEvent_Waiting{}
-	mi := &file_tenure_v1_election_proto_msgTypes[35]
+	mi := &file_tenure_v1_election_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3574,7 +3674,7 @@ func (x *CampaignEvent_Waiting) String() string {
 func (*CampaignEvent_Waiting) ProtoMessage() {}
 
 func (x *CampaignEvent_Waiting) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[35]
+	mi := &file_tenure_v1_election_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3587,7 +3687,7 @@ func (x *CampaignEvent_Waiting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent_Waiting.ProtoReflect.Descriptor instead.
 func (*CampaignEvent_Waiting) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6, 0}
 }
 
 func (x *CampaignEvent_Waiting) GetAhead() int64 {
@@ -3615,7 +3715,7 @@ type CampaignEvent_Elected struct {
 
 func (x *CampaignEvent_Elected) Reset() {
 	*x = CampaignEvent_Elected{}
-	mi := &file_tenure_v1_election_proto_msgTypes[36]
+	mi := &file_tenure_v1_election_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3627,7 +3727,7 @@ func (x *CampaignEvent_Elected) String() string {
 func (*CampaignEvent_Elected) ProtoMessage() {}
 
 func (x *CampaignEvent_Elected) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[36]
+	mi := &file_tenure_v1_election_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3640,7 +3740,7 @@ func (x *CampaignEvent_Elected) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent_Elected.ProtoReflect.Descriptor instead.
 func (*CampaignEvent_Elected) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 1}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6, 1}
 }
 
 func (x *CampaignEvent_Elected) GetEpoch() int64 {
@@ -3674,7 +3774,7 @@ type CampaignEvent_HandoverEnded struct {
 
 func (x *CampaignEvent_HandoverEnded) Reset() {
 	*x = CampaignEvent_HandoverEnded{}
-	mi := &file_tenure_v1_election_proto_msgTypes[37]
+	mi := &file_tenure_v1_election_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3686,7 +3786,7 @@ func (x *CampaignEvent_HandoverEnded) String() string {
 func (*CampaignEvent_HandoverEnded) ProtoMessage() {}
 
 func (x *CampaignEvent_HandoverEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[37]
+	mi := &file_tenure_v1_election_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3699,7 +3799,7 @@ func (x *CampaignEvent_HandoverEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent_HandoverEnded.ProtoReflect.Descriptor instead.
 func (*CampaignEvent_HandoverEnded) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 2}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6, 2}
 }
 
 func (x *CampaignEvent_HandoverEnded) GetTransferId() string {
@@ -3722,7 +3822,7 @@ type CampaignEvent_Ended struct {
 
 func (x *CampaignEvent_Ended) Reset() {
 	*x = CampaignEvent_Ended{}
-	mi := &file_tenure_v1_election_proto_msgTypes[38]
+	mi := &file_tenure_v1_election_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3734,7 +3834,7 @@ func (x *CampaignEvent_Ended) String() string {
 func (*CampaignEvent_Ended) ProtoMessage() {}
 
 func (x *CampaignEvent_Ended) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[38]
+	mi := &file_tenure_v1_election_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3747,7 +3847,7 @@ func (x *CampaignEvent_Ended) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent_Ended.ProtoReflect.Descriptor instead.
 func (*CampaignEvent_Ended) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 3}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6, 3}
 }
 
 func (x *CampaignEvent_Ended) GetReason() CampaignEvent_Ended_Reason {
@@ -3787,7 +3887,7 @@ type CampaignEvent_Progress struct {
 
 func (x *CampaignEvent_Progress) Reset() {
 	*x = CampaignEvent_Progress{}
-	mi := &file_tenure_v1_election_proto_msgTypes[39]
+	mi := &file_tenure_v1_election_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3799,7 +3899,7 @@ func (x *CampaignEvent_Progress) String() string {
 func (*CampaignEvent_Progress) ProtoMessage() {}
 
 func (x *CampaignEvent_Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[39]
+	mi := &file_tenure_v1_election_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3812,7 +3912,7 @@ func (x *CampaignEvent_Progress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CampaignEvent_Progress.ProtoReflect.Descriptor instead.
 func (*CampaignEvent_Progress) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{5, 4}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{6, 4}
 }
 
 // Epochs `from` to `to`, both included, are no longer on record.
@@ -3826,7 +3926,7 @@ type ElectionEvent_Gap struct {
 
 func (x *ElectionEvent_Gap) Reset() {
 	*x = ElectionEvent_Gap{}
-	mi := &file_tenure_v1_election_proto_msgTypes[41]
+	mi := &file_tenure_v1_election_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3838,7 +3938,7 @@ func (x *ElectionEvent_Gap) String() string {
 func (*ElectionEvent_Gap) ProtoMessage() {}
 
 func (x *ElectionEvent_Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[41]
+	mi := &file_tenure_v1_election_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3851,7 +3951,7 @@ func (x *ElectionEvent_Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionEvent_Gap.ProtoReflect.Descriptor instead.
 func (*ElectionEvent_Gap) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{22, 0}
 }
 
 func (x *ElectionEvent_Gap) GetFrom() int64 {
@@ -3879,7 +3979,7 @@ type ElectionEvent_Proclaimed struct {
 
 func (x *ElectionEvent_Proclaimed) Reset() {
 	*x = ElectionEvent_Proclaimed{}
-	mi := &file_tenure_v1_election_proto_msgTypes[42]
+	mi := &file_tenure_v1_election_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3891,7 +3991,7 @@ func (x *ElectionEvent_Proclaimed) String() string {
 func (*ElectionEvent_Proclaimed) ProtoMessage() {}
 
 func (x *ElectionEvent_Proclaimed) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[42]
+	mi := &file_tenure_v1_election_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3904,7 +4004,7 @@ func (x *ElectionEvent_Proclaimed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionEvent_Proclaimed.ProtoReflect.Descriptor instead.
 func (*ElectionEvent_Proclaimed) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21, 1}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{22, 1}
 }
 
 func (x *ElectionEvent_Proclaimed) GetEpoch() int64 {
@@ -3939,7 +4039,7 @@ type ElectionEvent_Vacant struct {
 
 func (x *ElectionEvent_Vacant) Reset() {
 	*x = ElectionEvent_Vacant{}
-	mi := &file_tenure_v1_election_proto_msgTypes[43]
+	mi := &file_tenure_v1_election_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3951,7 +4051,7 @@ func (x *ElectionEvent_Vacant) String() string {
 func (*ElectionEvent_Vacant) ProtoMessage() {}
 
 func (x *ElectionEvent_Vacant) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[43]
+	mi := &file_tenure_v1_election_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3964,7 +4064,7 @@ func (x *ElectionEvent_Vacant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionEvent_Vacant.ProtoReflect.Descriptor instead.
 func (*ElectionEvent_Vacant) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21, 2}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{22, 2}
 }
 
 func (x *ElectionEvent_Vacant) GetEpoch() int64 {
@@ -3983,7 +4083,7 @@ type ElectionEvent_Progress struct {
 
 func (x *ElectionEvent_Progress) Reset() {
 	*x = ElectionEvent_Progress{}
-	mi := &file_tenure_v1_election_proto_msgTypes[44]
+	mi := &file_tenure_v1_election_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3995,7 +4095,7 @@ func (x *ElectionEvent_Progress) String() string {
 func (*ElectionEvent_Progress) ProtoMessage() {}
 
 func (x *ElectionEvent_Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[44]
+	mi := &file_tenure_v1_election_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4008,7 +4108,52 @@ func (x *ElectionEvent_Progress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectionEvent_Progress.ProtoReflect.Descriptor instead.
 func (*ElectionEvent_Progress) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{21, 3}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{22, 3}
+}
+
+type ElectionPolicy_Replicas struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Up to 64 candidate ids. Empty: any candidate.
+	Ids           []string `protobuf:"bytes,1,rep,name=ids,proto3" json:"ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ElectionPolicy_Replicas) Reset() {
+	*x = ElectionPolicy_Replicas{}
+	mi := &file_tenure_v1_election_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ElectionPolicy_Replicas) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ElectionPolicy_Replicas) ProtoMessage() {}
+
+func (x *ElectionPolicy_Replicas) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_election_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ElectionPolicy_Replicas.ProtoReflect.Descriptor instead.
+func (*ElectionPolicy_Replicas) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{27, 1}
+}
+
+func (x *ElectionPolicy_Replicas) GetIds() []string {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
 }
 
 type ListElectionsResponse_Election struct {
@@ -4025,7 +4170,7 @@ type ListElectionsResponse_Election struct {
 
 func (x *ListElectionsResponse_Election) Reset() {
 	*x = ListElectionsResponse_Election{}
-	mi := &file_tenure_v1_election_proto_msgTypes[46]
+	mi := &file_tenure_v1_election_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4037,7 +4182,7 @@ func (x *ListElectionsResponse_Election) String() string {
 func (*ListElectionsResponse_Election) ProtoMessage() {}
 
 func (x *ListElectionsResponse_Election) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_election_proto_msgTypes[46]
+	mi := &file_tenure_v1_election_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4050,7 +4195,7 @@ func (x *ListElectionsResponse_Election) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListElectionsResponse_Election.ProtoReflect.Descriptor instead.
 func (*ListElectionsResponse_Election) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_election_proto_rawDescGZIP(), []int{32, 0}
+	return file_tenure_v1_election_proto_rawDescGZIP(), []int{33, 0}
 }
 
 func (x *ListElectionsResponse_Election) GetName() string {
@@ -4115,7 +4260,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vended_epoch\x18\x01 \x01(\x03R\n" +
 	"endedEpoch\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\x04R\tclusterId\"\xc9\x04\n" +
+	"cluster_id\x18\x02 \x01(\x04R\tclusterId\"\xaa\x05\n" +
 	"\fElectionTerm\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x03R\x05token\x12:\n" +
@@ -4132,7 +4277,10 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\vend_unix_ms\x18\v \x01(\x03R\tendUnixMs\x12\x16\n" +
 	"\x06failed\x18\f \x01(\bR\x06failed\x12(\n" +
 	"\x10failures_unix_ms\x18\r \x03(\x03R\x0efailuresUnixMs\x12-\n" +
-	"\x13brief_since_unix_ms\x18\x0e \x01(\x03R\x10briefSinceUnixMs\"_\n" +
+	"\x13brief_since_unix_ms\x18\x0e \x01(\x03R\x10briefSinceUnixMs\x12C\n" +
+	"\vfinal_ranks\x18\x0f \x03(\v2\".tenure.client.tenure.v1.FinalRankR\n" +
+	"finalRanks\x12\x1a\n" +
+	"\bstopping\x18\x10 \x01(\bR\bstopping\"_\n" +
 	"\x03End\x12\v\n" +
 	"\aRUNNING\x10\x00\x12\f\n" +
 	"\bRESIGNED\x10\x01\x12\x0f\n" +
@@ -4140,7 +4288,10 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x0fSESSION_EXPIRED\x10\x03\x12\v\n" +
 	"\aDEPOSED\x10\x04\x12\n" +
 	"\n" +
-	"\x06CLOSED\x10\x05\"\xa4\x02\n" +
+	"\x06CLOSED\x10\x05\"B\n" +
+	"\tFinalRank\x12!\n" +
+	"\fcandidate_id\x18\x01 \x01(\tR\vcandidateId\x12\x12\n" +
+	"\x04rank\x18\x02 \x01(\x03R\x04rank\"\xa4\x02\n" +
 	"\bHandover\x12\x1f\n" +
 	"\vtransfer_id\x18\x01 \x01(\tR\n" +
 	"transferId\x12\x14\n" +
@@ -4207,19 +4358,20 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"TERM_ENDED\x10\x03\x1a\n" +
 	"\n" +
 	"\bProgressB\a\n" +
-	"\x05event\"\x98\x03\n" +
+	"\x05event\"\xc5\x03\n" +
 	"\rStandResponse\x12B\n" +
 	"\x06header\x18\x01 \x01(\v2*.tenure.client.etcdserverpb.ResponseHeaderR\x06header\x12H\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2..tenure.client.tenure.v1.StandResponse.OutcomeR\aoutcome\x12\x14\n" +
 	"\x05ahead\x18\x03 \x01(\x03R\x05ahead\x129\n" +
 	"\x04term\x18\x04 \x01(\v2%.tenure.client.tenure.v1.ElectionTermR\x04term\x124\n" +
 	"\x05guard\x18\x05 \x01(\v2\x1e.tenure.client.tenure.v1.GuardR\x05guard\x12=\n" +
-	"\bhandover\x18\x06 \x01(\v2!.tenure.client.tenure.v1.HandoverR\bhandover\"3\n" +
+	"\bhandover\x18\x06 \x01(\v2!.tenure.client.tenure.v1.HandoverR\bhandover\x12+\n" +
+	"\x11ineligible_reason\x18\a \x01(\tR\x10ineligibleReason\"3\n" +
 	"\aOutcome\x12\x0f\n" +
 	"\vUNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
 	"\x06QUEUED\x10\x01\x12\v\n" +
-	"\aLEADING\x10\x02\"\x96\x04\n" +
+	"\aLEADING\x10\x02\"\xb2\x04\n" +
 	"\x16UpdateCandidateRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -4236,7 +4388,8 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x0ereplace_labels\x18\n" +
 	" \x01(\bR\rreplaceLabels\x12$\n" +
 	"\vended_epoch\x18\v \x01(\x03H\x04R\n" +
-	"endedEpoch\x88\x01\x01\x1a9\n" +
+	"endedEpoch\x88\x01\x01\x12\x1a\n" +
+	"\bstopping\x18\f \x01(\bR\bstopping\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
@@ -4425,7 +4578,7 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\aOutcome\x12\x0f\n" +
 	"\vUNSPECIFIED\x10\x00\x12\v\n" +
 	"\aDEPOSED\x10\x01\x12\x0f\n" +
-	"\vNOT_CURRENT\x10\x02\"\x8e\x04\n" +
+	"\vNOT_CURRENT\x10\x02\"\xfa\x04\n" +
 	"\x0eElectionPolicy\x12\x19\n" +
 	"\bsettle_s\x18\x01 \x01(\x03R\asettleS\x12 \n" +
 	"\flock_delay_s\x18\x02 \x01(\x03R\n" +
@@ -4438,10 +4591,13 @@ const file_tenure_v1_election_proto_rawDesc = "" +
 	"\x12preemption_grace_s\x18\x05 \x01(\x03R\x10preemptionGraceS\x12#\n" +
 	"\rhistory_terms\x18\x06 \x01(\x03R\fhistoryTerms\x12d\n" +
 	"\x0frequired_labels\x18\a \x03(\v2;.tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntryR\x0erequiredLabels\x12\x1b\n" +
-	"\x06quorum\x18\b \x01(\x03H\x00R\x06quorum\x88\x01\x01\x1aA\n" +
+	"\x06quorum\x18\b \x01(\x03H\x00R\x06quorum\x88\x01\x01\x12L\n" +
+	"\breplicas\x18\t \x01(\v20.tenure.client.tenure.v1.ElectionPolicy.ReplicasR\breplicas\x1aA\n" +
 	"\x13RequiredLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"%\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a\x1c\n" +
+	"\bReplicas\x12\x10\n" +
+	"\x03ids\x18\x01 \x03(\tR\x03ids\"%\n" +
 	"\n" +
 	"Preemption\x12\t\n" +
 	"\x05NEVER\x10\x00\x12\f\n" +
@@ -4487,7 +4643,7 @@ func file_tenure_v1_election_proto_rawDescGZIP() []byte {
 }
 
 var file_tenure_v1_election_proto_enumTypes = make([]protoimpl.EnumInfo, 12)
-var file_tenure_v1_election_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_tenure_v1_election_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_tenure_v1_election_proto_goTypes = []any{
 	(ElectionTerm_End)(0),                  // 0: tenure.client.tenure.v1.ElectionTerm.End
 	(CampaignEvent_Ended_Reason)(0),        // 1: tenure.client.tenure.v1.CampaignEvent.Ended.Reason
@@ -4504,125 +4660,129 @@ var file_tenure_v1_election_proto_goTypes = []any{
 	(*Candidate)(nil),                      // 12: tenure.client.tenure.v1.Candidate
 	(*RankReport)(nil),                     // 13: tenure.client.tenure.v1.RankReport
 	(*ElectionTerm)(nil),                   // 14: tenure.client.tenure.v1.ElectionTerm
-	(*Handover)(nil),                       // 15: tenure.client.tenure.v1.Handover
-	(*CampaignRequest)(nil),                // 16: tenure.client.tenure.v1.CampaignRequest
-	(*CampaignEvent)(nil),                  // 17: tenure.client.tenure.v1.CampaignEvent
-	(*StandResponse)(nil),                  // 18: tenure.client.tenure.v1.StandResponse
-	(*UpdateCandidateRequest)(nil),         // 19: tenure.client.tenure.v1.UpdateCandidateRequest
-	(*UpdateCandidateResponse)(nil),        // 20: tenure.client.tenure.v1.UpdateCandidateResponse
-	(*ElectionProclaimRequest)(nil),        // 21: tenure.client.tenure.v1.ElectionProclaimRequest
-	(*ElectionProclaimResponse)(nil),       // 22: tenure.client.tenure.v1.ElectionProclaimResponse
-	(*ElectionResignRequest)(nil),          // 23: tenure.client.tenure.v1.ElectionResignRequest
-	(*ElectionResignResponse)(nil),         // 24: tenure.client.tenure.v1.ElectionResignResponse
-	(*WithdrawRequest)(nil),                // 25: tenure.client.tenure.v1.WithdrawRequest
-	(*WithdrawResponse)(nil),               // 26: tenure.client.tenure.v1.WithdrawResponse
-	(*TransferRequest)(nil),                // 27: tenure.client.tenure.v1.TransferRequest
-	(*TransferEvent)(nil),                  // 28: tenure.client.tenure.v1.TransferEvent
-	(*EndedTransfer)(nil),                  // 29: tenure.client.tenure.v1.EndedTransfer
-	(*ElectionLeaderRequest)(nil),          // 30: tenure.client.tenure.v1.ElectionLeaderRequest
-	(*ElectionLeaderResponse)(nil),         // 31: tenure.client.tenure.v1.ElectionLeaderResponse
-	(*ElectionObserveRequest)(nil),         // 32: tenure.client.tenure.v1.ElectionObserveRequest
-	(*ElectionEvent)(nil),                  // 33: tenure.client.tenure.v1.ElectionEvent
-	(*ElectionHistoryRequest)(nil),         // 34: tenure.client.tenure.v1.ElectionHistoryRequest
-	(*ElectionHistoryResponse)(nil),        // 35: tenure.client.tenure.v1.ElectionHistoryResponse
-	(*DeposeRequest)(nil),                  // 36: tenure.client.tenure.v1.DeposeRequest
-	(*DeposeResponse)(nil),                 // 37: tenure.client.tenure.v1.DeposeResponse
-	(*ElectionPolicy)(nil),                 // 38: tenure.client.tenure.v1.ElectionPolicy
-	(*ElectionPolicyRequest)(nil),          // 39: tenure.client.tenure.v1.ElectionPolicyRequest
-	(*ElectionPolicyResponse)(nil),         // 40: tenure.client.tenure.v1.ElectionPolicyResponse
-	(*DeleteElectionRequest)(nil),          // 41: tenure.client.tenure.v1.DeleteElectionRequest
-	(*DeleteElectionResponse)(nil),         // 42: tenure.client.tenure.v1.DeleteElectionResponse
-	(*ListElectionsRequest)(nil),           // 43: tenure.client.tenure.v1.ListElectionsRequest
-	(*ListElectionsResponse)(nil),          // 44: tenure.client.tenure.v1.ListElectionsResponse
-	nil,                                    // 45: tenure.client.tenure.v1.Candidate.LabelsEntry
-	nil,                                    // 46: tenure.client.tenure.v1.CampaignRequest.LabelsEntry
-	(*CampaignEvent_Waiting)(nil),          // 47: tenure.client.tenure.v1.CampaignEvent.Waiting
-	(*CampaignEvent_Elected)(nil),          // 48: tenure.client.tenure.v1.CampaignEvent.Elected
-	(*CampaignEvent_HandoverEnded)(nil),    // 49: tenure.client.tenure.v1.CampaignEvent.HandoverEnded
-	(*CampaignEvent_Ended)(nil),            // 50: tenure.client.tenure.v1.CampaignEvent.Ended
-	(*CampaignEvent_Progress)(nil),         // 51: tenure.client.tenure.v1.CampaignEvent.Progress
-	nil,                                    // 52: tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
-	(*ElectionEvent_Gap)(nil),              // 53: tenure.client.tenure.v1.ElectionEvent.Gap
-	(*ElectionEvent_Proclaimed)(nil),       // 54: tenure.client.tenure.v1.ElectionEvent.Proclaimed
-	(*ElectionEvent_Vacant)(nil),           // 55: tenure.client.tenure.v1.ElectionEvent.Vacant
-	(*ElectionEvent_Progress)(nil),         // 56: tenure.client.tenure.v1.ElectionEvent.Progress
-	nil,                                    // 57: tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
-	(*ListElectionsResponse_Election)(nil), // 58: tenure.client.tenure.v1.ListElectionsResponse.Election
-	(*etcd.ResponseHeader)(nil),            // 59: tenure.client.etcdserverpb.ResponseHeader
-	(*Guard)(nil),                          // 60: tenure.client.tenure.v1.Guard
+	(*FinalRank)(nil),                      // 15: tenure.client.tenure.v1.FinalRank
+	(*Handover)(nil),                       // 16: tenure.client.tenure.v1.Handover
+	(*CampaignRequest)(nil),                // 17: tenure.client.tenure.v1.CampaignRequest
+	(*CampaignEvent)(nil),                  // 18: tenure.client.tenure.v1.CampaignEvent
+	(*StandResponse)(nil),                  // 19: tenure.client.tenure.v1.StandResponse
+	(*UpdateCandidateRequest)(nil),         // 20: tenure.client.tenure.v1.UpdateCandidateRequest
+	(*UpdateCandidateResponse)(nil),        // 21: tenure.client.tenure.v1.UpdateCandidateResponse
+	(*ElectionProclaimRequest)(nil),        // 22: tenure.client.tenure.v1.ElectionProclaimRequest
+	(*ElectionProclaimResponse)(nil),       // 23: tenure.client.tenure.v1.ElectionProclaimResponse
+	(*ElectionResignRequest)(nil),          // 24: tenure.client.tenure.v1.ElectionResignRequest
+	(*ElectionResignResponse)(nil),         // 25: tenure.client.tenure.v1.ElectionResignResponse
+	(*WithdrawRequest)(nil),                // 26: tenure.client.tenure.v1.WithdrawRequest
+	(*WithdrawResponse)(nil),               // 27: tenure.client.tenure.v1.WithdrawResponse
+	(*TransferRequest)(nil),                // 28: tenure.client.tenure.v1.TransferRequest
+	(*TransferEvent)(nil),                  // 29: tenure.client.tenure.v1.TransferEvent
+	(*EndedTransfer)(nil),                  // 30: tenure.client.tenure.v1.EndedTransfer
+	(*ElectionLeaderRequest)(nil),          // 31: tenure.client.tenure.v1.ElectionLeaderRequest
+	(*ElectionLeaderResponse)(nil),         // 32: tenure.client.tenure.v1.ElectionLeaderResponse
+	(*ElectionObserveRequest)(nil),         // 33: tenure.client.tenure.v1.ElectionObserveRequest
+	(*ElectionEvent)(nil),                  // 34: tenure.client.tenure.v1.ElectionEvent
+	(*ElectionHistoryRequest)(nil),         // 35: tenure.client.tenure.v1.ElectionHistoryRequest
+	(*ElectionHistoryResponse)(nil),        // 36: tenure.client.tenure.v1.ElectionHistoryResponse
+	(*DeposeRequest)(nil),                  // 37: tenure.client.tenure.v1.DeposeRequest
+	(*DeposeResponse)(nil),                 // 38: tenure.client.tenure.v1.DeposeResponse
+	(*ElectionPolicy)(nil),                 // 39: tenure.client.tenure.v1.ElectionPolicy
+	(*ElectionPolicyRequest)(nil),          // 40: tenure.client.tenure.v1.ElectionPolicyRequest
+	(*ElectionPolicyResponse)(nil),         // 41: tenure.client.tenure.v1.ElectionPolicyResponse
+	(*DeleteElectionRequest)(nil),          // 42: tenure.client.tenure.v1.DeleteElectionRequest
+	(*DeleteElectionResponse)(nil),         // 43: tenure.client.tenure.v1.DeleteElectionResponse
+	(*ListElectionsRequest)(nil),           // 44: tenure.client.tenure.v1.ListElectionsRequest
+	(*ListElectionsResponse)(nil),          // 45: tenure.client.tenure.v1.ListElectionsResponse
+	nil,                                    // 46: tenure.client.tenure.v1.Candidate.LabelsEntry
+	nil,                                    // 47: tenure.client.tenure.v1.CampaignRequest.LabelsEntry
+	(*CampaignEvent_Waiting)(nil),          // 48: tenure.client.tenure.v1.CampaignEvent.Waiting
+	(*CampaignEvent_Elected)(nil),          // 49: tenure.client.tenure.v1.CampaignEvent.Elected
+	(*CampaignEvent_HandoverEnded)(nil),    // 50: tenure.client.tenure.v1.CampaignEvent.HandoverEnded
+	(*CampaignEvent_Ended)(nil),            // 51: tenure.client.tenure.v1.CampaignEvent.Ended
+	(*CampaignEvent_Progress)(nil),         // 52: tenure.client.tenure.v1.CampaignEvent.Progress
+	nil,                                    // 53: tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
+	(*ElectionEvent_Gap)(nil),              // 54: tenure.client.tenure.v1.ElectionEvent.Gap
+	(*ElectionEvent_Proclaimed)(nil),       // 55: tenure.client.tenure.v1.ElectionEvent.Proclaimed
+	(*ElectionEvent_Vacant)(nil),           // 56: tenure.client.tenure.v1.ElectionEvent.Vacant
+	(*ElectionEvent_Progress)(nil),         // 57: tenure.client.tenure.v1.ElectionEvent.Progress
+	nil,                                    // 58: tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
+	(*ElectionPolicy_Replicas)(nil),        // 59: tenure.client.tenure.v1.ElectionPolicy.Replicas
+	(*ListElectionsResponse_Election)(nil), // 60: tenure.client.tenure.v1.ListElectionsResponse.Election
+	(*etcd.ResponseHeader)(nil),            // 61: tenure.client.etcdserverpb.ResponseHeader
+	(*Guard)(nil),                          // 62: tenure.client.tenure.v1.Guard
 }
 var file_tenure_v1_election_proto_depIdxs = []int32{
-	45, // 0: tenure.client.tenure.v1.Candidate.labels:type_name -> tenure.client.tenure.v1.Candidate.LabelsEntry
+	46, // 0: tenure.client.tenure.v1.Candidate.labels:type_name -> tenure.client.tenure.v1.Candidate.LabelsEntry
 	13, // 1: tenure.client.tenure.v1.Candidate.report:type_name -> tenure.client.tenure.v1.RankReport
 	12, // 2: tenure.client.tenure.v1.ElectionTerm.leader:type_name -> tenure.client.tenure.v1.Candidate
 	0,  // 3: tenure.client.tenure.v1.ElectionTerm.end:type_name -> tenure.client.tenure.v1.ElectionTerm.End
-	46, // 4: tenure.client.tenure.v1.CampaignRequest.labels:type_name -> tenure.client.tenure.v1.CampaignRequest.LabelsEntry
-	59, // 5: tenure.client.tenure.v1.CampaignEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	47, // 6: tenure.client.tenure.v1.CampaignEvent.waiting:type_name -> tenure.client.tenure.v1.CampaignEvent.Waiting
-	48, // 7: tenure.client.tenure.v1.CampaignEvent.elected:type_name -> tenure.client.tenure.v1.CampaignEvent.Elected
-	15, // 8: tenure.client.tenure.v1.CampaignEvent.handover_requested:type_name -> tenure.client.tenure.v1.Handover
-	49, // 9: tenure.client.tenure.v1.CampaignEvent.handover_ended:type_name -> tenure.client.tenure.v1.CampaignEvent.HandoverEnded
-	50, // 10: tenure.client.tenure.v1.CampaignEvent.ended:type_name -> tenure.client.tenure.v1.CampaignEvent.Ended
-	51, // 11: tenure.client.tenure.v1.CampaignEvent.progress:type_name -> tenure.client.tenure.v1.CampaignEvent.Progress
-	59, // 12: tenure.client.tenure.v1.StandResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	2,  // 13: tenure.client.tenure.v1.StandResponse.outcome:type_name -> tenure.client.tenure.v1.StandResponse.Outcome
-	14, // 14: tenure.client.tenure.v1.StandResponse.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	60, // 15: tenure.client.tenure.v1.StandResponse.guard:type_name -> tenure.client.tenure.v1.Guard
-	15, // 16: tenure.client.tenure.v1.StandResponse.handover:type_name -> tenure.client.tenure.v1.Handover
-	52, // 17: tenure.client.tenure.v1.UpdateCandidateRequest.labels:type_name -> tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
-	59, // 18: tenure.client.tenure.v1.UpdateCandidateResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	3,  // 19: tenure.client.tenure.v1.UpdateCandidateResponse.outcome:type_name -> tenure.client.tenure.v1.UpdateCandidateResponse.Outcome
-	59, // 20: tenure.client.tenure.v1.ElectionProclaimResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	4,  // 21: tenure.client.tenure.v1.ElectionProclaimResponse.outcome:type_name -> tenure.client.tenure.v1.ElectionProclaimResponse.Outcome
-	59, // 22: tenure.client.tenure.v1.ElectionResignResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	5,  // 23: tenure.client.tenure.v1.ElectionResignResponse.outcome:type_name -> tenure.client.tenure.v1.ElectionResignResponse.Outcome
-	14, // 24: tenure.client.tenure.v1.ElectionResignResponse.next:type_name -> tenure.client.tenure.v1.ElectionTerm
-	59, // 25: tenure.client.tenure.v1.WithdrawResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	6,  // 26: tenure.client.tenure.v1.WithdrawResponse.outcome:type_name -> tenure.client.tenure.v1.WithdrawResponse.Outcome
-	59, // 27: tenure.client.tenure.v1.TransferEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	7,  // 28: tenure.client.tenure.v1.TransferEvent.phase:type_name -> tenure.client.tenure.v1.TransferEvent.Phase
-	8,  // 29: tenure.client.tenure.v1.TransferEvent.reason:type_name -> tenure.client.tenure.v1.TransferEvent.Reason
-	15, // 30: tenure.client.tenure.v1.TransferEvent.handover:type_name -> tenure.client.tenure.v1.Handover
-	7,  // 31: tenure.client.tenure.v1.EndedTransfer.phase:type_name -> tenure.client.tenure.v1.TransferEvent.Phase
-	8,  // 32: tenure.client.tenure.v1.EndedTransfer.reason:type_name -> tenure.client.tenure.v1.TransferEvent.Reason
-	15, // 33: tenure.client.tenure.v1.EndedTransfer.handover:type_name -> tenure.client.tenure.v1.Handover
-	59, // 34: tenure.client.tenure.v1.ElectionLeaderResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	14, // 35: tenure.client.tenure.v1.ElectionLeaderResponse.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	60, // 36: tenure.client.tenure.v1.ElectionLeaderResponse.guard:type_name -> tenure.client.tenure.v1.Guard
-	9,  // 37: tenure.client.tenure.v1.ElectionLeaderResponse.pause:type_name -> tenure.client.tenure.v1.ElectionLeaderResponse.Pause
-	12, // 38: tenure.client.tenure.v1.ElectionLeaderResponse.candidates:type_name -> tenure.client.tenure.v1.Candidate
-	15, // 39: tenure.client.tenure.v1.ElectionLeaderResponse.handover:type_name -> tenure.client.tenure.v1.Handover
-	38, // 40: tenure.client.tenure.v1.ElectionLeaderResponse.policy:type_name -> tenure.client.tenure.v1.ElectionPolicy
-	59, // 41: tenure.client.tenure.v1.ElectionEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	14, // 42: tenure.client.tenure.v1.ElectionEvent.started:type_name -> tenure.client.tenure.v1.ElectionTerm
-	14, // 43: tenure.client.tenure.v1.ElectionEvent.ended:type_name -> tenure.client.tenure.v1.ElectionTerm
-	54, // 44: tenure.client.tenure.v1.ElectionEvent.proclaimed:type_name -> tenure.client.tenure.v1.ElectionEvent.Proclaimed
-	55, // 45: tenure.client.tenure.v1.ElectionEvent.vacant:type_name -> tenure.client.tenure.v1.ElectionEvent.Vacant
-	53, // 46: tenure.client.tenure.v1.ElectionEvent.gap:type_name -> tenure.client.tenure.v1.ElectionEvent.Gap
-	56, // 47: tenure.client.tenure.v1.ElectionEvent.progress:type_name -> tenure.client.tenure.v1.ElectionEvent.Progress
-	59, // 48: tenure.client.tenure.v1.ElectionHistoryResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	14, // 49: tenure.client.tenure.v1.ElectionHistoryResponse.terms:type_name -> tenure.client.tenure.v1.ElectionTerm
-	59, // 50: tenure.client.tenure.v1.DeposeResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	10, // 51: tenure.client.tenure.v1.DeposeResponse.outcome:type_name -> tenure.client.tenure.v1.DeposeResponse.Outcome
-	14, // 52: tenure.client.tenure.v1.DeposeResponse.next:type_name -> tenure.client.tenure.v1.ElectionTerm
-	11, // 53: tenure.client.tenure.v1.ElectionPolicy.preemption:type_name -> tenure.client.tenure.v1.ElectionPolicy.Preemption
-	57, // 54: tenure.client.tenure.v1.ElectionPolicy.required_labels:type_name -> tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
-	38, // 55: tenure.client.tenure.v1.ElectionPolicyRequest.set:type_name -> tenure.client.tenure.v1.ElectionPolicy
-	59, // 56: tenure.client.tenure.v1.ElectionPolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	38, // 57: tenure.client.tenure.v1.ElectionPolicyResponse.policy:type_name -> tenure.client.tenure.v1.ElectionPolicy
-	59, // 58: tenure.client.tenure.v1.DeleteElectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	59, // 59: tenure.client.tenure.v1.ListElectionsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	58, // 60: tenure.client.tenure.v1.ListElectionsResponse.elections:type_name -> tenure.client.tenure.v1.ListElectionsResponse.Election
-	14, // 61: tenure.client.tenure.v1.CampaignEvent.Waiting.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	60, // 62: tenure.client.tenure.v1.CampaignEvent.Elected.guard:type_name -> tenure.client.tenure.v1.Guard
-	1,  // 63: tenure.client.tenure.v1.CampaignEvent.Ended.reason:type_name -> tenure.client.tenure.v1.CampaignEvent.Ended.Reason
-	0,  // 64: tenure.client.tenure.v1.CampaignEvent.Ended.end:type_name -> tenure.client.tenure.v1.ElectionTerm.End
-	14, // 65: tenure.client.tenure.v1.ListElectionsResponse.Election.term:type_name -> tenure.client.tenure.v1.ElectionTerm
-	66, // [66:66] is the sub-list for method output_type
-	66, // [66:66] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	15, // 4: tenure.client.tenure.v1.ElectionTerm.final_ranks:type_name -> tenure.client.tenure.v1.FinalRank
+	47, // 5: tenure.client.tenure.v1.CampaignRequest.labels:type_name -> tenure.client.tenure.v1.CampaignRequest.LabelsEntry
+	61, // 6: tenure.client.tenure.v1.CampaignEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	48, // 7: tenure.client.tenure.v1.CampaignEvent.waiting:type_name -> tenure.client.tenure.v1.CampaignEvent.Waiting
+	49, // 8: tenure.client.tenure.v1.CampaignEvent.elected:type_name -> tenure.client.tenure.v1.CampaignEvent.Elected
+	16, // 9: tenure.client.tenure.v1.CampaignEvent.handover_requested:type_name -> tenure.client.tenure.v1.Handover
+	50, // 10: tenure.client.tenure.v1.CampaignEvent.handover_ended:type_name -> tenure.client.tenure.v1.CampaignEvent.HandoverEnded
+	51, // 11: tenure.client.tenure.v1.CampaignEvent.ended:type_name -> tenure.client.tenure.v1.CampaignEvent.Ended
+	52, // 12: tenure.client.tenure.v1.CampaignEvent.progress:type_name -> tenure.client.tenure.v1.CampaignEvent.Progress
+	61, // 13: tenure.client.tenure.v1.StandResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	2,  // 14: tenure.client.tenure.v1.StandResponse.outcome:type_name -> tenure.client.tenure.v1.StandResponse.Outcome
+	14, // 15: tenure.client.tenure.v1.StandResponse.term:type_name -> tenure.client.tenure.v1.ElectionTerm
+	62, // 16: tenure.client.tenure.v1.StandResponse.guard:type_name -> tenure.client.tenure.v1.Guard
+	16, // 17: tenure.client.tenure.v1.StandResponse.handover:type_name -> tenure.client.tenure.v1.Handover
+	53, // 18: tenure.client.tenure.v1.UpdateCandidateRequest.labels:type_name -> tenure.client.tenure.v1.UpdateCandidateRequest.LabelsEntry
+	61, // 19: tenure.client.tenure.v1.UpdateCandidateResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	3,  // 20: tenure.client.tenure.v1.UpdateCandidateResponse.outcome:type_name -> tenure.client.tenure.v1.UpdateCandidateResponse.Outcome
+	61, // 21: tenure.client.tenure.v1.ElectionProclaimResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	4,  // 22: tenure.client.tenure.v1.ElectionProclaimResponse.outcome:type_name -> tenure.client.tenure.v1.ElectionProclaimResponse.Outcome
+	61, // 23: tenure.client.tenure.v1.ElectionResignResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	5,  // 24: tenure.client.tenure.v1.ElectionResignResponse.outcome:type_name -> tenure.client.tenure.v1.ElectionResignResponse.Outcome
+	14, // 25: tenure.client.tenure.v1.ElectionResignResponse.next:type_name -> tenure.client.tenure.v1.ElectionTerm
+	61, // 26: tenure.client.tenure.v1.WithdrawResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	6,  // 27: tenure.client.tenure.v1.WithdrawResponse.outcome:type_name -> tenure.client.tenure.v1.WithdrawResponse.Outcome
+	61, // 28: tenure.client.tenure.v1.TransferEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	7,  // 29: tenure.client.tenure.v1.TransferEvent.phase:type_name -> tenure.client.tenure.v1.TransferEvent.Phase
+	8,  // 30: tenure.client.tenure.v1.TransferEvent.reason:type_name -> tenure.client.tenure.v1.TransferEvent.Reason
+	16, // 31: tenure.client.tenure.v1.TransferEvent.handover:type_name -> tenure.client.tenure.v1.Handover
+	7,  // 32: tenure.client.tenure.v1.EndedTransfer.phase:type_name -> tenure.client.tenure.v1.TransferEvent.Phase
+	8,  // 33: tenure.client.tenure.v1.EndedTransfer.reason:type_name -> tenure.client.tenure.v1.TransferEvent.Reason
+	16, // 34: tenure.client.tenure.v1.EndedTransfer.handover:type_name -> tenure.client.tenure.v1.Handover
+	61, // 35: tenure.client.tenure.v1.ElectionLeaderResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	14, // 36: tenure.client.tenure.v1.ElectionLeaderResponse.term:type_name -> tenure.client.tenure.v1.ElectionTerm
+	62, // 37: tenure.client.tenure.v1.ElectionLeaderResponse.guard:type_name -> tenure.client.tenure.v1.Guard
+	9,  // 38: tenure.client.tenure.v1.ElectionLeaderResponse.pause:type_name -> tenure.client.tenure.v1.ElectionLeaderResponse.Pause
+	12, // 39: tenure.client.tenure.v1.ElectionLeaderResponse.candidates:type_name -> tenure.client.tenure.v1.Candidate
+	16, // 40: tenure.client.tenure.v1.ElectionLeaderResponse.handover:type_name -> tenure.client.tenure.v1.Handover
+	39, // 41: tenure.client.tenure.v1.ElectionLeaderResponse.policy:type_name -> tenure.client.tenure.v1.ElectionPolicy
+	61, // 42: tenure.client.tenure.v1.ElectionEvent.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	14, // 43: tenure.client.tenure.v1.ElectionEvent.started:type_name -> tenure.client.tenure.v1.ElectionTerm
+	14, // 44: tenure.client.tenure.v1.ElectionEvent.ended:type_name -> tenure.client.tenure.v1.ElectionTerm
+	55, // 45: tenure.client.tenure.v1.ElectionEvent.proclaimed:type_name -> tenure.client.tenure.v1.ElectionEvent.Proclaimed
+	56, // 46: tenure.client.tenure.v1.ElectionEvent.vacant:type_name -> tenure.client.tenure.v1.ElectionEvent.Vacant
+	54, // 47: tenure.client.tenure.v1.ElectionEvent.gap:type_name -> tenure.client.tenure.v1.ElectionEvent.Gap
+	57, // 48: tenure.client.tenure.v1.ElectionEvent.progress:type_name -> tenure.client.tenure.v1.ElectionEvent.Progress
+	61, // 49: tenure.client.tenure.v1.ElectionHistoryResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	14, // 50: tenure.client.tenure.v1.ElectionHistoryResponse.terms:type_name -> tenure.client.tenure.v1.ElectionTerm
+	61, // 51: tenure.client.tenure.v1.DeposeResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	10, // 52: tenure.client.tenure.v1.DeposeResponse.outcome:type_name -> tenure.client.tenure.v1.DeposeResponse.Outcome
+	14, // 53: tenure.client.tenure.v1.DeposeResponse.next:type_name -> tenure.client.tenure.v1.ElectionTerm
+	11, // 54: tenure.client.tenure.v1.ElectionPolicy.preemption:type_name -> tenure.client.tenure.v1.ElectionPolicy.Preemption
+	58, // 55: tenure.client.tenure.v1.ElectionPolicy.required_labels:type_name -> tenure.client.tenure.v1.ElectionPolicy.RequiredLabelsEntry
+	59, // 56: tenure.client.tenure.v1.ElectionPolicy.replicas:type_name -> tenure.client.tenure.v1.ElectionPolicy.Replicas
+	39, // 57: tenure.client.tenure.v1.ElectionPolicyRequest.set:type_name -> tenure.client.tenure.v1.ElectionPolicy
+	61, // 58: tenure.client.tenure.v1.ElectionPolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	39, // 59: tenure.client.tenure.v1.ElectionPolicyResponse.policy:type_name -> tenure.client.tenure.v1.ElectionPolicy
+	61, // 60: tenure.client.tenure.v1.DeleteElectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	61, // 61: tenure.client.tenure.v1.ListElectionsResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	60, // 62: tenure.client.tenure.v1.ListElectionsResponse.elections:type_name -> tenure.client.tenure.v1.ListElectionsResponse.Election
+	14, // 63: tenure.client.tenure.v1.CampaignEvent.Waiting.term:type_name -> tenure.client.tenure.v1.ElectionTerm
+	62, // 64: tenure.client.tenure.v1.CampaignEvent.Elected.guard:type_name -> tenure.client.tenure.v1.Guard
+	1,  // 65: tenure.client.tenure.v1.CampaignEvent.Ended.reason:type_name -> tenure.client.tenure.v1.CampaignEvent.Ended.Reason
+	0,  // 66: tenure.client.tenure.v1.CampaignEvent.Ended.end:type_name -> tenure.client.tenure.v1.ElectionTerm.End
+	14, // 67: tenure.client.tenure.v1.ListElectionsResponse.Election.term:type_name -> tenure.client.tenure.v1.ElectionTerm
+	68, // [68:68] is the sub-list for method output_type
+	68, // [68:68] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_election_proto_init() }
@@ -4631,7 +4791,7 @@ func file_tenure_v1_election_proto_init() {
 		return
 	}
 	file_tenure_v1_guard_proto_init()
-	file_tenure_v1_election_proto_msgTypes[5].OneofWrappers = []any{
+	file_tenure_v1_election_proto_msgTypes[6].OneofWrappers = []any{
 		(*CampaignEvent_Waiting_)(nil),
 		(*CampaignEvent_Elected_)(nil),
 		(*CampaignEvent_HandoverRequested)(nil),
@@ -4639,8 +4799,8 @@ func file_tenure_v1_election_proto_init() {
 		(*CampaignEvent_Ended_)(nil),
 		(*CampaignEvent_Progress_)(nil),
 	}
-	file_tenure_v1_election_proto_msgTypes[7].OneofWrappers = []any{}
-	file_tenure_v1_election_proto_msgTypes[21].OneofWrappers = []any{
+	file_tenure_v1_election_proto_msgTypes[8].OneofWrappers = []any{}
+	file_tenure_v1_election_proto_msgTypes[22].OneofWrappers = []any{
 		(*ElectionEvent_Started)(nil),
 		(*ElectionEvent_Ended)(nil),
 		(*ElectionEvent_Proclaimed_)(nil),
@@ -4648,14 +4808,14 @@ func file_tenure_v1_election_proto_init() {
 		(*ElectionEvent_Gap_)(nil),
 		(*ElectionEvent_Progress_)(nil),
 	}
-	file_tenure_v1_election_proto_msgTypes[26].OneofWrappers = []any{}
+	file_tenure_v1_election_proto_msgTypes[27].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tenure_v1_election_proto_rawDesc), len(file_tenure_v1_election_proto_rawDesc)),
 			NumEnums:      12,
-			NumMessages:   47,
+			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

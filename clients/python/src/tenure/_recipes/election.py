@@ -126,6 +126,8 @@ class Election:
         """
         if final_rank is not None and not (callable(rank) and callable(final_rank)):
             raise TypeError(f"final_rank and rank must both be functions, got {final_rank!r} and {rank!r}")
+        if final_rank is not None and not id:
+            warn(f"{self.name}: pass an id, or two processes of one replica count twice for the quorum")
 
         identity = id or f"{socket.gethostname()}-{secrets.token_hex(4)}"
         candidate = Candidate(identity, value, priority, 0 if callable(rank) else rank, dict(labels or {}))
@@ -439,6 +441,8 @@ class _Campaign(Acquisition):
             if not response:
                 continue
             self._entered.set("entered")
+            if reason := response.get("ineligible_reason"):
+                warn(f"candidate {self._key[1]} cannot be elected in {self.name}: it {reason}")
 
             is_leading = response.get("outcome") == "LEADING"
             if not is_leading and _clock.now() >= give_up:

@@ -20,6 +20,11 @@ pub fn check(situation: &Situation<'_>, failures: &BTreeMap<String, usize>) -> R
     let vacant =
         ELECTIONS.iter().filter(|election| !situation.has_leader(election) && !situation.can_elect(election));
     expected.extend(vacant.map(|election| problem("election-vacant", election.name)));
+    let degraded = ELECTIONS.iter().filter(|election| {
+        let live = election.candidates.clone().filter(|host| situation.is_live(*host)).count();
+        situation.has_leader(election) && election.quorum().is_some_and(|quorum| live <= quorum)
+    });
+    expected.extend(degraded.map(|election| problem("election-degraded", election.name)));
     let broken = ELECTIONS.iter().filter(|election| election.role == Role::Broken);
     expected.extend(broken.map(|election| problem("election-unstable", election.name)));
     let down = (0..situation.members.len()).filter(|member| !situation.members[*member]);

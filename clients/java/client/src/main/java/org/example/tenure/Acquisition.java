@@ -118,6 +118,11 @@ final class Acquisition {
       }
     }
 
+    String exclusion = response.text("ineligible_reason");
+    if (isFirst && !exclusion.isEmpty()) {
+      Log.warning("this candidate cannot be elected in " + claim.subject() + ": it " + exclusion);
+    }
+
     hasLeftNothing = isFirst && !isInDoubt && response.text("outcome").equals("BUSY");
     boolean isGranted = response.text("outcome").equals(claim.isTerm() ? "LEADING" : "GRANTED");
     Json guard = (claim.isTerm() ? response : response.first("grants")).object("guard");

@@ -160,6 +160,12 @@ public final class Election {
         request.copy().with("value", Arguments.text("the value", value, 0, VALUE_BYTES_MAX));
     if (!candidate.has("candidate_id")) {
       candidate.with("candidate_id", Host.newId());
+      if (finalRank != null) {
+        Log.warning(
+            "call id() for election "
+                + request.text("name")
+                + ", or two processes of one replica count twice for the quorum");
+      }
     }
     return new Claim(request.text("name"), Claim.Mode.TERM, candidate);
   }
