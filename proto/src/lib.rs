@@ -90,6 +90,7 @@ pub mod tenure {
     }
 
     /// Tenure's own services: sessions, locks, elections, registry (`tenure.v1`).
+    #[allow(clippy::large_enum_variant, reason = "boxing a variant would break the programs that match it")]
     pub mod v1 {
         generated!("tenure.v1");
     }

@@ -74,8 +74,7 @@ pub async fn stray(context: Context) {
     while !context.is_calm() {
         context.pause(400).await;
         if context.record().has_policies {
-            let lead =
-                |term: Term| std::future::ready(replicas::promote(&context, election, data, term.epoch()));
+            let lead = async |term: Term| replicas::promote(&context, election, data, term.epoch());
             context.expect("a campaign", candidate.run_within(context.up_to(10_000), lead).await);
         }
     }
