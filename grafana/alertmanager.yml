@@ -8,9 +8,9 @@ route:
   receiver: tenure
   routes:
     # PagerDuty and Opsgenie notify once for each group, and only append its later alerts. So every
-    # kind of problem has its own group, although one cause may then page twice.
+    # problem has its own group, although one cause may then page several times.
     - matchers: ['alertname =~ "Tenure.*"']
-      group_by: [job, alertname, code, severity]
+      group_by: [job, alertname, code, name, severity]
       # Long enough for all members to be scraped, and for the causes below to arrive.
       group_wait: 45s
       group_interval: 1m

@@ -28,6 +28,7 @@ spec:
       volumeMounts:
         - {name: data, mountPath: /var/lib/tenure}
         - {name: backups, mountPath: /backups}
+        - {name: scratch, mountPath: /tmp}
   containers:
     - name: status
       image: registry.example.org/tenure
@@ -42,3 +43,5 @@ spec:
     - name: backups
       persistentVolumeClaim:
         claimName: backups
+    - name: scratch
+      emptyDir: {}

@@ -105,7 +105,7 @@ ensure_replicas() {
   policy=$(tenure policy election "$ELECTION" --output json) || return
   case $policy in
     *'"replicas":"n1,n2,n3"'*) ;;
-    *'"replicas":""'*) "${set[@]}" > /dev/null ;;
+    *'"replicas":""'*) "${set[@]}" > /dev/null || { echo "an administrator must run: ${set[*]}" >&2; return 1; } ;;
     *) echo "this example works only with three replicas; run: ${set[*]}" >&2; return 1 ;;
   esac
 }

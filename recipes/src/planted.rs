@@ -39,6 +39,8 @@ pub enum Bug {
     DoubleReport,
     /// Candidates outside the list of replicas count, as with a quorum alone.
     AnyReplica,
+    /// Members open their connections to each other only at the first use.
+    LateConnections,
 }
 
 thread_local! {

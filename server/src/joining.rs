@@ -228,7 +228,8 @@ async fn describe(
     timeout: Duration,
 ) -> Result<ClusterDescription, String> {
     let mut client = JoiningClient::new(peers::connect_to_urls(net.clone(), urls, timeout));
-    match tokio::time::timeout(timeout, client.describe(request)).await {
+    // The dialer gives up first, because its error names the step that failed.
+    match tokio::time::timeout(timeout + timeout / 10, client.describe(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(status.message().to_owned()),
         Err(_) => Err("timed out".to_owned()),

@@ -10,7 +10,8 @@ from collections.abc import AsyncIterator, Collection, Iterator
 from holders.drivers import CliClient, Client, Job, LibraryClient
 from holders.episode import Setup
 from holders.history import History, Request, now, require
-from holders.members import MEMBERS, Cluster
+from holders.members import MEMBERS, Access, Cluster
+from holders.proxy import Link
 from holders.waiting import until
 
 from .network import SiteLink
@@ -99,7 +100,14 @@ async def connect(
     access = await cluster.connect(link, [(first + offset) % len(MEMBERS) for offset in MEMBERS])
     if extra:
         access.endpoints += f",{extra}"
-    common = (f"{kind}-{next(SERIALS)}", History(), link, access, LONG_TTL)
+
+    with open_client(setup, kind, link, access, LONG_TTL) as client:
+        yield Application(client, link, cluster)
+
+
+@contextlib.contextmanager
+def open_client(setup: Setup, kind: str, link: Link, access: Access, ttl: int) -> Iterator[Client]:
+    common = (f"{kind}-{next(SERIALS)}", History(), link, access, ttl)
 
     client: Client
     if kind == "cli":
@@ -108,7 +116,7 @@ async def connect(
         client = LibraryClient(*common, setup.drivers[kind], timeout=10)
 
     try:
-        yield Application(client, link, cluster)
+        yield client
     finally:
         client.close()
         client.kill()

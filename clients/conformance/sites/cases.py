@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Callable, NamedTuple
 
 from holders.episode import Setup
-from holders.history import Request, require
+from holders.history import Request, now, require
 from holders.members import MEMBERS, Cluster
+from holders.proxy import Connection, Link
 from holders.waiting import attempts, until
 
-from .application import Application, connect
+from .application import Application, connect, open_client
 
 #: Seconds. It allows for a member that is avoided after an error, but not for the survey of each minute.
 MOVE_LIMIT = 40
@@ -26,6 +27,9 @@ LEADER_PAUSE_LIMIT = 4.0
 #: Seconds, as in slow_disk.c.
 SYNC_DELAY = 0.3
 EXTRA_CALLS_SHARE = 0.2
+DEFAULT_TTL = 15
+#: Seconds after a grant for which a balancer chooses its silent backend. This covers two attempts to renew.
+SILENT_SECONDS = 9
 #: Unix seconds.
 FIRST_SLOT = 1_700_000_000
 SPLIT_WARNING = "the endpoints lead to two clusters"
@@ -122,6 +126,28 @@ async def hung_member(stage: Stage, kind: str, is_leader: bool) -> str:
     limit = LEADER_PAUSE_LIMIT if is_leader else FOLLOWER_PAUSE_LIMIT
     require(pause < limit, "pause", f"a lock took {pause:.2f} s; the limit is {limit} s")
     return f"the longest lock took {pause:.2f} s"
+
+
+async def silent_backend(stage: Stage, kind: str) -> str:
+    """The client's only address is a balancer, which keeps sending it to a dead machine for a while."""
+    link = Link()
+    access = await stage.cluster.connect(link, [stage.leader])
+    client = stage.cleanup.enter_context(open_client(stage.setup, kind, link, access, DEFAULT_TTL))
+    holder = await client.start(Request((client.name,))).running()
+
+    silent: set[Connection] = set()
+    earlier = len(link.connections)
+    recovery = now() + SILENT_SECONDS
+
+    def is_silent(connection: Connection) -> bool:
+        if now() < recovery:
+            silent.add(connection)
+        return connection in silent
+
+    link.inject("discard", is_silent)
+    await asyncio.sleep(SILENT_SECONDS + DEFAULT_TTL)
+    require(holder.is_running(), "lost", f"the holder lost its lock after {len(silent)} silent connections")
+    return f"the lock outlasted {earlier} existing and {len(silent) - earlier} new connections that were silent"
 
 
 class Traffic(NamedTuple):
@@ -225,6 +251,7 @@ CASES: dict[str, Callable[[Stage, str], Awaitable[str]]] = {
     "long-queue": long_queue,
     "one-site": one_site,
     "two-clusters": two_clusters,
+    "silent-backend": silent_backend,
     "hung-follower": functools.partial(hung_member, is_leader=False),
     "hung-leader": functools.partial(hung_member, is_leader=True),
 }

@@ -188,7 +188,8 @@ def stall_replay(deployment: Deployment, writers: Writers, primary: Postgres) ->
     standby.select("SELECT pg_wal_replay_pause()")
     wait_for("the pause", lambda: standby.select("SELECT pg_get_wal_replay_pause_state()") == ["paused"])
     padding = primary.pad()
-    standby.select("SELECT pg_terminate_backend(pid) FROM pg_stat_wal_receiver")
+    (receiver,) = standby.select("SELECT pid FROM pg_stat_wal_receiver")
+    psutil.Process(receiver).terminate()
 
     copy = wait_for("the copy", lambda: standby.child("pg_basebackup"))
     copy.suspend()

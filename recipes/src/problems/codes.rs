@@ -103,7 +103,7 @@ codes! {
     ElectionUnstable "election-unstable" Warning Election
         "see `tenure history {}` for how the terms ended, and the leaders' logs for the cause";
     ElectionDegraded "election-degraded" Warning Election
-        "start or repair the missing replicas before the leader fails or is restarted; see `tenure why {}`";
+        "start or repair the missing replicas, and stop no further one; see `tenure why {}`";
     ServiceUnstable "service-unstable" Warning Service
         "see `tenure history {}` for the reasons of the failures";
     MemberUnstable "member-unstable" Warning Member

@@ -1,6 +1,6 @@
 //! The rules for elections, which judge by the result: a leader that works and stays.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_proto::internal::RefusedCandidate;
 use tenure_proto::tenure::v1::election_policy::Preemption;
@@ -21,6 +21,10 @@ const LOWER_QUORUM: &str = "start or repair the missing candidates; if they are 
     `tenure policy election {} --quorum N` with a lower N, which loses the commits that only they had";
 const PASS_EPOCHS: &str = "start or repair the missing candidates; if they have seen a later epoch, keep \
     the quorum and follow \"When epochs go back\" in docs/elect-a-primary.md";
+const REPAIR_REPLICAS: &str = "see `tenure why {}` and the candidates' logs; if their data is lost, follow \
+    \"Lost replicas\" in docs/elect-a-primary.md";
+const STOP_DUPLICATE: &str = "unless it has just restarted, stop one of them; two databases with one ID can \
+    acknowledge a commit that a failover loses";
 const END_PREEMPTION: &str = "run `tenure policy election {} --preemption never`, and use `tenure transfer`";
 const END_TERM: &str = "end what keeps its command from exiting, or run `tenure break {} --token TOKEN` \
     with the token that `tenure why {}` shows; `tenure elect --stop-timeout` prevents this";
@@ -73,19 +77,19 @@ impl Elections {
     /// An election can have several problems, so that short vacancies do not restart another's alert.
     pub fn problems(&self, now_unix_ms: i64) -> impl Iterator<Item = Problem> {
         self.by_name.iter().flat_map(move |(name, election)| {
-            let vacant = match election.running_term() {
-                Some(term) => {
-                    unready_leader(name, term, now_unix_ms).or_else(|| election.stopped_leader(name, term))
-                }
+            let (vacant, degraded) = match election.running_term() {
+                Some(term) => (
+                    unready_leader(name, term, now_unix_ms).or_else(|| election.stopped_leader(name, term)),
+                    election.degradation(name),
+                ),
                 None => {
                     let vacancy = election.vacancy(name, self.cluster_id, now_unix_ms);
-                    election.with_refusal(name, vacancy, now_unix_ms)
+                    let vacant = election.with_refusal(name, vacancy, now_unix_ms);
+                    let degraded = election.shortage(name, self.cluster_id).filter(|_| vacant.is_none());
+                    (vacant, degraded)
                 }
             };
-            vacant
-                .into_iter()
-                .chain(election.instability(name, now_unix_ms))
-                .chain(election.degradation(name))
+            [vacant, election.instability(name, now_unix_ms), degraded].into_iter().flatten()
         })
     }
 }
@@ -136,7 +140,13 @@ impl Election {
             let has_handed_over = self.term.as_ref().is_some_and(|term| term.end() == End::Transferred);
             let returning = self.last_leader().filter(|_| !has_failed);
             let is_stuck = (has_failed || has_handed_over) && !reports.is_attainable(returning);
-            let remedy = if self.may_have_lost_epochs(cluster_id) { PASS_EPOCHS } else { LOWER_QUORUM };
+            let has_eligible =
+                self.candidates.iter().any(|candidate| eligibility.reason(candidate).is_none());
+            let remedy = match has_eligible {
+                _ if self.may_have_lost_epochs(cluster_id) => PASS_EPOCHS,
+                true => LOWER_QUORUM,
+                false => REPAIR_REPLICAS,
+            };
             return (is_stuck || is_overdue).then(|| problem(&predicate).with_remedy(remedy));
         }
 
@@ -164,8 +174,21 @@ impl Election {
         Some(Problem::new(Code::ElectionVacant, name, predicate).with_remedy(END_TERM))
     }
 
-    /// Reports a working election with a quorum that would not survive the loss of its leader, or whose
-    /// policy predates the refusal of preemption.
+    /// Reports a vacancy that waits for a replica to return. The warning of a degraded election thus does
+    /// not end when its leader is stopped.
+    fn shortage(&self, name: &str, cluster_id: u64) -> Option<Problem> {
+        let vacancy = RankReport { ended_epoch: self.term.as_ref()?.epoch, cluster_id };
+        let eligibility = Eligibility::of(&self.policy);
+        let reports = Reports::new(self.policy.quorum(), vacancy, self.candidates.iter(), &eligibility);
+
+        (!self.candidates.is_empty() && !reports.is_attainable(None)).then(|| {
+            let predicate = format!("waits for missing replicas: {}", reports.describe(self.last_leader()));
+            Problem::new(Code::ElectionDegraded, name, predicate)
+        })
+    }
+
+    /// Reports a working election with a quorum that would not survive the loss of its leader, that has a
+    /// replica twice, or whose policy predates the refusal of preemption.
     fn degradation(&self, name: &str) -> Option<Problem> {
         let leader = self.running_term()?.leader.as_ref().filter(|_| self.policy.quorum() > 0)?;
         let problem = |predicate: &str| Problem::new(Code::ElectionDegraded, name, predicate);
@@ -175,6 +198,12 @@ impl Election {
             Reports::new(self.policy.quorum(), RankReport::default(), self.candidates.iter(), &eligibility);
         if let Some(shortage) = reports.describe_shortage(leader) {
             return Some(problem(&format!("cannot fail over: {shortage}")));
+        }
+
+        let mut ids = BTreeSet::from([&leader.id]);
+        if let Some(duplicate) = self.candidates.iter().find(|candidate| !ids.insert(&candidate.id)) {
+            let predicate = format!("has two processes with the ID {}", duplicate.id);
+            return Some(problem(&predicate).with_remedy(STOP_DUPLICATE));
         }
 
         let predicate = "has both a quorum and preemption, so a lagging replica can end a working term";

@@ -189,13 +189,13 @@ def check_refusals_and_repair(shell: Namespace) -> None:
     shell.upgrade("'flags={--unknown}'")
     ready = "[ $(kubectl get statefulset tenure -o jsonpath='{.status.readyReplicas}')x = %sx ]"
     shell.wait(ready % 2)
-    shell.refuses("flags=null", "kubectl delete pod tenure-2")
+    shell.refuses("'flags={--log-level=info}'", "kubectl delete pod tenure-2")
 
     shell.run("kubectl delete pod tenure-0 tenure-1 --wait=false; kubectl scale statefulset tenure --replicas=0")
     shell.run("kubectl wait --for=delete --timeout=2m pod/tenure-{0,1,2}")
     shell.run("kubectl scale statefulset tenure --replicas=3")
     shell.wait("kubectl get pod tenure-{0,1,2}")
-    (remedy,) = re.findall(r"kubectl .* delete pod .*", shell.upgrade("flags=null"))
+    (remedy,) = re.findall(r"kubectl .* delete pod .*", shell.upgrade("'flags={--log-level=info}'"))
     shell.run(remedy)
     shell.wait_for_members()
 

@@ -130,6 +130,8 @@ pub fn simulate(plan: &Plan) -> Result<RunReport, Violation> {
     system::set_now(0);
     system::set_seed(plan.seed);
     panics::watch();
+    // Without a subscriber, the library prints its warnings from another thread.
+    let _ = tracing_subscriber::fmt().with_env_filter("off").try_init();
     if let Some(Planted::Recipe(bug)) = plan.planted {
         planted::select(bug);
     }

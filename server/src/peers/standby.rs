@@ -11,6 +11,7 @@ use futures::future::join_all;
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_grpc::internal::joining_client::JoiningClient;
 use tenure_proto::internal::{ClusterDescription, DescribeRequest};
+use tenure_recipes::planted::{self, Bug};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -86,6 +87,10 @@ impl Peers {
 
     /// Returns whether the connections of all lanes to `member` are open.
     pub fn is_connected(&self, member: u64) -> bool {
+        if planted::is(Bug::LateConnections) {
+            return true;
+        }
+
         let entries = self.table.entries.lock();
         let open = |entry: &super::Entry| entry.lanes.values().filter(|(_, state)| state.is_open()).count();
         entries.get(&member).is_some_and(|entry| open(entry) == Lane::ALL.len())
@@ -98,7 +103,7 @@ impl Peers {
 
     async fn open(&self, member: u64, lane: Lane) -> Result<(), String> {
         let (channel, state) = self.lane(member, lane).ok_or("its address is unknown")?;
-        if state.is_open() {
+        if state.is_open() || planted::is(Bug::LateConnections) {
             return Ok(());
         }
 

@@ -141,7 +141,7 @@ def run(incident: Incident, binaries: Path, is_long: bool) -> None:
 
         # A page with several kinds of alerts would append an unrelated incident to an open one.
         for page in pager.pages:
-            kinds = {(alert["labels"]["alertname"], alert["labels"].get("code")) for alert in page}
+            kinds = {tuple(map(alert["labels"].get, ("alertname", "code", "name"))) for alert in page}
             assert len(kinds) == 1, kinds
         print(f"{incident.__name__}: {len(pager.pages)} pages: {min(summaries(pager).splitlines())}")
 

@@ -168,7 +168,7 @@ fn command_that_outlasts_its_transfer_is_a_problem() {
         "trap '' TERM; $0 put trapped yes; sleep 60",
         env!("CARGO_BIN_EXE_tenure"),
     ]);
-    until("the command ignores SIGTERM", || member.ok("get trapped").contains("yes"));
+    until("the command ignores SIGTERM", || member.run("get trapped").status.success());
     let _next = stand(&member, "next", &[]);
     until("the target stands", || election(&member)["candidates"][0] == "next");
 

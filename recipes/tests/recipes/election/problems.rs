@@ -226,7 +226,19 @@ fn election_that_cannot_fail_over_names_its_missing_replicas() {
     );
 
     fixture.stand("c", 3);
+    assert_eq!(problems(&fixture)[0].predicate, "has two processes with the ID a");
+    fixture.withdraw("a", 3);
     assert_eq!(codes_after(&fixture, 1), []);
+}
+
+#[test]
+fn stopping_the_leader_of_a_degraded_election_does_not_end_its_problem() {
+    let fixture = three_replicas();
+    fixture.withdraw("c", 3);
+    fixture.resign(fixture.token());
+
+    assert_eq!(codes_after(&fixture, 1), [ElectionDegraded]);
+    assert_eq!(codes_after(&fixture, 50), [ElectionVacant]);
 }
 
 #[test]
@@ -244,7 +256,7 @@ fn stopping_leader_is_a_problem_once_its_transfer_has_failed() {
         fixture.stand("a", 1);
         fixture.stand("b", 2);
         fixture.transfer(super::fixture::transfer("t", "b"));
-        let request = UpdateCandidateRequest { stopping, ..super::fixture::report("a", 1, 0, 0) };
+        let request = UpdateCandidateRequest { stopping, seq: 1, ..super::fixture::report("a", 1, 0, 0) };
         let elections = fixture.elections();
         run(async move { elections.update_candidate(&request).await }).unwrap();
 

@@ -49,6 +49,18 @@ mod planted {
         assert!((1..=SEEDS_MAX).any(finds), "\"{invariant}\" has missed {bug:?}");
     }
 
+    #[test]
+    #[ignore = "takes too long for the default run"]
+    fn late_connections_are_detected() {
+        let finds = |seed: u64| {
+            let planted = Some(Planted::Recipe(Bug::LateConnections));
+            let plan =
+                Plan { planted, has_applications: false, has_lasting_faults: true, ..plan(seed, 3, 1_000) };
+            run(plan).is_err_and(|violation| violation.message.contains("make progress under lasting faults"))
+        };
+        assert!((1..=SEEDS_MAX).any(finds));
+    }
+
     macro_rules! planted_bugs {
         ($($test:ident: $bug:ident => $invariant:literal,)*) => {$(
             #[test]

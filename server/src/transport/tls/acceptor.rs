@@ -196,8 +196,9 @@ impl Acceptor {
             && !callers.allows_address(certificate, address.ip()).await
         {
             return Err(io::Error::other(
-                "the certificate is not valid for the peer's address; --peer-skip-client-san-verification \
-                 disables this check",
+                "the certificate is not valid for the peer's address: none of its names resolves to it; \
+                 check the name server and the certificate, or behind NAT set \
+                 --peer-skip-client-san-verification",
             ));
         }
 

@@ -136,6 +136,11 @@ async fn name_of_an_unknown_user_is_withheld_if_it_could_contain_a_password() {
         log.wait_for("Auth/Authenticate", json!({ "request": { "name": logged } }));
     }
 
+    let root = User::login(&server, "root").await;
+    let deletion = tenure_proto::etcdserverpb::AuthUserDeleteRequest { name: "app:hush".into() };
+    AuthClient::new(channel).user_delete(root.request(deletion)).await.unwrap_err();
+    log.wait_for("Auth/UserDelete", json!({ "request": { "name": "(unknown user)" } }));
+
     let headers = &basic_auth("hush-4711", "root");
     let get = http::Request { host: "127.0.0.1", headers, ..http::Request::get("/v1/keys//app/a") };
     get.send(server.launch.client_port);

@@ -186,9 +186,15 @@ impl AuditedCall {
 
     /// Appends one entry to the audit log.
     fn write(&self, rpc: Rpc, mut request: Rendered, status: &Status) {
-        if rpc == Rpc::Authenticate
-            && let Some(name) = request.json.get_mut("name")
-        {
+        let user_field = match rpc {
+            Rpc::Authenticate => Some("name"),
+            // A deleted user is unknown too, and its name must stay in the log.
+            _ if status.code() == Code::Ok => None,
+            Rpc::UserChangePassword | Rpc::UserDelete | Rpc::UserGet | Rpc::UserRevokeRole => Some("name"),
+            Rpc::UserGrantRole => Some("user"),
+            _ => None,
+        };
+        if let Some(name) = user_field.and_then(|field| request.json.get_mut(field)) {
             *name = self.loggable_name(name.as_str().unwrap_or_default());
         }
 
