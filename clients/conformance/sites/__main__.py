@@ -35,10 +35,10 @@ def parse_arguments() -> argparse.Namespace:
 
 async def run_case(name: str, stage: Stage, kind: str) -> bool:
     try:
-        print(f"{name:14}{kind:9}{await CASES[name](stage, kind)}", flush=True)
+        print(f"{name:16}{kind:9}{await CASES[name](stage, kind)}", flush=True)
         return True
     except Finding as finding:
-        print(f"{name:14}{kind:9}MISSED {finding}", flush=True)
+        print(f"{name:16}{kind:9}MISSED {finding}", flush=True)
         return False
     finally:
         stage.preparing.discard(kind)

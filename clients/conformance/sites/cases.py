@@ -147,7 +147,9 @@ async def silent_backend(stage: Stage, kind: str) -> str:
     link.inject("discard", is_silent)
     await asyncio.sleep(SILENT_SECONDS + DEFAULT_TTL)
     require(holder.is_running(), "lost", f"the holder lost its lock after {len(silent)} silent connections")
-    return f"the lock outlasted {earlier} existing and {len(silent) - earlier} new connections that were silent"
+    return (
+        f"the lock outlasted {earlier} existing and {len(silent) - earlier} new connections that were silent"
+    )
 
 
 class Traffic(NamedTuple):

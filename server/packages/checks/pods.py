@@ -38,8 +38,9 @@ POD = """pod() {
     -e "1i apiVersion: v1\\nkind: Pod\\nmetadata: {name: $1}" | kubectl create -f -
   kubectl wait --for=condition=Ready --timeout=2m "pod/$1"
 }"""
-BACKUP_CLAIM = """kubectl create -f - <<< '{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backups},
-  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}'""".replace("'{", "'---\n{")
+BACKUP_CLAIM = """kubectl create -f - <<< '---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backups},
+  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}'"""
 
 
 def page(text: str) -> str:
@@ -80,7 +81,9 @@ class Namespace:
             timeout=TIMEOUT_SECONDS,
             check=False,
         )
-        assert (result.returncode == 0) == succeeds, f"{script}\nexit code {result.returncode}:\n{result.stdout}"
+        assert (result.returncode == 0) == succeeds, (
+            f"{script}\nexit code {result.returncode}:\n{result.stdout}"
+        )
         return result.stdout
 
     def wait(self, condition: str) -> str:
@@ -111,7 +114,11 @@ def namespace(arguments: argparse.Namespace) -> Iterator[Namespace]:
         try:
             yield shell
         except Exception:
-            print(shell.run("kubectl get pods; kubectl logs --tail=5 --prefix -l app.kubernetes.io/name || true"))
+            print(
+                shell.run(
+                    "kubectl get pods; kubectl logs --tail=5 --prefix -l app.kubernetes.io/name || true"
+                )
+            )
             raise
         finally:
             shell.run('kubectl delete namespace "$NS" --wait=false')
@@ -135,8 +142,9 @@ def check_application(shell: Namespace, rollouts: int) -> None:
     step("rollouts of the application")
     shell.run("pod witness 'exec httpd -f -vv -p 8080 -h /tmp'")
     witness = shell.run("kubectl get pod witness -o jsonpath='{.status.podIP}'")
-    report = f"while :; do wget -qO- http://{witness}:8080/$TENURE_EPOCH 2> /dev/null; sleep 0.1; done \\& exec httpd"
-    shell.run(f"sed 's|exec httpd|{report}|' application.yaml | sed \"s|image: .*|image: $APP_IMAGE|\" | kubectl apply -f -")
+    report = f"while :; do wget -qO- http://{witness}:8080/$TENURE_EPOCH 2> /dev/null; sleep 0.1; done"
+    edits = f"-e 's|exec httpd|{report} \\& exec httpd|' -e \"s|image: .*|image: $APP_IMAGE|\""
+    shell.run(f"sed {edits} application.yaml | kubectl apply -f -")
 
     for _ in range(rollouts):
         shell.run(page("rollout restart deployment"))
@@ -147,13 +155,17 @@ def check_application(shell: Namespace, rollouts: int) -> None:
     responses = shell.run("kubectl exec witness -- sh -c 'for n in $(seq 20); do wget -qO- http://app; done'")
     assert responses == 20 * leader, responses
 
-    lines = re.findall(r"^(\S{26})\S*Z .*url:/(\d+)$", shell.run("kubectl logs --timestamps witness"), re.MULTILINE)
+    lines = re.findall(
+        r"^(\S{26})\S*Z .*url:/(\d+)$", shell.run("kubectl logs --timestamps witness"), re.MULTILINE
+    )
     reports = [(datetime.fromisoformat(when), int(epoch)) for when, epoch in lines]
     epochs = [epoch for _, epoch in reports]
     assert epochs == sorted(epochs), "two leaders worked at once"
     assert len(set(epochs)) > rollouts, epochs
     longest = max(later - earlier for (earlier, _), (later, _) in itertools.pairwise(reports))
-    step(f"{len(set(epochs))} terms without overlap; at most {longest.total_seconds():.1f} s without a leader")
+    step(
+        f"{len(set(epochs))} terms without overlap; at most {longest.total_seconds():.1f} s without a leader"
+    )
     shell.run("kubectl delete --wait=false deployment/app pod/witness")
 
 
@@ -184,14 +196,18 @@ def check_refusals_and_repair(shell: Namespace) -> None:
     step("refused upgrades, and the repair of a cluster that is down")
     shell.refuses("members=5", "cannot change members from 3 to 5")
     shell.refuses("init=true", "already serves")
-    shell.refuses("restore.file=a.db,backup.claim=b", "have volumes (data-tenure-0 data-tenure-1 data-tenure-2)")
+    shell.refuses(
+        "restore.file=a.db,backup.claim=b", "have volumes (data-tenure-0 data-tenure-1 data-tenure-2)"
+    )
 
     shell.upgrade("'flags={--unknown}'")
     ready = "[ $(kubectl get statefulset tenure -o jsonpath='{.status.readyReplicas}')x = %sx ]"
     shell.wait(ready % 2)
     shell.refuses("'flags={--log-level=info}'", "kubectl delete pod tenure-2")
 
-    shell.run("kubectl delete pod tenure-0 tenure-1 --wait=false; kubectl scale statefulset tenure --replicas=0")
+    shell.run(
+        "kubectl delete pod tenure-0 tenure-1 --wait=false; kubectl scale statefulset tenure --replicas=0"
+    )
     shell.run("kubectl wait --for=delete --timeout=2m pod/tenure-{0,1,2}")
     shell.run("kubectl scale statefulset tenure --replicas=3")
     shell.wait("kubectl get pod tenure-{0,1,2}")
@@ -225,7 +241,7 @@ def check_fresh_release(arguments: argparse.Namespace) -> None:
     """Follow the page from an installation on."""
     with namespace(arguments) as shell:
         step("installation")
-        shell.run(f'{page("helm install tenure").strip()} {SMALL}')
+        shell.run(f"{page('helm install tenure').strip()} {SMALL}")
         set_up_clients(shell)
         check_application(shell, arguments.rollouts)
         check_refusals_and_repair(shell)
@@ -253,7 +269,11 @@ def check_template(arguments: argparse.Namespace) -> None:
         step("helm template with one shared certificate")
         names = ",".join(f"tenure-{number}.tenure-members.$NS.svc" for number in range(3))
         shell.run(f'tenure secure --hosts "m=tenure-members.$NS.svc" --names "{names}"')
-        files = "ca.crt=tenure-secure/ca.crt", "tls.crt=tenure-secure/m/server.crt", "tls.key=tenure-secure/m/server.key"
+        files = (
+            "ca.crt=tenure-secure/ca.crt",
+            "tls.crt=tenure-secure/m/server.crt",
+            "tls.key=tenure-secure/m/server.key",
+        )
         shell.run("kubectl create secret generic tenure-certificates --from-file=" + ",".join(files))
 
         values = f'--set "image=$IMAGE,certificateFormat=kubernetes" --set-string "tag=$TAG" {SMALL}'

@@ -167,7 +167,9 @@ def check_alternating_severity(rules: Path) -> None:
     """A disk whose syncs take seconds is stalled at some scrapes, and only slow at the others."""
     times_s = range(0, 720, 15)
     series = input_series("tenure", problem("slow-disk"), times_s, range(0, 720, 30))
-    series += input_series("tenure", problem("slow-disk", "error"), times_s, range(15, 720, 30))[len(HEALTHY) :]
+    series += input_series("tenure", problem("slow-disk", "error"), times_s, range(15, 720, 30))[
+        len(HEALTHY) :
+    ]
     expect_nothing(rules, times_s, series, ['absent(ALERTS{alertstate="firing",code="slow-disk"})'])
 
 

@@ -34,9 +34,9 @@ fn state(survey: &Survey) -> String {
         return format!("does not serve: {reason}");
     }
 
-    let (stalled, unstalled): (Vec<_>, Vec<_>) =
+    let (stalled, responsive): (Vec<_>, Vec<_>) =
         survey.working_voters().partition(|report| report.facts.disk_wait_s >= Some(STALL_S));
-    let working = unstalled.len();
+    let working = responsive.len();
     let limit = if has_alarm(survey, AlarmType::Nospace) {
         ", but refuses writes that add data"
     } else if !stalled.is_empty() && working < survey.quorum() && !survey.has_hidden_voters() {
@@ -55,7 +55,7 @@ fn state(survey: &Survey) -> String {
         );
     }
 
-    let tolerated = survey.tolerated_among(unstalled);
+    let tolerated = survey.tolerated_among(responsive);
     format!(
         "serves{limit}: {leader}{working} of {} voters work; failures tolerated: {tolerated}",
         survey.voters()
