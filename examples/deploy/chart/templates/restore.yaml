@@ -6,7 +6,11 @@ Writes the data from which the first member creates the cluster: a backup, or an
 {{- $isHook := include "tenure.needsHook" . }}
 {{- $action := ternary "init" "restore" (empty $file) }}
 {{- if or $isHook (include "tenure.isSeeding" .) -}}
-{{- if or $file (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" .Release.Name))) -}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" .Release.Name) }}
+{{- if and $isHook $claim (eq (toString ($claim.status).phase) "Pending") }}
+{{- fail (printf "the claim data-%s-0 of an earlier attempt has no volume, and would keep its storage class; delete it and the Job %s-init, and try again" .Release.Name .Release.Name) }}
+{{- end }}
+{{- if or $file (not $claim) -}}
 # The first member's claim, which the StatefulSet finds by its name. It must outlive the Job.
 apiVersion: v1
 kind: PersistentVolumeClaim
