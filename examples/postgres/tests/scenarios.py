@@ -88,6 +88,8 @@ def lose_two_nodes(deployment: Deployment, writers: Writers, primary: Node) -> f
     lagging, survivor = deployment.standbys()
     hold_back(writers, primary, lagging)
     killed = time.monotonic()
+    # Otherwise the second node could report while the first is being deleted.
+    lagging.pause()
     for node in (primary, lagging):
         node.destroy()
         node.start()
