@@ -190,8 +190,11 @@ impl AuditedCall {
             Rpc::Authenticate => Some("name"),
             // A deleted user is unknown too, and its name must stay in the log.
             _ if status.code() == Code::Ok => None,
-            Rpc::UserChangePassword | Rpc::UserDelete | Rpc::UserGet | Rpc::UserRevokeRole => Some("name"),
-            Rpc::UserGrantRole => Some("user"),
+            Rpc::AuthUserChangePassword
+            | Rpc::AuthUserDelete
+            | Rpc::AuthUserGet
+            | Rpc::AuthUserRevokeRole => Some("name"),
+            Rpc::AuthUserGrantRole => Some("user"),
             _ => None,
         };
         if let Some(name) = user_field.and_then(|field| request.json.get_mut(field)) {
