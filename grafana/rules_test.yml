@@ -44,7 +44,7 @@ tests:
       - expr: 'count by (alertname, severity) (ALERTS{alertstate="firing"})'
         eval_time: 30m
         exp_samples:
-          - {labels: '{alertname="TenureMembersDown", severity="warning"}', value: 1}
+          - {labels: '{alertname="TenureMembersDown", severity="critical"}', value: 1}
           - {labels: '{alertname="TenureDiskLowSpace", severity="critical"}', value: 1}
 
   # An election overlaps in minute 2, during an upgrade. From minute 6, `b` leads another cluster.
@@ -251,9 +251,13 @@ tests:
     promql_expr_test:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 2m
-        exp_samples: &outage
+        exp_samples:
           - {labels: '{alertname="TenureInsufficientMembers"}', value: 1}
           - {labels: '{alertname="TenureNoLeader"}', value: 1}
       - expr: 'count by (alertname) (last_over_time(ALERTS{alertstate="firing", severity="critical"}[1h]))'
         eval_time: 20m
-        exp_samples: *outage
+        exp_samples:
+          - {labels: '{alertname="TenureInsufficientMembers"}', value: 1}
+          - {labels: '{alertname="TenureNoLeader"}', value: 1}
+          # Alertmanager inhibits this one.
+          - {labels: '{alertname="TenureMembersDown"}', value: 1}

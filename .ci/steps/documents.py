@@ -345,6 +345,7 @@ PAGES = {
     "docs/elect-a-primary.md": Page(
         {
             "final_rank=": Skip("it outlines a call in node.py, which the page runs"),
+            "sequenceDiagram": Skip("it is a diagram"),
             "--listen-dns": Serve(),
             "kill -KILL": Shell("survives"),
         },

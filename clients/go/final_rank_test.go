@@ -45,6 +45,18 @@ func TestGreatestFinalRankWinsEachVacancy(t *testing.T) {
 	equal(t, next(t, leaders), "growing")
 }
 
+func TestCandidateWithoutAnIDIsToldThatItNeedsOne(t *testing.T) {
+	server := start(t)
+	server.post("/v1/elections/policy", `{"name":"e","set":{"replicas":{"ids":["a","b","c"]}}}`)
+	lines, logger := recordLog()
+	final := func(context.Context, int64) (int64, error) { return 1, nil }
+	election := connect(t, server.endpoint, logger).Election("e")
+	go election.Run(t.Context(), tenure.Candidate{LiveRank: returns(1), FinalRank: final}, nothing)
+
+	awaitLine(t, lines, "set the candidate's ID", "count twice for the quorum")
+	awaitLine(t, lines, "cannot be elected", "not in the list of replicas")
+}
+
 func TestFinalRankIsRepeatedUntilConfirmedAndWithdrawnByAChange(t *testing.T) {
 	updates := make(chan string, 100)
 	var lastSeq int64

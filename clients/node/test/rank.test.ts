@@ -113,7 +113,8 @@ test("a fixed rank must be an exact integer of 64 bits", async (t) => {
 });
 
 test("only changes of a live rank are sent, also above 2^53", async (t) => {
-  const replica = await new Replica().standBehindLeader(t);
+  // A lost session would cause further updates, so this one outlasts a busy machine's pauses.
+  const replica = await new Replica().standBehindLeader(t, { ttlMs: 9000 });
   replica.read = () => 100n;
   await replica.awaitReadings(1);
   assert.equal(replica.count("/update-candidate"), 0);
@@ -304,6 +305,16 @@ test("a final reading may outlast a third of the TTL, and no other reading runs 
   await replica.stand(t, {}, { finalRank });
   await until(() => replica.isLeading);
   assert.equal(otherReadings, 0);
+});
+
+test("a candidate without an id is told that it needs one", async (t) => {
+  const warnings: string[] = [];
+  const election = connect(t, undefined, { onWarning: (text) => warnings.push(text) }).election(unique());
+  await post("/v1/elections/policy", { name: election.name, set: { replicas: { ids: ["a", "b", "c"] } } });
+
+  void election.run("", { rank: () => 1, finalRank: () => 1 }, () => {});
+  await until(() => warnings.some((text) => text.includes("not in the list of replicas")));
+  assert.match(warnings[0]!, /count twice for the quorum/);
 });
 
 test("finalRank needs a rank function", async (t) => {

@@ -168,3 +168,13 @@ def test_slow_function_causes_no_warning(db: Client, name: str, caplog: pytest.L
 def test_final_rank_needs_a_rank_function(db: Client) -> None:
     with pytest.raises(TypeError, match="final_rank and rank must both be functions"):
         db.election("e").lead(rank=5, final_rank=Replica(5).detach)
+
+
+def test_candidate_without_an_id_is_told_that_it_needs_one(
+    db: Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    post("/v1/elections/policy", name=name, set={"replicas": {"ids": ["a", "b", "c"]}})
+    Replica(1).stand(db, name)
+
+    eventually(lambda: "not in the list of replicas" in caplog.text)
+    assert "count twice for the quorum" in caplog.text

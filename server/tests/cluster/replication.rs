@@ -137,7 +137,8 @@ async fn lagging_member_receives_snapshot_during_writes() {
     cluster.members[lagging].kill();
     cluster.members[lagging].spawn();
     cluster.members[other].spawn();
-    assert_eq!(cluster.leader().await, lagging);
+    // On a busy machine, the other one may have led at its end, and resumes that term at first.
+    assert_eq!(cluster.leader_other_than(Some(other)).await, lagging);
     assert_eq!(count(&self::client(&cluster, lagging)).await, written + 100);
 }
 

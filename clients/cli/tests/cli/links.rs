@@ -76,7 +76,7 @@ async fn missing_connection_names_its_cause_and_tolerates_no_failure() {
 async fn member_that_copies_the_data_gives_its_reason_and_is_not_to_be_emptied() {
     let mut cluster = Cluster::start_with(1, &["--election-timeout=10000"]);
     let first = cluster.members[0].endpoint();
-    let mut client = Client::connect(&first);
+    let mut client = Client::connect(first.trim_start_matches("http://"));
     for number in 0..12 {
         client.put(&format!("key-{number}"), &"x".repeat(1_000_000), 0).await;
     }
@@ -95,6 +95,10 @@ async fn member_that_copies_the_data_gives_its_reason_and_is_not_to_be_emptied()
     eventually("the member's reason", TIMEOUT, || {
         doctor(&["--endpoints", &both]).contains("not serving clients yet: catching up").then_some(())
     });
+    // The first member repeats its attempts to connect only after a pause.
+    eventually("the connections", TIMEOUT, || {
+        doctor(&["--endpoints", &first]).contains("has not caught up yet").then_some(())
+    });
     for endpoints in [&first, &both] {
         let report = doctor(&["--endpoints", endpoints]);
         assert!(
@@ -106,5 +110,5 @@ async fn member_that_copies_the_data_gives_its_reason_and_is_not_to_be_emptied()
     assert!(String::from_utf8([status.stdout, status.stderr].concat()).unwrap().contains("catching up"));
 
     is_slow.store(false, Ordering::Relaxed);
-    expect_findings(&both, &[], &["even-voters"]);
+    expect_findings(&both, &[], &["even-voters", "stale-initial-cluster"]);
 }

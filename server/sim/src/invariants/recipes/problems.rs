@@ -36,6 +36,10 @@ pub fn check(situation: &Situation<'_>, failures: &BTreeMap<String, usize>) -> R
         // The clocks drift apart by up to 1 % of the time that has passed.
         "clock-skew" => true,
         "service-degraded" => name == POOL && !situation.record.is_pool_clean,
+        // Its only live candidate may have just failed.
+        "election-vacant" => {
+            ELECTIONS.iter().any(|election| election.role == Role::Broken && election.name == name)
+        }
         "service-unstable" | "election-unstable" => {
             failures.get(name).is_some_and(|count| *count >= REPEATED)
         }

@@ -107,6 +107,17 @@ final class FinalRankTest extends ClientTestBase {
   }
 
   @Test
+  void candidateWithoutAnIdIsToldThatItNeedsOne() {
+    List<String> warnings = fixtures.warningsAbout(name);
+    Json replicas = Json.of("ids", List.of("a", "b", "c"));
+    post("/v1/elections/policy", Json.of("name", name).with("set", Json.of("replicas", replicas)));
+
+    start(replica);
+    eventually(() -> warnings.toString().contains("not in the list of replicas"));
+    assertTrue(warnings.get(0).contains("count twice for the quorum"));
+  }
+
+  @Test
   void finalRankNeedsARankFunction() {
     var error = assertThrows(IllegalArgumentException.class, () -> replica.rank(1).lead(""));
     assertTrue(error.getMessage().contains("needs a rank function"));
